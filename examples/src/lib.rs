@@ -54,7 +54,7 @@ impl Heap {
     /// Opens a station on this heap.
     pub fn station(&self) -> plurix::Result<Station> {
         let mut options = Options::default();
-        // A temporary heap does not come back after its process has exited.
+        // Give up reconnecting early, because a temporary heap is gone once its process exits.
         options.connect_timeout = Duration::from_secs(3);
         Station::join(&self.address, options)
     }

@@ -12,8 +12,7 @@
 //! A command may run more than once if its worker fails before the result is committed, but the
 //! result is recorded exactly once.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -169,15 +168,12 @@ fn supervise(address: &Address) -> Result<()> {
 fn commands(arguments: &Arguments) -> Result<Vec<String>> {
     let commands = match &arguments.file {
         Some(path) => {
-            let reader: Box<dyn Read> = match path == Path::new("-") {
-                true => Box::new(io::stdin()),
-                false => Box::new(
-                    File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
-                ),
+            let text = match path == Path::new("-") {
+                true => io::read_to_string(io::stdin()),
+                false => std::fs::read_to_string(path),
             };
-            let lines = BufReader::new(reader).lines();
-            let lines: io::Result<Vec<String>> = lines.collect();
-            let mut lines = lines.with_context(|| format!("cannot read {}", path.display()))?;
+            let text = text.with_context(|| format!("cannot read {}", path.display()))?;
+            let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
             lines.retain(|line| !line.trim().is_empty());
             lines
         }
@@ -340,7 +336,7 @@ struct CommandResult {
 
 /// Runs a command and captures the first lines of its output.
 fn run(claimed: &ClaimedJob) -> Result<CommandResult> {
-    let (output, writer) = io::pipe()?;
+    let (mut output, writer) = io::pipe()?;
     // If this process dies, the guard's stdin closes and the guard kills its process group. The
     // command runs in that group, so none of its processes survive while another worker retries the
     // job. The guard must therefore start first.
@@ -360,12 +356,9 @@ fn run(claimed: &ClaimedJob) -> Result<CommandResult> {
         .process_group(guard.id().try_into()?)
         .spawn()
         .context("cannot start a shell")?;
-    let mut output = BufReader::new(output);
     let mut captured = Vec::new();
-    output
-        .by_ref()
-        .take(MAX_OUTPUT_BYTES)
-        .read_to_end(&mut captured)?;
+    let mut head = output.by_ref().take(MAX_OUTPUT_BYTES);
+    head.read_to_end(&mut captured)?;
     // Drain the remaining output, so that the command does not block or get SIGPIPE.
     io::copy(&mut output, &mut io::sink())?;
     let status = child.wait()?;
@@ -412,16 +405,10 @@ fn print_reports(reports: &[JobReport], json: bool) -> Result<ExitCode> {
         }
         false => reports.iter().for_each(print_text),
     }
-    let failed = reports
-        .iter()
-        .filter(|report| report.job.state == FAILED)
-        .count();
+    let failed = reports.iter().filter(|it| it.job.state == FAILED).count();
     let retries: u64 = reports.iter().map(|report| report.job.attempts - 1).sum();
-    eprintln!(
-        "{} jobs: {} done, {failed} failed, {retries} retries",
-        reports.len(),
-        reports.len() - failed
-    );
+    let (jobs, done) = (reports.len(), reports.len() - failed);
+    eprintln!("{jobs} jobs: {done} done, {failed} failed, {retries} retries");
     let once = reports.iter().all(|report| report.job.results == 1);
     ensure!(once, "a result was recorded more than once");
     Ok(ExitCode::from(u8::from(failed > 0)))
@@ -433,13 +420,8 @@ fn print_text(report: &JobReport) {
         KILLED => "killed".to_owned(),
         code => format!("exit {code}"),
     };
-    let Job {
-        attempts, process, ..
-    } = job;
-    println!(
-        "job {number}: {status}, attempt {attempts}, process {process}: {}",
-        report.command
-    );
+    let (attempts, process, command) = (job.attempts, job.process, &report.command);
+    println!("job {number}: {status}, attempt {attempts}, process {process}: {command}");
     for line in report.output.lines() {
         println!("    {line}");
     }

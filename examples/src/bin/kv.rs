@@ -5,8 +5,8 @@ use std::io::{self, BufRead, Write};
 
 use anyhow::Result;
 use clap::Parser;
-use plurix::Station;
 use plurix::collections::{HeapBTreeMap, HeapStr};
+use plurix::{Station, Transaction};
 use plurix_examples::Join;
 
 /// Key-value shell on a shared heap. The map is deleted when the first shell exits.
@@ -83,10 +83,12 @@ fn set(station: &mut Station, map: Map, key: &str, value: &str) -> plurix::Resul
 }
 
 fn get(station: &mut Station, map: Map, key: &str) -> plurix::Result<Option<String>> {
-    station.transaction(|tx| match map.get(tx, key)? {
-        Some(value) => Ok(Some(value.as_str(tx)?.to_owned())),
-        None => Ok(None),
-    })
+    station.transaction(|tx| lookup(tx, map, key))
+}
+
+fn lookup(tx: &Transaction<'_>, map: Map, key: &str) -> plurix::Result<Option<String>> {
+    let value = map.get(tx, key)?.map(|value| value.as_str(tx));
+    Ok(value.transpose()?.map(str::to_owned))
 }
 
 /// Removes `key` and returns whether it existed.
@@ -118,10 +120,7 @@ fn watch(station: &mut Station, map: Map, key: &str) -> Result<()> {
     let before = get(station, map, key)?;
     show(before.as_deref());
     let after = station.transaction(|tx| {
-        let now = match map.get(tx, key)? {
-            Some(value) => Some(value.as_str(tx)?.to_owned()),
-            None => None,
-        };
+        let now = lookup(tx, map, key)?;
         if now == before {
             // Blocks until data read by this transaction changes, then runs the closure again.
             return Err(tx.wait_for_change());

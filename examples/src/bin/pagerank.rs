@@ -78,12 +78,6 @@ struct PageRank {
     arguments: Arguments,
 }
 
-struct Ranking {
-    ranks: Vec<f64>,
-    rounds: usize,
-    change: f64,
-}
-
 impl Program for PageRank {
     /// Even iterations, and odd ones.
     type Data = [Iteration; 2];
@@ -107,10 +101,8 @@ impl Program for PageRank {
         let (Self { graph, arguments }, round) = (self, phase as usize);
         let (new, old) = (data[round % 2], data[(round + 1) % 2]);
         let (nodes, damping) = (graph.names.len(), arguments.damping);
-        let (sums, ranks) = (
-            worker.read(old.sums, 0..CHUNKS)?,
-            worker.read(old.ranks, 0..nodes)?,
-        );
+        let sums = worker.read(old.sums, 0..CHUNKS)?;
+        let ranks = worker.read(old.ranks, 0..nodes)?;
         let [change, dangling]: Sums = [0, 1].map(|i| sums.iter().map(|sums| sums[i]).sum());
         let change = if round > 1 { change } else { f64::INFINITY };
         if round > arguments.iterations || change < arguments.tolerance {
@@ -141,12 +133,8 @@ fn main() -> Result<()> {
     let graph = read_graph(&arguments.graph, arguments.undirected)?;
     let done = team::launch(PageRank { graph, arguments })?;
     let (rounds, change) = done.output;
-    let ranking = Ranking {
-        ranks: done.read(done.data[rounds % 2].ranks)?,
-        rounds,
-        change,
-    };
-    print_ranking(&done.program.graph, &ranking, &done.program.arguments);
+    let ranks = done.read(done.data[rounds % 2].ranks)?;
+    print_ranking(&done.program, &ranks, rounds, change);
     Ok(())
 }
 
@@ -217,16 +205,14 @@ impl Graph {
     }
 }
 
-fn print_ranking(graph: &Graph, ranking: &Ranking, arguments: &Arguments) {
-    let mut order: Vec<usize> = (0..ranking.ranks.len()).collect();
+fn print_ranking(program: &PageRank, ranks: &[f64], rounds: usize, change: f64) {
+    let PageRank { graph, arguments } = program;
+    let mut order: Vec<usize> = (0..ranks.len()).collect();
     // The sort is stable, so ties stay ordered by node id.
-    order.sort_by(|&a, &b| ranking.ranks[b].total_cmp(&ranking.ranks[a]));
+    order.sort_by(|&a, &b| ranks[b].total_cmp(&ranks[a]));
     order.truncate(arguments.top);
-    let (nodes, links) = (graph.names.len(), graph.sources.len());
-    let (rounds, change, checksum) = (ranking.rounds, ranking.change, checksum(&ranking.ranks));
-    let top = order
-        .iter()
-        .map(|&node| (graph.names[node], ranking.ranks[node]));
+    let (nodes, links, checksum) = (graph.names.len(), graph.sources.len(), checksum(ranks));
+    let top = order.iter().map(|&node| (graph.names[node], ranks[node]));
     if arguments.json {
         let top: Vec<String> = top
             .map(|(name, rank)| format!("    {{\"node\": {name}, \"rank\": {rank:?}}}"))

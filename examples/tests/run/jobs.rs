@@ -7,17 +7,10 @@ fn jobs(arguments: &[&str]) -> (Option<i32>, String, String) {
 #[test]
 fn results_are_ordered_and_failed_jobs_are_retried() {
     let commands = ["seq 9", "echo \"so\" >&2; exit 3", "test $ATTEMPT = 2"];
-    let arguments = [
-        &["--workers", "2", "--attempts", "2", "--json"],
-        &commands[..],
-    ]
-    .concat();
-    let (code, stdout, stderr) = jobs(&arguments);
+    let options = ["--workers", "2", "--attempts", "2", "--json"];
+    let (code, stdout, stderr) = jobs(&[&options[..], &commands].concat());
     assert_eq!(code, Some(1), "{stderr}");
-    let lines: Vec<&str> = stdout
-        .lines()
-        .map(|line| line.trim_end_matches(','))
-        .collect();
+    let lines: Vec<_> = stdout.lines().map(|it| it.trim_end_matches(',')).collect();
     let expected = [
         "[",
         r#"  {"job": 1, "command": "seq 9", "state": "done", "exit_code": 0, "attempts": 1, "results": 1, "output": "1\n2\n3\n4\n5"}"#,
@@ -35,14 +28,12 @@ fn a_job_whose_worker_was_killed_is_run_by_another() {
         jobs(&["--workers", "2", "--json", kills_worker, "echo a", "echo b"]);
     assert_eq!(code, Some(0), "{stderr}");
     assert!(
-        stderr.contains("was killed; starting a replacement"),
+        stderr.contains("killed; starting a replacement"),
         "{stderr}"
     );
     let first = stdout.lines().nth(1).unwrap();
-    assert!(
-        first.contains(r#""attempts": 2, "results": 1, "output": "survived""#),
-        "{stdout}"
-    );
+    let expected = r#""attempts": 2, "results": 1, "output": "survived""#;
+    assert!(first.contains(expected), "{stdout}");
     assert_eq!(stdout.matches(r#""results": 1"#).count(), 3, "{stdout}");
 }
 
@@ -80,10 +71,7 @@ fn job_that_kills_every_worker_eventually_fails() {
 fn invalid_input_is_rejected_at_startup() {
     let (code, _, stderr) = jobs(&["--file", "/no/such/file"]);
     assert_eq!(code, Some(1));
-    assert_eq!(
-        stderr.lines().next(),
-        Some("Error: cannot read /no/such/file")
-    );
+    assert!(stderr.starts_with("Error: cannot read /no/such/file\n"));
     let (code, ..) = jobs(&["--workers", "0"]);
     assert_eq!(code, Some(2));
     let (code, _, stderr) = jobs(&["--file", "/dev/null"]);

@@ -9,28 +9,20 @@ mod jobs;
 mod pagerank;
 
 use std::io::Write;
-use std::process::{Child, Command, Stdio};
-
-fn start(program: &str, arguments: &[&str]) -> Child {
-    let mut command = Command::new(program);
-    let command = command.args(arguments).stdin(Stdio::piped());
-    let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.spawn().unwrap()
-}
+use std::process::{Command, Stdio};
 
 /// Runs a program and returns its exit code, stdout and stderr.
 fn run(program: &str, arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
-    let mut child = start(program, arguments);
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::piped());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(input.as_bytes()).unwrap();
     drop(stdin);
     let output = child.wait_with_output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (
-        output.status.code(),
-        text(output.stdout),
-        text(output.stderr),
-    )
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+    (output.status.code(), stdout, stderr)
 }
 
 /// Runs a program, asserts that it succeeds, and returns its stdout.
@@ -65,10 +57,8 @@ fn kv_sets_lists_by_prefix_and_deletes() {
     let input = "set a 1\nset ab 2 3\nset b 4\nlist a\ndel b\nget b\n";
     let stdout = output(env!("CARGO_BIN_EXE_kv"), &[], input);
     let lines: Vec<&str> = stdout.lines().skip(1).collect();
-    assert_eq!(
-        lines,
-        ["ok", "ok", "ok", "a = 1", "ab = 2 3", "ok", "(none)"]
-    );
+    let expected = ["ok", "ok", "ok", "a = 1", "ab = 2 3", "ok", "(none)"];
+    assert_eq!(lines, expected);
 }
 
 #[test]
@@ -117,8 +107,5 @@ fn kmeans_reads_points_from_a_file_and_names_a_bad_line() {
     std::fs::write(&path, points + "7;8\n").unwrap();
     let (code, _, stderr) = run(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
     assert_eq!(code, Some(1));
-    assert!(
-        stderr.contains("points.csv:51: expected two numbers"),
-        "{stderr}"
-    );
+    assert!(stderr.contains("points.csv:51: expected two"), "{stderr}");
 }

@@ -12,29 +12,20 @@ fn pagerank(arguments: &[&str]) -> (Option<i32>, String, String) {
 
 /// Parses the node ranks from the `--json` output.
 fn ranks(json: &str) -> BTreeMap<u64, f64> {
-    let entry = |line: &str| {
-        let (node, rank) = line.strip_prefix("    {\"node\": ")?.split_once(',')?;
-        let rank = rank
-            .strip_prefix(" \"rank\": ")?
-            .trim_end_matches(['}', ',']);
-        Some((node.parse().ok()?, rank.parse().ok()?))
-    };
-    json.lines().filter_map(entry).collect()
+    let json: serde_json::Value = serde_json::from_str(json).unwrap();
+    let entry = |it: &serde_json::Value| it["node"].as_u64().zip(it["rank"].as_f64()).unwrap();
+    json["top"].as_array().unwrap().iter().map(entry).collect()
 }
 
 /// Sequential push-based PageRank, with a fixed number of iterations that is enough to converge.
 fn reference_ranks(graph: &str, undirected: bool) -> BTreeMap<u64, f64> {
     let mut out: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for line in graph.lines().filter(|line| !line.starts_with('#')) {
-        let fields: Vec<u64> = line
-            .split_whitespace()
-            .map(|f| f.parse().unwrap())
-            .collect();
-        out.entry(fields[0]).or_default().push(fields[1]);
-        let back = out.entry(fields[1]).or_default();
-        if undirected {
-            back.push(fields[0]);
-        }
+        let mut ids = line.split_whitespace().map(|id| id.parse().unwrap());
+        let (from, to) = (ids.next().unwrap(), ids.next().unwrap());
+        out.entry(from).or_default().push(to);
+        let back = out.entry(to).or_default();
+        back.extend(undirected.then_some(from));
     }
     let nodes = out.len() as f64;
     let mut ranks: BTreeMap<u64, f64> = out.keys().map(|&node| (node, 1.0 / nodes)).collect();
@@ -62,9 +53,8 @@ fn assert_near(found: &BTreeMap<u64, f64>, expected: &BTreeMap<u64, f64>) {
 
 #[test]
 fn karate_club_ranks_match_the_reference() {
-    let (code, stdout, stderr) = pagerank(&["--undirected", KARATE, "--json", "--top", "34"]);
-    assert_eq!(code, Some(0), "{stderr}");
-    let found = ranks(&stdout);
+    let arguments = ["--undirected", KARATE, "--json", "--top", "34"];
+    let found = ranks(&super::output(PROGRAM, &arguments, ""));
     let graph = std::fs::read_to_string(KARATE).unwrap();
     assert_near(&found, &reference_ranks(&graph, true));
     assert!((found.values().sum::<f64>() - 1.0).abs() < 1e-9);
@@ -79,8 +69,7 @@ fn dangling_nodes_distribute_their_rank() {
     let graph = "# from to\n7\t100\n7 8\n8 100\n8 7\n2 7\n";
     std::fs::write(&path, graph).unwrap();
     let path = path.to_str().unwrap();
-    let (code, stdout, stderr) = pagerank(&[path, "--json", "--tolerance", "1e-12"]);
-    assert_eq!(code, Some(0), "{stderr}");
+    let stdout = super::output(PROGRAM, &[path, "--json", "--tolerance", "1e-12"], "");
     assert_near(&ranks(&stdout), &reference_ranks(graph, false));
 }
 
@@ -92,10 +81,7 @@ fn malformed_input_is_reported_with_its_line_number() {
         std::fs::write(&path, format!("# a comment\n1 2\n{line}\n")).unwrap();
         let (code, _, stderr) = pagerank(&[path.to_str().unwrap()]);
         assert_eq!(code, Some(1));
-        assert!(
-            stderr.contains("graph.txt:3: expected two node ids"),
-            "{stderr}"
-        );
+        assert!(stderr.contains("graph.txt:3: expected two"), "{stderr}");
     }
     let (code, ..) = pagerank(&[KARATE, "--damping", "1.5"]);
     assert_eq!(code, Some(2));

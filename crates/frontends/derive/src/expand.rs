@@ -246,10 +246,7 @@ fn padding_assertions(name: &Ident, fields: &Fields) -> TokenStream {
 }
 
 fn field_span(field: &Field) -> Span {
-    field
-        .ident
-        .as_ref()
-        .map_or_else(|| field.ty.span(), |name| name.span())
+    field.ident.as_ref().map_or(field.ty.span(), Ident::span)
 }
 
 /// The field's name without `r#`, or its index.
@@ -270,51 +267,43 @@ mod tests {
 
     #[test]
     fn accepts_only_structs_with_a_fixed_layout() {
-        for (accepted, item) in [
-            (true, "struct A { a: u32 }"),
-            (true, "pub struct A(u32, pub u32);"),
-            (true, "#[repr(C)] struct A { a: u32 }"),
-            (true, "#[repr(C, align(64))] struct A { a: [u8; 64] }"),
-            (
-                true,
-                "#[repr(align(64))] #[repr(C)] struct A { a: [u8; 64] }",
-            ),
-            (true, "#[repr(transparent)] struct A(u32);"),
-            (false, "#[repr(packed)] struct A { a: u32 }"),
-            (false, "#[repr(C, packed(2))] struct A { a: u32 }"),
-            (false, "#[repr(Rust)] struct A { a: u32 }"),
-            (false, "#[repr(u8)] enum A { B }"),
-            (false, "union A { a: u32, b: f32 }"),
-            (false, "struct A;"),
-            (false, "struct A {}"),
-            (false, "struct A();"),
-            (false, "struct A<T> { a: T }"),
-            (false, "struct A<'a> { a: &'a u32 }"),
-            (false, "struct A<const N: usize> { a: [u8; N] }"),
-            (false, "struct A { #[cfg(unix)] a: u32 }"),
-            (false, "fn a() {}"),
+        for item in [
+            "struct A { a: u32 }",
+            "pub struct A(u32, pub u32);",
+            "#[repr(C)] struct A { a: u32 }",
+            "#[repr(C, align(64))] struct A { a: [u8; 64] }",
+            "#[repr(align(64))] #[repr(C)] struct A { a: [u8; 64] }",
+            "#[repr(transparent)] struct A(u32);",
         ] {
-            assert_eq!(expands("", item), accepted, "{item}");
+            assert!(expands("", item), "{item}");
+        }
+        for item in [
+            "#[repr(packed)] struct A { a: u32 }",
+            "#[repr(C, packed(2))] struct A { a: u32 }",
+            "#[repr(Rust)] struct A { a: u32 }",
+            "#[repr(u8)] enum A { B }",
+            "union A { a: u32, b: f32 }",
+            "struct A;",
+            "struct A {}",
+            "struct A();",
+            "struct A<T> { a: T }",
+            "struct A<'a> { a: &'a u32 }",
+            "struct A<const N: usize> { a: [u8; N] }",
+            "struct A { #[cfg(unix)] a: u32 }",
+            "fn a() {}",
+        ] {
+            assert!(!expands("", item), "{item}");
         }
     }
 
     #[test]
     fn accepts_only_the_crate_argument() {
-        for (accepted, arguments) in [
-            (true, ""),
-            (true, "crate = \"crate\""),
-            (true, "crate = \"::some::path\","),
-            (false, "crate"),
-            (false, "crate = 1"),
-            (false, "crate = \"\""),
-            (false, "crate = \"a b\""),
-            (false, "packed"),
-        ] {
-            assert_eq!(
-                expands(arguments, "struct A(u32);"),
-                accepted,
-                "{arguments}"
-            );
+        for accepted in ["", "crate = \"crate\"", "crate = \"::some::path\","] {
+            assert!(expands(accepted, "struct A(u32);"), "{accepted}");
+        }
+        let invalid_paths = ["crate", "crate = 1", "crate = \"\"", "crate = \"a b\""];
+        for rejected in invalid_paths.into_iter().chain(["packed"]) {
+            assert!(!expands(rejected, "struct A(u32);"), "{rejected}");
         }
     }
 

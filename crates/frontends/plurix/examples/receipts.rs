@@ -67,16 +67,9 @@ fn serve(paths: &Paths) -> Result<()> {
     Ok(PageServer::open(options)?.run()?)
 }
 
-/// Joins the cluster, retrying until the page server is reachable.
+/// Joins the cluster. `Station::join` retries until the page server is reachable.
 fn join(paths: &Paths) -> Result<Station> {
-    loop {
-        match Station::join(&paths.address()?, Options::default()) {
-            Err(error) if matches!(error.kind(), ErrorKind::Connect(_)) => {
-                thread::sleep(Duration::from_millis(5));
-            }
-            joined => return Ok(joined?),
-        }
-    }
+    Ok(Station::join(&paths.address()?, Options::default())?)
 }
 
 /// Makes payments and delivers their receipts until the worker is stopped or killed.
@@ -101,10 +94,8 @@ fn work(paths: &Paths) -> Result<()> {
 }
 
 fn pay_batch(station: &mut Station, is_last: bool) -> plurix::Result<()> {
-    for amount in 1..=if is_last { 0 } else { PAYMENTS_PER_DELIVERY } {
-        pay(station, amount)?;
-    }
-    Ok(())
+    let payments = if is_last { 0 } else { PAYMENTS_PER_DELIVERY };
+    (1..=payments).try_for_each(|amount| pay(station, amount).map(drop))
 }
 
 /// Transfers `amount`, increments the payment count and queues the receipt, all atomically.
@@ -140,18 +131,13 @@ fn supervise(seconds: u64) -> Result<()> {
     let mut kills = 0;
     for round in 0..rounds {
         thread::sleep(MIN_KILL_INTERVAL + Duration::from_millis(round * 37 % 50));
-        let (kills_server, kills_worker) = (round % 3 != 0, round % 3 != 1);
-        for (role, process) in [
-            kills_server.then_some(("serve", &mut server)),
-            kills_worker.then_some(("work", &mut worker)),
-        ]
-        .into_iter()
-        .flatten()
-        {
-            process.kill()?;
-            process.wait()?;
-            *process = start(role, dir.path())?;
-            kills += 1;
+        for (role, process, spared) in [("serve", &mut server, 0), ("work", &mut worker, 1)] {
+            if round % 3 != spared {
+                process.kill()?;
+                process.wait()?;
+                *process = start(role, dir.path())?;
+                kills += 1;
+            }
         }
     }
     fs::write(paths.stop_file(), "")?;
@@ -169,10 +155,8 @@ fn supervise(seconds: u64) -> Result<()> {
 }
 
 fn start(role: &str, dir: &Path) -> Result<Child> {
-    Ok(Command::new(env::current_exe()?)
-        .arg(role)
-        .arg(dir)
-        .spawn()?)
+    let mut command = Command::new(env::current_exe()?);
+    Ok(command.arg(role).arg(dir).spawn()?)
 }
 
 /// Checks that every payment has exactly one receipt, and returns the number of payments.

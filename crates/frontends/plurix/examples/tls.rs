@@ -73,9 +73,8 @@ fn measure(address: &Address, credentials: &Credentials) -> Result<[f64; 4]> {
     let mut single_pages = Vec::new();
     for _ in 0..MISSES / 250 {
         let more = writer.transaction(|tx| {
-            (0..250)
-                .map(|_| tx.alloc([7u8; PAGE]))
-                .collect::<Result<Vec<_>>>()
+            let pages = (0..250).map(|_| tx.alloc([7u8; PAGE]));
+            pages.collect::<Result<Vec<_>>>()
         })?;
         single_pages.extend(more);
     }
@@ -89,12 +88,8 @@ fn measure(address: &Address, credentials: &Credentials) -> Result<[f64; 4]> {
     let start = Instant::now();
     for slice in &chunks {
         let sum = reader.transaction(|tx| {
-            let slice = tx.get(*slice)?;
-            Ok(slice
-                .iter()
-                .step_by(PAGE)
-                .map(|byte| u64::from(*byte))
-                .sum::<u64>())
+            let samples = tx.get(*slice)?.iter().step_by(PAGE);
+            Ok(samples.map(|byte| u64::from(*byte)).sum::<u64>())
         })?;
         assert!(sum > 0);
     }
