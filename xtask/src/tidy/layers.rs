@@ -10,8 +10,9 @@ use crate::violation::Violation;
 const LIBRARY: &str = "crates/frontends/plurix/src/";
 
 /// The top-level modules, lowest first. Modules below `station` work with transactions only.
-const LAYERS: [&str; 15] = [
+const LAYERS: [&str; 16] = [
     "error",
+    "threading",
     "plain",
     "ptr",
     "platform",

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError, connect};
 use plurix_net::{Address, Connection, Credentials, MAX_TIMEOUT, NetError};
+use plurix_wire::PageNumber;
 pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
 use plurix_wire::message::PageRange;
 pub use plurix_wire::message::introspection::{
@@ -22,7 +23,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the status of the page server at `address`.
 pub fn status(address: &Address, credentials: impl Into<Credentials>) -> Result<Status> {
-    match send_request(address, credentials, &ToLeader::Status, RESPONSE_TIMEOUT)? {
+    request_status(address, credentials.into(), &ToLeader::Status)
+}
+
+/// Sends a request that the page server answers with its status.
+fn request_status(address: &Address, keys: Credentials, request: &ToLeader) -> Result<Status> {
+    match send_request(address, keys, request, RESPONSE_TIMEOUT)? {
         ToStation::Status(status) => Ok(*status),
         _ => Err(unexpected_response(address)),
     }
@@ -40,10 +46,7 @@ pub fn change_servers(
         address: server.to_string(),
         joins,
     };
-    match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
-        ToStation::Status(status) => Ok(*status),
-        _ => Err(unexpected_response(address)),
-    }
+    request_status(address, credentials.into(), &request)
 }
 
 /// Shuts down the page server at `address` gracefully, which also stops its stations. Returns after
@@ -83,12 +86,9 @@ pub fn conflicts(
     limit: u32,
     reset: bool,
 ) -> Result<Conflicts> {
-    let request = ToLeader::Query(Query::Conflicts { limit, reset });
-    match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
-        ToStation::QueryResponse(query_response) => match *query_response {
-            QueryResponse::Conflicts(conflicts) => Ok(conflicts),
-            _ => Err(unexpected_response(address)),
-        },
+    let query = Query::Conflicts { limit, reset };
+    match send_query(address, credentials.into(), query)? {
+        QueryResponse::Conflicts(conflicts) => Ok(conflicts),
         _ => Err(unexpected_response(address)),
     }
 }
@@ -101,15 +101,17 @@ pub fn page_holders(
     credentials: impl Into<Credentials>,
     ranges: &[(u32, u32)],
 ) -> Result<Vec<PageRangeInfo>> {
-    let ranges = ranges
-        .iter()
-        .map(|(first, count)| PageRange::new(plurix_wire::PageNumber(*first), *count));
-    let request = ToLeader::Query(Query::Pages(ranges.collect()));
-    match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
-        ToStation::QueryResponse(query_response) => match *query_response {
-            QueryResponse::Pages(ranges) => Ok(ranges),
-            _ => Err(unexpected_response(address)),
-        },
+    let range = |&(first, count): &(u32, u32)| PageRange::new(PageNumber(first), count);
+    let query = Query::Pages(ranges.iter().map(range).collect());
+    match send_query(address, credentials.into(), query)? {
+        QueryResponse::Pages(ranges) => Ok(ranges),
+        _ => Err(unexpected_response(address)),
+    }
+}
+
+fn send_query(address: &Address, keys: Credentials, query: Query) -> Result<QueryResponse> {
+    match send_request(address, keys, &ToLeader::Query(query), RESPONSE_TIMEOUT)? {
+        ToStation::QueryResponse(response) => Ok(*response),
         _ => Err(unexpected_response(address)),
     }
 }
@@ -132,9 +134,8 @@ fn send_request(
     let (mut connection, _) = connect(address, &client)?;
     // The timeout starts now, so that the time spent finding the leader does not count.
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
-    let keepalive = connection
-        .detect_host_failure(RESPONSE_TIMEOUT)
-        .map_err(NetError::Io);
+    let keepalive = connection.detect_host_failure(RESPONSE_TIMEOUT);
+    let keepalive = keepalive.map_err(NetError::Io);
     let response = keepalive.and_then(|()| exchange(&mut connection, message, deadline));
     let response = response.map_err(|source| {
         let address = address.clone();
@@ -176,10 +177,8 @@ pub(crate) fn wait_until<T>(
 }
 
 fn unexpected_response(address: &Address) -> crate::Error {
-    let source = NetError::Wire(plurix_wire::Error::Invalid(
-        "unexpected response to the request",
-    ));
-    let address = address.clone();
+    let invalid = plurix_wire::Error::Invalid("unexpected response to the request");
+    let (address, source) = (address.clone(), NetError::Wire(invalid));
     ConnectError::HandshakeFailed { address, source }.into()
 }
 
@@ -187,13 +186,12 @@ fn unexpected_response(address: &Address) -> crate::Error {
 mod tests {
     use super::*;
     use crate::Cluster;
+    use crate::test_support::{assert_error, run, stations};
 
     #[test]
     fn status_lists_connected_stations() {
-        let mut cluster = Cluster::local(2).unwrap();
-        cluster.stations()[0]
-            .transaction(|tx| tx.alloc(7u64))
-            .unwrap();
+        let ([station, _], cluster) = &mut stations();
+        run(station, |tx| tx.alloc(7u64));
         let status = status(cluster.address(), None).unwrap();
         assert_eq!(status.stations.len(), 2);
         assert!(status.stations.iter().all(|station| station.connected));
@@ -202,20 +200,12 @@ mod tests {
 
     #[test]
     fn status_includes_statistics_reported_by_stations() {
-        let mut cluster = Cluster::local(1).unwrap();
-        let address = cluster.address().clone();
-        let counter = cluster.stations()[0].transaction(|tx| tx.alloc(0u64));
-        let counter = counter.unwrap();
+        let ([station], cluster) = &mut stations();
+        let counter = run(station, |tx| tx.alloc(0u64));
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let reported = loop {
-            let station = &mut cluster.stations()[0];
-            station
-                .transaction(|tx| {
-                    *tx.get_mut(counter)? += 1;
-                    Ok(())
-                })
-                .unwrap();
-            let status = status(&address, None).unwrap();
+        let (station, numbers) = loop {
+            run(station, |tx| tx.get_mut(counter).map(|count| *count += 1));
+            let status = status(cluster.address(), None).unwrap();
             let [station] = status.stations.try_into().unwrap();
             match station.stats.clone() {
                 Some(numbers) if numbers.commits > 1 => break (station, numbers),
@@ -223,7 +213,6 @@ mod tests {
             }
             std::thread::sleep(Duration::from_millis(20));
         };
-        let (station, numbers) = reported;
         assert!(station.bytes_in > 0 && station.bytes_out > 0);
         assert!(["ring", "unix"].contains(&station.transport.as_str()));
         assert!(station.fetches >= numbers.misses && numbers.misses > 0);
@@ -231,35 +220,24 @@ mod tests {
         assert_eq!(numbers.misses, numbers.miss_latency.count());
         assert_eq!(numbers.cache_bytes, numbers.cache_pages * 4096);
         let ended = numbers.commits + numbers.reads + numbers.restarts;
-        assert!(
-            (ended..=ended + 1).contains(&numbers.attempts),
-            "{numbers:?}"
-        );
+        assert!(matches!(numbers.attempts - ended, 0 | 1), "{numbers:?}");
     }
 
     #[test]
     fn conflict_report_shows_bytes_written_by_each_station() {
-        let mut cluster = Cluster::local(2).unwrap();
+        let ([first, second], cluster) = &mut stations();
         let address = cluster.address().clone();
-        let [first, second]: &mut [_; 2] = cluster.stations().try_into().unwrap();
-        let pair = first.transaction(|tx| tx.alloc_slice_from(&[0u64, 0]));
-        let pair = pair.unwrap();
+        let pair = run(first, |tx| tx.alloc_slice_from(&[0u64, 0]));
         second.latest().unwrap();
         let mut attempts = 0;
-        second
-            .transaction(|tx| {
-                attempts += 1;
-                tx.get_mut(pair)?[1] = u64::MAX;
-                if attempts == 1 {
-                    let written = first.transaction(|tx| {
-                        tx.get_mut(pair)?[0] = u64::MAX;
-                        Ok(())
-                    });
-                    written?;
-                }
-                Ok(())
-            })
-            .unwrap();
+        run(second, |tx| {
+            attempts += 1;
+            tx.get_mut(pair)?[1] = u64::MAX;
+            if attempts == 1 {
+                run(first, |tx| tx.get_mut(pair).map(|pair| pair[0] = u64::MAX));
+            }
+            Ok(())
+        });
         assert_eq!(attempts, 2);
         let found = conflicts(&address, None, 10, true).unwrap();
         assert_eq!(found.rejected, 1);
@@ -268,10 +246,8 @@ mod tests {
         };
         let at = u64::from(line.page.0) * 4096 + u64::from(line.cache_line) * 64;
         assert_eq!(at, pair.offset() & !63);
-        assert_eq!(
-            (line.count, line.error, line.has_more_stations),
-            (1, 0, false)
-        );
+        assert_eq!((line.count, line.error), (1, 0));
+        assert!(!line.has_more_stations);
         let by = |number| *line.stations.iter().find(|s| s.station == number).unwrap();
         let shift = pair.offset() % 64;
         let (refused, wrote) = (by(second.number()), by(first.number()));
@@ -284,17 +260,13 @@ mod tests {
 
     #[test]
     fn page_holders_are_reported_and_oversized_query_fails() {
-        let mut cluster = Cluster::local(2).unwrap();
+        let ([station, _], cluster) = &mut stations();
         let address = cluster.address().clone();
-        let station = &mut cluster.stations()[0];
-        let value = station.transaction(|tx| tx.alloc(7u64)).unwrap();
-        let incarnation = station.incarnation();
+        let value = run(station, |tx| tx.alloc(7u64));
         let page = (value.offset() / 4096) as u32;
         let found = page_holders(&address, None, &[(page, 1), (page + 1000, 2)]).unwrap();
-        assert_eq!(
-            (found[0].holders.as_slice(), found[0].held_pages),
-            (&[incarnation][..], 1)
-        );
+        assert_eq!(found[0].holders, [station.incarnation()]);
+        assert_eq!(found[0].held_pages, 1);
         assert!(found[0].version > 0);
         assert_eq!(found[1], PageRangeInfo::default());
         assert!(page_holders(&address, None, &[(0, u32::MAX)]).is_err());
@@ -302,28 +274,18 @@ mod tests {
 
     #[test]
     fn checkpoint_includes_all_earlier_commits() {
-        let mut cluster = Cluster::local(1).unwrap();
-        let address = cluster.address().clone();
-        let write = |cluster: &mut Cluster| {
-            let written = cluster.stations()[0].transaction(|tx| tx.alloc(7u64));
-            written.unwrap();
-            status(&address, None).unwrap().commit
-        };
+        let ([station], cluster) = &mut stations();
+        let take_checkpoint = || checkpoint(cluster.address(), None, RESPONSE_TIMEOUT).unwrap();
         let mut numbers = Vec::new();
         for _ in 0..3 {
-            let commit = write(&mut cluster);
-            let checkpoint_status = checkpoint(&address, None, RESPONSE_TIMEOUT).unwrap();
-            assert_eq!(checkpoint_status.commit, commit);
-            assert!(
-                checkpoint_status.pages >= checkpoint_status.changed
-                    && checkpoint_status.changed > 0
-            );
+            run(station, |tx| tx.alloc(7u64));
+            let commit = status(cluster.address(), None).unwrap().commit;
+            let taken = take_checkpoint();
+            assert_eq!(taken.commit, commit);
+            assert!(taken.pages >= taken.changed && taken.changed > 0);
             // Without new commits, the same checkpoint is returned.
-            assert_eq!(
-                checkpoint(&address, None, RESPONSE_TIMEOUT).unwrap(),
-                checkpoint_status
-            );
-            numbers.push(checkpoint_status.id);
+            assert_eq!(take_checkpoint(), taken);
+            numbers.push(taken.id);
         }
         assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
     }
@@ -334,9 +296,6 @@ mod tests {
         let address = cluster.address().clone();
         shutdown(&address, None).unwrap();
         cluster.stop().unwrap();
-        assert!(matches!(
-            status(&address, None).unwrap_err().kind(),
-            ErrorKind::Connect(_)
-        ));
+        assert_error!(status(&address, None), ErrorKind::Connect(_));
     }
 }

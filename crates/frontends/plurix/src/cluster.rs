@@ -13,6 +13,7 @@ use plurix_server::{
 use crate::error::{ErrorKind, Result};
 use crate::session::Options;
 use crate::station::Station;
+use crate::threading::spawn_named;
 
 /// A page server that runs on a thread of this process, together with its stations.
 ///
@@ -82,11 +83,7 @@ impl Cluster {
 
     /// Starts the page server thread and joins the stations.
     pub fn start(options: ClusterOptions) -> Result<Self> {
-        let ClusterOptions {
-            stations,
-            station,
-            mut server,
-        } = options;
+        let mut server = options.server;
         let mut temporary = None;
         if server.dir.as_os_str().is_empty() {
             let temp_dir = TemporaryDir::new().map_err(ErrorKind::system)?;
@@ -97,20 +94,17 @@ impl Cluster {
         let server = PageServer::open(server).map_err(ErrorKind::system)?;
         let address = server.addresses().remove(0);
         let (started, stop) = (server.startup_info().clone(), server.stop_handle());
-        let thread = std::thread::Builder::new()
-            .name("plurix-page-server".to_owned())
-            .spawn(move || server.run())
-            .map_err(ErrorKind::system)?;
+        let thread = spawn_named("plurix-page-server", move || server.run())?;
         let mut cluster = Self {
-            stations: Vec::with_capacity(stations),
+            stations: Vec::with_capacity(options.stations),
             address,
             started,
-            options: station,
+            options: options.station,
             stop,
             server: Some(thread),
             _temporary: temporary,
         };
-        for _ in 0..stations {
+        for _ in 0..options.stations {
             let station = cluster.join()?;
             cluster.stations.push(station);
         }

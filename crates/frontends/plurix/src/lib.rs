@@ -69,6 +69,10 @@ mod session;
 mod station;
 pub mod task;
 pub mod team;
+#[cfg(test)]
+#[path = "../tests/common/mod.rs"]
+mod test_support;
+mod threading;
 mod transaction;
 
 pub use admin::{

@@ -45,17 +45,15 @@ pub trait Platform: fmt::Debug + Send {
         cluster: Option<ClusterId>,
     ) -> Result<(Box<dyn Link>, ClusterId), ConnectError>;
 
-    /// Returns a connection to a follower of `cluster` once one is available. Never blocks.
-    fn connect_follower(&mut self, cluster: ClusterId) -> Option<Box<dyn Link>> {
-        let _ = cluster;
+    /// Returns a connection to a follower of the cluster once one is available. Never blocks.
+    fn connect_follower(&mut self, _cluster: ClusterId) -> Option<Box<dyn Link>> {
         None
     }
 
-    /// Starts to connect to the current leader of `cluster` without blocking. The channel delivers
-    /// the connection, or is closed if the attempt fails. Returns `None` if a second connection
-    /// cannot work better than the existing one.
-    fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
-        let _ = cluster;
+    /// Starts to connect to the current leader of the cluster without blocking. The channel
+    /// delivers the connection, or is closed if the attempt fails. Returns `None` if a second
+    /// connection cannot work better than the existing one.
+    fn find_leader(&mut self, _cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
         None
     }
 
@@ -135,14 +133,9 @@ impl Service {
 
     /// Time until the next poll.
     pub(crate) fn period(&self) -> Duration {
-        let has_dirty_pages = self
-            .0
-            .upgrade()
-            .is_some_and(|session| session.has_dirty_pages());
-        if has_dirty_pages {
-            RECALL_PERIOD
-        } else {
-            SERVICE_PERIOD
+        match self.0.upgrade() {
+            Some(session) if session.has_dirty_pages() => RECALL_PERIOD,
+            _ => SERVICE_PERIOD,
         }
     }
 }

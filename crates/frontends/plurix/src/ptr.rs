@@ -85,10 +85,8 @@ impl<T: Plain> Ptr<[T]> {
             return None;
         }
         let start = (range.start as u64).checked_mul(size_of::<T>() as u64)?;
-        Some(Self::slice_at(
-            self.0[0].checked_add(start)?,
-            range.len() as u64,
-        ))
+        let offset = self.0[0].checked_add(start)?;
+        Some(Self::slice_at(offset, range.len() as u64))
     }
 }
 

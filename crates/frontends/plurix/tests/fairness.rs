@@ -2,18 +2,16 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod common;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use plurix::{Cluster, ClusterOptions, Error, ErrorKind, Ptr, Station};
+use plurix::{Cluster, ClusterOptions, Error, ErrorKind, Station};
 
-/// Offset of a heap page that is unused, because these tests do not allocate.
-const BASE: u64 = 1 << 34;
+use common::{in_parallel, increment, read, run, stations, word};
+
 const CACHE_LINES: u64 = 256;
-
-fn word(line: u64) -> Ptr<u64> {
-    Ptr::at(BASE + line * 64)
-}
 
 /// Increments a word in every cache line, in one transaction that takes a few milliseconds.
 fn increment_all(station: &mut Station) -> Result<u64, Error> {
@@ -39,31 +37,19 @@ fn with_short_writers<R: Send>(
         unreachable!()
     };
     std::thread::scope(|scope| {
-        let quick: Vec<_> = quick
-            .iter_mut()
-            .enumerate()
-            .map(|(index, station)| {
-                let done = &done;
-                scope.spawn(move || {
-                    let mut line = index as u64;
-                    let mut count = 0;
-                    while !done.load(Ordering::Relaxed) {
-                        line = (line * 31 + 7) % CACHE_LINES;
-                        let add = station.transaction(|tx| {
-                            *tx.get_mut(word(line))? += 1;
-                            Ok(())
-                        });
-                        add.unwrap();
-                        count += 1;
-                    }
-                    count
-                })
-            })
-            .collect();
+        let write_until_done = |mut line: u64, station: &mut Station| {
+            let mut count = 0;
+            while !done.load(Ordering::Relaxed) {
+                line = (line * 31 + 7) % CACHE_LINES;
+                run(station, |tx| increment(tx, word(line)));
+                count += 1;
+            }
+            count
+        };
+        let counts = scope.spawn(move || in_parallel(quick, write_until_done));
         let result = work(slow);
         done.store(true, Ordering::Relaxed);
-        let count = quick.into_iter().map(|it| it.join().unwrap()).sum();
-        (result, count)
+        (result, counts.join().unwrap().iter().sum())
     })
 }
 
@@ -78,19 +64,8 @@ fn long_writer_is_not_starved_by_short_writers() {
     });
     assert!(changed >= 5);
     let station = &mut cluster.stations()[0];
-    station.latest().unwrap();
-    let sum = station.transaction(|tx| {
-        let mut sum = 0;
-        for line in 0..CACHE_LINES {
-            sum += *tx.get(word(line))?;
-        }
-        Ok(sum)
-    });
-    assert_eq!(
-        sum.unwrap(),
-        5 * CACHE_LINES + quick,
-        "an increment was lost"
-    );
+    let sum: u64 = (0..CACHE_LINES).map(|line| read(station, word(line))).sum();
+    assert_eq!(sum, 5 * CACHE_LINES + quick, "an increment was lost");
 }
 
 #[test]
@@ -100,28 +75,18 @@ fn transaction_exceeding_token_max_fails() {
     let mut cluster = Cluster::start(options).unwrap();
     let (result, quick) = with_short_writers(&mut cluster, increment_all);
     let error = result.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::TooLong { tries: 4, .. }),
-        "{error}"
-    );
+    assert!(matches!(error.kind(), ErrorKind::TooLong { tries: 4, .. }));
     assert!(error.to_string().contains("--token-max"), "{error}");
     assert!(quick > 0);
 }
 
 #[test]
 fn concurrent_long_writers_all_finish() {
-    let mut cluster = Cluster::local(3).unwrap();
-    std::thread::scope(|scope| {
-        for station in cluster.stations() {
-            scope.spawn(|| {
-                for _ in 0..5 {
-                    increment_all(station).unwrap();
-                }
-            });
+    let (all, _) = &mut stations::<3>();
+    in_parallel(all, |_, station| {
+        for _ in 0..5 {
+            increment_all(station).unwrap();
         }
     });
-    let station = &mut cluster.stations()[0];
-    station.latest().unwrap();
-    let value = station.transaction(|tx| tx.get(word(0)).copied());
-    assert_eq!(value.unwrap(), 15);
+    assert_eq!(read(&mut all[0], word(0)), 15);
 }

@@ -3,10 +3,14 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod common;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use plurix::{Cluster, Ptr};
+use plurix::Ptr;
+
+use common::{next_random, run, stations};
 
 const HEAP_BYTES: u64 = 256 << 20;
 const BASE: u64 = 1 << 34;
@@ -19,15 +23,11 @@ fn block(index: u64) -> Ptr<[u64]> {
 
 #[test]
 fn long_reader_does_not_restart_under_concurrent_writes() {
-    let mut cluster = Cluster::local(3).unwrap();
-    let [reader, writers @ ..] = cluster.stations() else {
-        unreachable!()
-    };
+    let ([reader, writers @ ..], _) = &mut stations::<3>();
     let blocks = HEAP_BYTES / BLOCK;
     for index in 0..blocks {
         let full = vec![1; WORDS as usize];
-        let filled = writers[0].transaction(|tx| tx.set_slice(block(index), &full));
-        filled.unwrap();
+        run(&mut writers[0], |tx| tx.set_slice(block(index), &full));
     }
     reader.latest().unwrap();
     let before = reader.statistics().restarts;
@@ -36,24 +36,19 @@ fn long_reader_does_not_restart_under_concurrent_writes() {
         for (seed, station) in writers.iter_mut().enumerate() {
             let (done, commits) = (&done, &commits);
             scope.spawn(move || {
-                let mut random = seed as u64 * 77 + 1;
+                let mut state = seed as u64 * 77 + 1;
                 while !done.load(Ordering::Relaxed) {
-                    random = random
-                        .wrapping_mul(6_364_136_223_846_793_005)
-                        .wrapping_add(1);
+                    let random = next_random(&mut state);
                     let (from, to) = (random >> 33, random >> 13);
-                    let word = |at: u64| Ptr::<u64>::at(BASE + at % (HEAP_BYTES / 8) * 8);
-                    let moved = station.transaction(|tx| {
-                        if word(from) == word(to) {
-                            return Ok(());
-                        }
-                        let source = tx.get_mut(word(from))?;
-                        *source = source.wrapping_sub(1);
-                        let target = tx.get_mut(word(to))?;
-                        *target = target.wrapping_add(1);
+                    let slot = |at: u64| Ptr::<u64>::at(BASE + at % (HEAP_BYTES / 8) * 8);
+                    if slot(from) == slot(to) {
+                        continue;
+                    }
+                    run(station, |tx| {
+                        let [source, target] = tx.get_many_mut([slot(from), slot(to)])?;
+                        (*source, *target) = (source.wrapping_sub(1), target.wrapping_add(1));
                         Ok(())
                     });
-                    moved.unwrap();
                     commits.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -61,10 +56,8 @@ fn long_reader_does_not_restart_under_concurrent_writes() {
         let sum = reader.transaction(|tx| {
             let mut sum = 0u64;
             for index in 0..blocks {
-                sum = tx
-                    .get(block(index))?
-                    .iter()
-                    .fold(sum, |sum, word| sum.wrapping_add(*word));
+                let words = tx.get(block(index))?.iter();
+                sum = words.fold(sum, |sum, word| sum.wrapping_add(*word));
                 std::thread::sleep(Duration::from_millis(8));
             }
             Ok(sum)

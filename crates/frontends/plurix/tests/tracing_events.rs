@@ -2,118 +2,92 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+mod common;
 
-use plurix::{Cluster, Ptr};
+use plurix::team::{self, Consistency, Phase, Program, RegionOptions, Setup, TeamOptions, Worker};
+use plurix::{Result, Station, Transaction};
 use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
-/// Offset of a cache line that is unused, because these tests do not allocate.
-const WORD: u64 = 1 << 34;
-
-/// In-memory buffer for the subscriber's output.
-#[derive(Debug, Clone, Default)]
-struct Captured(Arc<Mutex<Vec<u8>>>);
-
-impl Captured {
-    /// Returns the output lines that contain `needle`.
-    fn lines(&self, needle: &str) -> Vec<String> {
-        let bytes = self.0.lock().unwrap().clone();
-        let text = String::from_utf8(bytes).unwrap();
-        let lines = text.lines().filter(|line| line.contains(needle));
-        lines.map(str::to_owned).collect()
-    }
-}
-
-impl io::Write for Captured {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut traced = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        traced.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl<'a> MakeWriter<'a> for Captured {
-    type Writer = Self;
-
-    fn make_writer(&'a self) -> Self {
-        self.clone()
-    }
-}
+use common::{increment, run, stations, word};
 
 /// Runs `body` and returns the tracing output of the current thread.
-fn capture(body: impl FnOnce()) -> Captured {
-    let traced = Captured::default();
+fn capture(body: impl FnOnce()) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::DEBUG)
         .with_span_events(FmtSpan::CLOSE)
         .with_ansi(false)
-        .with_writer(traced.clone())
+        .with_writer(file.reopen().unwrap())
         .finish();
     tracing::subscriber::with_default(subscriber, body);
-    traced
+    std::fs::read_to_string(file).unwrap()
+}
+
+/// Returns a transaction that increments a word. Its first attempt conflicts with `other`, which
+/// sets the word to 5.
+fn conflict_once(mut other: Station) -> impl FnMut(&mut Transaction<'_>) -> Result<u64> {
+    let mut is_first = true;
+    move |tx| {
+        let number = increment(tx, word(0))?;
+        if std::mem::take(&mut is_first) {
+            run(&mut other, |tx| tx.set(word(0), 5));
+        }
+        Ok(number)
+    }
 }
 
 #[test]
 fn each_attempt_is_a_span_with_its_outcome() {
-    let mut cluster = Cluster::local(2).unwrap();
-    let [first, second] = cluster.stations() else {
-        panic!("expected two stations")
-    };
-    let word = Ptr::<u64>::at(WORD);
-    let traced = capture(|| {
-        let mut is_first = true;
-        let counted = first.transaction(|tx| {
-            let number = *tx.get(word)?;
-            if std::mem::take(&mut is_first) {
-                second.transaction(|tx| tx.set(word, 5)).unwrap();
-            }
-            tx.set(word, number + 1)?;
-            Ok(number + 1)
-        });
-        assert_eq!(counted.unwrap(), 6);
-    });
-    let attempts = traced.lines("plurix::transaction: close");
+    let ([station], cluster) = &mut stations();
+    let body = conflict_once(cluster.join().unwrap());
+    let traced = capture(|| assert_eq!(run(station, body), 6));
+    let is_attempt = |line: &&str| line.contains("plurix::transaction: close");
+    let attempts: Vec<_> = traced.lines().filter(is_attempt).collect();
     // The other station's transaction is nested in the first attempt, so its span closes first.
     let outcomes = ["done", "conflict", "done"];
     assert_eq!(attempts.len(), outcomes.len(), "{attempts:?}");
     for (attempt, outcome) in attempts.iter().zip(outcomes) {
-        assert!(
-            attempt.contains(&format!("outcome=\"{outcome}\"")),
-            "{attempt}"
-        );
+        let field = format!("outcome=\"{outcome}\"");
+        assert!(attempt.contains(&field), "{attempt}");
         assert_eq!(attempt.contains("commit="), outcome == "done", "{attempt}");
     }
 }
 
 #[test]
 fn pipeline_retry_emits_an_event() {
-    let mut cluster = Cluster::local(1).unwrap();
-    let mut other = cluster.join().unwrap();
-    let station = &mut cluster.stations()[0];
-    let word = Ptr::<u64>::at(WORD);
-    let mut is_first = true;
+    let ([station], cluster) = &mut stations();
+    let body = conflict_once(cluster.join().unwrap());
+    let traced = capture(|| assert_eq!(station.submit(body).wait(station).unwrap(), 6));
+    // The submission is settled once with a conflict, and once with a commit.
+    assert_eq!(traced.matches("settled").count(), 2, "{traced}");
+    assert_eq!(traced.matches("requeued").count(), 1, "{traced}");
+}
+
+/// Allocates a region of the given model, and returns whether the team shares host memory.
+struct SharesMemory(Consistency);
+
+impl Program for SharesMemory {
+    type Data = team::Region<u64>;
+    type Output = bool;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Self::Data> {
+        setup.region_with(1, &RegionOptions::default().consistency(self.0))
+    }
+
+    fn phase(&self, worker: &mut Worker<'_>, _: &Self::Data, _: u64) -> Result<Phase<bool>> {
+        Ok(Phase::Done(worker.shares_host_memory()))
+    }
+}
+
+#[test]
+fn team_that_cannot_share_host_memory_warns_with_the_reason() {
+    let ([station], _) = &mut stations();
+    let mut options = TeamOptions::new("shared");
+    options.share_host_memory = true;
     let traced = capture(|| {
-        let commit = station.submit(move |tx| {
-            let number = *tx.get(word)?;
-            if std::mem::take(&mut is_first) {
-                other.transaction(|tx| tx.set(word, 5)).unwrap();
-            }
-            tx.set(word, number + 1)?;
-            Ok(number + 1)
-        });
-        assert_eq!(commit.wait(station).unwrap(), 6);
+        let report = station.run_team(&options, &SharesMemory(Consistency::Sequential));
+        assert_eq!(report.unwrap().outputs, [false]);
     });
-    assert_eq!(
-        traced.lines("settled").len(),
-        2,
-        "one conflict, then one commit"
-    );
-    assert_eq!(traced.lines("requeued").len(), 1);
+    assert!(traced.contains("because a region is seq"), "{traced}");
 }

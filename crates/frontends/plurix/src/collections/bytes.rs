@@ -5,8 +5,10 @@
 //!   fingerprint │ at │ capacity │ length ────► H e l l o . . .
 //! ```
 
+use zerocopy::FromZeros as _;
+
 use super::{check_fingerprint, handle};
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt_if};
 use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -83,12 +85,8 @@ macro_rules! contents {
         impl $name {
             /// Creates an empty buffer.
             pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
-                let header = Header {
-                    fingerprint: Self::FINGERPRINT,
-                    at: 0,
-                    capacity: 0,
-                    length: 0,
-                };
+                let mut header = Header::new_zeroed();
+                header.fingerprint = Self::FINGERPRINT;
                 Self::make(tx, header)
             }
 
@@ -179,9 +177,8 @@ impl HeapBytes {
 impl HeapString {
     /// Returns the contents.
     pub fn as_str<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t str> {
-        std::str::from_utf8(self.header(tx)?.read(tx)?)
-            .ok()
-            .or_corrupt(LABEL)
+        let bytes = self.header(tx)?.read(tx)?;
+        std::str::from_utf8(bytes).ok().or_corrupt(LABEL)
     }
 
     /// Appends `text`.
@@ -192,9 +189,7 @@ impl HeapString {
 
 impl Header {
     fn contents(&self) -> Result<Ptr<[u8]>> {
-        if self.length > self.capacity {
-            return Err(corrupt(LABEL));
-        }
+        corrupt_if(self.length > self.capacity, LABEL)?;
         Ok(Ptr::slice_at(self.at, self.length))
     }
 

@@ -51,8 +51,7 @@ impl Counter {
 
     /// Adds `delta`, wrapping on overflow.
     pub fn add(self, tx: &mut Transaction<'_>, delta: i64) -> Result<()> {
-        let stripes = self.stripes(tx)?;
-        striped_sum::add(tx, stripes, delta)
+        striped_sum::add(tx, self.stripes(tx)?, delta)
     }
 
     /// Returns the current value.
@@ -62,14 +61,12 @@ impl Counter {
 
     /// Resets the counter to zero. Conflicts with every concurrent [`add`](Self::add).
     pub fn reset(self, tx: &mut Transaction<'_>) -> Result<()> {
-        let stripes = self.stripes(tx)?;
-        striped_sum::reset(tx, stripes)
+        striped_sum::reset(tx, self.stripes(tx)?)
     }
 
     /// Frees the counter.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
-        let stripes = self.stripes(tx)?;
-        striped_sum::destroy(tx, stripes)?;
+        striped_sum::destroy(tx, self.stripes(tx)?)?;
         tx.get_mut(self.inner())?.fingerprint = 0;
         tx.free(self.inner())
     }

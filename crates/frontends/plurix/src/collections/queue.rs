@@ -134,11 +134,8 @@ impl<T: Plain> HeapQueue<T> {
 
     /// Appends `value`.
     pub fn push(self, tx: &mut Transaction<'_>, value: T) -> Result<()> {
-        let End {
-            mut segment,
-            position,
-            ..
-        } = self.end(tx, self.tail())?;
+        let tail = self.end(tx, self.tail())?;
+        let (mut segment, position) = (tail.segment, tail.position);
         if position > 0 && position.is_multiple_of(Self::SLOTS) {
             let new_segment = blocks::allocate_zeroed(tx, Self::BYTES)?;
             tx.set(Ptr::at(segment), new_segment).or_corrupt(LABEL)?;
@@ -231,10 +228,9 @@ impl<T: Plain> HeapQueue<T> {
     /// Removes and returns up to `max_count` elements, in order.
     pub fn drain(self, tx: &mut Transaction<'_>, max_count: usize) -> Result<Vec<T>> {
         let mut values = Vec::new();
-        while values.len() < max_count {
-            let Some(value) = self.pop(tx)? else {
-                break;
-            };
+        while values.len() < max_count
+            && let Some(value) = self.pop(tx)?
+        {
             values.push(value);
         }
         Ok(values)
@@ -309,11 +305,11 @@ impl<T: Plain> HeapQueue<T> {
         tx.free(self.inner()).or_corrupt(LABEL)
     }
 
-    /// Returns the slot of element `position` if it is filled. The slot is in `segment` or is the
-    /// first one of the next segment.
+    /// Returns the slot of element `position` if it is filled. The slot is in the segment `start`,
+    /// or is the first one of the next segment.
     #[inline]
-    fn find(tx: &Transaction<'_>, segment: u64, position: u64) -> Result<Option<FilledSlot<T>>> {
-        let mut segment = segment;
+    fn find(tx: &Transaction<'_>, start: u64, position: u64) -> Result<Option<FilledSlot<T>>> {
+        let mut segment = start;
         if position > 0 && position.is_multiple_of(Self::SLOTS) {
             segment = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(LABEL)?;
             if segment == 0 {

@@ -59,9 +59,8 @@ impl HeapStr {
 
     /// Returns the contents after validating them as UTF-8.
     pub fn as_str<'t>(&self, tx: &'t Transaction<'_>) -> Result<&'t str> {
-        std::str::from_utf8(self.as_bytes(tx)?)
-            .ok()
-            .or_corrupt(LABEL)
+        let bytes = self.as_bytes(tx)?;
+        std::str::from_utf8(bytes).ok().or_corrupt(LABEL)
     }
 
     /// Frees the string.

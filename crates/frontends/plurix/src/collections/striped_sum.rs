@@ -10,6 +10,8 @@
 //!
 //! Arenas are assigned to stations in ascending order, so up to eight stations need only one group.
 
+use zerocopy::FromZeros as _;
+
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain;
 use crate::ptr::Ptr;
@@ -41,28 +43,13 @@ pub(super) struct Stripe {
 const LABEL: &str = "counter";
 
 impl Stripes {
-    pub(super) const NONE: Self = Self {
-        groups: [Ptr::at(0); STRIPES / STRIPES_PER_GROUP],
-    };
-
     /// Creates a zero sum. This station's group is allocated eagerly, so that the first `add` does
     /// not cause a conflict.
     pub(super) fn create(tx: &mut Transaction<'_>) -> Result<Self> {
-        let mut stripes = Self::NONE;
-        stripes.groups[tx.start.arena % STRIPES / STRIPES_PER_GROUP] = Group::create(tx)?;
+        let mut stripes = Self::new_zeroed();
+        let own = tx.start.arena % STRIPES / STRIPES_PER_GROUP;
+        stripes.groups[own] = tx.alloc(Group::new_zeroed())?;
         Ok(stripes)
-    }
-}
-
-impl Group {
-    fn create(tx: &mut Transaction<'_>) -> Result<Ptr<Self>> {
-        let stripe = Stripe {
-            sum: 0,
-            _unused: [0; 7],
-        };
-        tx.alloc(Self {
-            stripes: [stripe; STRIPES_PER_GROUP],
-        })
     }
 }
 
@@ -72,7 +59,7 @@ pub(super) fn add(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>, delta: i64) -
     let at = stripe / STRIPES_PER_GROUP;
     let mut group = tx.get(stripes)?.groups[at];
     if group.is_null() {
-        group = Group::create(tx)?;
+        group = tx.alloc(Group::new_zeroed())?;
         tx.get_mut(stripes)?.groups[at] = group;
     }
     let sum = tx.get_mut(stripe_at(group, stripe % STRIPES_PER_GROUP));
@@ -84,10 +71,7 @@ pub(super) fn add(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>, delta: i64) -
 /// Returns the wrapping sum of all stripes.
 pub(super) fn sum(tx: &Transaction<'_>, stripes: Ptr<Stripes>) -> Result<i64> {
     let mut sum = 0i64;
-    for group in tx.get(stripes)?.groups {
-        if group.is_null() {
-            continue;
-        }
+    for group in groups(tx, stripes)? {
         let group = tx.get(group).or_corrupt(LABEL)?;
         let stripes = group.stripes.iter();
         sum = stripes.fold(sum, |sum, stripe| sum.wrapping_add(stripe.sum));
@@ -97,12 +81,8 @@ pub(super) fn sum(tx: &Transaction<'_>, stripes: Ptr<Stripes>) -> Result<i64> {
 
 /// Resets all stripes to zero.
 pub(super) fn reset(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<()> {
-    for group in tx.get(stripes)?.groups {
-        for stripe in 0..if group.is_null() {
-            0
-        } else {
-            STRIPES_PER_GROUP
-        } {
+    for group in groups(tx, stripes)? {
+        for stripe in 0..STRIPES_PER_GROUP {
             let stripe = tx.get_mut(stripe_at(group, stripe));
             stripe.or_corrupt(LABEL)?.sum = 0;
         }
@@ -112,12 +92,16 @@ pub(super) fn reset(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<(
 
 /// Frees the groups, but not the [`Stripes`] table itself.
 pub(super) fn destroy(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<()> {
-    for group in tx.get(stripes)?.groups {
-        if !group.is_null() {
-            tx.free(group).or_corrupt(LABEL)?;
-        }
-    }
-    Ok(())
+    groups(tx, stripes)?.try_for_each(|group| tx.free(group).or_corrupt(LABEL))
+}
+
+/// Returns the groups that have been allocated.
+fn groups(
+    tx: &Transaction<'_>,
+    stripes: Ptr<Stripes>,
+) -> Result<impl Iterator<Item = Ptr<Group>> + use<>> {
+    let groups = tx.get(stripes)?.groups;
+    Ok(groups.into_iter().filter(|group| !group.is_null()))
 }
 
 fn stripe_at(group: Ptr<Group>, index: usize) -> Ptr<Stripe> {

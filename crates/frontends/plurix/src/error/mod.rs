@@ -392,6 +392,15 @@ pub(crate) fn corrupt(what: &'static str) -> Error {
     ErrorKind::Corrupt { what }.into()
 }
 
+/// Fails with the error for an inconsistency in the structure `what` if `is_corrupt` holds.
+#[inline]
+pub(crate) fn corrupt_if(is_corrupt: bool, what: &'static str) -> Result<()> {
+    if is_corrupt {
+        return Err(corrupt(what));
+    }
+    Ok(())
+}
+
 impl From<AccessError> for ErrorKind {
     fn from(error: AccessError) -> Self {
         match error {

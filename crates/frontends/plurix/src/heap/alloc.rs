@@ -5,7 +5,7 @@ use plurix_wire::PAGE_BYTES;
 use super::Allocator;
 use super::buddy::{Extent, PageEntry, offset_of, state};
 use super::size_classes::{AllocRequest, CLASS_BYTES, SLAB_HEADER_BYTES, capacity};
-use crate::error::{ErrorKind, Result, corrupt};
+use crate::error::{ErrorKind, Result, corrupt_if};
 use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::transaction::Transaction;
@@ -83,9 +83,6 @@ impl Transaction<'_> {
 
     /// Allocates a copy of `values` in the heap.
     pub fn alloc_slice_from<T: Plain>(&mut self, values: &[T]) -> Result<Ptr<[T]>> {
-        if values.is_empty() {
-            return Ok(empty_slice());
-        }
         let ptr = self.alloc_slice_uninit(values.len())?;
         self.set_slice(ptr, values)?;
         Ok(ptr)
@@ -170,9 +167,7 @@ impl Allocator<'_, '_> {
             if entry.state != state::EXTENT || !whole {
                 return Ok(false);
             }
-            if !self.geometry.contains(u64::from(page), pages) {
-                return Err(corrupt("page map"));
-            }
+            corrupt_if(!self.geometry.contains(u64::from(page), pages), "page map")?;
             self.free_pages(page, entry.pages)?;
             (true, offset_of(entry.pages) as i64)
         };

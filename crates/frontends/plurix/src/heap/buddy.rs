@@ -22,7 +22,7 @@ use plurix_wire::PAGE_BYTES;
 use super::Allocator;
 use super::dirty_range::DirtyRange;
 use super::layout::{FREE_LIST_STRIDE, FREE_LISTS, PAGE_ENTRY_BYTES, PAGE_MAP};
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt, corrupt_if};
 use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -142,9 +142,7 @@ impl Allocator<'_, '_> {
 
     #[inline]
     fn entry_ptr(&self, page: u32) -> Result<Ptr<PageEntry>> {
-        if !self.geometry.contains(u64::from(page), 1) {
-            return Err(corrupt("list of pages"));
-        }
+        corrupt_if(!self.geometry.contains(u64::from(page), 1), "list of pages")?;
         Ok(entry_at(page))
     }
 
@@ -199,43 +197,36 @@ impl Allocator<'_, '_> {
 
     /// Removes a block from its free list and returns its dirty range.
     fn unlink(&mut self, page: u32, order: u32) -> Result<DirtyRange> {
-        let corrupt_list = || corrupt("list of free pages");
+        let what = "list of free pages";
         let pages = 1u32 << order;
         let entry = *self.entry(page)?;
         let is_in_bounds = self.geometry.contains(u64::from(page), u64::from(pages));
-        if !entry.is_free(order) || !is_in_bounds || !page.is_multiple_of(pages) {
-            return Err(corrupt_list());
-        }
+        corrupt_if(!entry.is_free(order) || !is_in_bounds, what)?;
+        corrupt_if(!page.is_multiple_of(pages), what)?;
         let dirty = dirty_range_of(self.tx, page, order)?;
         if entry.next != 0 {
             let next = self.entry_mut(entry.next)?;
-            if !next.is_free(order) || next.previous != page {
-                return Err(corrupt_list());
-            }
+            corrupt_if(!next.is_free(order) || next.previous != page, what)?;
             next.previous = entry.previous;
         }
         if entry.previous != 0 {
             let previous = self.entry_mut(entry.previous)?;
-            if !previous.is_free(order) || previous.next != page {
-                return Err(corrupt_list());
-            }
+            corrupt_if(!previous.is_free(order) || previous.next != page, what)?;
             previous.next = entry.next;
         }
         let list = self.tx.get_mut(free_list(order))?;
         if entry.previous == 0 {
-            if list.first != page {
-                return Err(corrupt_list());
-            }
+            corrupt_if(list.first != page, what)?;
             list.first = entry.next;
         }
-        list.count = list.count.checked_sub(1).or_corrupt("list of free pages")?;
+        list.count = list.count.checked_sub(1).or_corrupt(what)?;
         self.set_dirty_range(page, order, DirtyRange::NONE)?;
         *self.entry_mut(page)? = PageEntry::default();
         Ok(dirty)
     }
 
-    /// Stores the dirty range of the free block of `order` at `page`. Both entries are in the same
-    /// cache line.
+    /// Stores the dirty range of the free block of `order` at `page`, in the page map entries of
+    /// the block's first two pages. Those entries share a cache line.
     pub(super) fn set_dirty_range(
         &mut self,
         page: u32,
@@ -257,11 +248,8 @@ pub(super) fn dirty_range_of(tx: &Transaction<'_>, page: u32, order: u32) -> Res
         0 => 0,
         _ => tx.get(entry_at(page + 1))?.pages,
     };
-    if from <= to && to <= 1 << order {
-        Ok(DirtyRange { from, to })
-    } else {
-        Err(corrupt("list of free pages"))
-    }
+    corrupt_if(from > to || to > 1 << order, "list of free pages")?;
+    Ok(DirtyRange { from, to })
 }
 
 impl PageEntry {

@@ -10,7 +10,7 @@ use super::roots;
 use super::size_classes::{CLASS_BYTES, CLASSES, capacity};
 use super::slab::{Slab, idle, partial};
 use super::usage::{Usage, usage};
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt, corrupt_if};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -73,9 +73,7 @@ impl Inventory {
         while page < geometry.end {
             let entry = *tx.get(entry_at(page as u32))?;
             let pages = inventory.add(tx, page as u32, &entry)?;
-            if !geometry.contains(page, pages) {
-                return Err(corrupt("page map"));
-            }
+            corrupt_if(!geometry.contains(page, pages), "page map")?;
             page += pages;
         }
         Ok(inventory)
@@ -131,17 +129,13 @@ impl Inventory {
         let (arena, class) = (arena_of(entry)?, usize::from(entry.kind));
         let slab = tx.get(slab_at(page))?;
         let is_consistent = usize::from(slab.class) == class && usize::from(slab.arena) == arena;
-        if class >= CLASSES || !is_consistent {
-            return Err(corrupt("slab"));
-        }
+        corrupt_if(class >= CLASSES || !is_consistent, "slab")?;
         let used: u32 = slab.bitmap.iter().map(|word| word.count_ones()).sum();
         let last = slab.bitmap.iter().rposition(|&word| word != 0);
         let end = last.map_or(0, |word| {
             word * 64 + 64 - slab.bitmap[word].leading_zeros() as usize
         });
-        if used != slab.used || end > capacity(class) {
-            return Err(corrupt("slab"));
-        }
+        corrupt_if(used != slab.used || end > capacity(class), "slab")?;
         self.slabs += 1;
         self.blocks += u64::from(used);
         self.bytes += u64::from(used) * u64::from(CLASS_BYTES[class]);
@@ -166,9 +160,7 @@ impl Inventory {
                 let is_valid = entry.previous == previous && free.len() <= self.free.len();
                 is_valid.then_some(entry.next)
             })?;
-            if list.count != (free.len() - before) as u64 {
-                return Err(corrupt(what));
-            }
+            corrupt_if(list.count != (free.len() - before) as u64, what)?;
         }
         check_same_set(&mut free, &mut self.free, "list of free pages")?;
 
@@ -242,13 +234,8 @@ fn check_extent_interior(tx: &Transaction<'_>, first: u32, pages: u64) -> Result
     while page < end {
         let count = (end - page).min(ENTRIES_PER_PAGE - page % ENTRIES_PER_PAGE);
         let entries = Ptr::<[PageEntry]>::slice_at(entry_at(page as u32).offset(), count);
-        if tx
-            .get(entries)?
-            .iter()
-            .any(|entry| *entry != PageEntry::default())
-        {
-            return Err(corrupt("page map"));
-        }
+        let is_unused = |entry: &PageEntry| *entry == PageEntry::default();
+        corrupt_if(!tx.get(entries)?.iter().all(is_unused), "page map")?;
         page += count;
     }
     Ok(())
@@ -267,9 +254,5 @@ fn slab_at(page: u32) -> Ptr<Slab> {
 fn check_same_set<T: Ord>(found: &mut [T], expected: &mut [T], what: &'static str) -> Result<()> {
     found.sort_unstable();
     expected.sort_unstable();
-    if found == expected {
-        Ok(())
-    } else {
-        Err(corrupt(what))
-    }
+    corrupt_if(found != expected, what)
 }

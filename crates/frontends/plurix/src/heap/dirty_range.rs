@@ -33,17 +33,13 @@ impl DirtyRange {
     /// The range of a coalesced block. `self` belongs to the lower block, which has `pages` pages,
     /// and `next` to the upper block.
     pub(super) fn join(self, next: Self, pages: u32) -> Self {
-        match (self.pages(), next.pages()) {
-            (_, 0) => self,
-            (0, _) => Self {
-                from: pages + next.from,
-                to: pages + next.to,
-            },
-            _ => Self {
-                from: self.from,
-                to: pages + next.to,
-            },
-        }
+        let to = pages + next.to;
+        let from = match (self.pages(), next.pages()) {
+            (_, 0) => return self,
+            (0, _) => pages + next.from,
+            _ => self.from,
+        };
+        Self { from, to }
     }
 
     /// Returns the next chunk of at most `max_pages` pages to zero, and the range that remains

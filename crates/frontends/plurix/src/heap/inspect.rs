@@ -13,7 +13,7 @@ use super::layout::{
 use super::reachability;
 use super::size_classes::{CLASS_BYTES, CLASSES, SLAB_HEADER_BYTES, capacity};
 use super::slab::Slab;
-use crate::error::{Result, corrupt};
+use crate::error::{Result, corrupt, corrupt_if};
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
@@ -92,12 +92,12 @@ pub(crate) fn page_map(
     walk(tx, |block| {
         let from = u64::from(block.page);
         if from >= end || blocks.len() >= limit {
-            return Ok(false);
+            return false;
         }
         if from + block.pages > u64::from(first) {
             blocks.push(block);
         }
-        Ok(true)
+        true
     })?;
     Ok(blocks)
 }
@@ -115,7 +115,7 @@ pub(crate) fn locate(tx: &Transaction<'_>, offsets: &[u64]) -> Result<Vec<Addres
         if wanted.get(at).is_some_and(|page| *page < to) {
             blocks.insert(from, block);
         }
-        Ok(to <= last)
+        to <= last
     })?;
     let mut addresses = Vec::new();
     for &offset in offsets {
@@ -123,7 +123,7 @@ pub(crate) fn locate(tx: &Transaction<'_>, offsets: &[u64]) -> Result<Vec<Addres
         let block = block.filter(|(from, block)| page_of(offset) < *from + block.pages);
         addresses.push(match block {
             Some((_, block)) => describe_address(tx, offset, block)?,
-            None => AddressInfo::new(offset, "beyond the end of the heap".to_owned()),
+            None => AddressInfo::new(offset, "beyond the end of the heap".to_owned(), None),
         });
     }
     reachability::find_roots(tx, &mut addresses)?;
@@ -131,12 +131,12 @@ pub(crate) fn locate(tx: &Transaction<'_>, offsets: &[u64]) -> Result<Vec<Addres
 }
 
 impl AddressInfo {
-    fn new(offset: u64, description: String) -> Self {
+    fn new(offset: u64, description: String, block: Option<(u64, u64)>) -> Self {
         Self {
             offset,
             description,
-            block: None,
-            block_bytes: None,
+            block: block.map(|(offset, _)| offset),
+            block_bytes: block.map(|(_, bytes)| bytes),
             root: None,
             guessed_hops: None,
         }
@@ -145,42 +145,34 @@ impl AddressInfo {
 
 /// Describes the address `offset`, which lies in `block`.
 fn describe_address(tx: &Transaction<'_>, offset: u64, block: &PageSpan) -> Result<AddressInfo> {
-    let within = offset - offset_of(block.page);
-    Ok(match &block.kind {
-        PageUse::Metadata { .. } => AddressInfo::new(offset, describe_metadata(offset)),
-        PageUse::Free | PageUse::Idle { .. } => AddressInfo::new(offset, "free memory".to_owned()),
-        PageUse::Extent => AddressInfo {
-            block: Some(offset_of(block.page)),
-            block_bytes: Some(block.pages * PAGE_BYTES as u64),
-            ..AddressInfo::new(
-                offset,
-                format!("a block of {} pages, byte {within}", block.pages),
-            )
-        },
+    let start = offset_of(block.page);
+    let within = offset - start;
+    // `allocated` is the offset and size of the allocated block that contains the address.
+    let (description, allocated) = match block.kind {
+        PageUse::Metadata { .. } => (describe_metadata(offset), None),
+        PageUse::Free | PageUse::Idle { .. } => ("free memory".to_owned(), None),
+        PageUse::Extent => {
+            let description = format!("a block of {} pages, byte {within}", block.pages);
+            (description, Some((start, block.pages * PAGE_BYTES as u64)))
+        }
         PageUse::Slab {
             block_bytes, arena, ..
         } => {
-            let header = SLAB_HEADER_BYTES as u64;
-            let bytes = u64::from(*block_bytes);
+            let (header, bytes) = (SLAB_HEADER_BYTES as u64, u64::from(block_bytes));
             let Some(at) = within.checked_sub(header) else {
-                let description =
-                    format!("allocator: header of a slab of {bytes} bytes, arena {arena}");
-                return Ok(AddressInfo::new(offset, description));
+                let text = format!("allocator: header of a slab of {bytes} bytes, arena {arena}");
+                return Ok(AddressInfo::new(offset, text, None));
             };
-            let (index, page) = (at / bytes, offset_of(block.page));
-            let slab = tx.get(Ptr::<Slab>::at(page))?;
+            let (index, slab) = (at / bytes, tx.get(Ptr::<Slab>::at(start))?);
             let word = slab.bitmap.get(index as usize / 64).copied().unwrap_or(0);
             let is_used = word >> (index % 64) & 1 == 1;
             let kind = if is_used { "block" } else { "free block" };
             let description = format!("{kind} {index} of a slab of {bytes} bytes");
-            let begin = page + header + index * bytes;
-            AddressInfo {
-                block: is_used.then_some(begin),
-                block_bytes: is_used.then_some(bytes),
-                ..AddressInfo::new(offset, description)
-            }
+            let begin = start + header + index * bytes;
+            (description, is_used.then_some((begin, bytes)))
         }
-    })
+    };
+    Ok(AddressInfo::new(offset, description, allocated))
 }
 
 /// Describes an address within the heap's metadata.
@@ -215,7 +207,11 @@ fn describe_metadata(offset: u64) -> String {
 }
 
 /// Calls `visit` for each span of the heap in address order, until it returns false.
-fn walk(tx: &Transaction<'_>, mut visit: impl FnMut(PageSpan) -> Result<bool>) -> Result<()> {
+fn walk(tx: &Transaction<'_>, mut visit: impl FnMut(PageSpan) -> bool) -> Result<()> {
+    let mut visit = |page: u64, pages, kind| {
+        let page = page as u32;
+        visit(PageSpan { page, pages, kind })
+    };
     let geometry = Geometry::of(tx.pages.len());
     let page = |offset: u64| offset / PAGE_BYTES as u64;
     let parts = [
@@ -226,12 +222,7 @@ fn walk(tx: &Transaction<'_>, mut visit: impl FnMut(PageSpan) -> Result<bool>) -
         (page(PAGE_MAP), geometry.first, "page map"),
     ];
     for (from, to, part) in parts {
-        let block = PageSpan {
-            page: from as u32,
-            pages: to - from,
-            kind: PageUse::Metadata { part },
-        };
-        if !visit(block)? {
+        if !visit(from, to - from, PageUse::Metadata { part }) {
             return Ok(());
         }
     }
@@ -239,15 +230,8 @@ fn walk(tx: &Transaction<'_>, mut visit: impl FnMut(PageSpan) -> Result<bool>) -
     while page < geometry.end {
         let entry = *tx.get(entry_at(page as u32))?;
         let (pages, kind) = describe_page(tx, page as u32, &entry)?;
-        if pages == 0 || !geometry.contains(page, pages) {
-            return Err(corrupt("page map"));
-        }
-        let block = PageSpan {
-            page: page as u32,
-            pages,
-            kind,
-        };
-        if !visit(block)? {
+        corrupt_if(pages == 0 || !geometry.contains(page, pages), "page map")?;
+        if !visit(page, pages, kind) {
             return Ok(());
         }
         page += pages;
@@ -280,18 +264,15 @@ fn describe_page(tx: &Transaction<'_>, page: u32, entry: &PageEntry) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Cluster;
+    use crate::test_support::{run, stations};
 
     #[test]
     fn page_map_covers_heap_without_gaps() {
-        let mut cluster = Cluster::local(1).unwrap();
-        let station = &mut cluster.stations()[0];
-        station
-            .transaction(|tx| {
-                tx.alloc(7u64)?;
-                tx.alloc_slice::<u64>(10_000)
-            })
-            .unwrap();
+        let ([station], _) = &mut stations();
+        run(station, |tx| {
+            tx.alloc(7u64)?;
+            tx.alloc_slice::<u64>(10_000)
+        });
         let blocks = station.page_map(0, u64::MAX, usize::MAX).unwrap();
         let mut next = 0;
         for block in &blocks {
@@ -309,18 +290,15 @@ mod tests {
 
     #[test]
     fn locate_finds_blocks_and_the_roots_that_reach_them() {
-        let mut cluster = Cluster::local(1).unwrap();
-        let station = &mut cluster.stations()[0];
-        let (value, far, unreachable_block) = station
-            .transaction(|tx| {
-                let value = tx.alloc([5u64; 40])?;
-                let far = tx.alloc_slice_from(&[value.offset(); 3])?;
-                let root = tx.alloc([0, far.offset()])?;
-                tx.set_root("list", root)?;
-                tx.set_root("direct", far)?;
-                Ok((value, root, tx.alloc([9u64; 8])?))
-            })
-            .unwrap();
+        let ([station], _) = &mut stations();
+        let (value, far, unreachable_block) = run(station, |tx| {
+            let value = tx.alloc([5u64; 40])?;
+            let far = tx.alloc_slice_from(&[value.offset(); 3])?;
+            let root = tx.alloc([0, far.offset()])?;
+            tx.set_root("list", root)?;
+            tx.set_root("direct", far)?;
+            Ok((value, root, tx.alloc([9u64; 8])?))
+        });
         let offsets = [
             100,
             4096,
@@ -332,32 +310,17 @@ mod tests {
             u64::MAX,
         ];
         let addresses = station.locate(&offsets).unwrap();
-        let descriptions: Vec<_> = addresses
-            .iter()
-            .map(|info| info.description.as_str())
-            .collect();
-        assert_eq!(
-            descriptions[..3],
-            [
-                "superblock",
-                "name directory",
-                "allocator: arena 0, counters"
-            ]
-        );
-        assert!(
-            descriptions[3].contains("slab of 320 bytes"),
-            "{descriptions:?}"
-        );
+        let text = |index: usize| addresses[index].description.as_str();
+        assert_eq!([text(0), text(1)], ["superblock", "name directory"]);
+        assert_eq!(text(2), "allocator: arena 0, counters");
+        assert!(text(3).contains("slab of 320 bytes"), "{addresses:?}");
         assert_eq!(addresses[3].block, Some(value.offset()));
         assert_eq!(addresses[3].root.as_deref(), Some("direct"));
         assert_eq!(addresses[3].guessed_hops, Some(1));
         assert_eq!(addresses[4].root.as_deref(), Some("list"));
         assert_eq!(addresses[4].guessed_hops, None);
         assert_eq!(addresses[5].root, None);
-        assert!(
-            descriptions[6].contains("header of a slab"),
-            "{descriptions:?}"
-        );
-        assert!(descriptions[7].contains("beyond"), "{descriptions:?}");
+        assert!(text(6).contains("header of a slab"), "{addresses:?}");
+        assert!(text(7).contains("beyond"), "{addresses:?}");
     }
 }

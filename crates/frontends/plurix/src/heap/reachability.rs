@@ -60,10 +60,7 @@ fn any_without_root(addresses: &[AddressInfo]) -> bool {
 
 /// Attributes every block that `word` points into to `root`, unless the block already has a root.
 fn mark_reachable(addresses: &mut [AddressInfo], word: u64, root: &str, hops: u32) {
-    for address in addresses
-        .iter_mut()
-        .filter(|address| address.root.is_none())
-    {
+    for address in addresses.iter_mut().filter(|it| it.root.is_none()) {
         let block = address.block.zip(address.block_bytes);
         if block.is_some_and(|(begin, bytes)| (begin..begin + bytes).contains(&word)) {
             address.root = Some(root.to_owned());

@@ -6,7 +6,7 @@ use serde::Serialize;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::layout::NAMES;
-use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt};
+use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt, corrupt_if};
 use crate::plain;
 use crate::plain::{FNV_OFFSET, fnv};
 use crate::ptr::{Pointee, Ptr};
@@ -146,7 +146,7 @@ impl Transaction<'_> {
             if next.is_null() || self.get(next).or_corrupt(LABEL)?.name()? == name {
                 return Ok(link);
             }
-            // `next` is the first field of an entry.
+            // The entry's link to its successor is its first field, so both have the same offset.
             link = Ptr::at(next.offset());
         }
         Err(corrupt(LABEL))
@@ -172,9 +172,7 @@ pub(crate) fn roots(tx: &Transaction<'_>) -> Result<Vec<Root>> {
             length += 1;
             let entry = tx.get(next).or_corrupt(LABEL)?;
             let name = entry.name()?;
-            if length > CHAIN_MAX || bucket_of(name) != index {
-                return Err(corrupt(LABEL));
-            }
+            corrupt_if(length > CHAIN_MAX || bucket_of(name) != index, LABEL)?;
             let (offset, _) =
                 u64::read_from_prefix(&entry.pointer).expect("16 bytes hold an offset");
             roots.push(Root {

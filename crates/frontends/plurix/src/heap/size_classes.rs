@@ -81,11 +81,7 @@ mod tests {
                 });
                 let request = AllocRequest { bytes, align };
                 let expected = expected.filter(|_| align <= CACHE_LINE_BYTES);
-                assert_eq!(
-                    request.class(),
-                    expected,
-                    "{bytes} bytes aligned to {align}"
-                );
+                assert_eq!(request.class(), expected, "{request:?}");
             }
         }
     }

@@ -15,12 +15,13 @@
 //! are used only when memory runs out.
 
 use plurix_wire::mutant::{self, Mutant};
+use zerocopy::FromZeros as _;
 
 use super::Allocator;
 use super::buddy::{PageEntry, offset_of, state};
 use super::layout::{ARENA_BYTES, ARENAS, STRIPES};
 use super::size_classes::{CLASS_BYTES, CLASSES, SLAB_HEADER_BYTES, capacity};
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt, corrupt_if};
 use crate::plain;
 use crate::ptr::Ptr;
 
@@ -80,17 +81,15 @@ impl Allocator<'_, '_> {
     /// Allocates a block of `class`. Returns `None` if the heap is full.
     pub(super) fn alloc_block(&mut self, class: usize) -> Result<Option<u64>> {
         let own = self.arena();
-        let mut page = self.tx.get(partial(own, class))?.first;
-        if page == 0 {
-            page = match self.new_slab(own, class)? {
-                Some(page) => page,
-                None => match self.scavenge(own, class)? {
-                    Some(page) => page,
-                    None => return Ok(None),
-                },
-            };
-        }
-        self.alloc_from_slab(page, class).map(Some)
+        let page = match self.tx.get(partial(own, class))?.first {
+            0 => match self.new_slab(own, class)? {
+                None => self.scavenge(own, class)?,
+                created => created,
+            },
+            first => Some(first),
+        };
+        let block = page.map(|page| self.alloc_from_slab(page, class));
+        block.transpose()
     }
 
     /// Frees block `index` of the slab at `page`. Returns false if the block is not allocated.
@@ -145,9 +144,7 @@ impl Allocator<'_, '_> {
         let free = slab.bitmap.iter().position(|&word| word != u64::MAX);
         let word = free.or_corrupt("slab")?;
         let index = word * 64 + slab.bitmap[word].trailing_ones() as usize;
-        if index >= capacity || slab.used as usize >= capacity {
-            return Err(corrupt("slab"));
-        }
+        corrupt_if(index >= capacity || slab.used as usize >= capacity, "slab")?;
         if !mutant::triggers(Mutant::DoubleAlloc) {
             slab.bitmap[word] |= 1 << (index % 64);
         }
@@ -186,16 +183,9 @@ impl Allocator<'_, '_> {
             arena: arena as u16,
             ..PageEntry::default()
         };
+        let mut slab = Slab::new_zeroed();
+        (slab.class, slab.arena) = (class as u16, arena as u16);
         // A blind write suffices, because the page map entry already reserves the page.
-        let slab = Slab {
-            class: class as u16,
-            arena: arena as u16,
-            used: 0,
-            previous: 0,
-            next: 0,
-            _unused: [0; 2],
-            bitmap: [0; 4],
-        };
         self.tx.set(Ptr::at(offset_of(page)), slab)?;
         self.link(page, arena, class)?;
         self.count_empty(arena, 1)?;
@@ -295,28 +285,22 @@ impl Allocator<'_, '_> {
     }
 
     fn unlink_slab(&mut self, page: u32, arena: usize, class: usize) -> Result<()> {
-        let corrupt_list = || corrupt("list of slabs");
+        let what = "list of slabs";
         let slab = self.slab_mut(page, class)?;
         let (previous, next) = (slab.previous, slab.next);
         (slab.previous, slab.next) = (0, 0);
         if next != 0 {
             let slab = self.slab_mut(next, class)?;
-            if slab.previous != page {
-                return Err(corrupt_list());
-            }
+            corrupt_if(slab.previous != page, what)?;
             slab.previous = previous;
         }
         if previous != 0 {
             let slab = self.slab_mut(previous, class)?;
-            if slab.next != page {
-                return Err(corrupt_list());
-            }
+            corrupt_if(slab.next != page, what)?;
             slab.next = next;
         } else {
             let list = self.tx.get_mut(partial(arena, class))?;
-            if list.first != page {
-                return Err(corrupt_list());
-            }
+            corrupt_if(list.first != page, what)?;
             list.first = next;
         }
         Ok(())
@@ -331,11 +315,9 @@ impl Allocator<'_, '_> {
         let is_in_map = is_in_map && usize::from(entry.kind) == class;
         let slab = self.tx.get_mut(Ptr::<Slab>::at(offset_of(page)))?;
         let is_consistent = usize::from(slab.class) == class && slab.arena == arena;
-        if is_in_map && is_consistent && usize::from(arena) < STRIPES {
-            Ok(slab)
-        } else {
-            Err(corrupt("slab"))
-        }
+        let is_valid = is_in_map && is_consistent && usize::from(arena) < STRIPES;
+        corrupt_if(!is_valid, "slab")?;
+        Ok(slab)
     }
 }
 

@@ -4,7 +4,7 @@ use plurix_wire::PAGE_BYTES;
 
 use super::Allocator;
 use super::layout::{Geometry, SUPERBLOCK};
-use crate::error::{ErrorKind, Result, corrupt};
+use crate::error::{ErrorKind, Result, corrupt_if};
 use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -45,9 +45,7 @@ pub(crate) fn open(tx: &mut Transaction<'_>) -> Result<()> {
         // A wrong magic is reported as format 0, which no release has used.
         let has_magic = superblock.magic == MAGIC;
         let found = if has_magic { superblock.format } else { 0 };
-        if found == FORMAT {
-            return Err(corrupt("superblock"));
-        }
+        corrupt_if(found == FORMAT, "superblock")?;
         let expected = FORMAT;
         return Err(ErrorKind::HeapFormat { found, expected }.into());
     }

@@ -10,7 +10,7 @@ use super::Allocator;
 use super::buddy::{ORDER_MAX, free_list};
 use super::layout::{ARENA_BYTES, ARENAS, Geometry, STRIPES};
 use super::slab::idle;
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt_if};
 use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -70,9 +70,7 @@ pub(crate) fn usage(tx: &Transaction<'_>) -> Result<Usage> {
     }
     let heap_bytes = tx.pages.len();
     let program_pages = Geometry::of(heap_bytes).pages();
-    if free_pages > program_pages {
-        return Err(corrupt(COUNTERS));
-    }
+    corrupt_if(free_pages > program_pages, COUNTERS)?;
     Ok(Usage {
         heap_bytes,
         program_pages,

@@ -43,10 +43,8 @@ pub(crate) fn zero_fill(tx: &mut Transaction<'_>, pages_to_zero: PageRange) -> R
         return Ok(false);
     };
     let from = pages_to_zero.first.0 - block;
-    let wanted = DirtyRange {
-        from,
-        to: from + pages_to_zero.count,
-    };
+    let to = from + pages_to_zero.count;
+    let wanted = DirtyRange { from, to };
     let dirty = dirty_range_of(allocator.tx, block, order)?;
     let Some((chunk, rest)) = dirty.next_chunk(wanted, CHUNK_PAGES) else {
         return Ok(false);

@@ -97,12 +97,8 @@ impl Sink for Journal {
             return Err(Error::new(ErrorKind::InvalidData, message));
         }
         self.truncate_torn_tail()?;
-        let mut record = format!(
-            "{number} {:08x} {} ",
-            checksum(*number, content),
-            content.len()
-        )
-        .into_bytes();
+        let (crc, length) = (checksum(*number, content), content.len());
+        let mut record = format!("{number} {crc:08x} {length} ").into_bytes();
         record.extend_from_slice(content);
         record.push(b'\n');
         // If the write fails, it may leave a partial record.
@@ -126,10 +122,8 @@ fn read_record(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> 
     let mut prefix = Vec::new();
     for _ in 0..3 {
         let remaining = PREFIX_BYTES_MAX - prefix.len() as u64;
-        reader
-            .by_ref()
-            .take(remaining)
-            .read_until(b' ', &mut prefix)?;
+        let mut limited = reader.by_ref().take(remaining);
+        limited.read_until(b' ', &mut prefix)?;
     }
     let Some([number, crc, length]) = parse_prefix(&prefix) else {
         return Ok(None);
@@ -147,10 +141,8 @@ fn read_record(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> 
 
 /// Parses a record's number, checksum and length.
 fn parse_prefix(prefix: &[u8]) -> Option<[u64; 3]> {
-    let mut words = std::str::from_utf8(prefix)
-        .ok()?
-        .strip_suffix(' ')?
-        .split(' ');
+    let text = std::str::from_utf8(prefix).ok()?;
+    let mut words = text.strip_suffix(' ')?.split(' ');
     let number = words.next()?.parse().ok()?;
     let crc = u64::from_str_radix(words.next()?, 16).ok()?;
     let length = words.next()?.parse().ok()?;
@@ -171,27 +163,16 @@ mod tests {
     use std::fs;
 
     fn entry(number: u64, content: &[u8]) -> Entry {
-        Entry {
-            number,
-            content: content.to_vec(),
-        }
-    }
-
-    fn entries(contents: &[Vec<u8>]) -> Vec<Entry> {
-        let numbered = (1..).zip(contents);
-        numbered
-            .map(|(number, content)| entry(number, content))
-            .collect()
+        let content = content.to_vec();
+        Entry { number, content }
     }
 
     #[test]
     fn record_format_matches_documentation() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
-        Journal::open(&path)
-            .unwrap()
-            .accept(&entry(17, b"paid 30"))
-            .unwrap();
+        let mut journal = Journal::open(&path).unwrap();
+        journal.accept(&entry(17, b"paid 30")).unwrap();
         let crc = checksum(17, b"paid 30");
         let expected = format!("17 {crc:08x} 7 paid 30\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), expected);
@@ -233,7 +214,7 @@ mod tests {
         ) {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path().join("journal");
-            let entries = entries(&contents);
+            let entries: Vec<_> = (1..).zip(&contents).map(|(n, bytes)| entry(n, bytes)).collect();
             let mut journal = Journal::open(&path).unwrap();
             entries.iter().try_for_each(|entry| journal.accept(entry)).unwrap();
             drop(journal);

@@ -15,6 +15,8 @@ use std::io::{self, Error, ErrorKind, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use zerocopy::little_endian::U64;
+
 use super::{Entry, Sink};
 
 const SLOT_BYTES: usize = 16;
@@ -50,10 +52,8 @@ impl<W: Write> Printer<W> {
         let path = state.as_ref();
         let state = super::open_locked(path, "is locked by another printer")?;
         if state.metadata()?.len() > 2 * SLOT_BYTES as u64 {
-            let message = format!(
-                "{} is not a printer state file; choose another path",
-                path.display()
-            );
+            let path = path.display();
+            let message = format!("{path} is not a printer state file; choose another path");
             return Err(Error::new(ErrorKind::InvalidData, message));
         }
         let last_number = read_slot(&state, 0)?.max(read_slot(&state, 1)?);
@@ -94,10 +94,8 @@ fn read_slot(state: &File, index: u64) -> io::Result<u64> {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
         Err(error) => return Err(error),
     }
-    let [number, check] = [0, 8].map(|at| {
-        let word = bytes[at..at + 8].try_into().expect("eight bytes");
-        u64::from_le_bytes(word)
-    });
+    let [number, check]: [U64; 2] = zerocopy::transmute!(bytes);
+    let (number, check) = (number.get(), check.get());
     Ok(if check == !number { number } else { 0 })
 }
 

@@ -56,7 +56,7 @@ impl Layout {
 
 /// FNV offset basis, which is the hash of the empty input.
 pub(crate) const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
-const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
+pub(crate) const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
 /// Extends `hash` with `bytes` using FNV-1a (Fowler, Noll, Vo). The result is the same in every
 /// program that opens the heap.
@@ -77,23 +77,9 @@ macro_rules! primitive {
     };
 }
 
-primitive!(
-    u8,
-    i8,
-    u16,
-    i16,
-    u32,
-    i32,
-    u64,
-    i64,
-    u128,
-    i128,
-    usize,
-    isize,
-    f32,
-    f64,
-    ()
-);
+primitive!(u8, u16, u32, u64, u128, usize);
+primitive!(i8, i16, i32, i64, i128, isize);
+primitive!(f32, f64, ());
 
 impl<T: Plain, const N: usize> Plain for [T; N] {
     const LAYOUT: Layout = Layout::of_array(<T as Plain>::LAYOUT, N);

@@ -22,7 +22,7 @@ use super::follower_reads::FollowerReader;
 use super::metrics::Metrics;
 use super::options::{HANDSHAKE_TIMEOUT, Options};
 use super::watch::SessionWatch;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::platform::{Link, Platform};
 
 /// Bounds of the back-off between two attempts to reconnect to the page server.
@@ -64,11 +64,11 @@ pub(crate) struct Driver {
     watch: SessionWatch,
     /// When `watch` is next updated.
     publish_due: Instant,
-    /// The current silence of the page server has been reported.
+    /// Set once a warning has been logged for the current silence of the page server.
     is_reported: bool,
     follower_reader: FollowerReader,
     options: Options,
-    cluster: Option<ClusterId>,
+    cluster: ClusterId,
     origin: Instant,
     last_step: Instant,
     /// Reconnection state while there is no connection.
@@ -118,7 +118,7 @@ impl Driver {
             is_reported: false,
             follower_reader: FollowerReader::new(now),
             options,
-            cluster: Some(cluster),
+            cluster,
             origin: now,
             last_step: now,
             outage: Outage::new(now),
@@ -138,7 +138,7 @@ impl Driver {
 
     /// The id of the cluster that the station is or was last connected to.
     pub(crate) fn cluster(&self) -> ClusterId {
-        self.cluster.unwrap_or_default()
+        self.cluster
     }
 
     /// Returns a handle that interrupts the current and all future waits.
@@ -190,7 +190,8 @@ impl Driver {
         let before = std::mem::replace(&mut self.last_step, self.platform.now());
         let now = self.now();
         if self.last_step > before + SUSPENDED_AFTER {
-            // The page server may have been suspended as well, so this time must not count.
+            // The page server may have been suspended together with this process, so the gap must
+            // not count toward any timeout.
             self.machine.reset_leader_timeout(now);
             self.outage.since = self.last_step;
         }
@@ -199,7 +200,9 @@ impl Driver {
         let was_active = self.is_active();
         let exchanged = self.exchange(now, received).and(self.poll_follower_reads());
         if !was_active && self.is_active() {
-            self.log_session_open();
+            let station = self.machine.station().map(|station| station.0);
+            let snapshot = self.machine.snapshot().0;
+            info!(target: "plurix::session", station, snapshot, "session opened");
         }
         if self.machine.stats_due(now) {
             let mut stats = self.metrics.report(&self.machine);
@@ -253,11 +256,8 @@ impl Driver {
         let silence = Duration::from_nanos(self.machine.time_since_leader_contact(now).0);
         let is_long = silence > REPORT_AFTER;
         if is_long && !self.is_reported {
-            let cause = self
-                .outage
-                .last_error
-                .as_ref()
-                .filter(|_| self.connection.is_none());
+            let cause = self.outage.last_error.as_ref();
+            let cause = cause.filter(|_| self.connection.is_none());
             let cause = cause.map_or("no response".to_owned(), ToString::to_string);
             warn!(target: "plurix::progress", "waiting for the page server: {cause}");
         }
@@ -269,7 +269,8 @@ impl Driver {
         let search = self.search.as_ref();
         match search.map(|(attempt, started)| (attempt.try_recv(), *started)) {
             Some((Ok(connection), _)) => {
-                // On a Unix socket, a close without this message would mean that the station died.
+                // Announce the disconnect. On a Unix socket, the leader would otherwise take the
+                // closed connection as proof that this station has crashed.
                 self.machine.send_disconnect();
                 self.send_pending();
                 self.disconnect();
@@ -380,10 +381,8 @@ impl Driver {
         let is_idle = has_sent_all && !self.follower_reader.is_waiting();
         loop {
             let polls = self.spinner.polls_per_yield();
-            if connection
-                .as_mut()
-                .is_some_and(|link| link.spin_poll_input(polls))
-            {
+            let link = connection.as_mut();
+            if link.is_some_and(|link| link.spin_poll_input(polls)) {
                 self.spinner.on_input();
                 return SpinResult::Received;
             }
@@ -401,13 +400,13 @@ impl Driver {
         if self.follower_reader.sleep() {
             return false;
         }
-        // A blocking read on a Unix socket also wakes up when the peer reads. That is harmless on
-        // an idle processor, but wasteful on a contended one.
+        // Use a blocking read only if the processor is not contended: on a Unix socket it also
+        // wakes up whenever the page server reads, which wastes processor time.
         if let (Some(connection), None) = (&mut self.connection, end)
             && !connection.is_sending()
             && !self.spinner.is_backing_off(self.last_step)
         {
-            // This blocks only briefly, so it delays a heartbeat only slightly.
+            // The read has a short timeout, so it delays a heartbeat only slightly.
             return connection.receive_blocking().unwrap_or(false);
         }
         let due = Duration::from_nanos(self.machine.next_timeout().since(self.now()).0);
@@ -446,13 +445,13 @@ impl Driver {
         };
         // Receive even if sending fails: the leader may have sent a rejection before closing.
         let sent = send(&mut self.machine, &mut **connection);
-        let received = if received {
-            Ok(true)
-        } else {
-            connection.poll_input()
+        let received = match received {
+            true => Ok(true),
+            false => connection.poll_input(),
         };
         if matches!(received, Ok(true)) {
-            // On a slow link, one large message can take longer than the failure timeout.
+            // Count any received bytes as contact with the leader, because on a slow link one large
+            // message can take longer than the failure timeout.
             self.machine.reset_leader_timeout(now);
         }
         while let Some(message) = connection.next()? {
@@ -477,16 +476,6 @@ impl Driver {
         result.map_err(|_| NetError::Closed)
     }
 
-    /// Logs that the session has been opened or resumed.
-    fn log_session_open(&self) {
-        info!(
-            target: "plurix::session",
-            station = self.machine.station().map(|station| station.0),
-            snapshot = self.machine.snapshot().0,
-            "session opened"
-        );
-    }
-
     fn disconnect(&mut self) {
         if self.connection.take().is_some() {
             self.machine.disconnected();
@@ -502,11 +491,11 @@ impl Driver {
             rollback_point,
         }) = self.rolled_back
         {
-            return Err(ErrorKind::RolledBack {
+            let kind = ErrorKind::RolledBack {
                 generation,
                 rollback_point,
-            }
-            .into());
+            };
+            return Err(kind.into());
         }
         match self.machine.state() {
             // The leader may not have noticed yet that the previous incarnation is gone, so retry.
@@ -529,30 +518,26 @@ impl Driver {
         if now < self.outage.retry_at {
             return Ok(());
         }
-        match self.platform.connect(self.cluster) {
+        let error = match self.platform.connect(Some(self.cluster)) {
             Ok((connection, _)) => {
                 self.use_connection(connection);
-                Ok(())
+                return Ok(());
             }
-            Err(error) if !error.is_transient() && !error.may_be_forged() => Err(error.into()),
-            Err(error) => {
-                debug!(target: "plurix::session", %error, "cannot reach the page server");
-                let outage_duration = now.duration_since(self.outage.since);
-                if outage_duration > self.options.connect_timeout {
-                    let (seconds, last) = (outage_duration.as_secs(), Box::new(error));
-                    return Err(ErrorKind::ServerUnreachable {
-                        seconds,
-                        last_error: last,
-                    }
-                    .into());
-                }
-                self.outage.last_error = Some(error);
-                self.outage.backoff =
-                    (outage_duration / BACKOFF_DIVISOR).clamp(BACKOFF_MIN, BACKOFF_MAX);
-                self.outage.retry_at = now + self.outage.backoff;
-                Ok(())
-            }
+            Err(error) if error.is_transient() || error.may_be_forged() => error,
+            Err(error) => return Err(error.into()),
+        };
+        debug!(target: "plurix::session", %error, "cannot reach the page server");
+        let outage = now.duration_since(self.outage.since);
+        if outage > self.options.connect_timeout {
+            return Err(Error::from(ErrorKind::ServerUnreachable {
+                seconds: outage.as_secs(),
+                last_error: Box::new(error),
+            }));
         }
+        self.outage.last_error = Some(error);
+        self.outage.backoff = (outage / BACKOFF_DIVISOR).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        self.outage.retry_at = now + self.outage.backoff;
+        Ok(())
     }
 
     /// Closes the session gracefully, on a best-effort basis.

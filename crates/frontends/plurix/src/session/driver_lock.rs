@@ -170,11 +170,8 @@ mod models {
         let check_before_lock: PollFn = |lock, try_poll| {
             !lock.stop.is_set() && lock.driver.try_lock().is_ok_and(|mut d| try_poll(&mut d))
         };
-        let failure_message = failure_message(move || lifecycle(check_before_lock, shut_down));
-        assert!(
-            failure_message.contains("driven after"),
-            "{failure_message}"
-        );
+        let message = failure_message(move || lifecycle(check_before_lock, shut_down));
+        assert!(message.contains("driven after"), "{message}");
     }
 
     #[test]
@@ -260,10 +257,7 @@ mod models {
             flag.0.store(true, Ordering::Relaxed);
             notify.notify();
         };
-        let failure_message = failure_message(move || interrupted(relaxed));
-        assert!(
-            failure_message.starts_with("Causality violation"),
-            "{failure_message}"
-        );
+        let message = failure_message(move || interrupted(relaxed));
+        assert!(message.starts_with("Causality violation"), "{message}");
     }
 }

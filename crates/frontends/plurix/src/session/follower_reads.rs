@@ -46,49 +46,36 @@ impl FollowerReader {
         &mut self,
         machine: &mut Machine,
         platform: &mut dyn Platform,
-        cluster: Option<ClusterId>,
+        cluster: ClusterId,
         now: Instant,
     ) -> Result<(), StreamError> {
-        if self.link.is_none() {
+        let Some(link) = &mut self.link else {
             if machine.wants_follower() && now >= self.retry_at {
-                self.link = cluster.and_then(|cluster| platform.connect_follower(cluster));
+                self.link = platform.connect_follower(cluster);
                 if self.link.is_some() {
                     info!(target: "plurix::session", "reading pages from a follower");
                     machine.on_follower_connected();
                 }
             }
             return Ok(());
-        }
+        };
         if let Some(request) = machine.poll_follower_read() {
-            let link = self.link.as_mut().expect("checked above");
             let sent = link.queue(&request).and_then(|()| link.flush());
             self.last_progress.get_or_insert(now);
             if sent.is_err() {
                 return self.disconnect(machine, now);
             }
         }
-        match self.last_progress {
-            Some(last_progress) => self.receive(machine, last_progress, now),
-            None => Ok(()),
-        }
-    }
-
-    fn receive(
-        &mut self,
-        machine: &mut Machine,
-        last_progress: Instant,
-        now: Instant,
-    ) -> Result<(), StreamError> {
-        let link = self.link.as_mut().expect("a pending read has a connection");
+        let Some(mut last_progress) = self.last_progress else {
+            return Ok(());
+        };
         // A large request may be only partly sent, and a large response arrives in pieces.
         let sent = link.flush();
         let received = link.poll_input();
         let mut is_healthy = sent.is_ok() && received.is_ok();
-        let last_progress = if matches!(received, Ok(true)) {
-            now
-        } else {
-            last_progress
-        };
+        if matches!(received, Ok(true)) {
+            last_progress = now;
+        }
         self.last_progress = Some(last_progress);
         while is_healthy && let Ok(Some(message)) = link.next() {
             match message {

@@ -90,17 +90,11 @@ impl Platform for OsPlatform {
             self.follower_attempt = Some(self.connect_in_background(cluster, true));
             return None;
         };
-        match attempt.try_recv() {
-            Ok(connection) => {
-                self.follower_attempt = None;
-                Some(connection)
-            }
-            Err(TryRecvError::Empty) => None,
-            Err(TryRecvError::Disconnected) => {
-                self.follower_attempt = None;
-                None
-            }
+        let result = attempt.try_recv();
+        if !matches!(result, Err(TryRecvError::Empty)) {
+            self.follower_attempt = None;
         }
+        result.ok()
     }
 
     fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {

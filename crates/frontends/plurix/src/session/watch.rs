@@ -4,12 +4,14 @@
 //! outage of the leader. Failure detection must not wait for that lock, so the driver publishes a
 //! copy.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use plurix_protocol::Span;
 use plurix_protocol::team::liveness::ClusterView;
 use plurix_wire::message::introspection::TeamHealth;
+
+use crate::threading::MutexExt as _;
 
 /// A handle to the published state. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -24,25 +26,22 @@ struct Shared {
 }
 
 impl SessionWatch {
-    fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a thread other than the driver has a handle.
     pub(super) fn is_watched(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
     pub(super) fn publish(&self, view: ClusterView, failure_timeout: Span) {
-        let mut shared = self.shared();
+        let mut shared = self.0.lock_unpoisoned();
         (shared.view, shared.failure_timeout) = (view, failure_timeout);
         shared.published = Some(Instant::now());
     }
 
     /// The most recently published view of the cluster.
     pub(crate) fn view(&self) -> ClusterView {
-        let shared = self.shared();
-        // The driver publishes nothing while it is blocked in an attempt to connect.
+        let shared = self.0.lock_unpoisoned();
+        // The driver publishes nothing while it is blocked in an attempt to connect, so a stale
+        // view counts as having no leader.
         let age_max = Duration::from_nanos(shared.failure_timeout.0 / 2);
         let is_fresh = shared.published.is_some_and(|at| at.elapsed() < age_max);
         ClusterView {
@@ -53,15 +52,15 @@ impl SessionWatch {
 
     /// The cluster's failure timeout.
     pub(crate) fn failure_timeout(&self) -> Span {
-        self.shared().failure_timeout
+        self.0.lock_unpoisoned().failure_timeout
     }
 
     /// Sets what the session reports to the leader about this station's team.
     pub(crate) fn set_health(&self, health: TeamHealth) {
-        self.shared().health = health;
+        self.0.lock_unpoisoned().health = health;
     }
 
     pub(super) fn health(&self) -> TeamHealth {
-        self.shared().health.clone()
+        self.0.lock_unpoisoned().health.clone()
     }
 }

@@ -39,20 +39,16 @@ impl Station {
         commit: CommitNumber,
         timeout: Option<Duration>,
     ) -> Result<bool> {
-        let mut has_caught_up = false;
-        loop {
-            let mut driver = self.shared.driver();
-            if driver.machine.request_durable(commit) {
-                return driver.wait(timeout, |machine| machine.durable() >= commit);
-            }
-            if has_caught_up {
-                return Err(ErrorKind::NoSuchCommit(commit).into());
-            }
-            // The number may come from another station, and its commit may not have arrived here
-            // yet.
+        let mut driver = self.shared.driver();
+        if !driver.machine.request_durable(commit) {
+            // The number may come from another station, whose commit may not have arrived here yet.
             drop(driver);
             self.latest()?;
-            has_caught_up = true;
+            driver = self.shared.driver();
+            if !driver.machine.request_durable(commit) {
+                return Err(ErrorKind::NoSuchCommit(commit).into());
+            }
         }
+        driver.wait(timeout, |machine| machine.durable() >= commit)
     }
 }

@@ -52,7 +52,8 @@ impl Station {
                 machine.has_token() || !matches!(machine.state(), State::Active)
             });
             if waited.is_err() {
-                // Release the token, so that other stations do not wait for one that has stopped.
+                // Release the token, so that other stations do not wait for this station, which is
+                // giving up.
                 driver.machine.return_token();
                 driver.send_pending();
             }

@@ -39,21 +39,14 @@ impl Station {
         })
     }
 
-    /// Opens the heap, initializing it if it is new.
-    pub(super) fn open_heap(&mut self) -> Result<()> {
-        self.transaction(heap::open)
-    }
-
     /// Zeroes the free pages in `dirty`. Returns false if there was nothing to zero, for example
     /// because the pages are not free.
     pub(super) fn zero_free_pages(&mut self, dirty: PageRange) -> Result<bool> {
         let mut any = false;
-        loop {
-            if !self.run(&mut |tx| heap::zero_fill(tx, dirty))? {
-                return Ok(any);
-            }
+        while self.run(&mut |tx| heap::zero_fill(tx, dirty))? {
             any = true;
         }
+        Ok(any)
     }
 
     /// Returns all roots, sorted by name.
@@ -92,6 +85,7 @@ impl Station {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::run;
     use crate::{Cluster, ClusterOptions};
 
     #[test]
@@ -102,13 +96,11 @@ mod tests {
         let mut cluster = Cluster::start(options).unwrap();
         let station = &mut cluster.stations()[0];
         let length = (40 << 20) / 8 + 5;
-        let slice = station.transaction(|tx| tx.alloc_slice::<u64>(length));
-        let slice = slice.unwrap();
+        let slice = run(station, |tx| tx.alloc_slice::<u64>(length));
         let marked = [0, CHUNK_BYTES / 8 - 1, CHUNK_BYTES / 8, length - 1];
         for index in marked {
             let value = slice.range(index..index + 1).unwrap();
-            let set = station.transaction(|tx| tx.set_slice(value, &[index as u64 + 1]));
-            set.unwrap();
+            run(station, |tx| tx.set_slice(value, &[index as u64 + 1]));
         }
         let chunks = station.read_chunks(slice);
         let read = chunks.collect::<Result<Vec<_>>>().unwrap().concat();

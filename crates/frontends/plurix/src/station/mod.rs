@@ -145,7 +145,7 @@ impl Station {
             route: None,
             write_hook: None,
         };
-        station.open_heap()?;
+        station.transaction(crate::heap::open)?;
         Ok(station)
     }
 
@@ -234,10 +234,8 @@ impl Station {
     /// Waits until data that this station caches may have changed, or `timeout` expires. Returns
     /// false on timeout.
     pub fn wait_for_update(&mut self, timeout: Duration) -> Result<bool> {
-        self.shared.driver().wait(
-            Some(timeout),
-            plurix_protocol::station::Station::has_pending_updates,
-        )
+        let mut driver = self.shared.driver();
+        driver.wait(Some(timeout), |machine| machine.has_pending_updates())
     }
 }
 

@@ -115,39 +115,20 @@ impl Station {
                 value = Some(body(tx)?);
                 Ok(())
             };
-            match self.attempt_fairly(&mut body, &mut retry_state)? {
+            self.before_attempt(&mut retry_state.fairness)?;
+            let attempt = self.attempt(&mut body, &mut retry_state);
+            let is_conflict = matches!(attempt, Ok(Err(Retry::Conflict)));
+            self.after_attempt(&mut retry_state.fairness, is_conflict)?;
+            match attempt? {
                 Ok(()) => return Ok(value.expect("a successful attempt stores its value")),
                 Err(reason) => {
-                    // The value may hold a lock needed by threads that this station is about to
-                    // wait for.
+                    // Drop the value before waiting: it may hold a lock that is needed by the
+                    // threads that this station is about to wait for.
                     drop(value);
                     self.prepare_retry(&mut retry_state, reason)?;
                 }
             }
         }
-    }
-
-    /// Runs one attempt, first acquiring the priority token if the transaction is starving.
-    fn attempt_fairly(
-        &mut self,
-        body: &mut Body<'_>,
-        retry_state: &mut RetryState,
-    ) -> Result<Attempt> {
-        self.before_attempt(&mut retry_state.fairness)?;
-        let attempt = self.attempt(body, retry_state);
-        let is_conflict = matches!(attempt, Ok(Err(Retry::Conflict)));
-        self.after_attempt(&mut retry_state.fairness, is_conflict)?;
-        attempt
-    }
-
-    /// Waits until a retry can succeed.
-    fn prepare_retry(&mut self, retry_state: &mut RetryState, reason: Retry) -> Result<()> {
-        if let Retry::WaitForChange(timeout) = reason {
-            return self.wait_until_changed(&mut retry_state.waits, timeout);
-        }
-        self.pause_before_retry(retry_state, reason)?;
-        self.statistics.restarts += 1;
-        Ok(())
     }
 
     /// Runs one attempt. An error is permanent; any other result leaves the station ready for the
@@ -209,8 +190,8 @@ impl Station {
         retry_state: &RetryState,
         is_pipelined: bool,
     ) -> Executed {
-        let mut rollback = Rollback(Some(self));
-        let station = rollback.station();
+        let mut rollback = Rollback(self, true);
+        let station = &mut *rollback.0;
         let mut tx = Transaction {
             pages: &mut station.pages,
             shared: &station.shared,
@@ -231,7 +212,8 @@ impl Station {
         let on_commit = std::mem::take(&mut tx.on_commit);
         let guarantees = tx.guarantees;
         drop(tx);
-        rollback.disarm().statistics.misses += misses;
+        rollback.0.statistics.misses += misses;
+        rollback.1 = false;
         Executed {
             result,
             poison,
@@ -309,10 +291,13 @@ impl Station {
         self.statistics.reads += 1;
     }
 
-    /// Handles the cause of a failed attempt: backs off, zeroes pages, or fails if a retry limit is
-    /// reached.
-    fn pause_before_retry(&mut self, retry_state: &mut RetryState, reason: Retry) -> Result<()> {
+    /// Waits until a retry can succeed: backs off, zeroes pages, or waits for a change. Fails if a
+    /// retry limit is reached.
+    fn prepare_retry(&mut self, retry_state: &mut RetryState, reason: Retry) -> Result<()> {
         let pause = match reason {
+            Retry::WaitForChange(timeout) => {
+                return self.wait_until_changed(&mut retry_state.waits, timeout);
+            }
             Retry::Conflict if self.needs_token(&retry_state.fairness) => Duration::ZERO,
             Retry::Conflict => {
                 retry_state.conflicts += 1;
@@ -350,11 +335,12 @@ impl Station {
                 };
                 Duration::ZERO
             }
-            Retry::SessionLost | Retry::Stale | Retry::WaitForChange(_) => Duration::ZERO,
+            Retry::SessionLost | Retry::Stale => Duration::ZERO,
         };
         if pause > Duration::ZERO {
             self.shared.driver().wait(Some(pause), |_| false)?;
         }
+        self.statistics.restarts += 1;
         Ok(())
     }
 
@@ -368,22 +354,13 @@ impl Station {
     }
 }
 
-/// Rolls the transaction back if the program's closure panics.
-struct Rollback<'s>(Option<&'s mut Station>);
-
-impl<'s> Rollback<'s> {
-    fn station(&mut self) -> &mut Station {
-        self.0.as_mut().expect("armed until it is disarmed")
-    }
-
-    fn disarm(mut self) -> &'s mut Station {
-        self.0.take().expect("armed until it is disarmed")
-    }
-}
+/// Rolls the transaction back if the program's closure panics. The flag is set while the closure
+/// runs.
+struct Rollback<'s>(&'s mut Station, bool);
 
 impl Drop for Rollback<'_> {
     fn drop(&mut self) {
-        if let Some(station) = &mut self.0 {
+        if let Self(station, true) = self {
             station.shared.driver().machine.abort(&mut station.pages);
         }
     }

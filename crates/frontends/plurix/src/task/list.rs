@@ -114,7 +114,7 @@ fn collect_list<T: Plain>(
 mod tests {
     use super::super::{Done, Task, TaskContext};
     use super::*;
-    use crate::Cluster;
+    use crate::test_support::{run, stations};
 
     struct Fails;
 
@@ -130,37 +130,24 @@ mod tests {
 
     #[test]
     fn lists_pending_claimed_and_failed_tasks() {
-        let mut cluster = Cluster::local(1).unwrap();
-        let station = &mut cluster.stations()[0];
+        let ([station], _) = &mut stations();
         station.register::<Fails>();
         let list = |station: &mut Station| station.list_tasks(10).unwrap();
         assert_eq!(list(station), []);
-        let spawned = station.transaction(|tx| {
-            tx.spawn::<Fails>(1)?;
-            tx.spawn::<Fails>(2)
-        });
-        spawned.unwrap();
+        run(station, |tx| tx.spawn::<Fails>(1).and(tx.spawn::<Fails>(2)));
         let waiting = TaskState::Pending { claims: 0 };
         let found = list(station);
         assert_eq!(found.len(), 2);
-        assert!(
-            found
-                .iter()
-                .all(|one| one.state == waiting && one.name == "fails")
-        );
+        let is_waiting = |task: &TaskInfo| task.state == waiting && task.name == "fails";
+        assert!(found.iter().all(is_waiting));
         assert_eq!(station.list_tasks(1).unwrap().len(), 1);
 
         let before = station.snapshot().0;
         let incarnation = station.incarnation().0;
-        let claimed = station.transaction(|tx| {
-            for index in 0..STRIPES {
-                if queue::claim(tx, index)?.is_some() {
-                    return Ok(());
-                }
-            }
-            panic!("nothing to claim")
+        run(station, |tx| match queue::find_work(tx)? {
+            queue::SearchResult::Pending(stripe) => queue::claim(tx, stripe).map(drop),
+            _ => panic!("nothing to claim"),
         });
-        claimed.unwrap();
         let claimed = list(station).into_iter().map(|one| one.state);
         let claimed: Vec<_> = claimed.filter(|state| *state != waiting).collect();
         let expected = TaskState::Claimed {
@@ -171,10 +158,8 @@ mod tests {
         };
         assert_eq!(claimed, [expected]);
         assert!(station.run_next_task().unwrap());
-        let failed = list(station).into_iter().map(|one| one.state);
-        let failed: Vec<_> = failed
-            .filter(|s| matches!(s, TaskState::Failed { .. }))
-            .collect();
+        let mut failed: Vec<_> = list(station).into_iter().map(|one| one.state).collect();
+        failed.retain(|state| matches!(state, TaskState::Failed { .. }));
         let [TaskState::Failed { reason }] = failed.as_slice() else {
             panic!("{failed:?}")
         };

@@ -8,6 +8,7 @@
 //! ```
 
 use plurix_wire::Incarnation;
+use zerocopy::FromZeros as _;
 
 use super::{NAME_BYTES_MAX, Task, TaskCounts, fingerprint, handle};
 use crate::error::{ErrorKind, Result};
@@ -43,7 +44,7 @@ pub(super) struct Claimed {
 pub(super) struct Finished {
     completed: u64,
     failed: u64,
-    /// List of failure records, newest first.
+    /// List of failure records, latest first.
     pub(super) failure: Ptr<Failure>,
 }
 
@@ -121,17 +122,12 @@ impl Transaction<'_> {
         let result = handle::alloc_result_cell::<A::Output>(self)?;
         let argument = self.alloc_slice_from(zerocopy::IntoBytes::as_bytes(&argument))?;
         let node = self.alloc(Node {
-            next: Ptr::null(),
-            previous: Ptr::null(),
-            incarnation: 0,
-            stripe: 0,
-            claims: 0,
-            station_failures: 0,
             station_failures_max: A::STATION_FAILURES_MAX,
             fingerprint: fingerprint::<A>(),
             argument,
             result: result.offset(),
             name: pack_text(A::NAME),
+            ..Node::new_zeroed()
         })?;
         append(self, stripe_for(node), node)?;
         Ok(result)
@@ -262,11 +258,9 @@ pub(super) fn recover_orphan(tx: &mut Transaction<'_>, index: usize) -> Result<(
     };
     let found = tx.get_mut(node)?;
     found.station_failures = found.station_failures.saturating_add(1);
-    if found.station_failures_max > 0 && found.station_failures >= found.station_failures_max {
-        let reason = format!(
-            "{} stations failed while running this task",
-            found.station_failures
-        );
+    let (failures, max) = (found.station_failures, found.station_failures_max);
+    if max > 0 && failures >= max {
+        let reason = format!("{failures} stations failed while running this task");
         return mark_failed(tx, node, &reason);
     }
     requeue(tx, node)
@@ -274,13 +268,11 @@ pub(super) fn recover_orphan(tx: &mut Transaction<'_>, index: usize) -> Result<(
 
 /// Releases this station's claim, which makes the task pending again.
 pub(super) fn release(tx: &mut Transaction<'_>, claim: Claim) -> Result<()> {
-    if holds_claim(tx, claim)? {
-        let node = node_of(claim);
-        tx.get_mut(node)?.station_failures = 0;
-        requeue(tx, node)
-    } else {
-        Ok(())
+    if !holds_claim(tx, claim)? {
+        return Ok(());
     }
+    tx.get_mut(node_of(claim))?.station_failures = 0;
+    requeue(tx, node_of(claim))
 }
 
 fn requeue(tx: &mut Transaction<'_>, node: Ptr<Node>) -> Result<()> {

@@ -149,22 +149,18 @@ impl Station {
         match self.try_run_once() {
             // The station has rejoined as a new incarnation. Any claim of the old one is now an
             // orphan.
-            Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => self
-                .shared
-                .driver()
-                .check_usable()
-                .map(|()| RunOutcome::Ran),
+            Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {
+                self.shared.driver().check_usable()?;
+                Ok(RunOutcome::Ran)
+            }
             result => result,
         }
     }
 
     fn try_run_once(&mut self) -> Result<RunOutcome> {
-        // An error such as a full log may have prevented the previous claim from being released. No
-        // other station would run that task while this station is alive.
-        if let Some(claim) = self.tasks.claim {
-            self.transaction(|tx| queue::release(tx, claim))?;
-            self.tasks.claim = None;
-        }
+        // An error such as a full log may have prevented the previous claim from being released.
+        // Release it now, because no other station runs that task while this station is alive.
+        self.release_claim()?;
         match self.transaction(|tx| queue::find_work(tx))? {
             SearchResult::Nothing { claimed } => Ok(RunOutcome::Idle { claimed }),
             SearchResult::Orphan(stripe) => {
@@ -176,20 +172,24 @@ impl Station {
                     return Ok(RunOutcome::Ran);
                 };
                 self.tasks.claim = Some(claim);
-                match self.tasks.registered.get(&node.fingerprint) {
-                    Some(registered) => (registered.run)(self, claim)?,
-                    None => {
-                        self.transaction(|tx| queue::release(tx, claim))?;
-                        self.tasks.claim = None;
-                        return Err(self
-                            .unknown_task_error(queue::unpack_text(&node.name))
-                            .into());
-                    }
-                }
+                let Some(registered) = self.tasks.registered.get(&node.fingerprint) else {
+                    self.release_claim()?;
+                    let name = queue::unpack_text(&node.name);
+                    return Err(self.unknown_task_error(name).into());
+                };
+                (registered.run)(self, claim)?;
                 self.tasks.claim = None;
                 Ok(RunOutcome::Ran)
             }
         }
+    }
+
+    fn release_claim(&mut self) -> Result<()> {
+        if let Some(claim) = self.tasks.claim {
+            self.transaction(|tx| queue::release(tx, claim))?;
+            self.tasks.claim = None;
+        }
+        Ok(())
     }
 
     /// The error for a task called `name` whose fingerprint is not registered.

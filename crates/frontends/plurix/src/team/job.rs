@@ -88,12 +88,9 @@ pub struct Settings {
 
 impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let model = self
-            .consistency
-            .map_or("-".into(), |model| model.to_string());
-        let interval_ns = self
-            .checkpoints
-            .map_or(0, |it| it.interval.as_nanos().max(1));
+        let model = self.consistency.map_or("-".into(), |it| it.to_string());
+        let interval = self.checkpoints.map(|policy| policy.interval);
+        let interval_ns = interval.map_or(0, |interval| interval.as_nanos().max(1));
         let is_blocking = self.checkpoints.is_some_and(CheckpointPolicy::is_blocking);
         write!(
             f,
@@ -111,16 +108,7 @@ impl FromStr for Settings {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let words: Vec<&str> = text.split(' ').collect();
-        let [
-            name,
-            stations,
-            model,
-            shares_memory,
-            interval_ns,
-            blocking,
-            progress,
-        ] = words[..]
-        else {
+        let [name, stations, model, shares, interval, blocking, progress] = words[..] else {
             return Err("expected seven fields".into());
         };
         let strategy = if blocking.parse()? {
@@ -128,12 +116,12 @@ impl FromStr for Settings {
         } else {
             CheckpointStrategy::NonBlocking
         };
-        let interval = Duration::from_nanos(interval_ns.parse()?);
+        let interval = Duration::from_nanos(interval.parse()?);
         Ok(Self {
             name: name.to_owned(),
             stations: stations.parse()?,
             consistency: (model != "-").then(|| model.parse()).transpose()?,
-            share_host_memory: shares_memory.parse()?,
+            share_host_memory: shares.parse()?,
             checkpoints: (!interval.is_zero())
                 .then(|| CheckpointPolicy::every(interval).strategy(strategy)),
             progress: Ptr::at(progress.parse()?),
@@ -145,7 +133,7 @@ impl FromStr for Settings {
 #[plurix::plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Session {
-    /// Its process id on its host; zero for none.
+    /// The id of the process on its host, or zero if no process has registered.
     pub pid: u64,
     /// The incarnation of the process's session with the cluster.
     pub incarnation: u64,
@@ -233,10 +221,8 @@ impl State {
         if tx.get(state)?.is_closed != 0 {
             return Ok(false);
         }
-        *tx.get_mut(state)?
-            .sessions
-            .get_mut(slot)
-            .or_corrupt("job")? = session;
+        let sessions = &mut tx.get_mut(state)?.sessions;
+        *sessions.get_mut(slot).or_corrupt("job")? = session;
         Ok(true)
     }
 

@@ -282,10 +282,10 @@ pub struct TeamOptions {
     /// on.
     pub shm_transport: bool,
     /// Allows the team to map the same physical memory into all stations, so that stores are
-    /// visible immediately and no pages are sent. The team does so while all stations are on one
-    /// host, unless a region is [sequential](Consistency::Sequential). Cannot be combined with
-    /// [`consistency`](Self::consistency) or [`message_logging`](Self::message_logging). Default:
-    /// off.
+    /// visible immediately and no pages are sent. If a station is on another host or a region is
+    /// [sequential](Consistency::Sequential), the team logs a warning and transfers pages instead.
+    /// Cannot be combined with [`consistency`](Self::consistency) or
+    /// [`message_logging`](Self::message_logging). Default: off.
     pub share_host_memory: bool,
     /// Tuning parameters of the page and lock protocols, with a switch for each heuristic. A
     /// transactional team does not use these protocols.

@@ -11,6 +11,7 @@ use plurix_wire::{PAGE_BYTES, PageNumber};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::TeamError;
+use crate::error::{ErrorKind, Result};
 use crate::plain::{Layout, Plain};
 
 /// A handle to an array that all workers of a team share.
@@ -55,16 +56,19 @@ impl<T: Plain> Region<T> {
         consistency.copied().unwrap_or_default()
     }
 
-    /// Returns the heap offset and element count of `range`, or `None` if it is out of bounds.
-    pub(super) fn locate(self, range: &Range<usize>) -> Option<(u64, usize)> {
-        let inside = range.start <= range.end && range.end <= self.len();
-        let begin = (range.start as u64).checked_mul(size_of::<T>() as u64)?;
-        inside.then_some((self.offset().checked_add(begin)?, range.len()))
+    /// Returns the heap offset and element count of `range`. Fails if it is out of bounds.
+    pub(super) fn locate(self, range: &Range<usize>) -> Result<(u64, usize)> {
+        let (start, end, len) = (range.start, range.end, self.len());
+        let begin = (start as u64).checked_mul(size_of::<T>() as u64);
+        match begin.and_then(|begin| self.offset().checked_add(begin)) {
+            Some(offset) if start <= end && end <= len => Ok((offset, range.len())),
+            _ => Err(ErrorKind::OutOfRegion { start, end, len }.into()),
+        }
     }
 
     /// Returns the pages that hold `range`, or `None` if it is empty or out of bounds.
     pub(super) fn pages(self, range: &Range<usize>) -> Option<PageRange> {
-        let (offset, count) = self.locate(range)?;
+        let (offset, count) = self.locate(range).ok()?;
         let bytes = (count as u64).checked_mul(size_of::<T>() as u64)?;
         if bytes == 0 {
             return None;
@@ -157,6 +161,11 @@ pub(super) struct RegionRecord {
     stripe_pages: u32,
     /// 0 for weak, 1 for sequential, 2 for transactional, 3 for total store order.
     consistency: u32,
+}
+
+/// Returns whether one of `regions` has the consistency `model`.
+pub(super) fn any_region_is(regions: &[RegionRecord], model: Consistency) -> bool {
+    regions.iter().any(|region| region.consistency() == model)
 }
 
 impl RegionRecord {

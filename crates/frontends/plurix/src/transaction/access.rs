@@ -55,7 +55,8 @@ impl Transaction<'_> {
     /// transaction restarts if another station concurrently writes any of its cache lines.
     #[inline]
     pub fn get_mut<T: Pointee + ?Sized>(&mut self, ptr: Ptr<T>) -> Result<&mut T> {
-        // The borrow checker forces a second call, which only tests two bits.
+        // The borrow checker does not allow returning the result of the first call, so `read_mut`
+        // is called twice. The second call is cheap: it only tests two bits.
         if let Err(error) = T::read_mut(self.pages, ptr.repr()) {
             self.open_missing(ptr, error)?;
         }
@@ -121,15 +122,14 @@ impl Transaction<'_> {
     /// Requests the pages of a value or slice without waiting for them. For a very large slice,
     /// only the first pages are requested, and read-ahead fetches the rest as it is read.
     pub fn prefetch<T: Pointee + ?Sized>(&self, ptr: Ptr<T>) {
-        if let Some((first, last)) = self.pages_of(extent(ptr)) {
-            let absent = (first.0..=last.0).find(|page| !self.pages.is_present(PageNumber(*page)));
-            if let Some(absent) = absent {
-                let mut driver = self.shared.driver();
-                driver
-                    .machine
-                    .prefetch(PageNumber(absent), last.0 - absent + 1);
-                driver.send_pending();
-            }
+        let Some((first, last)) = self.pages_of(extent(ptr)) else {
+            return;
+        };
+        let mut pages = (first.0..=last.0).map(PageNumber);
+        if let Some(absent) = pages.find(|page| !self.pages.is_present(*page)) {
+            let mut driver = self.shared.driver();
+            driver.machine.prefetch(absent, last.0 - absent.0 + 1);
+            driver.send_pending();
         }
     }
 
@@ -137,12 +137,8 @@ impl Transaction<'_> {
     fn pages_of(&self, (offset, bytes): Extent) -> Option<(PageNumber, PageNumber)> {
         let end = offset.saturating_add(bytes);
         let is_inside = offset != 0 && bytes != 0 && end <= self.pages.len();
-        is_inside.then(|| {
-            (
-                PageNumber::containing(offset),
-                PageNumber::containing(end - 1),
-            )
-        })
+        let page = PageNumber::containing;
+        is_inside.then(|| (page(offset), page(end - 1)))
     }
 
     /// Handles a failed access. For a page miss, fetches all missing pages of the extent; any other
@@ -200,12 +196,8 @@ pub(super) fn fetch(
         if miss == Miss::Installed {
             return Ok(());
         }
-        if driver
-            .wait(None, |machine| machine.has_arrived(page))
-            .is_err()
-        {
-            return Err(Retry::SessionLost);
-        }
+        let arrived = driver.wait(None, |machine| machine.has_arrived(page));
+        arrived.map_err(|_| Retry::SessionLost)?;
         driver.metrics.record_miss();
     }
 }

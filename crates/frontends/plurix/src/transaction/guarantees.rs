@@ -40,7 +40,8 @@ impl Transaction<'_> {
             return Ok(());
         }
         if self.is_pipelined {
-            // The earlier in-flight commits have no position in the commit order yet.
+            // The earlier in-flight commits have no position in the commit order yet, so restart
+            // after they have been acknowledged.
             return Err(self.poisoned(Retry::Stale));
         }
         let mut driver = self.shared.driver();
@@ -55,9 +56,9 @@ impl Transaction<'_> {
             self.start = AttemptStart::begin(&mut driver, self.pages)?;
             return Ok(());
         }
-        let is_newest = driver.machine.is_snapshot_current();
+        let is_latest = driver.machine.is_snapshot_current();
         match driver.machine.incarnation() == Some(self.incarnation()) {
-            true if is_newest => Ok(()),
+            true if is_latest => Ok(()),
             true => Err(self.poisoned(Retry::Stale)),
             false => Err(self.poisoned(Retry::SessionLost)),
         }

@@ -1,7 +1,7 @@
 //! Simultaneous borrows of several heap slices in one transaction, for array computations. Overlaps
 //! with mutable borrows are checked at run time.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use plurix_memory::{AccessError, Exclusive, HeapSlices, Shared as SharedSlice};
@@ -12,6 +12,7 @@ use super::{Retry, Transaction};
 use crate::error::{ErrorKind, Result};
 use crate::plain::Plain;
 use crate::session::Shared;
+use crate::threading::MutexExt as _;
 
 /// Grants run-time-checked borrows of heap slices to any thread. The transaction is suspended while
 /// this value exists.
@@ -112,7 +113,7 @@ impl Slices<'_> {
     }
 
     fn fetch(&self, page: PageNumber) -> Result<()> {
-        let mut fetch_state = self.fetch_state();
+        let mut fetch_state = self.fetch_state.lock_unpoisoned();
         if fetch_state.poison.is_none() {
             let begin = Instant::now();
             fetch_state.poison = fetch(self.shared, &self.borrows, page).err();
@@ -122,12 +123,6 @@ impl Slices<'_> {
             None => Ok(()),
             Some(_) => Err(ErrorKind::Restart.into()),
         }
-    }
-
-    fn fetch_state(&self) -> MutexGuard<'_, FetchState> {
-        self.fetch_state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

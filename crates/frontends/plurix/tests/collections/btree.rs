@@ -7,7 +7,8 @@ use plurix::collections::HeapBTreeMap;
 use plurix::{Result, Transaction};
 use proptest::prelude::*;
 
-use super::{Op, Program, Value, compare_with_model, programs, run, stations};
+use super::{Op, Program, Value, compare_with_model, programs, stations};
+use crate::common::run;
 
 /// Maps a random number to a key. Half of the keys come from a small hot set.
 fn key(number: u64) -> u16 {
@@ -68,9 +69,7 @@ fn apply<V: Value>(
 ) -> Result<()> {
     let (key, value) = (key(first), V::of(second));
     match kind % 28 {
-        0..6 => {
-            assert_eq!(map.insert(tx, key, value)?, model.insert(key, value));
-        }
+        0..6 => assert_eq!(map.insert(tx, key, value)?, model.insert(key, value)),
         6..8 => {
             let existed = model.insert(key, value).is_some();
             assert_eq!(map.set(tx, key, value)?, existed);
@@ -113,9 +112,8 @@ fn apply<V: Value>(
 fn check<V: Value>(programs: &[Program<Op>]) {
     compare_with_model(programs, apply::<V>, |tx, map, model| {
         let all = (Bound::Unbounded, Bound::Unbounded);
-        [0, 0xff]
-            .into_iter()
-            .try_for_each(|sides| check_range(tx, map, model, all, sides))
+        check_range(tx, map, model, all, 0)?;
+        check_range(tx, map, model, all, 0xff)
     });
 }
 

@@ -5,9 +5,9 @@ use plurix::{Ptr, Result, Transaction};
 use proptest::prelude::*;
 
 use super::{
-    Op, assert_no_leak, compare_with_model, in_new_heap, is_corrupt, is_layout_mismatch, programs,
-    run, stations,
+    Op, compare_with_model, in_new_heap, is_corrupt, is_layout_mismatch, programs, stations,
 };
+use crate::common::{assert_no_leak, in_parallel, run};
 
 fn apply(
     tx: &mut Transaction<'_>,
@@ -74,17 +74,12 @@ fn invalid_utf8_is_reported_as_corruption() {
 fn blind_writes_to_a_cell_do_not_conflict() {
     let (pair, _) = &mut stations::<2>();
     let cell = run(&mut pair[0], |tx| HeapCell::new(tx, [0u64; 8]));
-    std::thread::scope(|scope| {
-        for station in pair.iter_mut() {
-            scope.spawn(move || {
-                station.latest().unwrap();
-                let before = station.statistics().restarts;
-                for value in 0..200 {
-                    run(station, |tx| cell.set(tx, [value; 8]));
-                }
-                assert_eq!(station.statistics().restarts, before);
-            });
+    in_parallel(pair, |_, station| {
+        let before = station.statistics().restarts;
+        for value in 0..200 {
+            run(station, |tx| cell.set(tx, [value; 8]));
         }
+        assert_eq!(station.statistics().restarts, before);
     });
     let station = &mut pair[0];
     station.latest().unwrap();

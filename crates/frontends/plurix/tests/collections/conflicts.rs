@@ -4,7 +4,8 @@
 use plurix::collections::{HeapBTreeMap, HeapQueue, HeapVec};
 use plurix::{Result, Station, Transaction};
 
-use super::{run, stations};
+use super::stations;
+use crate::common::{increment, run};
 
 /// Returns the number of attempts that `one` needs if `other` commits during its first attempt.
 fn count_attempts(
@@ -45,11 +46,8 @@ fn push_and_pop_conflict_only_on_a_nearly_empty_queue() {
         let first = queue.pop(tx)?;
         tx.alloc(first.unwrap_or(0)).map(drop)
     };
-    assert_eq!(
-        count_attempts(pair, try_pop, push),
-        2,
-        "the queue is no longer empty"
-    );
+    // The push fills the empty slot that the pop has read.
+    assert_eq!(count_attempts(pair, try_pop, push), 2);
 }
 
 #[test]
@@ -61,10 +59,7 @@ fn element_pointer_does_not_conflict_with_push() {
         Ok((vec, vec.ptr(tx, 3)?.expect("the index is in bounds")))
     });
     let push = |tx: &mut Transaction<'_>| vec.push(tx, 1).map(drop);
-    let by_ptr = |tx: &mut Transaction<'_>| {
-        *tx.get_mut(third)? += 1;
-        Ok(())
-    };
+    let by_ptr = |tx: &mut Transaction<'_>| increment(tx, third).map(drop);
     let slot = |tx: &mut Transaction<'_>| {
         let fourth = vec.slot(tx, 4)?.expect("the index is in bounds");
         tx.set(fourth, 1)

@@ -5,7 +5,8 @@ use plurix::collections::{HeapBTreeMap, HeapBytes, HeapMap, HeapQueue, HeapVec};
 use plurix::{ErrorKind, Ptr, Result, Station, Transaction};
 use proptest::prelude::*;
 
-use super::{cluster, is_corrupt, is_layout_mismatch, run, stations};
+use super::{is_corrupt, is_layout_mismatch, stations};
+use crate::common::{assert_error, run, run_and_abort};
 
 /// Number of keys in the hash map, enough to grow its root directory to the maximum size.
 const KEYS: u32 = 20_000;
@@ -29,9 +30,8 @@ fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
         bytes: HeapBytes::new(tx, b"some bytes")?,
     };
     fixture.vec.extend(tx, 0..200)?;
-    fixture
-        .tree
-        .extend(tx, (0..3000).map(|key| (key * 2, key)))?;
+    let entries = (0..3000).map(|key| (key * 2, key));
+    fixture.tree.extend(tx, entries)?;
     fixture.queue.extend(tx, 0..300)?;
     fixture.queue.drain(tx, 100)?;
     Ok(fixture)
@@ -68,12 +68,7 @@ const OPERATIONS: [Operation; 20] = [
         }
         Ok(())
     },
-    |tx, fixture| {
-        fixture
-            .queue
-            .iter(tx)?
-            .try_for_each(|value| value.map(drop))
-    },
+    |tx, fixture| fixture.queue.iter(tx)?.try_for_each(|it| it.map(drop)),
     |tx, fixture| fixture.queue.destroy(tx),
     |tx, fixture| {
         for key in (0..KEYS).step_by(97) {
@@ -102,9 +97,7 @@ fn run_operations(station: &mut Station, fixture: Fixture) -> Vec<ErrorKind> {
             operation(tx, fixture)?;
             Err::<(), _>(tx.abort("intentional abort"))
         });
-        result
-            .expect_err("the transaction always aborts")
-            .into_kind()
+        result.unwrap_err().into_kind()
     });
     results.collect()
 }
@@ -116,10 +109,8 @@ fn is_success(kind: &ErrorKind) -> bool {
 /// Returns the heap offsets of the headers, a queue segment, a node of each level, and leaves.
 fn structure_offsets(tx: &Transaction<'_>, fixture: Fixture) -> Result<[u64; 12]> {
     let word = |at: u64| tx.get(Ptr::<u64>::at(at)).copied();
-    let (queue, tree) = (
-        fixture.queue.as_ptr().offset(),
-        fixture.tree.as_ptr().offset(),
-    );
+    let queue = fixture.queue.as_ptr().offset();
+    let tree = fixture.tree.as_ptr().offset();
     let root = word(tree + 8)?;
     let first_leaf = word(root)?;
     let map = fixture.map.as_ptr().offset();
@@ -167,14 +158,14 @@ fn wrong_type_or_destroyed_collection_is_rejected() {
 #[test]
 fn null_handle_returns_an_error() {
     let ([station], _) = &mut stations();
-    let error = station.transaction(|tx| HeapVec::<u64>::null().push(tx, 1));
-    assert!(matches!(error.unwrap_err().kind(), ErrorKind::Null));
+    let pushed = station.transaction(|tx| HeapVec::<u64>::null().push(tx, 1));
+    assert_error!(pushed, ErrorKind::Null);
 }
 
 #[test]
 fn cyclic_directory_is_reported_as_corrupt() {
     let ([station], _) = &mut stations();
-    let result = station.transaction(|tx| {
+    run_and_abort(station, |tx| {
         let map = create_fixture(tx)?.map;
         let root = *tx.get(Ptr::<u64>::at(map.as_ptr().offset() + 8))?;
         let slots = Ptr::<[u64]>::slice_at(root & !63, 4096);
@@ -193,9 +184,8 @@ fn cyclic_directory_is_reported_as_corrupt() {
         tx.get_mut(slots)?.fill(below);
         assert!(is_corrupt(&map.iter(tx)?.next().unwrap().unwrap_err()));
         assert!(is_corrupt(&map.clear(tx).unwrap_err()));
-        Err::<(), _>(tx.abort("intentional abort"))
+        Ok(())
     });
-    assert!(is_success(result.unwrap_err().kind()));
 }
 
 proptest! {
@@ -205,8 +195,7 @@ proptest! {
     fn corruption_causes_no_panic_or_hang(
         corruptions in prop::collection::vec((0usize..12, 0u64..256, any::<u32>(), 0u32..6), 1..8)
     ) {
-        let mut cluster = cluster(1);
-        let station = &mut cluster.stations()[0];
+        let ([station], _) = &mut stations();
         let fixture = run(station, create_fixture);
         let offsets = run(station, |tx| structure_offsets(tx, fixture));
         run(station, |tx| {

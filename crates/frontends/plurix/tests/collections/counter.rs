@@ -4,29 +4,24 @@ use plurix::Transaction;
 use plurix::collections::Counter;
 use proptest::prelude::*;
 
-use super::{assert_no_leak, cluster, compare_with_model, is_layout_mismatch, programs, run};
+use super::{compare_with_model, is_layout_mismatch, programs, stations};
+use crate::common::{assert_no_leak, in_parallel, run};
 
 #[test]
 fn stations_add_without_a_conflict() {
-    let mut cluster = cluster(3);
-    let make = |tx: &mut Transaction<'_>| tx.named::<Counter>("counter");
-    let counter = run(&mut cluster.stations()[0], make);
-    std::thread::scope(|scope| {
-        for station in cluster.stations() {
-            scope.spawn(move || {
-                station.latest().unwrap();
-                let before = station.statistics().restarts;
-                for _ in 0..300 {
-                    run(station, |tx| counter.add(tx, 2));
-                    run(station, |tx| counter.add(tx, -1));
-                }
-                assert_eq!(station.statistics().restarts, before);
-            });
+    let (all, _) = &mut stations::<3>();
+    let counter = run(&mut all[0], |tx| tx.named::<Counter>("counter"));
+    in_parallel(all, |_, station| {
+        let before = station.statistics().restarts;
+        for _ in 0..300 {
+            run(station, |tx| counter.add(tx, 2));
+            run(station, |tx| counter.add(tx, -1));
         }
+        assert_eq!(station.statistics().restarts, before);
     });
-    let station = &mut cluster.stations()[1];
+    let station = &mut all[1];
     station.latest().unwrap();
-    assert_eq!(station.transaction(|tx| counter.get(tx)).unwrap(), 900);
+    assert_eq!(run(station, |tx| counter.get(tx)), 900);
     run(station, |tx| {
         counter.reset(tx)?;
         assert_eq!(counter.get(tx)?, 0);

@@ -6,6 +6,7 @@ use plurix::ErrorKind;
 use plurix::collections::{HeapMap, HeapStr, InlineString, Key, OrderedKey, PlainKey};
 
 use super::in_new_heap;
+use crate::common::assert_error;
 
 #[plurix::plain]
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -23,10 +24,7 @@ fn hashes_are_part_of_the_format() {
         .map(|length| <HeapStr as Key>::hash_of(&text[..length]))
         .into();
     assert_eq!(found, EXPECTED_HASHES, "{found:#x?}");
-    assert_eq!(
-        u64::hash_of(1),
-        <[u8; 8]>::hash_of([1, 0, 0, 0, 0, 0, 0, 0])
-    );
+    assert_eq!(u64::hash_of(1), <[u8; 8]>::hash_of(1u64.to_le_bytes()));
     assert_ne!(u64::hash_of(1), u32::hash_of(1));
 }
 
@@ -52,11 +50,8 @@ fn hash_bits_are_evenly_distributed() {
                 let hash = u64::hash_of(key.wrapping_mul(stride));
                 histogram[(hash >> shift & 0xff) as usize] += 1;
             }
-            let (min, max) = (
-                histogram.iter().min().unwrap(),
-                histogram.iter().max().unwrap(),
-            );
-            assert!(*min > 128 && *max < 512, "{stride} {shift}: {min} {max}");
+            let is_uniform = histogram.iter().all(|count| (129..512).contains(count));
+            assert!(is_uniform, "{stride} {shift}: {histogram:?}");
         }
     }
 }
@@ -89,8 +84,8 @@ fn each_kind_of_key_finds_its_value() {
         }
         assert_eq!(words.remove(tx, "the word 7")?, Some(7));
         assert_eq!(words.remove(tx, "the word 7")?, None);
-        let too_long = names.insert(tx, "nine byte", 0).unwrap_err();
-        assert!(matches!(too_long.kind(), ErrorKind::StringTooLong { .. }));
+        let too_long = names.insert(tx, "nine byte", 0);
+        assert_error!(too_long, ErrorKind::StringTooLong { .. });
         positions.destroy(tx)?;
         words.destroy(tx)?;
         names.destroy(tx)?;

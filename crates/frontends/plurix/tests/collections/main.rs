@@ -5,6 +5,8 @@
 
 mod btree;
 mod bytes;
+#[path = "../common/mod.rs"]
+mod common;
 mod conflicts;
 mod corruption;
 mod counter;
@@ -17,27 +19,14 @@ mod vec;
 use std::fmt::Debug;
 
 use plurix::collections::Collection;
-use plurix::{Cluster, ClusterOptions, Error, ErrorKind, Plain, Result, Station, Transaction};
+use plurix::{Cluster, Error, ErrorKind, Plain, Result, Station, Transaction};
 use proptest::prelude::*;
 
-/// Starts a cluster with a 16 MiB heap on emulated memory.
-fn cluster(stations: usize) -> Cluster {
-    let mut options = ClusterOptions::new(stations);
-    options.server.heap_bytes = Some(16 << 20);
-    options.server.segment_bytes = 64 << 20;
-    options.station.emulated_memory = true;
-    Cluster::start(options).unwrap()
-}
+use common::{assert_error, assert_no_leak, run};
 
-/// Starts a cluster with `N` stations. The tuple order drops the stations before the cluster.
+/// Starts a cluster with `N` stations and a 16 MiB heap.
 fn stations<const N: usize>() -> ([Station; N], Cluster) {
-    let cluster = cluster(0);
-    ([(); N].map(|()| cluster.join().unwrap()), cluster)
-}
-
-/// Runs a transaction and panics if it fails.
-fn run<R>(station: &mut Station, body: impl FnMut(&mut Transaction<'_>) -> Result<R>) -> R {
-    station.transaction(body).unwrap()
+    common::small_stations(16 << 20)
 }
 
 /// Runs `body` as the only transaction on a new heap, and asserts that it leaks no memory.
@@ -45,13 +34,6 @@ fn in_new_heap(body: impl FnMut(&mut Transaction<'_>) -> Result<()>) {
     let ([station], _) = &mut stations();
     run(station, body);
     assert_no_leak(station);
-}
-
-/// Asserts that the heap has no live allocations.
-fn assert_no_leak(station: &mut Station) {
-    station.latest().unwrap();
-    let usage = station.check_heap().unwrap().usage;
-    assert_eq!((usage.blocks, usage.allocated_bytes), (0, 0));
 }
 
 /// A test value that is derived from a number. The implementations differ in size and alignment.
@@ -101,11 +83,11 @@ fn compare_with_model<C: Collection, S, M: Clone + Default>(
     apply: impl Fn(&mut Transaction<'_>, C, &mut M, &S) -> Result<()>,
     check: impl Fn(&Transaction<'_>, C, &M) -> Result<()>,
 ) {
-    let mut cluster = cluster(3);
-    let collection = run(&mut cluster.stations()[0], C::create);
+    let (all, _) = &mut stations::<3>();
+    let collection = run(&mut all[0], C::create);
     let mut model = M::default();
     for (station, ops, commits) in programs {
-        let station = &mut cluster.stations()[*station];
+        let station = &mut all[*station];
         // The model includes the commits of the other stations, so this station must catch up.
         station.latest().unwrap();
         let result = station.transaction(|tx| {
@@ -122,10 +104,10 @@ fn compare_with_model<C: Collection, S, M: Clone + Default>(
         });
         match result {
             Ok(after) => model = after,
-            Err(error) => assert!(matches!(error.kind(), ErrorKind::Aborted(_)), "{error}"),
+            failed => assert_error!(failed, ErrorKind::Aborted(_)),
         }
     }
-    let station = &mut cluster.stations()[1];
+    let station = &mut all[1];
     station.latest().unwrap();
     station.check_heap().unwrap();
     run(station, |tx| {

@@ -1,16 +1,13 @@
 //! Model-based and conflict-rate tests of `HeapMap`.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use plurix::collections::{HeapMap, HeapStr, Key};
 use plurix::{Ptr, Result, Transaction};
 use proptest::prelude::*;
 
-use super::{
-    Op, Value, assert_no_leak, compare_with_model, in_new_heap, is_layout_mismatch, programs, run,
-    stations,
-};
+use super::{Op, Value, compare_with_model, in_new_heap, is_layout_mismatch, programs, stations};
+use crate::common::{assert_no_leak, in_parallel, run};
 
 /// A key type that converts to and from a number.
 trait TestKey: Key {
@@ -146,10 +143,8 @@ fn removing_all_keys_frees_the_leaves() {
     }
     // Only the header, the length counter and the root directory remain.
     let usage = station.check_heap().unwrap().usage;
-    assert_eq!(
-        (usage.blocks, usage.allocated_bytes),
-        (3, 128 + 512 + 32_768)
-    );
+    assert_eq!(usage.blocks, 3);
+    assert_eq!(usage.allocated_bytes, 128 + 512 + 32_768);
     run(station, |tx| map.destroy(tx));
     assert_no_leak(station);
 }
@@ -177,9 +172,8 @@ fn map_with_wrong_types_is_rejected() {
     in_new_heap(|tx| {
         let map = tx.named::<HeapMap<u32, u64>>("map")?;
         assert_eq!(tx.named::<HeapMap<u32, u64>>("map")?, map);
-        assert!(is_layout_mismatch(
-            &tx.named::<HeapMap<u64, u64>>("map").unwrap_err()
-        ));
+        let reopened = tx.named::<HeapMap<u64, u64>>("map");
+        assert!(is_layout_mismatch(&reopened.unwrap_err()));
         let other = HeapMap::<u64, u64>::from_ptr(Ptr::at(map.as_ptr().offset()));
         assert!(is_layout_mismatch(&other.get(tx, 1).unwrap_err()));
         assert!(is_layout_mismatch(&other.insert(tx, 1, 1).unwrap_err()));
@@ -202,28 +196,20 @@ fn stations_that_insert_and_update_different_keys_rarely_conflict() {
         station.latest().unwrap();
         run(station, |tx| tx.alloc([0u64; 56]));
     }
-    let restarts = &AtomicU64::new(0);
-    std::thread::scope(|scope| {
-        for (station, number) in all.iter_mut().zip(0u64..) {
-            scope.spawn(move || {
-                let before = station.statistics();
-                for index in 0..COMMITS_PER_STATION {
-                    let (new, old) = (1_000_000 + index * STATIONS, index * STATIONS);
-                    run(station, |tx| {
-                        map.insert(tx, new + number, index)?;
-                        map.update(tx, old + number, |value| *value += 1)
-                    });
-                }
-                let after = station.statistics();
-                assert_eq!(after.commits - before.commits, COMMITS_PER_STATION);
-                restarts.fetch_add(after.restarts - before.restarts, Ordering::Relaxed);
+    let restarts = in_parallel(all, |number, station| {
+        let before = station.statistics();
+        for index in 0..COMMITS_PER_STATION {
+            let (new, old) = (1_000_000 + index * STATIONS, index * STATIONS);
+            run(station, |tx| {
+                map.insert(tx, new + number, index)?;
+                map.update(tx, old + number, |value| *value += 1)
             });
         }
+        let after = station.statistics();
+        assert_eq!(after.commits - before.commits, COMMITS_PER_STATION);
+        after.restarts - before.restarts
     });
-    let (commits, restarts) = (
-        STATIONS * COMMITS_PER_STATION,
-        restarts.load(Ordering::Relaxed),
-    );
+    let (commits, restarts) = (STATIONS * COMMITS_PER_STATION, restarts.iter().sum::<u64>());
     println!("{restarts} restarts in {commits} commits of {STATIONS} stations");
     // Each commit writes one of about 6,000 leaves, so conflicts should be similarly rare.
     assert!(restarts * 50 < commits, "{restarts} of {commits}");

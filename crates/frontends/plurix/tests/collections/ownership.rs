@@ -99,10 +99,7 @@ fn an_owning_map_frees_its_values() {
         let second = seventh.get(tx, "the second")?.unwrap();
         assert_eq!(second.len(tx)?, 501);
         assert!(seventh.remove(tx, "the second")? && !seventh.remove(tx, "the second")?);
-        assert!(
-            is_layout_mismatch(&second.len(tx).unwrap_err()),
-            "not freed"
-        );
+        assert!(is_layout_mismatch(&second.len(tx).unwrap_err()));
         let mut left = 0;
         for books in shelves.iter(tx)? {
             left += books?.1.len(tx)?;

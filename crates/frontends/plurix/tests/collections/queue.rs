@@ -6,7 +6,8 @@ use plurix::collections::HeapQueue;
 use plurix::{Result, Transaction};
 use proptest::prelude::*;
 
-use super::{Op, Program, Value, compare_with_model, programs, run, stations};
+use super::{Op, Program, Value, compare_with_model, programs, stations};
+use crate::common::run;
 
 fn apply<V: Value>(
     tx: &mut Transaction<'_>,
@@ -89,8 +90,7 @@ fn pop_wait_blocks_until_an_element_arrives() {
         // Send one job at a time, so that both queues repeatedly become empty.
         for job in 0..JOBS {
             run(producer, |tx| jobs.push(tx, job));
-            let answer = producer.transaction(|tx| answers.pop_wait(tx));
-            assert_eq!(answer.unwrap(), job * 2);
+            assert_eq!(run(producer, |tx| answers.pop_wait(tx)), job * 2);
         }
     });
 }

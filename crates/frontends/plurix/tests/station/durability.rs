@@ -5,7 +5,7 @@ use std::time::Duration;
 use plurix::{Cluster, ClusterOptions, Durability, ErrorKind, Station};
 use plurix_wire::CommitNumber;
 
-use super::{run, stations, word};
+use crate::common::{assert_error, in_parallel, run, stations, word};
 
 fn commit(station: &mut Station, value: u64) -> CommitNumber {
     run(station, |tx| tx.set(word(0), value));
@@ -21,21 +21,17 @@ fn memory_mode_commit_is_durable_after_wait_durable() {
         assert!(second.wait_durable(number, None).unwrap());
         assert!(second.durable() >= number);
     }
-    let newest = commit(first, 0);
-    assert!(first.durable() < newest, "durability was not requested");
+    let latest = commit(first, 0);
+    assert!(first.durable() < latest, "durability was not requested");
 }
 
 #[test]
 fn stations_wait_for_durability_concurrently() {
-    let mut cluster = Cluster::local(4).unwrap();
-    std::thread::scope(|scope| {
-        for station in cluster.stations() {
-            scope.spawn(|| {
-                for value in 0..50 {
-                    let number = commit(station, value);
-                    assert!(station.wait_durable(number, None).unwrap());
-                }
-            });
+    let (all, _) = &mut stations::<4>();
+    in_parallel(all, |_, station| {
+        for value in 0..50 {
+            let number = commit(station, value);
+            assert!(station.wait_durable(number, None).unwrap());
         }
     });
 }
@@ -55,8 +51,8 @@ fn durable_mode_commit_is_durable_when_acknowledged() {
 fn waiting_for_a_nonexistent_commit_fails() {
     let ([station], _) = &mut stations();
     let number = CommitNumber(commit(station, 1).0 + 1);
-    let error = station.wait_durable(number, None).unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::NoSuchCommit(missing) if *missing == number));
+    let waited = station.wait_durable(number, None);
+    assert_error!(waited, ErrorKind::NoSuchCommit(missing) if *missing == number);
     commit(station, 2);
     assert!(station.wait_durable(number, None).unwrap());
 }

@@ -3,7 +3,7 @@
 
 use plurix::{Cluster, ClusterOptions, Durability};
 
-use super::{run, stations, word};
+use crate::common::{read, run, stations, word};
 
 #[test]
 fn latest_before_any_read_needs_no_restart() {
@@ -17,11 +17,7 @@ fn latest_before_any_read_needs_no_restart() {
             tx.latest()?;
             Ok((*tx.get(word(0))?, tx.snapshot()))
         });
-        assert_eq!(
-            seen.unwrap(),
-            (value, writer.statistics().last_commit),
-            "must see every acknowledged commit"
-        );
+        assert_eq!(seen.unwrap(), (value, writer.statistics().last_commit));
     }
     assert_eq!(attempts, 199);
 }
@@ -56,9 +52,7 @@ fn writes_before_latest_are_not_lost() {
             let copied = *tx.get(word(0))?;
             tx.set(word(2), copied)
         });
-        writer.latest().unwrap();
-        let seen = writer.transaction(|tx| Ok((*tx.get(word(1))?, *tx.get(word(2))?)));
-        assert_eq!(seen.unwrap(), (value, value));
+        assert_eq!([read(writer, word(1)), read(writer, word(2))], [value; 2]);
     }
 }
 

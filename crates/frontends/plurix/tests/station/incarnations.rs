@@ -7,13 +7,11 @@ use plurix::{
     Incarnation, Result, Station,
 };
 
-use super::{run, stations};
+use crate::common::{read, run, stations};
 
 fn sees_alive(station: &mut Station, incarnation: Incarnation) -> bool {
     station.latest().unwrap();
-    station
-        .transaction(|tx| Ok(tx.is_alive(incarnation)))
-        .unwrap()
+    run(station, |tx| Ok(tx.is_alive(incarnation)))
 }
 
 #[test]
@@ -26,11 +24,7 @@ fn transaction_has_the_nonzero_incarnation_of_its_station() {
     });
     assert_ne!(incarnations[0], incarnations[1]);
     for station in pair {
-        assert!(
-            incarnations
-                .iter()
-                .all(|&incarnation| sees_alive(station, incarnation))
-        );
+        assert!(incarnations.iter().all(|&it| sees_alive(station, it)));
         assert!(!sees_alive(station, Incarnation(0)));
     }
 }
@@ -98,6 +92,5 @@ fn leave_from_another_thread_writes_back_dirty_pages() {
     // Simulate a process exit, which runs no destructors.
     std::mem::forget(one);
     assert!(matches!(error.kind(), ErrorKind::Interrupted), "{error}");
-    other.latest().unwrap();
-    assert_eq!(run(&mut other, |tx| tx.get(counter).copied()), count);
+    assert_eq!(read(&mut other, counter), count);
 }

@@ -5,16 +5,15 @@ use std::thread;
 use std::time::Duration;
 
 use plurix::outbox::{Delivery, Entry, Journal, Sink};
-use plurix::{ErrorKind, Options, Result, Station};
+use plurix::{ErrorKind, Result, Station};
 use proptest::prelude::*;
 
-use super::{run, stations};
+use crate::common::{assert_error, run, run_and_abort, stations};
 
 const NAME: &str = "receipts";
 
 fn push(station: &mut Station, content: &[u8]) -> u64 {
-    let pushed = station.transaction(|tx| tx.outbox(NAME)?.push(content));
-    pushed.unwrap()
+    run(station, |tx| tx.outbox(NAME)?.push(content))
 }
 
 fn push_bytes(station: &mut Station, values: std::ops::Range<u8>) {
@@ -33,6 +32,10 @@ fn deliver(station: &mut Station) -> Vec<(u64, Vec<u8>)> {
     });
     assert_eq!(delivery.unwrap(), Delivery::Done(received.len() as u64));
     received
+}
+
+fn numbers<T>(entries: &[(u64, T)]) -> Vec<u64> {
+    entries.iter().map(|(number, _)| *number).collect()
 }
 
 #[test]
@@ -58,8 +61,7 @@ fn concurrent_pushes_are_delivered_in_order_without_gaps() {
             assert!(matches!(delivery.unwrap(), Delivery::Done(_)));
             deliverer.wait_for_update(Duration::from_millis(1)).unwrap();
         }
-        let numbers = received.iter().map(|(number, _)| *number);
-        assert!(numbers.eq(1..=count));
+        assert!(numbers(&received).into_iter().eq(1..=count));
         for index in 0..3 {
             let own = received
                 .iter()
@@ -100,20 +102,14 @@ fn push_and_delivery_rarely_conflict() {
 fn aborted_push_consumes_no_number() {
     let ([station], _) = &mut stations();
     assert_eq!(push(station, b"one"), 1);
-    let aborted = station.transaction(|tx| {
-        assert_eq!(tx.outbox(NAME)?.push(b"never")?, 2);
-        Err::<(), _>(tx.abort("intentional abort"))
-    });
-    assert!(aborted.is_err());
+    let discarded = run_and_abort(station, |tx| tx.outbox(NAME)?.push(b"never"));
+    assert_eq!(discarded, 2);
     let two = station.transaction(|tx| {
         let mut outbox = tx.outbox(NAME)?;
         Ok((outbox.push(b"two")?, outbox.push(b"three")?))
     });
     assert_eq!(two.unwrap(), (2, 3));
-    let received: Vec<Vec<u8>> = deliver(station)
-        .into_iter()
-        .map(|(_, received)| received)
-        .collect();
+    let received: Vec<_> = deliver(station).into_iter().map(|(_, it)| it).collect();
     assert_eq!(received, [&b"one"[..], b"two", b"three"]);
 }
 
@@ -125,13 +121,8 @@ fn entries_rejected_by_the_sink_stay_queued() {
         1..=2 => Ok(()),
         _ => Err(io::Error::other("out of paper")),
     });
-    let error = failed.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::NotDelivered { number: 3, .. }),
-        "{error}"
-    );
-    let received = deliver(station);
-    assert!(received.iter().map(|(number, _)| *number).eq([3, 4, 5]));
+    assert_error!(failed, ErrorKind::NotDelivered { number: 3, .. });
+    assert_eq!(numbers(&deliver(station)), [3, 4, 5]);
     assert!(deliver(station).is_empty());
 }
 
@@ -140,7 +131,7 @@ fn entries_are_redelivered_after_a_crash_before_removal() {
     let ([station], cluster) = &mut stations();
     push_bytes(station, 0..3);
     // The sink panics during delivery, which simulates a process crash.
-    let mut first = Station::join(cluster.address(), Options::default()).unwrap();
+    let mut first = cluster.join().unwrap();
     let handle = thread::spawn(move || {
         first.deliver(NAME, |entry| {
             assert!(entry.number < 3, "simulated crash after two entries");
@@ -148,8 +139,7 @@ fn entries_are_redelivered_after_a_crash_before_removal() {
         })
     });
     assert!(handle.join().is_err());
-    let received = deliver(station);
-    assert!(received.iter().map(|(number, _)| *number).eq([1, 2, 3]));
+    assert_eq!(numbers(&deliver(station)), [1, 2, 3]);
 }
 
 #[test]
@@ -179,10 +169,8 @@ fn missing_outbox_is_treated_as_empty() {
         let word = tx.alloc(0u64)?;
         tx.set_root("word", word)
     });
-    let error = station
-        .transaction(|tx| tx.outbox("word")?.push(b"x"))
-        .unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::LayoutMismatch { .. }));
+    let pushed = station.transaction(|tx| tx.outbox("word")?.push(b"x"));
+    assert_error!(pushed, ErrorKind::LayoutMismatch { .. });
 }
 
 #[test]
@@ -196,16 +184,10 @@ fn journal_of_another_heap_is_rejected() {
         station.deliver_to(NAME, &mut journal)
     };
     assert_eq!(deliver(2).unwrap(), Delivery::Done(2));
-    let error = deliver(1).unwrap_err();
-    let ErrorKind::SinkMismatch {
-        last_number: newest,
-        pushed,
-        ..
-    } = error.kind()
-    else {
-        panic!("{error}")
-    };
-    assert_eq!((*newest, *pushed), (2, 1));
+    assert_error!(
+        deliver(1),
+        ErrorKind::SinkMismatch { last_number, pushed, .. } if (*last_number, *pushed) == (2, 1)
+    );
 }
 
 #[test]
@@ -262,12 +244,7 @@ fn delivery_skips_entries_that_the_sink_already_has() {
         ..LimitedSink::default()
     };
     station.deliver_to(NAME, &mut sink).unwrap();
-    assert!(
-        sink.accepted
-            .iter()
-            .map(|(number, _)| *number)
-            .eq([3, 4, 5])
-    );
+    assert_eq!(numbers(&sink.accepted), [3, 4, 5]);
     assert!(deliver(station).is_empty());
 }
 
@@ -295,13 +272,7 @@ proptest! {
                     prop_assert!(numbers.into_iter().eq(new));
                     pushed += count as u64;
                 }
-                4 => {
-                    let aborted = station.transaction(|tx| {
-                        tx.outbox(NAME)?.push(b"never")?;
-                        Err::<(), _>(tx.abort("no"))
-                    });
-                    prop_assert!(aborted.is_err());
-                }
+                4 => _ = run_and_abort(station, |tx| tx.outbox(NAME)?.push(b"never")),
                 5..9 => {
                     (sink.remaining, sink.accepted) = (count, Vec::new());
                     let delivery = loop {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use plurix::{Cluster, ErrorKind, Result, Station, Transaction};
+use plurix::{ErrorKind, Result, Station, Transaction};
 
-use super::{stations, word};
+use crate::common::{assert_error, in_parallel, increment, next_random, stations, word};
 
 const ACCOUNTS: u64 = 16;
 const TRANSACTIONS_PER_STATION: u64 = 1000;
@@ -18,10 +18,7 @@ fn balances(tx: &Transaction<'_>) -> Result<Vec<u64>> {
 
 /// Returns a pseudo-random account index.
 fn random_account(state: &mut u64) -> u64 {
-    *state = state
-        .wrapping_mul(6364136223846793005)
-        .wrapping_add(1442695040888963407);
-    (*state >> 33) % ACCOUNTS
+    (next_random(state) >> 33) % ACCOUNTS
 }
 
 #[test]
@@ -29,13 +26,7 @@ fn each_transaction_sees_writes_of_its_predecessors() -> Result<()> {
     let ([station], _) = &mut stations();
     let counter = station.transaction(|tx| tx.alloc(0u64))?;
     let commits: Vec<_> = (0..500)
-        .map(|_| {
-            station.submit(move |tx| {
-                let counter = tx.get_mut(counter)?;
-                *counter += 1;
-                Ok(*counter)
-            })
-        })
+        .map(|_| station.submit(move |tx| increment(tx, counter)))
         .collect();
     for (index, commit) in commits.into_iter().enumerate() {
         assert_eq!(commit.wait(station)?, index as u64 + 1);
@@ -47,40 +38,27 @@ fn each_transaction_sees_writes_of_its_predecessors() -> Result<()> {
 
 #[test]
 fn increments_of_several_stations_all_count() -> Result<()> {
-    let mut cluster = Cluster::local(3)?;
+    let (all, _) = &mut stations::<3>();
     let committed = Arc::new(AtomicU64::new(0));
-    thread::scope(|scope| {
-        for (seed, station) in cluster.stations().iter_mut().enumerate() {
-            let committed = &committed;
-            scope.spawn(move || {
-                let mut state = seed as u64;
-                station.latest().unwrap();
-                for _ in 0..TRANSACTIONS_PER_STATION {
-                    let slot = word(random_account(&mut state));
-                    let committed = Arc::clone(committed);
-                    let _ = station.submit(move |tx| {
-                        let committed = Arc::clone(&committed);
-                        tx.on_commit(move || {
-                            committed.fetch_add(1, Ordering::Relaxed);
-                        });
-                        *tx.get_mut(slot)? += 1;
-                        Ok(())
-                    });
-                }
-                station.flush().unwrap();
-                assert_eq!(station.submitted(), 0);
+    in_parallel(all, |mut state, station| {
+        for _ in 0..TRANSACTIONS_PER_STATION {
+            let slot = word(random_account(&mut state));
+            let committed = Arc::clone(&committed);
+            let _ = station.submit(move |tx| {
+                let committed = Arc::clone(&committed);
+                tx.on_commit(move || _ = committed.fetch_add(1, Ordering::Relaxed));
+                increment(tx, slot)
             });
         }
+        station.flush().unwrap();
+        assert_eq!(station.submitted(), 0);
     });
-    let sum = cluster.stations()[0].transaction(|tx| {
+    let sum = all[0].transaction(|tx| {
         tx.latest()?;
         Ok(balances(tx)?.iter().sum::<u64>())
     })?;
     assert_eq!(sum, 3 * TRANSACTIONS_PER_STATION);
-    assert_eq!(
-        committed.load(Ordering::Relaxed),
-        3 * TRANSACTIONS_PER_STATION
-    );
+    assert_eq!(committed.load(Ordering::Relaxed), sum);
     Ok(())
 }
 
@@ -88,36 +66,29 @@ fn increments_of_several_stations_all_count() -> Result<()> {
 /// see the correct total.
 #[test]
 fn every_attempt_sees_a_consistent_snapshot() -> Result<()> {
-    let mut cluster = Cluster::local(3)?;
-    let initialize =
-        |tx: &mut Transaction<'_>| (0..ACCOUNTS).try_for_each(|at| tx.set(word(at), 100));
-    cluster.stations()[0].transaction(initialize)?;
-    thread::scope(|scope| {
-        for (seed, station) in cluster.stations().iter_mut().enumerate() {
-            scope.spawn(move || {
-                let mut state = 77 + seed as u64;
-                station.latest().unwrap();
-                for round in 0..TRANSACTIONS_PER_STATION {
-                    let (from, to) = (random_account(&mut state), random_account(&mut state));
-                    let _ = station.submit(move |tx| {
-                        let all = balances(tx)?;
-                        let sum: u64 = all.iter().sum();
-                        assert_eq!(sum, 100 * ACCOUNTS, "an attempt saw half a transfer");
-                        let (amount, before) = (all[from as usize].min(3), all[to as usize]);
-                        if from == to || round % 5 == 0 {
-                            return Ok(());
-                        }
-                        match round % 7 {
-                            0 => tx.set(word(to), before + amount)?,
-                            _ => *tx.get_mut(word(to))? += amount,
-                        }
-                        *tx.get_mut(word(from))? -= amount;
-                        Ok(())
-                    });
+    let (all, _) = &mut stations::<3>();
+    all[0].transaction(|tx| (0..ACCOUNTS).try_for_each(|at| tx.set(word(at), 100)))?;
+    in_parallel(all, |seed, station| {
+        let mut state = 77 + seed;
+        for round in 0..TRANSACTIONS_PER_STATION {
+            let (from, to) = (random_account(&mut state), random_account(&mut state));
+            let _ = station.submit(move |tx| {
+                let all = balances(tx)?;
+                let sum: u64 = all.iter().sum();
+                assert_eq!(sum, 100 * ACCOUNTS, "an attempt saw half a transfer");
+                let (amount, before) = (all[from as usize].min(3), all[to as usize]);
+                if from == to || round % 5 == 0 {
+                    return Ok(());
                 }
-                station.flush().unwrap();
+                match round % 7 {
+                    0 => tx.set(word(to), before + amount)?,
+                    _ => *tx.get_mut(word(to))? += amount,
+                }
+                *tx.get_mut(word(from))? -= amount;
+                Ok(())
             });
         }
+        station.flush().unwrap();
     });
     Ok(())
 }
@@ -127,27 +98,21 @@ fn error_does_not_affect_later_transactions() -> Result<()> {
     let ([station], _) = &mut stations();
     let counter = station.transaction(|tx| tx.alloc(0u64))?;
     let add = move |station: &mut Station, limit: u64| {
-        station.submit(move |tx| {
-            let counter = tx.get_mut(counter)?;
-            *counter += 1;
-            if *counter > limit {
-                return Err(tx.abort("enough"));
-            }
-            Ok(())
+        station.submit(move |tx| match increment(tx, counter)? {
+            count if count > limit => Err(tx.abort("enough")),
+            _ => Ok(()),
         })
     };
     let (first, second, third) = (add(station, 5), add(station, 1), add(station, 5));
     third.wait(station)?;
     first.wait(station)?;
-    let refused = second.wait(station).unwrap_err();
-    assert!(matches!(refused.kind(), ErrorKind::Aborted(_)), "{refused}");
+    assert_error!(second.wait(station), ErrorKind::Aborted(_));
     assert_eq!(station.transaction(|tx| tx.get(counter).copied())?, 2);
 
     drop(add(station, 0));
     let unobserved = station.flush().unwrap_err();
     assert!(unobserved.to_string().contains("enough"), "{unobserved}");
-    station.flush()?;
-    Ok(())
+    station.flush()
 }
 
 #[test]
@@ -194,10 +159,7 @@ fn panic_affects_only_its_own_transaction() -> Result<()> {
         let _ = station.submit::<()>(|_| panic!("intentional panic"));
     }));
     assert!(panicked.is_err());
-    let after = station.submit(move |tx| {
-        *tx.get_mut(counter)? += 1;
-        Ok(())
-    });
+    let after = station.submit(move |tx| increment(tx, counter));
     before.wait(station)?;
     after.wait(station)?;
     assert_eq!(station.transaction(|tx| tx.get(counter).copied())?, 2);

@@ -52,16 +52,12 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
         panic!("expected a Welcome message")
     };
     for range in written {
-        let snapshot = welcome.through;
-        let fetch = request(
-            &welcome,
-            Request::Fetch {
-                range,
-                snapshot,
-                allow_follower_read: false,
-            },
-        );
-        slow_peer.queue(&fetch).unwrap();
+        let fetch = Request::Fetch {
+            range,
+            snapshot: welcome.through,
+            allow_follower_read: false,
+        };
+        slow_peer.queue(&request(&welcome, fetch)).unwrap();
     }
     assert!(slow_peer.flush().unwrap());
     while !is_backlogged(unix) {
@@ -76,10 +72,8 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
     while let Some(message) = next_message(&mut slow_peer) {
         last = Some(message);
     }
-    assert_eq!(
-        last,
-        Some(ToStation::Rejected(SessionRejection::ShuttingDown))
-    );
+    let shutting_down = ToStation::Rejected(SessionRejection::ShuttingDown);
+    assert_eq!(last, Some(shutting_down));
     // The server may already have closed the connection.
     let _ = rustix::net::shutdown(&slow_peer, Shutdown::Both);
     sender.join().unwrap();
@@ -100,10 +94,8 @@ fn write_pages(address: &Address) -> Vec<PageRange> {
 }
 
 fn request(welcome: &Welcome, request: Request) -> ToLeader {
-    ToLeader::Request(
-        IncarnationTag::new(welcome.incarnation, welcome.generation),
-        request,
-    )
+    let tag = IncarnationTag::new(welcome.incarnation, welcome.generation);
+    ToLeader::Request(tag, request)
 }
 
 /// Returns whether the server has received all fetches and has replies that do not fit into the

@@ -5,7 +5,7 @@ use std::thread;
 use plurix::task::{Done, Task, TaskContext, TaskHandle};
 use plurix::{ErrorKind, Ptr, Result, Station};
 
-use super::{run, stations};
+use crate::common::{assert_error, in_parallel, read, run, stations};
 
 struct Add;
 
@@ -59,12 +59,7 @@ fn register(station: &mut Station) {
 }
 
 fn counter(station: &mut Station) -> Ptr<u64> {
-    station.transaction(|tx| tx.alloc(0u64)).unwrap()
-}
-
-fn value(station: &mut Station, counter: Ptr<u64>) -> u64 {
-    station.latest().unwrap();
-    station.transaction(|tx| Ok(*tx.get(counter)?)).unwrap()
+    run(station, |tx| tx.alloc(0u64))
 }
 
 #[test]
@@ -73,15 +68,12 @@ fn nested_tasks_run_exactly_once() {
     let counter = counter(&mut all[0]);
     let root = [counter.offset(), 6];
     run(&mut all[0], |tx| tx.spawn::<Nest>(root).map(drop));
-    thread::scope(|scope| {
-        for station in all.iter_mut() {
-            register(station);
-            station.latest().unwrap();
-            scope.spawn(|| station.wait_all().unwrap());
-        }
+    in_parallel(all, |_, station| {
+        register(station);
+        station.wait_all().unwrap();
     });
     let station = &mut all[0];
-    assert_eq!(value(station, counter), 127);
+    assert_eq!(read(station, counter), 127);
     let counts = station.task_counts().unwrap();
     assert_eq!((counts.completed, counts.outstanding()), (254, 0));
 }
@@ -91,18 +83,12 @@ fn results_can_be_taken() {
     let ([station], _) = &mut stations();
     register(station);
     let counter = counter(station);
-    let before = station.usage().unwrap();
+    let before = station.usage().unwrap().allocated_bytes;
     let spawned: TaskHandle<u64> = run(station, |tx| tx.spawn::<Add>([counter.offset(), 5]));
-    assert_eq!(station.transaction(|tx| tx.result(spawned)).unwrap(), None);
+    assert_eq!(run(station, |tx| tx.result(spawned)), None);
     station.wait_all().unwrap();
-    assert_eq!(
-        station.transaction(|tx| tx.take_result(spawned)).unwrap(),
-        Some(5)
-    );
-    assert_eq!(
-        station.usage().unwrap().allocated_bytes,
-        before.allocated_bytes
-    );
+    assert_eq!(run(station, |tx| tx.take_result(spawned)), Some(5));
+    assert_eq!(station.usage().unwrap().allocated_bytes, before);
     station.check_heap().unwrap();
 }
 
@@ -117,8 +103,7 @@ fn wait_for_ignores_failures_of_other_tasks() {
         Ok((failing, tx.spawn::<Add>([counter, 5])?))
     });
     assert_eq!(station.wait_for(succeeding).unwrap(), 5);
-    let error = station.wait_for(failing).unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::TaskFailed { .. }));
+    assert_error!(station.wait_for(failing), ErrorKind::TaskFailed { .. });
 }
 
 #[test]
@@ -126,8 +111,7 @@ fn failed_task_is_reported_and_does_not_block() {
     let ([station], _) = &mut stations();
     station.register::<Fail>();
     let spawned = run(station, |tx| tx.spawn::<Fail>(0));
-    let error = station.wait_all().unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::TaskFailed { name, .. } if name == "fail"));
+    assert_error!(station.wait_all(), ErrorKind::TaskFailed { name, .. } if name == "fail");
     assert!(station.transaction(|tx| tx.result(spawned)).is_err());
     assert_eq!(station.clear_failures().unwrap(), 1);
     station.wait_all().unwrap();
@@ -137,8 +121,7 @@ fn failed_task_is_reported_and_does_not_block() {
 fn unregistered_task_is_reported_and_stays_pending() {
     let ([station], _) = &mut stations();
     run(station, |tx| tx.spawn::<Fail>(0).map(drop));
-    let error = station.wait_all().unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::NotRegistered(name) if name == "fail"));
+    assert_error!(station.wait_all(), ErrorKind::NotRegistered(name) if name == "fail");
     assert_eq!(station.task_counts().unwrap().pending, 1);
 }
 
@@ -196,11 +179,9 @@ fn task_that_crashes_stations_fails_while_others_run() {
     };
     assert_eq!(crashes, 3);
     let message = failure.to_string();
-    assert!(
-        message.contains("'kill'") && message.contains("3 stations failed"),
-        "{message}"
-    );
-    assert_eq!(value(station, counter), 20);
+    assert!(message.contains("'kill'"), "{message}");
+    assert!(message.contains("3 stations failed"), "{message}");
+    assert_eq!(read(station, counter), 20);
     assert!(station.transaction(|tx| tx.result(killer)).is_err());
 }
 
@@ -209,9 +190,7 @@ fn task_claimed_by_failed_station_runs_on_another() {
     let ([station], cluster) = &mut stations();
     register(station);
     let counter = counter(station);
-    run(station, |tx| {
-        tx.spawn::<Add>([counter.offset(), 3]).map(drop)
-    });
+    run(station, |tx| tx.spawn::<Add>([counter.offset(), 3]));
     let mut victim = cluster.join().unwrap();
     let handle = thread::spawn(move || {
         victim.register::<CrashingAdd>();
@@ -221,5 +200,5 @@ fn task_claimed_by_failed_station_runs_on_another() {
     assert!(handle.join().is_err());
     station.latest().unwrap();
     station.wait_all().unwrap();
-    assert_eq!(value(station, counter), 3);
+    assert_eq!(read(station, counter), 3);
 }

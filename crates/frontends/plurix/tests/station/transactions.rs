@@ -1,10 +1,8 @@
 //! Basic transaction tests.
 
-use std::thread;
+use plurix::{Cluster, Options, Station};
 
-use plurix::{Cluster, ErrorKind, Options, Station};
-
-use super::{run, stations, word};
+use crate::common::{in_parallel, increment, read, run, run_and_abort, stations, word};
 
 #[test]
 fn commit_is_visible_to_other_stations() {
@@ -42,36 +40,21 @@ fn shm_and_socket_transports_interoperate() {
 fn increments_by_many_stations_are_all_counted() {
     const STATIONS: usize = 4;
     const TIMES: u64 = 500;
-    let mut cluster = Cluster::local(STATIONS).unwrap();
-    thread::scope(|scope| {
-        for station in cluster.stations() {
-            scope.spawn(move || {
-                for _ in 0..TIMES {
-                    run(station, |tx| {
-                        *tx.get_mut(word(3))? += 1;
-                        Ok(())
-                    });
-                }
-            });
+    let (all, cluster) = &mut stations::<STATIONS>();
+    in_parallel(all, |_, station| {
+        for _ in 0..TIMES {
+            run(station, |tx| increment(tx, word(3)));
         }
     });
-    let mut reader = cluster.join().unwrap();
-    reader.latest().unwrap();
-    let count = run(&mut reader, |tx| Ok(*tx.get(word(3))?));
+    let count = read(&mut cluster.join().unwrap(), word(3));
     assert_eq!(count, STATIONS as u64 * TIMES);
 }
 
 #[test]
 fn aborted_transaction_has_no_effect() {
     let ([station], _) = &mut stations();
-    let error = station
-        .transaction(|tx| {
-            tx.set(word(0), 1)?;
-            Err::<(), _>(tx.abort("intentional abort"))
-        })
-        .unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Aborted(_)));
-    assert_eq!(station.transaction(|tx| Ok(*tx.get(word(0))?)).unwrap(), 0);
+    run_and_abort(station, |tx| tx.set(word(0), 1));
+    assert_eq!(read(station, word(0)), 0);
 }
 
 #[test]

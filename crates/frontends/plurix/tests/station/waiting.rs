@@ -6,24 +6,20 @@ use std::time::Duration;
 
 use plurix::{ErrorKind, Options, Station};
 
-use super::{run, stations, word};
+use crate::common::{assert_error, read, run, stations, word};
 
 /// Waits until `slot` holds a number, then removes and returns it.
 fn take(station: &mut Station, slot: u64) -> u64 {
-    let taken = station.transaction(|tx| match *tx.get(word(slot))? {
+    run(station, |tx| match *tx.get(word(slot))? {
         0 => Err(tx.wait_for_change()),
         number => tx.set(word(slot), 0).map(|()| number),
-    });
-    taken.unwrap()
+    })
 }
 
 /// Waits until `slot` is empty, then stores `number` in it.
 fn put(station: &mut Station, slot: u64, number: u64) {
     run(station, |tx| match *tx.get(word(slot))? {
-        0 => {
-            *tx.get_mut(word(slot))? = number;
-            Ok(())
-        }
+        0 => tx.get_mut(word(slot)).map(|empty| *empty = number),
         _ => Err(tx.wait_for_change()),
     });
 }
@@ -58,15 +54,13 @@ fn competing_consumers_take_each_number_once() {
         for station in consumers {
             let sum = &sum;
             scope.spawn(move || {
-                loop {
-                    match take(station, 0) {
-                        u64::MAX => return,
-                        number => sum.fetch_add(number, Ordering::Relaxed),
-                    };
+                while let number @ 1..=NUMBERS = take(station, 0) {
+                    sum.fetch_add(number, Ordering::Relaxed);
                 }
             });
         }
         (1..=NUMBERS).for_each(|number| put(producer, 0, number));
+        // A number outside the range stops a consumer.
         (0..3).for_each(|_| put(producer, 0, u64::MAX));
     });
     assert_eq!(sum.into_inner(), NUMBERS * (NUMBERS + 1) / 2);
@@ -123,10 +117,7 @@ fn timed_wait_retries_once_with_timeout_flag_then_fails() {
         timed_out.push(tx.has_timed_out());
         Err::<(), _>(tx.wait_for_change_for(timeout))
     });
-    assert!(matches!(
-        result.unwrap_err().kind(),
-        ErrorKind::TimedOut { seconds } if *seconds >= timeout.as_secs_f64()
-    ));
+    assert_error!(result, ErrorKind::TimedOut { seconds } if *seconds >= timeout.as_secs_f64());
     assert_eq!(timed_out, [false, true]);
     let next = station.transaction(|tx| Ok(tx.has_timed_out()));
     assert!(!next.unwrap(), "timeout leaked into the next transaction");
@@ -141,8 +132,7 @@ fn a_wait_has_no_effects() {
         Err::<(), _>(tx.wait_for_change_for(Duration::ZERO))
     });
     assert!(result.is_err());
-    let value = station.transaction(|tx| tx.get(word(0)).copied());
-    assert_eq!(value.unwrap(), 0);
+    assert_eq!(read(station, word(0)), 0);
 }
 
 #[test]
@@ -156,7 +146,7 @@ fn an_interrupt_ends_the_wait() {
         interrupt.interrupt();
         Err::<(), _>(tx.wait_for_change())
     });
-    assert!(matches!(result.unwrap_err().kind(), ErrorKind::Interrupted));
+    assert_error!(result, ErrorKind::Interrupted);
     assert_eq!(attempts, 1);
 }
 
@@ -164,7 +154,6 @@ fn an_interrupt_ends_the_wait() {
 fn waiting_with_an_empty_read_set_fails() {
     let ([station], _) = &mut stations();
     let result = station.transaction(|tx| Err::<(), _>(tx.wait_for_change()));
-    let error = result.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::NothingToWaitFor));
+    assert_error!(result, ErrorKind::NothingToWaitFor);
     run(station, |tx| tx.set(word(0), 1));
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use plurix::net::Address;
 use plurix::team::{
-    self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamError,
-    TeamOptions, Worker,
+    self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamOptions,
+    Worker,
 };
 use plurix::{CheckpointStrategy, Cluster, ClusterOptions, Options, Result, Station};
 
-use crate::{outputs, run_all, team_error};
+use crate::{outputs, run_all};
 
 /// Each worker increments a counter of its own, and a shared one, once per phase.
 #[derive(Debug)]
@@ -85,11 +85,8 @@ fn an_unfinished_run_is_resumed_only_with_the_same_fingerprint() {
     interrupt(&mut first, &team(8));
     // The first station is still alive, but has given up its rank.
     let mut second = cluster.join().unwrap();
-    let error = second.run_team(&team(2), &Count::to(2));
-    assert!(matches!(
-        team_error(error),
-        TeamError::FingerprintMismatch(_)
-    ));
+    let other_input = second.run_team(&team(2), &Count::to(2));
+    assert_team_error!(other_input, FingerprintMismatch(_));
     let report = second.run_team(&team(8), &Count::to(8)).unwrap();
     assert_eq!((report.first_phase, report.outputs), (5, vec![8]));
 }
@@ -125,12 +122,8 @@ fn by_default_changed_arguments_are_detected_and_a_resume_is_announced() {
     let cluster = Cluster::local(0).unwrap();
     let run = |phases: &str, environment: &[(&str, &str)]| {
         let output = std::process::Command::new(std::env::current_exe().unwrap())
-            .args([
-                "--ignored",
-                "--nocapture",
-                "not_a_test_child_process",
-                phases,
-            ])
+            .args(["--ignored", "--nocapture", "not_a_test_child_process"])
+            .arg(phases)
             .env("COUNT_ADDRESS", cluster.address().to_string())
             .envs(environment.iter().copied())
             .output()
@@ -140,10 +133,8 @@ fn by_default_changed_arguments_are_detected_and_a_resume_is_announced() {
     };
     assert!(!run("20", &[("COUNT_FAILS", "1")]).0);
     let (succeeded, stderr) = run("2", &[]);
-    assert!(
-        !succeeded && stderr.contains("different program"),
-        "{stderr}"
-    );
+    assert!(!succeeded);
+    assert!(stderr.contains("different program"), "{stderr}");
     let (succeeded, stderr) = run("20", &[]);
     assert!(succeeded && stderr.contains("resuming"), "{stderr}");
     let (succeeded, stderr) = run("2", &[]);
@@ -223,42 +214,31 @@ fn a_retained_team_stays_until_it_is_removed() {
     team.retain = true;
     let run = || run_all(cluster.address(), &team, &Count::to(1)).remove(0);
     run().unwrap();
-    assert!(matches!(team_error(run()), TeamError::Finished));
+    assert_team_error!(run(), Finished);
     assert!(team::remove(&mut cluster.join().unwrap(), "retained").unwrap());
     run().unwrap();
-}
-
-/// Stays in its only phase until the state is 2, and fails the first time.
-struct Gated(AtomicU64);
-
-impl Program for Gated {
-    type Data = u64;
-    type Output = ();
-
-    fn setup(&self, _: &mut Setup<'_, '_>) -> Result<u64> {
-        Ok(0)
-    }
-
-    fn phase(&self, worker: &mut Worker<'_>, _: &u64, _: u64) -> Result<Phase<()>> {
-        if self.0.fetch_max(1, Ordering::SeqCst) > 0 {
-            return Ok(Phase::Done(()));
-        }
-        while self.0.load(Ordering::SeqCst) < 2 {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        Err(worker.abort("failed"))
-    }
 }
 
 #[test]
 fn a_replacement_waits_for_the_rank_of_its_predecessor() {
     let cluster = Cluster::local(0).unwrap();
-    let (team, program) = (TeamOptions::new("gated"), Gated(AtomicU64::new(0)));
+    // The first execution of the phase sets the state to 1, waits until it is 2, and then fails.
+    // Later executions succeed.
+    let (team, state) = (TeamOptions::new("gated"), AtomicU64::new(0));
+    let program = crate::program(crate::no_regions, |worker, _, _| {
+        if state.fetch_max(1, Ordering::SeqCst) > 0 {
+            return Ok(Phase::Done(()));
+        }
+        while state.load(Ordering::SeqCst) < 2 {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Err(worker.abort("failed"))
+    });
     let address = cluster.address();
     let run = |team: &TeamOptions| team::run(address, Options::default(), team, &program);
     std::thread::scope(|scope| {
         scope.spawn(|| run(&team).unwrap_err());
-        while program.0.load(Ordering::SeqCst) == 0 {
+        while state.load(Ordering::SeqCst) == 0 {
             std::thread::sleep(Duration::from_millis(1));
         }
         let replacement = scope.spawn(|| run(&team));
@@ -266,9 +246,9 @@ fn a_replacement_waits_for_the_rank_of_its_predecessor() {
         impatient.join_timeout = Duration::from_millis(100);
         let refused = run(&impatient);
         let removed = team::remove(&mut cluster.join().unwrap(), "gated");
-        program.0.store(2, Ordering::SeqCst);
-        assert!(matches!(team_error(refused), TeamError::Full(1)));
-        assert!(matches!(team_error(removed), TeamError::InUse(_)));
+        state.store(2, Ordering::SeqCst);
+        assert_team_error!(refused, Full(1));
+        assert_team_error!(removed, InUse(_));
         replacement.join().unwrap().unwrap();
     });
 }

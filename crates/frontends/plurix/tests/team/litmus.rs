@@ -74,26 +74,20 @@ impl LitmusRun {
         is_tso && self.litmus.name == LITMUS_TESTS[0].name
     }
 
-    fn store(
-        &self,
-        worker: &Worker<'_>,
-        region: Region<u64>,
-        variable: usize,
-        new: u64,
-    ) -> Result<()> {
+    fn store(&self, worker: &Worker<'_>, region: Region<u64>, at: usize, new: u64) -> Result<()> {
         if self.use_slice_copies {
-            return worker.write_from(region, variable * WORDS_PER_PAGE, &[new]);
+            return worker.write_from(region, at, &[new]);
         }
-        worker.cell(region, variable * WORDS_PER_PAGE)?.store(new);
+        worker.cell(region, at)?.store(new);
         Ok(())
     }
 
-    fn load(&self, worker: &Worker<'_>, region: Region<u64>, variable: usize) -> Result<u64> {
+    fn load(&self, worker: &Worker<'_>, region: Region<u64>, at: usize) -> Result<u64> {
         if !self.use_slice_copies {
-            return Ok(worker.cell(region, variable * WORDS_PER_PAGE)?.load());
+            return Ok(worker.cell(region, at)?.load());
         }
         let mut found = [0];
-        worker.read_into(region, variable * WORDS_PER_PAGE, &mut found)?;
+        worker.read_into(region, at, &mut found)?;
         Ok(found[0])
     }
 }
@@ -108,44 +102,30 @@ impl Program for LitmusRun {
         setup.region_with(2 * WORDS_PER_PAGE, &options)
     }
 
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        region: &Region<u64>,
-        _: u64,
-    ) -> Result<Phase<[u64; 4]>> {
+    fn phase(&self, worker: &mut Worker<'_>, data: &Self::Data, _: u64) -> Result<Phase<[u64; 4]>> {
         let (own_ops, mut new) = (self.litmus.workers[worker.index()], [0; 4]);
         for round in 1..=self.rounds {
             let mut found = [0; 2];
             let mut slots = found.iter_mut();
             for op in own_ops {
                 match *op {
-                    Store(variable) => self.store(worker, *region, variable, round)?,
-                    Load(variable) => {
+                    Store(page) => self.store(worker, *data, page * WORDS_PER_PAGE, round)?,
+                    Load(page) => {
                         let slot = slots.next().expect("at most two loads per worker");
-                        *slot = self.load(worker, *region, variable)?;
+                        *slot = self.load(worker, *data, page * WORDS_PER_PAGE)?;
                     }
                 }
             }
-            let all = worker.gather(found)?;
-            let loads = self
-                .litmus
-                .workers
-                .iter()
-                .zip(&all)
-                .flat_map(|(ops, found)| {
-                    let loads = ops.iter().filter(|op| matches!(op, Load(_)));
-                    loads.zip(found).map(|(_, found)| *found == round)
-                });
-            let loads: Vec<bool> = loads.collect();
-            assert!(
-                loads != self.litmus.forbidden || self.may_be_reordered(),
-                "{} in round {round}",
-                self.litmus.name
-            );
-            new.iter_mut()
-                .zip(loads)
-                .for_each(|(sum, new)| *sum += u64::from(new));
+            let mut loads = Vec::new();
+            for (ops, found) in self.litmus.workers.iter().zip(worker.gather(found)?) {
+                let count = ops.iter().filter(|op| matches!(op, Load(_))).count();
+                loads.extend(found[..count].iter().map(|found| *found == round));
+            }
+            let is_allowed = loads != self.litmus.forbidden || self.may_be_reordered();
+            assert!(is_allowed, "{} in round {round}", self.litmus.name);
+            for (sum, is_new) in new.iter_mut().zip(loads) {
+                *sum += u64::from(is_new);
+            }
         }
         Ok(Phase::Done(new))
     }

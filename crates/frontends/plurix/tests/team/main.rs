@@ -3,6 +3,14 @@
 
 #![allow(clippy::unwrap_used)]
 
+/// Asserts that a result is the [`TeamError`] variant that the pattern names.
+macro_rules! assert_team_error {
+    ($result:expr, $($variant:tt)+) => {{
+        let error = crate::team_error($result);
+        assert!(matches!(error, plurix::team::TeamError::$($variant)+), "{error}");
+    }};
+}
+
 mod data_races;
 mod foreign_api;
 mod lifecycle;
@@ -22,9 +30,41 @@ use plurix::team::{
     CheckpointPolicy, Mechanism, Phase, Placement, Program, Region, RegionOptions, Report, Setup,
     TeamError, TeamOptions, Worker,
 };
-use plurix::{Cluster, ClusterOptions, ErrorKind, Options, Ptr, Result, Station};
+use plurix::{Cluster, ClusterOptions, ErrorKind, Interrupt, Options, Plain, Ptr, Result, Station};
 
 plurix::interpose_libc_io!();
+
+/// A program that consists of a setup function and a phase function.
+struct FnProgram<S, P>(S, P);
+
+impl<D: Plain, O: Send, S, P> Program for FnProgram<S, P>
+where
+    S: Fn(&mut Setup<'_, '_>) -> Result<D> + Sync,
+    P: Fn(&mut Worker<'_>, D, u64) -> Result<Phase<O>> + Sync,
+{
+    type Data = D;
+    type Output = O;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<D> {
+        self.0(setup)
+    }
+
+    fn phase(&self, worker: &mut Worker<'_>, data: &D, phase: u64) -> Result<Phase<O>> {
+        self.1(worker, *data, phase)
+    }
+}
+
+fn program<D: Plain, O: Send>(
+    setup: impl Fn(&mut Setup<'_, '_>) -> Result<D> + Sync,
+    phase: impl Fn(&mut Worker<'_>, D, u64) -> Result<Phase<O>> + Sync,
+) -> impl Program<Output = O> {
+    FnProgram(setup, phase)
+}
+
+/// The setup of a program that has no shared data.
+fn no_regions(_: &mut Setup<'_, '_>) -> Result<u64> {
+    Ok(0)
+}
 
 /// Runs `body` on one thread per station and returns the results.
 fn on_each_station<T: Send>(options: &TeamOptions, body: impl Fn() -> T + Sync) -> Vec<T> {
@@ -53,6 +93,25 @@ fn outputs<P: Program>(address: &Address, options: &TeamOptions, program: &P) ->
     reports.sort_by_key(|report| report.rank);
     let outputs = reports.into_iter().map(|report| report.outputs);
     outputs.flatten().collect()
+}
+
+/// Runs all stations of a team. A station that its program interrupts is replaced.
+fn run_with_replacement<P: Program>(
+    cluster: &Cluster,
+    options: &TeamOptions,
+    program: impl Fn(Interrupt) -> P + Sync,
+) -> Vec<Report<P::Output>> {
+    let address = cluster.address();
+    on_each_station(options, || {
+        loop {
+            let mut station = Station::join(address, Options::default()).unwrap();
+            let program = program(station.interrupt_handle());
+            match station.run_team(options, &program) {
+                Err(error) if matches!(error.kind(), ErrorKind::Interrupted) => {}
+                result => return result.unwrap(),
+            }
+        }
+    })
 }
 
 /// Returns the cause of a result that must be a team error.
@@ -87,214 +146,121 @@ fn team(name: &str, variant: (u16, u16, bool, Mechanism)) -> TeamOptions {
     options
 }
 
-/// Workers increment shared values under locks, and a team counter without a lock.
-struct Counting {
-    rounds: u64,
-}
-
-impl Program for Counting {
-    type Data = Region<u64>;
-    type Output = (u64, Vec<u64>);
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u64>> {
-        setup.region(600)
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        numbers: &Region<u64>,
-        _: u64,
-    ) -> Result<Phase<(u64, Vec<u64>)>> {
-        let mut tickets = Vec::new();
-        for round in 0..self.rounds {
-            let locked = worker.lock((round % 3) as u32)?;
-            // The values of all three locks share one page.
-            let at = round as usize % 3;
-            locked.write(*numbers, at..at + 1)?[0] += 1;
-            drop(locked);
-            tickets.push(worker.fetch_add(1, 1)?);
-        }
-        worker.barrier()?;
-        let sum = worker.read(*numbers, 0..3)?.iter().sum();
-        Ok(Phase::Done((sum, tickets)))
-    }
-}
-
 /// Each worker writes a region that other workers filled to a file, then reads its chunk of a
 /// second region from that file.
-struct FileRoundTrip {
-    len: usize,
-}
-
-impl Program for FileRoundTrip {
-    type Data = [Region<u8>; 2];
-    type Output = bool;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<u8>; 2]> {
-        let options = RegionOptions::default().placement(Placement::Cyclic(1));
-        Ok([
-            setup.region_with(self.len, &options)?,
-            setup.region_with(self.len, &options)?,
-        ])
+fn file_io(worker: &mut Worker<'_>, [from, to]: [Region<u8>; 2], n: u64) -> Result<Phase<bool>> {
+    let chunk = worker.chunk(from.len());
+    if n == 0 {
+        let mut local = worker.write(from, chunk.clone())?;
+        let bytes = local.iter_mut().zip(chunk);
+        bytes.for_each(|(byte, at)| *byte = (at % 251) as u8);
+        return Ok(Phase::Continue);
     }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        [from, to]: &[Region<u8>; 2],
-        phase: u64,
-    ) -> Result<Phase<bool>> {
-        let chunk = worker.chunk(self.len);
-        if phase == 0 {
-            let mut local = worker.write(*from, chunk.clone())?;
-            let bytes = local.iter_mut().zip(chunk);
-            bytes.for_each(|(byte, at)| *byte = (at % 251) as u8);
-            return Ok(Phase::Continue);
-        }
-        if phase == 1 {
-            let mut file = tempfile::tempfile().expect("failed to create a temporary file");
-            let all = worker.read(*from, 0..self.len)?;
-            file.write_all(&all)
-                .expect("write from remote pages failed");
-            let mut local = worker.write(*to, chunk.clone())?;
-            let read = file.read_exact_at(&mut local, chunk.start as u64);
-            read.expect("read into remote pages failed");
-            return Ok(Phase::Continue);
-        }
-        let all = worker.read(*to, 0..self.len)?;
-        let mut bytes = all.iter().enumerate();
-        Ok(Phase::Done(
-            bytes.all(|(at, byte)| *byte == (at % 251) as u8),
-        ))
+    if n == 1 {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&worker.read(from, 0..from.len())?).unwrap();
+        let mut local = worker.write(to, chunk.clone())?;
+        file.read_exact_at(&mut local, chunk.start as u64).unwrap();
+        return Ok(Phase::Continue);
     }
+    let expected = (0..to.len()).map(|at| (at % 251) as u8);
+    let is_equal = worker.read(to, 0..to.len())?.iter().copied().eq(expected);
+    Ok(Phase::Done(is_equal))
 }
 
 #[test]
 fn file_io_works_on_slices_with_remote_pages() {
     let cluster = Cluster::local(0).unwrap();
+    let cyclic = RegionOptions::default().placement(Placement::Cyclic(1));
+    let region = |setup: &mut Setup<'_, '_>| setup.region_with(3_000_000, &cyclic);
+    let program = program(|setup| Ok([region(setup)?, region(setup)?]), file_io);
     for mechanism in [Mechanism::Userfault, Mechanism::Mprotect] {
         let options = team("copies", (2, 1, true, mechanism));
-        let same = outputs(
-            cluster.address(),
-            &options,
-            &FileRoundTrip { len: 3_000_000 },
-        );
+        let same = outputs(cluster.address(), &options, &program);
         assert_eq!(same, [true, true], "{mechanism}");
     }
 }
 
 #[test]
 fn locks_are_exclusive_and_counters_are_atomic() {
+    const ROUNDS: usize = 30;
     let cluster = Cluster::local(0).unwrap();
+    let setup = |setup: &mut Setup<'_, '_>| setup.region::<usize>(600);
+    let program = program(setup, |worker, numbers, _| {
+        let mut tickets = Vec::new();
+        for at in (0..3).cycle().take(ROUNDS) {
+            // The values of all three locks share one page.
+            worker.lock(at as u32)?.write(numbers, at..at + 1)?[0] += 1;
+            tickets.push(worker.fetch_add(1, 1)?);
+        }
+        worker.barrier()?;
+        let sum: usize = worker.read(numbers, 0..3)?.iter().sum();
+        Ok(Phase::Done((sum, tickets)))
+    });
     for variant in variants() {
-        let program = Counting { rounds: 30 };
-        let options = team("counting", variant);
-        let results = outputs(cluster.address(), &options, &program);
-        let total = results.len() as u64 * program.rounds;
+        let results = outputs(cluster.address(), &team("counting", variant), &program);
+        let total = results.len() * ROUNDS;
         assert!(results.iter().all(|(sum, _)| *sum == total), "{variant:?}");
-        let mut tickets: Vec<u64> = results
-            .into_iter()
-            .flat_map(|(_, tickets)| tickets)
-            .collect();
+        let mut tickets: Vec<u64> = results.into_iter().flat_map(|(_, own)| own).collect();
         tickets.sort_unstable();
-        assert!(tickets.into_iter().eq(0..total), "{variant:?}");
+        assert!(tickets.into_iter().eq(0..total as u64), "{variant:?}");
     }
 }
 
-/// Workers pass a page around using a flag, and poll a second region without synchronization.
-struct FlagRelay {
-    rounds: u64,
-    /// Must be false with several workers per station, because they cannot read a range while
-    /// another local worker writes it.
-    has_unsynchronized_region: bool,
-}
+const RELAY_ROUNDS: u64 = 10;
 
-impl Program for FlagRelay {
-    type Data = [Region<u64>; 2];
-    type Output = u64;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<u64>; 2]> {
-        Ok([setup.region(512)?, setup.region(3000)?])
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        [token, unsynchronized]: &[Region<u64>; 2],
-        phase: u64,
-    ) -> Result<Phase<u64>> {
+/// Workers pass a page around using a flag. With `polls`, they also poll a second region without
+/// synchronization.
+fn flag_relay(polls: bool) -> impl Program<Output = u64> {
+    let setup = |setup: &mut Setup<'_, '_>| Ok([setup.region::<u64>(512)?, setup.region(3000)?]);
+    program(setup, move |worker, [token, polled], phase| {
         let (index, count) = (worker.index() as u64, worker.count() as u64);
         if phase == 1 {
             let mut found = vec![0; 3000];
-            worker.read_into(*unsynchronized, 0, &mut found)?;
-            let expected = if self.has_unsynchronized_region {
-                self.rounds
-            } else {
-                0
-            };
+            worker.read_into(polled, 0, &mut found)?;
+            let expected = if polls { RELAY_ROUNDS } else { 0 };
             assert!(found.iter().all(|value| *value == expected));
             assert_eq!(worker.broadcast(0, 7 + index)?, 7);
-            return Ok(Phase::Done(worker.read(*token, 0..1)?[0]));
+            return Ok(Phase::Done(worker.read(token, 0..1)?[0]));
         }
-        for round in 0..self.rounds {
+        for round in 0..RELAY_ROUNDS {
             let ticket = round * count + index;
             worker.wait_flag(5, ticket)?;
-            {
-                let mut word = worker.write(*token, 0..1)?;
-                assert_eq!(
-                    word[0], ticket,
-                    "missed a write made before the flag was set"
-                );
-                word[0] += 1;
-            }
+            let found = std::mem::replace(&mut worker.write(token, 0..1)?[0], ticket + 1);
+            assert_eq!(found, ticket, "missed a write made before the flag was set");
             worker.set_flag(5, ticket + 1)?;
         }
         // The last worker publishes the second region, and all workers poll until they see it.
-        if self.has_unsynchronized_region && index == count - 1 {
-            let values = vec![self.rounds; 3000];
-            worker.write_from(*unsynchronized, 0, &values)?;
-            worker.publish(*unsynchronized, 0..3000)?;
+        if polls && index == count - 1 {
+            worker.write_from(polled, 0, &[RELAY_ROUNDS; 3000])?;
+            worker.publish(polled, 0..3000)?;
         }
-        while self.has_unsynchronized_region
-            && worker.read(*unsynchronized, 2999..3000)?[0] != self.rounds
-        {
-            worker.refresh(*unsynchronized, 0..3000)?;
+        while polls && worker.read(polled, 2999..3000)?[0] != RELAY_ROUNDS {
+            worker.refresh(polled, 0..3000)?;
         }
         Ok(Phase::Continue)
-    }
+    })
 }
 
 #[test]
 fn flags_make_earlier_writes_visible() {
     let cluster = Cluster::local(0).unwrap();
     for variant in variants() {
-        let program = FlagRelay {
-            rounds: 10,
-            has_unsynchronized_region: variant.1 == 1,
-        };
         let options = team("relay", variant);
+        // A worker cannot poll a range while another worker of its station writes it.
+        let program = flag_relay(options.workers == 1);
         let results = outputs(cluster.address(), &options, &program);
-        let total = results.len() as u64 * program.rounds;
+        let total = results.len() as u64 * RELAY_ROUNDS;
         assert!(results.iter().all(|ticket| *ticket == total), "{variant:?}");
     }
 }
 
 /// Reduces floats with a non-associative operation, so the result depends on the order.
-struct FloatReduction;
-
-impl Program for FloatReduction {
-    type Data = u64;
-    type Output = f64;
-
-    fn setup(&self, _: &mut Setup<'_, '_>) -> Result<u64> {
-        Ok(0)
-    }
-
-    fn phase(&self, worker: &mut Worker<'_>, _: &u64, _: u64) -> Result<Phase<f64>> {
+fn float_reduction() -> impl Program<Output = f64> {
+    program(no_regions, |worker, _, _| {
         let local = 0.1_f64.powi(worker.index() as i32);
         Ok(Phase::Done(worker.reduce(local, |a, b| a * 0.3 + b)?))
-    }
+    })
 }
 
 #[test]
@@ -303,65 +269,44 @@ fn reduction_is_bitwise_reproducible() {
     let reduce = |stations, workers| {
         let name = format!("folding-{stations}");
         let options = TeamOptions::new(&name).stations(stations).workers(workers);
-        outputs(cluster.address(), &options, &FloatReduction)
+        outputs(cluster.address(), &options, &float_reduction())
     };
-    let (one, three) = (reduce(1, 6), reduce(3, 2));
-    assert!(
-        one.iter()
-            .chain(&three)
-            .all(|result| result.to_bits() == one[0].to_bits())
-    );
+    let all = [reduce(1, 6), reduce(3, 2)].concat();
+    assert!(all.iter().all(|sum| sum.to_bits() == all[0].to_bits()));
 }
 
 /// Requests invalid regions, borrows overlapping slices, and propagates the last error if `fails`.
-struct Misuse {
-    fails: bool,
-}
-
-impl Program for Misuse {
-    type Data = Region<u32>;
-    type Output = ();
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u32>> {
+fn misuse(fails: bool) -> impl Program<Output = ()> {
+    let setup = |setup: &mut Setup<'_, '_>| {
         let options = RegionOptions::default();
-        let error = setup.region_with::<u8>(1, &options.block_size(3000));
-        assert!(matches!(
-            team_error(error),
-            TeamError::InvalidBlockSize(3000)
-        ));
-        let error = setup.region_with::<u8>(1, &options.placement(Placement::Cyclic(0)));
-        assert!(matches!(team_error(error), TeamError::EmptyStripe));
-        let error = setup.adopt(Ptr::slice_at(4096, 0), &options);
-        assert!(matches!(
-            team_error(error),
-            TeamError::EmptyAdoptedMemory(4096)
-        ));
-        setup.region(100)
-    }
-
-    fn phase(&self, worker: &mut Worker<'_>, data: &Region<u32>, _: u64) -> Result<Phase<()>> {
+        let region = setup.region_with::<u8>(1, &options.block_size(3000));
+        assert_team_error!(region, InvalidBlockSize(3000));
+        let region = setup.region_with::<u8>(1, &options.placement(Placement::Cyclic(0)));
+        assert_team_error!(region, EmptyStripe);
+        let adopted = setup.adopt(Ptr::slice_at(4096, 0), &options);
+        assert_team_error!(adopted, EmptyAdoptedMemory(4096));
+        setup.region::<u32>(100)
+    };
+    program(setup, move |worker, data, _| {
         if worker.index() == 0 {
-            let one = worker.write(*data, 10..20)?;
-            let other = worker.read(*data, 19..30);
-            assert!(other.is_err());
-            if self.fails {
-                other?;
+            let _borrowed = worker.write(data, 10..20)?;
+            let error = worker.read(data, 19..30).map(drop).unwrap_err();
+            if fails {
+                return Err(error);
             }
-            drop(one);
         }
-        worker.barrier()?;
-        Ok(Phase::Done(()))
-    }
+        worker.barrier().map(Phase::Done)
+    })
 }
 
 #[test]
 fn misuse_is_rejected_and_an_error_ends_the_team() {
     let cluster = Cluster::local(0).unwrap();
     let options = TeamOptions::new("mistaken").stations(2);
-    outputs(cluster.address(), &options, &Misuse { fails: false });
+    outputs(cluster.address(), &options, &misuse(false));
 
     let options = TeamOptions::new("failing").stations(2).workers(2);
-    let results = run_all(cluster.address(), &options, &Misuse { fails: true });
+    let results = run_all(cluster.address(), &options, &misuse(true));
     let errors: Vec<_> = results.into_iter().map(Result::unwrap_err).collect();
     let is_cause = |error: &&plurix::Error| matches!(error.kind(), ErrorKind::AlreadyBorrowed(_));
     assert_eq!(errors.iter().filter(is_cause).count(), 1, "{errors:?}");
@@ -370,28 +315,20 @@ fn misuse_is_rejected_and_an_error_ends_the_team() {
 #[test]
 fn invalid_or_incomplete_team_is_rejected() {
     let cluster = Cluster::local(0).unwrap();
-    let run = |options: &TeamOptions| {
-        team_error(cluster.join().unwrap().run_team(options, &FloatReduction))
-    };
-    let none = TeamOptions::new("none").stations(0);
-    assert!(matches!(run(&none), TeamError::InvalidSize));
+    let program = float_reduction();
+    let run = |options: &TeamOptions| cluster.join().unwrap().run_team(options, &program);
+    assert_team_error!(run(&TeamOptions::new("none").stations(0)), InvalidSize);
     let mut mistuned = TeamOptions::new("mistuned");
     mistuned.tuning.cluster_pages = 0;
-    assert!(matches!(run(&mistuned), TeamError::InvalidSetting(_)));
+    assert_team_error!(run(&mistuned), InvalidSetting(_));
     let mut logged = TeamOptions::new("logged");
     (logged.share_host_memory, logged.message_logging) = (true, Some(1 << 20));
-    assert!(matches!(run(&logged), TeamError::IncompatibleOptions(_)));
+    assert_team_error!(run(&logged), IncompatibleOptions(_));
     let mut incomplete = TeamOptions::new("alone").stations(2);
     incomplete.join_timeout = Duration::from_millis(50);
-    assert!(matches!(run(&incomplete), TeamError::JoinTimeout(_)));
-    let other = TeamOptions::new("alone").stations(3);
-    assert!(matches!(
-        run(&other),
-        TeamError::SizeMismatch {
-            found: 2,
-            requested: 3
-        }
-    ));
+    assert_team_error!(run(&incomplete), JoinTimeout(_));
+    let larger = run(&TeamOptions::new("alone").stations(3));
+    assert_team_error!(larger, SizeMismatch { found: 2, requested } if requested == 3);
 }
 
 #[test]
@@ -401,10 +338,9 @@ fn all_timeouts_accept_duration_max() {
     let mut options = ClusterOptions::new(1);
     let (server, station) = (&mut options.server, &mut options.station);
     (server.token_lease_max, server.failure_timeout, server.spin) = (FOREVER, FOREVER, FOREVER);
-    server
-        .checkpoint
-        .iter_mut()
-        .for_each(|it| it.interval = FOREVER);
+    if let Some(checkpoint) = &mut server.checkpoint {
+        checkpoint.interval = FOREVER;
+    }
     (station.connect_timeout, station.log_full_timeout) = (FOREVER, FOREVER);
     (station.spin, station.freshness) = (FOREVER, FOREVER);
     let station = station.clone();
@@ -428,5 +364,5 @@ fn all_timeouts_accept_duration_max() {
     let mut team = TeamOptions::new("patient");
     (team.join_timeout, team.spin) = (FOREVER, FOREVER);
     team.checkpoints = Some(CheckpointPolicy::every(FOREVER));
-    plurix::team::run(&address, station, &team, &FloatReduction).unwrap();
+    plurix::team::run(&address, station, &team, &float_reduction()).unwrap();
 }

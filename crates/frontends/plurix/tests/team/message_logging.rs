@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use plurix::team::{
-    CheckpointPolicy, Consistency, Phase, Program, Region, Report, Setup, TeamOptions, Worker,
+    CheckpointPolicy, Consistency, Phase, Program, Region, Setup, TeamOptions, Worker,
 };
-use plurix::{Cluster, ErrorKind, Interrupt, Options, Result, Station};
+use plurix::{Cluster, Interrupt, Result};
 
-use super::on_each_station;
+use super::{program, run_with_replacement};
 
 const PHASES: u64 = 6;
 const MODELS: [Consistency; 3] = [
@@ -21,30 +21,6 @@ const MODELS: [Consistency; 3] = [
 ];
 /// A flag that is never set.
 const UNSET_FLAG: u32 = 1;
-
-/// Runs all stations of a team. A station that its program interrupts is replaced.
-fn run_with_replacement<P: Program>(
-    options: &TeamOptions,
-    program: impl Fn(Interrupt) -> P + Sync,
-) -> Vec<Report<P::Output>> {
-    let cluster = Cluster::local(0).unwrap();
-    let address = cluster.address();
-    let run_station = || {
-        let mut station = Station::join(address, Options::default())?;
-        let program = program(station.interrupt_handle());
-        station.run_team(options, &program)
-    };
-    let run_until_done = || {
-        loop {
-            match run_station() {
-                Err(error) if !matches!(error.kind(), ErrorKind::Interrupted) => panic!("{error}"),
-                Err(_) => {}
-                Ok(report) => return report,
-            }
-        }
-    };
-    on_each_station(options, run_until_done)
-}
 
 /// Simulates a failure of this worker's station.
 fn fail_station(worker: &mut Worker<'_>, interrupt: &Interrupt) -> Result<()> {
@@ -58,7 +34,7 @@ fn logging_team(name: &str, stations: u16, model: Consistency) -> TeamOptions {
     options
 }
 
-/// Out-of-band state that the stations of [`ArrayHalves`] share with each other and with the test.
+/// Out-of-band state that the stations of [`halves`] share with each other and with the test.
 #[derive(Default)]
 struct Signals {
     is_half_done: AtomicBool,
@@ -67,19 +43,8 @@ struct Signals {
     phases_executed: [AtomicU64; 2],
 }
 
-/// In each phase, two workers add to their halves of an array, which share a page at the boundary.
-/// One worker fails while the other is halfway through its half and holds a lock and a borrowed
-/// slice.
-struct ArrayHalves<'a> {
-    signals: &'a Signals,
-    interrupt: Interrupt,
-    victim: usize,
-}
-
-impl ArrayHalves<'_> {
-    const LEN: usize = 5000;
-    const FAILURE_PHASE: u64 = PHASES - 2;
-}
+const ARRAY_LEN: usize = 5000;
+const FAILURE_PHASE: u64 = PHASES - 2;
 
 fn wait_for(signal: &AtomicBool) {
     while !signal.load(Ordering::Acquire) {
@@ -87,73 +52,57 @@ fn wait_for(signal: &AtomicBool) {
     }
 }
 
-impl Program for ArrayHalves<'_> {
-    type Data = Region<u64>;
-    type Output = Vec<u64>;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u64>> {
-        setup.region(Self::LEN)
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        data: &Region<u64>,
-        phase: u64,
-    ) -> Result<Phase<Vec<u64>>> {
-        let (signals, index) = (self.signals, worker.index());
+/// In each phase, two workers add to their halves of an array, which share a page at the boundary.
+/// One worker fails while the other is halfway through its half and holds a lock and a borrowed
+/// slice.
+fn halves(signals: &Signals, station: Interrupt, victim: usize) -> impl Program<Output = Vec<u64>> {
+    let setup = |setup: &mut Setup<'_, '_>| setup.region::<u64>(ARRAY_LEN);
+    program(setup, move |worker, data, phase| {
+        let index = worker.index();
         if phase == PHASES {
-            return Ok(Phase::Done(worker.read(*data, 0..Self::LEN)?.to_vec()));
+            return Ok(Phase::Done(worker.read(data, 0..ARRAY_LEN)?.to_vec()));
         }
         signals.phases_executed[index].fetch_add(1, Ordering::Relaxed);
-        let is_victim = index == self.victim;
+        let is_victim = index == victim;
         if is_victim && signals.has_failed.load(Ordering::Acquire) {
             signals.has_replacement.store(true, Ordering::Release);
         }
         let mut worker = worker.lock(index as u32)?;
-        let mut own = worker.write(*data, worker.chunk(Self::LEN))?;
-        let (first, second) = own.split_at_mut(Self::LEN / 4);
+        let mut own = worker.write(data, worker.chunk(ARRAY_LEN))?;
+        let (first, second) = own.split_at_mut(ARRAY_LEN / 4);
         first.iter_mut().for_each(|number| *number += phase + 1);
-        if phase == Self::FAILURE_PHASE && !is_victim {
+        if phase == FAILURE_PHASE && !is_victim {
             signals.is_half_done.store(true, Ordering::Release);
             wait_for(&signals.has_replacement);
         }
         second.iter_mut().for_each(|number| *number += phase + 1);
         drop(own);
-        if phase == Self::FAILURE_PHASE
-            && is_victim
-            && !signals.has_failed.swap(true, Ordering::AcqRel)
-        {
+        if phase == FAILURE_PHASE && is_victim && !signals.has_failed.swap(true, Ordering::AcqRel) {
             wait_for(&signals.is_half_done);
-            fail_station(&mut worker, &self.interrupt)?;
+            fail_station(&mut worker, &station)?;
         }
         Ok(Phase::Continue)
-    }
+    })
 }
 
 #[test]
 fn survivor_continues_mid_phase() {
-    for (model, victim) in MODELS.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
-        let signals = Signals::default();
-        let reports =
-            run_with_replacement(&logging_team("couple", 2, model), |interrupt| ArrayHalves {
-                signals: &signals,
-                interrupt,
-                victim,
-            });
+    let cases = MODELS.into_iter().flat_map(|it| [(it, 0), (it, 1)]);
+    for (model, victim) in cases {
+        let (cluster, signals) = (Cluster::local(0).unwrap(), Signals::default());
+        let options = logging_team("couple", 2, model);
+        let program = |interrupt| halves(&signals, interrupt, victim);
+        let reports = run_with_replacement(&cluster, &options, program);
         for report in &reports {
-            let sums = vec![(1..=PHASES).sum::<u64>(); ArrayHalves::LEN];
+            let sums = vec![(1..=PHASES).sum::<u64>(); ARRAY_LEN];
             assert!(report.outputs == [sums], "{model}");
         }
         let preserved: u64 = reports.iter().map(|report| report.preserved_phases).sum();
-        assert_eq!(preserved, ArrayHalves::FAILURE_PHASE, "{model}");
+        assert_eq!(preserved, FAILURE_PHASE, "{model}");
         let phases_executed = signals.phases_executed.map(AtomicU64::into_inner);
         assert_eq!(phases_executed[1 - victim], PHASES, "{model}");
-        assert_eq!(
-            phases_executed[victim],
-            PHASES + ArrayHalves::FAILURE_PHASE + 1,
-            "{model}"
-        );
+        let with_replay = PHASES + FAILURE_PHASE + 1;
+        assert_eq!(phases_executed[victim], with_replay, "{model}");
     }
 }
 
@@ -201,25 +150,18 @@ impl HashChain<'_> {
     }
 
     fn mix(&self, worker: &mut Worker<'_>, data: Region<u64>) -> Result<()> {
-        let Self {
-            observer, scenario, ..
-        } = self;
-        let shift =
-            usize::from(scenario.diverges_on_replay && observer.has_failed.load(Ordering::Relaxed));
+        let (observer, scenario) = (self.observer, self.scenario);
+        let diverges = scenario.diverges_on_replay && observer.has_failed.load(Ordering::Relaxed);
         for _ in 0..Self::TICKETS {
             let ticket = worker.fetch_add(0, 1)?;
-            let chain_index = (ticket as usize + shift) % Self::CHAINS;
-            let mut worker = worker.lock(chain_index as u32)?;
-            let mut number = worker.write(
-                data,
-                chain_index * Self::STRIDE..chain_index * Self::STRIDE + 1,
-            )?;
+            let chain = (ticket as usize + usize::from(diverges)) % Self::CHAINS;
+            let (mut worker, at) = (worker.lock(chain as u32)?, chain * Self::STRIDE);
+            let mut number = worker.write(data, at..at + 1)?;
             number[0] = Self::mixed(number[0], ticket);
-            let write = (chain_index, number[0]);
+            let write = (chain, number[0]);
             drop(number);
-            let tickets_drawn =
-                observer.tickets_drawn[worker.index()].fetch_add(1, Ordering::Relaxed);
-            if scenario.failures.contains(&(worker.index(), tickets_drawn)) {
+            let drawn = observer.tickets_drawn[worker.index()].fetch_add(1, Ordering::Relaxed);
+            if scenario.failures.contains(&(worker.index(), drawn)) {
                 observer.has_failed.store(true, Ordering::Relaxed);
                 fail_station(&mut worker, &self.interrupt)?;
             }
@@ -247,17 +189,12 @@ impl Program for HashChain<'_> {
     ) -> Result<Phase<Self::Output>> {
         if phase == PHASES {
             let all = worker.read(*data, 0..data.len())?;
-            return Ok(Phase::Done(std::array::from_fn(|chain_index| {
-                all[chain_index * Self::STRIDE]
-            })));
+            let ends = std::array::from_fn(|chain| all[chain * Self::STRIDE]);
+            return Ok(Phase::Done(ends));
         }
-        *self
-            .observer
-            .phase_starts
-            .lock()
-            .unwrap()
-            .entry((phase, worker.index()))
-            .or_default() += 1;
+        let mut starts = self.observer.phase_starts.lock().unwrap();
+        *starts.entry((phase, worker.index())).or_default() += 1;
+        drop(starts);
         if self.scenario.racy_phase == Some(phase) {
             worker.refresh(*data, 0..1)?;
         }
@@ -275,8 +212,8 @@ impl Program for HashChain<'_> {
 /// each lock form a single chain that ends in the final value. Returns how often each
 /// `(phase, worker)` was started.
 fn run_hash_chain(options: TeamOptions, scenario: Scenario) -> BTreeMap<(u64, usize), usize> {
-    let observer = Observer::default();
-    let reports = run_with_replacement(&options.workers(2), |interrupt| HashChain {
+    let (cluster, observer) = (Cluster::local(0).unwrap(), Observer::default());
+    let reports = run_with_replacement(&cluster, &options.workers(2), |interrupt| HashChain {
         observer: &observer,
         interrupt,
         scenario,
@@ -297,13 +234,15 @@ fn run_hash_chain(options: TeamOptions, scenario: Scenario) -> BTreeMap<(u64, us
             }
         }
     });
-    assert!(
-        writes.is_empty(),
-        "writes that belong to no chain: {writes:?}"
-    );
+    assert!(writes.is_empty(), "writes outside all chains: {writes:?}");
     let mut outputs = reports.iter().flat_map(|report| &report.outputs);
     assert!(outputs.all(|output| *output == numbers));
     observer.phase_starts.into_inner().unwrap()
+}
+
+/// Returns the options of a team for [`run_hash_chain`].
+fn chain_team(model: Consistency) -> TeamOptions {
+    logging_team("chain", 3, model)
 }
 
 /// A ticket count that a worker reaches in the second half of phase 3.
@@ -320,20 +259,16 @@ fn failures(failures: &'static [(usize, u64)]) -> Scenario {
 #[test]
 fn replacement_replays_lock_and_counter_order() {
     // The first case fails the coordinator's station.
-    for (model, scenario) in MODELS.into_iter().zip([
+    let scenarios = [
         &[(0, LATE_TICKET)],
         &[(5, LATE_TICKET)],
         &[(1, LATE_TICKET)],
-    ]) {
-        for ((phase, worker), times) in
-            run_hash_chain(logging_team("chain", 3, model), failures(scenario))
-        {
+    ];
+    for (model, scenario) in MODELS.into_iter().zip(scenarios) {
+        for ((phase, worker), times) in run_hash_chain(chain_team(model), failures(scenario)) {
             let is_reexecuted = worker / 2 == scenario[0].0 / 2 && phase <= 3;
-            assert_eq!(
-                times,
-                1 + usize::from(is_reexecuted),
-                "{model}: worker {worker} in phase {phase}"
-            );
+            let expected = 1 + usize::from(is_reexecuted);
+            assert_eq!(times, expected, "{model}: worker {worker} in phase {phase}");
         }
     }
 }
@@ -346,19 +281,14 @@ fn survivors_do_not_roll_back_under_repeated_failures() {
         (2, LATE_TICKET),
         (0, 2 * LATE_TICKET - 30),
     ]);
-    for (model, interval) in
-        MODELS
-            .into_iter()
-            .zip([None, Some(Duration::ZERO), Some(Duration::from_millis(5))])
-    {
-        let mut options = logging_team("chain", 3, model);
+    let intervals = [None, Some(Duration::ZERO), Some(Duration::from_millis(5))];
+    for (model, interval) in MODELS.into_iter().zip(intervals) {
+        let mut options = chain_team(model);
         options.checkpoints = interval.map(CheckpointPolicy::every);
-        let phase_starts = run_hash_chain(options, scenario);
-        let mut of_last_station = phase_starts.iter().filter(|((_, worker), _)| *worker >= 4);
-        assert!(
-            of_last_station.all(|(_, times)| *times == 1),
-            "{model}: {phase_starts:?}"
-        );
+        for ((phase, worker), times) in run_hash_chain(options, scenario) {
+            // Workers 4 and 5 run on the station that never fails.
+            assert!(worker < 4 || times == 1, "{model}: phase {phase}");
+        }
     }
 }
 
@@ -368,9 +298,7 @@ fn divergent_replay_rolls_back_all_workers() {
         diverges_on_replay: true,
         ..failures(&[(3, LATE_TICKET)])
     };
-    for ((phase, worker), times) in
-        run_hash_chain(logging_team("chain", 3, Consistency::Weak), scenario)
-    {
+    for ((phase, worker), times) in run_hash_chain(chain_team(Consistency::Weak), scenario) {
         assert_eq!(times > 1, phase <= 3, "worker {worker} in phase {phase}");
     }
 }
@@ -381,9 +309,7 @@ fn all_workers_roll_back_to_a_racy_phase() {
         racy_phase: Some(2),
         ..failures(&[(0, LATE_TICKET)])
     };
-    for ((phase, worker), times) in
-        run_hash_chain(logging_team("chain", 3, Consistency::Weak), scenario)
-    {
+    for ((phase, worker), times) in run_hash_chain(chain_team(Consistency::Weak), scenario) {
         let is_reexecuted = phase <= 3 && (phase >= 2 || worker < 2);
         assert_eq!(times > 1, is_reexecuted, "worker {worker} in phase {phase}");
     }
@@ -391,7 +317,7 @@ fn all_workers_roll_back_to_a_racy_phase() {
 
 #[test]
 fn log_overflow_causes_reexecution_but_correct_results() {
-    let mut options = logging_team("chain", 3, Consistency::Sequential);
+    let mut options = chain_team(Consistency::Sequential);
     options.message_logging = Some(20_000);
     let phase_starts = run_hash_chain(options, failures(&[(0, LATE_TICKET)]));
     assert_eq!([phase_starts[&(0, 5)], phase_starts[&(3, 5)]], [1, 2]);

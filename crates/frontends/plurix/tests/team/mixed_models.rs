@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use plurix::team::{
-    self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamError,
-    TeamOptions, Worker,
+    self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamOptions,
+    Worker,
 };
-use plurix::{CheckpointStrategy, Cluster, ErrorKind, Interrupt, Options, Result, Station};
+use plurix::{CheckpointStrategy, Cluster, Interrupt, Result};
 
-use super::{on_each_station, outputs, team_error};
+use super::{outputs, program, run_with_replacement};
 
 const PHASES: u64 = 16;
 /// The phase in which one station fails, on the first execution only.
@@ -40,15 +40,12 @@ impl Program for Bank<'_> {
     type Output = [u64; 4];
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Regions> {
-        let workers = setup.workers();
-        let options_for = |model| RegionOptions::default().consistency(model);
+        let (workers, options) = (setup.workers(), RegionOptions::default());
+        let transactional = options.consistency(Consistency::Transactional);
         Ok(Regions {
             notes: setup.region(workers)?,
-            accounts: setup.region_with(
-                1 + workers * ACCOUNTS_PER_WORKER,
-                &options_for(Consistency::Transactional),
-            )?,
-            counter: setup.region_with(1, &options_for(Consistency::Sequential))?,
+            accounts: setup.region_with(1 + workers * ACCOUNTS_PER_WORKER, &transactional)?,
+            counter: setup.region_with(1, &options.consistency(Consistency::Sequential))?,
         })
     }
 
@@ -138,67 +135,47 @@ fn transactional_regions_roll_back_with_the_others() {
         options.message_logging = message_logging;
         options.checkpoints =
             strategy.map(|kind| CheckpointPolicy::every(Duration::ZERO).strategy(kind));
-        let (has_failed, address) = (AtomicBool::default(), cluster.address());
-        let run_station = || {
-            let mut station = Station::join(address, Options::default())?;
-            let failure = Some((&has_failed, station.interrupt_handle()));
-            station.run_team(&options, &Bank { failure })
-        };
-        let reports = on_each_station(&options, || match run_station() {
-            Err(error) if matches!(error.kind(), ErrorKind::Interrupted) => run_station().unwrap(),
-            result => result.unwrap(),
+        let has_failed = AtomicBool::default();
+        let reports = run_with_replacement(&cluster, &options, |interrupt| Bank {
+            failure: Some((&has_failed, interrupt)),
         });
-        let expected = expected(u64::from(stations * workers));
+        let expected = vec![expected(u64::from(stations * workers)); workers.into()];
         for report in &reports {
-            let outputs = &report.outputs;
-            assert!(
-                outputs.iter().all(|o| *o == expected),
-                "{strategy:?}: {outputs:?}"
-            );
+            assert_eq!(report.outputs, expected, "{strategy:?}");
             assert_eq!(report.first_phase > 0, strategy.is_some(), "{strategy:?}");
         }
     }
 }
 
 /// Checks the rules for accesses to a transactional region in a mixed team.
-struct SectionRules;
-
-impl Program for SectionRules {
-    type Data = [Region<u64>; 2];
-    type Output = ();
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<u64>; 2]> {
+fn section_rules() -> impl Program<Output = ()> {
+    let setup = |setup: &mut Setup<'_, '_>| {
         let transactional = RegionOptions::default().consistency(Consistency::Transactional);
-        Ok([setup.region_with(1024, &transactional)?, setup.region(1)?])
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        &[transactional, weak]: &[Region<u64>; 2],
-        _: u64,
-    ) -> Result<Phase<()>> {
+        let large = setup.region_with::<u64>(1024, &transactional)?;
+        Ok([large, setup.region(1)?])
+    };
+    program(setup, |worker, [transactional, weak], _| {
         worker.atomically(0, |worker| {
             worker.write(transactional, 0..1)?[0] += 5;
             worker.write(weak, 0..1)?[0] += 1;
-            Ok(())
+            // A counter is the only synchronization that a section can use. It must not deadlock
+            // while other workers wait for the section's lock.
+            worker.fetch_add(0, 1)
         })?;
         let failed = worker.atomically(1, |worker| -> Result<()> {
             worker.write(transactional, 0..1)?[0] = 6;
             worker.write_from(transactional, 0, &[7; 1024])?;
             Err(worker.abort("the section fails"))
         });
-        assert!(matches!(team_error(failed), TeamError::Aborted(_)));
-        let outside = team_error(worker.read(transactional, 0..1));
-        assert!(matches!(outside, TeamError::OutsideAtomicSection));
-        let reserved = worker.atomically(u32::MAX, |_| Ok(()));
-        assert!(matches!(team_error(reserved), TeamError::ReservedLock(_)));
+        assert_team_error!(failed, Aborted(_));
+        assert_team_error!(worker.read(transactional, 0..1), OutsideAtomicSection);
+        assert_team_error!(worker.atomically(u32::MAX, |_| Ok(())), ReservedLock(_));
         worker.barrier()?;
         let sum = |worker: &Worker<'_>| Ok(worker.read(transactional, 0..1024)?.iter().sum());
         let sum: u64 = worker.atomically(0, sum)?;
         assert_eq!((sum, worker.read(weak, 0..1)?[0]), (10, 2));
         Ok(Phase::Done(()))
-    }
+    })
 }
 
 #[test]
@@ -210,7 +187,7 @@ fn only_successful_sections_change_a_transactional_region() {
         let mut options = TeamOptions::new("rules").stations(2);
         options.share_host_memory = share_host_memory;
         options.message_logging = message_logging;
-        outputs(cluster.address(), &options, &SectionRules);
+        outputs(cluster.address(), &options, &section_rules());
     }
 }
 
@@ -219,16 +196,13 @@ fn unfinished_mixed_team_of_an_earlier_release_is_not_resumed() {
     let cluster = Cluster::local(0).unwrap();
     let (mut station, options) = (cluster.join().unwrap(), TeamOptions::new("bank"));
     let fail = |tx: &mut plurix::Transaction<'_>, _: &_| tx.root::<u8>("missing").map(drop);
-    station
-        .run_team_and_finish(&options, &Bank::default(), fail)
-        .unwrap_err();
-    let add_old_root = |tx: &mut plurix::Transaction<'_>| {
-        let record = tx.alloc(0_u64)?;
-        tx.set_root("steps/bank", record)
-    };
-    station.transaction(add_old_root).unwrap();
-    let error = station.run_team(&options, &Bank::default());
-    assert!(matches!(team_error(error), TeamError::IncompatibleRun(_)));
+    let finished = station.run_team_and_finish(&options, &Bank::default(), fail);
+    finished.unwrap_err();
+    let record = station.transaction(|tx| tx.alloc(0_u64)).unwrap();
+    let marked = station.transaction(|tx| tx.set_root("steps/bank", record));
+    marked.unwrap();
+    let resumed = station.run_team(&options, &Bank::default());
+    assert_team_error!(resumed, IncompatibleRun(_));
     assert!(team::remove(&mut station, "bank").unwrap());
     let report = station.run_team(&options, &Bank::default()).unwrap();
     assert_eq!(report.outputs, [expected(1)]);

@@ -3,58 +3,40 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use plurix::team::{
-    self, Phase, Program, Region, Report, Setup, TeamError, TeamOptions, TeamStatistics, Worker,
-};
+use plurix::team::{self, Phase, Program, Report, Setup, TeamOptions, TeamStatistics};
 use plurix::{Cluster, Options, Ptr, Result, Station, Transaction};
 
-use super::{FloatReduction, on_each_station};
+use super::{float_reduction, on_each_station, program};
 
 /// The phase in which worker 0 waits until the published statistics have caught up.
 const OBSERVED_PHASE: u64 = 5;
 const LAST_PHASE: u64 = 7;
 const LEN: usize = 40_000;
 
-/// Workers alternately write their chunks and read the whole region. In `OBSERVED_PHASE`, worker 0
-/// waits until the statistics show that all stations have reached that phase.
-struct Observed {
-    observer: Mutex<Station>,
-    progress: Ptr<u64>,
-}
-
 fn read_statistics(observer: &mut Station) -> Result<Option<TeamStatistics>> {
     observer.latest()?;
     observer.transaction(|tx| team::statistics(tx, "watched"))
 }
 
-impl Program for Observed {
-    type Data = Region<u64>;
-    type Output = u64;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u64>> {
-        setup.region(LEN)
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        numbers: &Region<u64>,
-        phase: u64,
-    ) -> Result<Phase<u64>> {
+/// Workers alternately write their chunks and read the whole region. In `OBSERVED_PHASE`, worker 0
+/// waits until the statistics show that all stations have reached that phase.
+fn observed(observer: &Mutex<Station>, progress: Ptr<u64>) -> impl Program<Output = u64> {
+    let setup = |setup: &mut Setup<'_, '_>| setup.region::<u64>(LEN);
+    program(setup, move |worker, data, phase| {
         if phase.is_multiple_of(2) {
-            worker.write(*numbers, worker.chunk(LEN))?.fill(phase);
+            worker.write(data, worker.chunk(LEN))?.fill(phase);
         } else {
-            let all = worker.read(*numbers, 0..LEN)?;
+            let all = worker.read(data, 0..LEN)?;
             assert!(all.iter().all(|number| *number == phase - 1));
         }
         if phase == OBSERVED_PHASE && worker.index() == 0 {
-            let mut observer = self.observer.lock().unwrap();
+            let mut observer = observer.lock().unwrap();
             let all_arrived = |team: &TeamStatistics| {
                 let mut samples = team.stations.iter().map(|station| station.sample);
                 samples.all(|sample| sample.is_some_and(|sample| sample.phases == phase))
             };
             while !read_statistics(&mut observer)?.is_some_and(|team| all_arrived(&team)) {}
-            while observer.transaction(|tx| Ok(*tx.get(self.progress)?))? < phase {
+            while observer.transaction(|tx| Ok(*tx.get(progress)?))? < phase {
                 observer.latest()?;
             }
         }
@@ -62,7 +44,7 @@ impl Program for Observed {
             LAST_PHASE => Phase::Done(phase),
             _ => Phase::Continue,
         })
-    }
+    })
 }
 
 #[test]
@@ -73,10 +55,8 @@ fn team_publishes_progress_statistics_and_results() {
     assert_eq!(none.unwrap(), (Vec::new(), None));
     let pointers = observer.transaction(|tx| Ok([tx.alloc(0_u64)?, tx.alloc(0_u64)?]));
     let [progress, results] = pointers.unwrap();
-    let program = Observed {
-        observer: Mutex::new(observer),
-        progress,
-    };
+    let observer = Mutex::new(observer);
+    let program = observed(&observer, progress);
     let mut options = TeamOptions::new("watched").stations(2).workers(2);
     options.progress = Some(progress);
     options.retain = true;
@@ -87,18 +67,15 @@ fn team_publishes_progress_statistics_and_results() {
             *tx.get_mut(results)? += report.outputs.iter().sum::<u64>();
             Ok(())
         };
-        station
-            .run_team_and_finish(&options, &program, finish)
-            .unwrap()
+        let finished = station.run_team_and_finish(&options, &program, finish);
+        finished.unwrap()
     });
     reports.sort_by_key(|report| report.rank);
 
-    let mut observer = program.observer.into_inner().unwrap();
+    let mut observer = observer.lock().unwrap();
     let team = read_statistics(&mut observer).unwrap().unwrap();
-    let (names, sum) = observer
-        .transaction(|tx| Ok((team::names(tx)?, *tx.get(results)?)))
-        .unwrap();
-    assert_eq!((names, sum), (vec!["watched".to_owned()], 4 * LAST_PHASE));
+    let found = observer.transaction(|tx| Ok((team::names(tx)?, *tx.get(results)?)));
+    assert_eq!(found.unwrap(), (vec!["watched".to_owned()], 4 * LAST_PHASE));
     assert!(team.is_over);
     assert_eq!(team.stations.len(), 2);
     for (station, report) in team.stations.iter().zip(&reports) {
@@ -108,28 +85,21 @@ fn team_publishes_progress_statistics_and_results() {
         let (counts, reported) = (sample.counts, report.counts);
         assert_eq!(counts.faults, reported.faults);
         assert_eq!(counts.fetches, reported.fetches);
-        assert_eq!(
-            (counts.pages, counts.write_notices),
-            (reported.pages, reported.write_notices)
-        );
-        assert!(
-            counts.pages >= counts.fetches && counts.fetches > 0,
-            "{counts:?}"
-        );
+        assert_eq!(counts.pages, reported.pages);
+        assert_eq!(counts.write_notices, reported.write_notices);
+        assert!((1..=counts.pages).contains(&counts.fetches), "{counts:?}");
         assert!(counts.write_notices > 0, "{counts:?}");
         assert_eq!(sample.waited, report.waited.iter().sum::<Duration>());
         assert_eq!(Some(sample.waited_min), report.waited.iter().min().copied());
         assert_eq!(Some(sample.waited_max), report.waited.iter().max().copied());
         // The sum of the per-interval maxima of compute time is at least the total of any one
         // worker.
-        assert!(
-            sample.busiest + sample.waited_min >= sample.elapsed,
-            "{sample:?}"
-        );
+        let computed_max = sample.elapsed.saturating_sub(sample.waited_min);
+        assert!(sample.busiest >= computed_max, "{sample:?}");
         assert!(sample.busiest <= sample.elapsed, "{sample:?}");
     }
 
     // A station that joins after the team has finished gets an error.
-    let late = team::run(address, Options::default(), &options, &FloatReduction);
-    assert!(matches!(super::team_error(late), TeamError::Finished));
+    let late = team::run(address, Options::default(), &options, &float_reduction());
+    assert_team_error!(late, Finished);
 }

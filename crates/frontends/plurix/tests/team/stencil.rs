@@ -11,12 +11,9 @@ use plurix::team::{
     CheckpointPolicy, Mechanism, Phase, Placement, Program, Region, RegionOptions, Setup,
     TeamOptions, Worker,
 };
-use plurix::{
-    CheckpointStrategy, Cluster, ErrorKind, Interrupt, Options, PageServer, Result, ServerOptions,
-    Station,
-};
+use plurix::{CheckpointStrategy, Cluster, Interrupt, Options, PageServer, Result, ServerOptions};
 
-use super::{on_each_station, outputs, team, variants};
+use super::{on_each_station, outputs, run_with_replacement, team, variants};
 
 const LEN: usize = 6000;
 const PHASES: u64 = 24;
@@ -129,11 +126,8 @@ impl Program for Stencil<'_> {
 #[test]
 fn stencil_matches_sequential_result() {
     let cluster = Cluster::local(0).unwrap();
-    let placements = [
-        Placement::FirstTouch,
-        Placement::Block,
-        Placement::Cyclic(1),
-    ];
+    use Placement::{Block, Cyclic, FirstTouch};
+    let placements = [FirstTouch, Block, Cyclic(1)];
     for (variant, placement) in variants().into_iter().zip(placements.into_iter().cycle()) {
         let program = Stencil {
             placement: Some(placement),
@@ -166,19 +160,11 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
         options.progress = Some(progress.unwrap());
         options.checkpoints =
             strategy.map(|kind| CheckpointPolicy::every(Duration::ZERO).strategy(kind));
-        let (observer, address) = (Observer::default(), cluster.address());
-        let run_station = || {
-            let mut station = Station::join(address, Options::default())?;
-            let program = Stencil {
-                observer: Some((&observer, station.interrupt_handle())),
-                placement: Some(placement),
-                has_started: AtomicBool::default(),
-            };
-            station.run_team(&options, &program)
-        };
-        let reports = on_each_station(&options, || match run_station() {
-            Err(error) if matches!(error.kind(), ErrorKind::Interrupted) => run_station().unwrap(),
-            result => result.unwrap(),
+        let observer = Observer::default();
+        let reports = run_with_replacement(&cluster, &options, |interrupt| Stencil {
+            observer: Some((&observer, interrupt)),
+            placement: Some(placement),
+            has_started: AtomicBool::default(),
         });
         let expected = expected(usize::from(stations * workers));
         for report in &reports {
@@ -192,18 +178,14 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
         assert_eq!(has_checkpoints, strategy.is_some(), "{case}");
 
         let start_phases = observer.start_phases.into_inner().unwrap();
-        assert_eq!(
-            (start_phases[0], start_phases.len()),
-            (0, 2),
-            "{case}: {start_phases:?}"
-        );
+        let [0, resumed] = start_phases[..] else {
+            panic!("{case}: {start_phases:?}");
+        };
         match strategy {
-            None => assert_eq!(start_phases[1], 0, "{case}"),
-            Some(Blocking) => assert_eq!(
-                start_phases[1], FAILURE_PHASE,
-                "{case}: checkpoint after every phase"
-            ),
-            Some(_) => assert!(start_phases[1] <= FAILURE_PHASE, "{case}"),
+            None => assert_eq!(resumed, 0, "{case}"),
+            // A blocking checkpoint completes after every phase.
+            Some(Blocking) => assert_eq!(resumed, FAILURE_PHASE, "{case}"),
+            Some(_) => assert!(resumed <= FAILURE_PHASE, "{case}"),
         }
     }
 }

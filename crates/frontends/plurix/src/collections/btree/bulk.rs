@@ -58,8 +58,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.free_all(tx)?;
         let root = Node::<K, V>::create(tx, 0, 0, &[])?;
-        let anchor = tx.get_mut(self.root_info_ptr())?;
-        (anchor.root, anchor.level) = (root.offset, 0);
+        self.set_root(tx, root.offset, 0)?;
         for stripe in 0..STRIPES {
             *tx.get_mut(self.count_ptr(stripe))? = 0;
         }
@@ -114,9 +113,7 @@ fn free_leaf<K: OrderedKey, V: Plain>(
         keys.push(*leaf.key(tx, &head, position)?);
     }
     if let Some(separator) = separator
-        && !keys
-            .first()
-            .is_some_and(|first| is_same_key(first, &separator))
+        && keys.first().is_none_or(|key| !is_same_key(key, &separator))
     {
         keys.push(separator);
     }

@@ -4,8 +4,9 @@ use super::node::{Branch, Node, Position};
 use super::path::{Descent, Path};
 use super::{HeapBTreeMap, LABEL, LEVELS_MAX};
 use crate::collections::OrderedKey;
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt_if};
 use crate::plain::Plain;
+use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
@@ -16,37 +17,19 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         key: K::Query<'_>,
         value: V,
     ) -> Result<Option<V>> {
-        let (path, position) = self.locate(tx, key)?;
-        match position {
-            Ok(position) => {
-                let leaf = path.leaf::<K, V>();
-                let at = leaf.value(leaf.header(tx, 0)?, position)?;
-                let old = std::mem::replace(tx.get_mut(at).or_corrupt(LABEL)?, value);
-                Ok(Some(old))
-            }
-            Err(position) => {
-                self.add(tx, &path, position, key, value)?;
-                Ok(None)
-            }
-        }
+        let existing = self.find_or_add(tx, key, || value)?;
+        let old = existing.map(|at| tx.get_mut(at).or_corrupt(LABEL));
+        Ok(old.transpose()?.map(|old| std::mem::replace(old, value)))
     }
 
     /// Sets the value of `key` without reading the previous value, so concurrent updates of the
     /// same key do not conflict. Returns whether the key existed.
     pub fn set(self, tx: &mut Transaction<'_>, key: K::Query<'_>, value: V) -> Result<bool> {
-        let (path, position) = self.locate(tx, key)?;
-        match position {
-            Ok(position) => {
-                let leaf = path.leaf::<K, V>();
-                let at = leaf.value(leaf.header(tx, 0)?, position)?;
-                tx.set(at, value).or_corrupt(LABEL)?;
-                Ok(true)
-            }
-            Err(position) => {
-                self.add(tx, &path, position, key, value)?;
-                Ok(false)
-            }
+        let existing = self.find_or_add(tx, key, || value)?;
+        if let Some(at) = existing {
+            tx.set(at, value).or_corrupt(LABEL)?;
         }
+        Ok(existing.is_some())
     }
 
     /// Returns the value of `key` for modification in place, first inserting the result of `make`
@@ -72,11 +55,24 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         key: K::Query<'_>,
         make: impl FnOnce() -> V,
     ) -> Result<&'t mut V> {
-        let (path, position) = self.locate(tx, key)?;
-        if let Err(position) = position {
-            self.add(tx, &path, position, key, make())?;
-        }
+        self.find_or_add(tx, key, make)?;
         self.get_mut(tx, key)?.or_corrupt(LABEL)
+    }
+
+    /// Returns a pointer to the value of `key`. If the key is absent, inserts the result of `make`
+    /// and returns `None`.
+    fn find_or_add(
+        self,
+        tx: &mut Transaction<'_>,
+        key: K::Query<'_>,
+        make: impl FnOnce() -> V,
+    ) -> Result<Option<Ptr<V>>> {
+        let (path, position) = self.locate(tx, key)?;
+        let leaf = path.leaf::<K, V>();
+        match position {
+            Ok(position) => leaf.value(leaf.header(tx, 0)?, position).map(Some),
+            Err(position) => self.add(tx, &path, position, key, make()).map(|_| None),
+        }
     }
 
     /// Returns the path to the leaf for `key`, and the key's position in that leaf.
@@ -160,22 +156,16 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// Creates a new root above the old root and its new sibling.
     fn add_root(self, tx: &mut Transaction<'_>, path: &Path, child: (K, u64)) -> Result<()> {
         let level = path.root_level + 1;
-        if usize::from(level) >= LEVELS_MAX {
-            return Err(corrupt(LABEL));
-        }
+        corrupt_if(usize::from(level) >= LEVELS_MAX, LABEL)?;
         let (old_root, _) = self.root(tx)?;
         let root = Branch::<K>::create(tx, level, old_root, &[child])?;
-        let anchor = tx.get_mut(self.root_info_ptr())?;
-        (anchor.root, anchor.level) = (root.offset, u64::from(level));
-        Ok(())
+        self.set_root(tx, root.offset, level)
     }
 }
 
 /// Inserts an entry into the list of entries that are moving to a new node.
 fn insert_moved<E>(moved: &mut Vec<E>, position: usize, entry: E) -> Result<()> {
-    if position > moved.len() {
-        return Err(corrupt(LABEL));
-    }
+    corrupt_if(position > moved.len(), LABEL)?;
     moved.insert(position, entry);
     Ok(())
 }

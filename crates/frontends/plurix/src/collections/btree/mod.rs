@@ -25,6 +25,8 @@ mod remove;
 
 pub use range::BTreeRange;
 
+use zerocopy::FromZeros as _;
+
 use super::{OrderedKey, check_fingerprint, handle};
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -101,20 +103,9 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// Creates an empty map.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let root = Node::<K, V>::create(tx, 0, 0, &[])?;
-        let anchor = RootInfo {
-            fingerprint: Self::FINGERPRINT,
-            root: root.offset,
-            level: 0,
-            unused: [0; 5],
-        };
-        let counts = [[0; 8]; STRIPES];
-        Self::make(
-            tx,
-            Inner {
-                root_info: anchor,
-                counts,
-            },
-        )
+        let mut inner = Inner::new_zeroed();
+        (inner.root_info.fingerprint, inner.root_info.root) = (Self::FINGERPRINT, root.offset);
+        Self::make(tx, inner)
     }
 
     /// Returns the number of entries. This is O(1), but conflicts with every insertion and removal.
@@ -182,9 +173,15 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
 
     #[inline]
     fn root_info<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t RootInfo> {
-        let anchor = tx.get(self.root_info_ptr())?;
-        check_fingerprint(anchor.fingerprint, Self::FINGERPRINT, LABEL)?;
-        Ok(anchor)
+        let info = tx.get(self.root_info_ptr())?;
+        check_fingerprint(info.fingerprint, Self::FINGERPRINT, LABEL)?;
+        Ok(info)
+    }
+
+    fn set_root(self, tx: &mut Transaction<'_>, root: u64, level: u8) -> Result<()> {
+        let info = tx.get_mut(self.root_info_ptr())?;
+        (info.root, info.level) = (root, level.into());
+        Ok(())
     }
 
     fn root_info_ptr(self) -> Ptr<RootInfo> {

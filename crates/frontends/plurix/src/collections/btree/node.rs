@@ -17,7 +17,7 @@ use std::marker::PhantomData;
 use super::LABEL;
 use crate::collections::OrderedKey;
 use crate::collections::blocks::{self, LINE_BYTES};
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt, corrupt_if};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -124,17 +124,12 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         entries: &[(K, V)],
     ) -> Result<Self> {
         let node = Self::new(blocks::allocate(tx, Self::BYTES)?);
-        let mut order = [0; SLOTS_MAX];
-        order
-            .iter_mut()
-            .zip(0..)
-            .for_each(|(slot, index)| *slot = index);
         let head = NodeHeader {
             link,
             magic: Self::MAGIC,
             level,
             count: entries.len() as u8,
-            order,
+            order: std::array::from_fn(|slot| slot as u8),
         };
         tx.set(Ptr::at(node.offset), head)?;
         let (keys, values): (Vec<K>, Vec<V>) = entries.iter().copied().unzip();
@@ -153,15 +148,10 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     /// Returns the header after validating that this is a node at `level`.
     #[inline]
     pub(super) fn header<'t>(self, tx: &'t Transaction<'_>, level: u8) -> Result<&'t NodeHeader> {
-        let head = tx
-            .get(Ptr::<NodeHeader>::at(self.offset))
-            .or_corrupt(LABEL)?;
+        let head: &NodeHeader = tx.get(Ptr::at(self.offset)).or_corrupt(LABEL)?;
         let is_valid = head.magic == Self::MAGIC && head.level == level;
-        if is_valid && head.count() <= Self::SLOTS {
-            Ok(head)
-        } else {
-            Err(corrupt(LABEL))
-        }
+        corrupt_if(!is_valid || head.count() > Self::SLOTS, LABEL)?;
+        Ok(head)
     }
 
     pub(super) fn header_mut<'t>(self, tx: &'t mut Transaction<'_>) -> Result<&'t mut NodeHeader> {
@@ -275,9 +265,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     pub(super) fn remove(self, tx: &mut Transaction<'_>, position: usize) -> Result<()> {
         let head = self.header_mut(tx)?;
         let count = head.count();
-        if position >= count || count > Self::SLOTS {
-            return Err(corrupt(LABEL));
-        }
+        corrupt_if(position >= count || count > Self::SLOTS, LABEL)?;
         head.order.copy_within(position + 1..count, position);
         head.count -= 1;
         Ok(())

@@ -3,7 +3,7 @@
 use super::node::{Branch, Node, Position};
 use super::{HeapBTreeMap, LABEL, LEVELS_MAX};
 use crate::collections::OrderedKey;
-use crate::error::{OrCorrupt as _, Result};
+use crate::error::{Result, corrupt_if};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
@@ -137,9 +137,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// Returns the root's offset and level.
     #[inline]
     pub(super) fn root(self, tx: &Transaction<'_>) -> Result<(u64, u8)> {
-        let anchor = self.root_info(tx)?;
-        let level = u8::try_from(anchor.level).ok();
-        let level = level.filter(|level| usize::from(*level) < LEVELS_MAX);
-        Ok((anchor.root, level.or_corrupt(LABEL)?))
+        let info = self.root_info(tx)?;
+        corrupt_if(info.level >= LEVELS_MAX as u64, LABEL)?;
+        Ok((info.root, info.level as u8))
     }
 }

@@ -136,8 +136,7 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
 
     /// Returns the first entry at or after `position` in `leaf`, following the leaf links if
     /// necessary.
-    fn forward(&mut self, leaf: u64, position: usize) -> Result<Option<(u64, usize)>> {
-        let (mut leaf, mut position) = (leaf, position);
+    fn forward(&mut self, mut leaf: u64, mut position: usize) -> Result<Option<(u64, usize)>> {
         loop {
             let head = Node::<K, V>::new(leaf).header(self.tx, 0)?;
             if position < head.count() {
@@ -152,8 +151,7 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
     }
 
     /// Moves back to the nearest leaf that has an entry before `end`. Such an entry must exist.
-    fn backward(&mut self, path: Path, end: usize) -> Result<(Path, usize)> {
-        let (mut path, mut end) = (path, end);
+    fn backward(&mut self, mut path: Path, mut end: usize) -> Result<(Path, usize)> {
         while end == 0 {
             self.count_leaf()?;
             let before = path.previous_leaf::<K>(self.tx)?;
@@ -187,16 +185,12 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         Ok(found)
     }
 
-    fn take_back(&mut self, cursors: Cursors) -> Result<(&'t K, &'t V)> {
+    fn take_back(&mut self, mut cursors: Cursors) -> Result<(&'t K, &'t V)> {
         let (leaf, position) = (cursors.back.leaf::<K, V>().offset, cursors.end - 1);
         let found = self.entry(leaf, position)?;
         if cursors.front != (leaf, position) {
-            let (back, end) = self.backward(cursors.back, position)?;
-            self.cursors = Some(Cursors {
-                back,
-                end,
-                ..cursors
-            });
+            (cursors.back, cursors.end) = self.backward(cursors.back, position)?;
+            self.cursors = Some(cursors);
         }
         Ok(found)
     }

@@ -12,27 +12,20 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// Removes `key` and returns its value. A leaf that is at most a quarter full is merged with a
     /// sibling if the result is at most three quarters full.
     pub fn remove(self, tx: &mut Transaction<'_>, key: K::Query<'_>) -> Result<Option<V>> {
-        let (path, position) = self.locate(tx, key)?;
-        match position {
-            Ok(position) => self
-                .remove_at(tx, &path, position)
-                .map(|(_, value)| Some(value)),
-            Err(_) => Ok(None),
-        }
-    }
-
-    fn remove_at(self, tx: &mut Transaction<'_>, path: &Path, position: usize) -> Result<(K, V)> {
+        let (path, Ok(position)) = self.locate(tx, key)? else {
+            return Ok(None);
+        };
         let leaf = path.leaf::<K, V>();
         let head = *leaf.header(tx, 0)?;
-        let entry = leaf.entry(tx, &head, position)?;
+        let (key, value) = leaf.entry(tx, &head, position)?;
         leaf.remove(tx, position)?;
         self.adjust_len(tx, -1)?;
         let separator = path.separator::<K>(tx)?;
-        if !separator.is_some_and(|separator| is_same_key(&separator, &entry.0)) {
-            entry.0.release(tx)?;
+        if !separator.is_some_and(|separator| is_same_key(&separator, &key)) {
+            key.release(tx)?;
         }
-        self.merge(tx, path)?;
-        Ok(entry)
+        self.merge(tx, &path)?;
+        Ok(Some(value))
     }
 
     /// Merges the underfull nodes on the path with their siblings, from the leaf upward, and
@@ -53,8 +46,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
                 return Ok(());
             }
             let only_child = node.header(tx, level)?.link;
-            let anchor = tx.get_mut(self.root_info_ptr())?;
-            (anchor.root, anchor.level) = (only_child, u64::from(level - 1));
+            self.set_root(tx, only_child, level - 1)?;
             node.free(tx)?;
         }
     }
@@ -111,10 +103,8 @@ fn merge_node<K: OrderedKey, V: Plain>(
     parent.remove(tx, separator)?;
     if level == 0 {
         left.header_mut(tx)?.link = from.link;
-        if !moved
-            .first()
-            .is_some_and(|(first, _)| is_same_key(first, &key))
-        {
+        let first = moved.first();
+        if !first.is_some_and(|(first, _)| is_same_key(first, &key)) {
             key.release(tx)?;
         }
     }
@@ -134,11 +124,8 @@ fn sibling_pair<K: OrderedKey>(
         return Ok(None);
     }
     let left = path.child(level).saturating_sub(1);
-    let children = [
-        parent.child(tx, head, left)?,
-        parent.child(tx, head, left + 1)?,
-    ];
-    Ok(Some((left, children)))
+    let child = |index| parent.child(tx, head, index);
+    Ok(Some((left, [child(left)?, child(left + 1)?])))
 }
 
 /// Whether to merge two nodes with `left` and `right` entries. The result must leave free slots, so

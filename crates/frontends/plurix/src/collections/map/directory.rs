@@ -11,7 +11,7 @@
 
 use super::LABEL;
 use crate::collections::blocks;
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt, corrupt_if};
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
@@ -97,9 +97,7 @@ impl Slot {
     #[inline]
     pub(super) fn child(self, at: u64, bits: u32, hash: u64) -> Result<Self> {
         let base = self.depth();
-        if base + bits > DEPTH_MAX {
-            return Err(corrupt(LABEL));
-        }
+        corrupt_if(base + bits > DEPTH_MAX, LABEL)?;
         Ok(Self {
             node: at,
             bits,
@@ -126,9 +124,7 @@ impl Slot {
 
     /// The range of slots, including this one, that point to a leaf of `depth`.
     pub(super) fn leaf_slots(self, depth: u32) -> Result<Slots> {
-        if depth < self.base || depth > self.depth() {
-            return Err(corrupt(LABEL));
-        }
+        corrupt_if(depth < self.base || depth > self.depth(), LABEL)?;
         let count = 1 << (self.depth() - depth);
         let first = self.index & !(count - 1);
         Ok(Ptr::slice_at(self.node.wrapping_add(first * 8), count))
@@ -159,7 +155,7 @@ pub(super) struct Walk {
 pub(super) fn walk(tx: &Transaction<'_>, root: Slot, link: Link, hash: u64) -> Result<Walk> {
     let (mut parent, mut slot, mut link) = (None, root, link);
     // The loop terminates because each iteration consumes hash bits.
-    loop {
+    let leaf = loop {
         match link.target()? {
             Target::Node { at, bits } => {
                 parent = Some(slot);
@@ -167,18 +163,13 @@ pub(super) fn walk(tx: &Transaction<'_>, root: Slot, link: Link, hash: u64) -> R
                 link = read(tx, slot)?;
             }
             Target::Leaf { at, depth } => {
-                if depth < slot.base || depth > slot.depth() {
-                    return Err(corrupt(LABEL));
-                }
-                let leaf = Some((at, depth));
-                return Ok(Walk { parent, slot, leaf });
+                corrupt_if(depth < slot.base || depth > slot.depth(), LABEL)?;
+                break Some((at, depth));
             }
-            Target::Nothing => {
-                let leaf = None;
-                return Ok(Walk { parent, slot, leaf });
-            }
+            Target::Nothing => break None,
         }
-    }
+    };
+    Ok(Walk { parent, slot, leaf })
 }
 
 #[inline]
@@ -220,11 +211,8 @@ mod tests {
     fn deepest_node_stays_within_hash_bits() {
         let mut slot = Slot::root(8).child(64, ROOT_BITS_MAX, u64::MAX).unwrap();
         while slot.depth() < DEPTH_MAX {
-            let bits = Slot {
-                base: slot.depth(),
-                ..slot
-            }
-            .bits_max();
+            let base = slot.depth();
+            let bits = Slot { base, ..slot }.bits_max();
             assert!(bits >= BITS_STEP && bits.is_multiple_of(BITS_STEP));
             slot = slot.child(64, bits, u64::MAX).unwrap();
             assert_eq!(slot.index, (1 << bits) - 1);

@@ -51,10 +51,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     fn split(tx: &mut Transaction<'_>, slot: Slot, leaf: u64, depth: u32, hash: u64) -> Result<()> {
         let old = *leaf::head(tx, leaf, Self::FINGERPRINT, hash_prefix(hash, depth))?;
         let bit = 1 << (63 - depth);
-        let (low, high) = (
-            hash_prefix(hash & !bit, depth + 1),
-            hash_prefix(hash | bit, depth + 1),
-        );
+        let low = hash_prefix(hash & !bit, depth + 1);
+        let high = hash_prefix(hash | bit, depth + 1);
         let mut moving = [false; 64];
         let (mut kept, mut moved) = (false, false);
         for index in old.used(LeafLayout::<K, V>::SLOTS) {
@@ -119,8 +117,6 @@ fn enlarge(tx: &mut Transaction<'_>, walk: &Walk) -> Result<()> {
 }
 
 fn make_node(tx: &mut Transaction<'_>, links: &[u64]) -> Result<Link> {
-    Ok(Link::node(
-        directory::alloc(tx, links)?,
-        links.len().ilog2(),
-    ))
+    let node = directory::alloc(tx, links)?;
+    Ok(Link::node(node, links.len().ilog2()))
 }

@@ -6,7 +6,7 @@ use super::directory::{self, Slot, Slots, Target};
 use super::leaf::{self, Entry, LeafHeader, LeafLayout, hash_prefix};
 use super::{HeapMap, LABEL};
 use crate::collections::Key;
-use crate::error::{Result, corrupt};
+use crate::error::{Result, corrupt_if};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
@@ -40,14 +40,19 @@ struct Frame {
     has_children: bool,
 }
 
+impl Frame {
+    fn new(slot: Slot, prefix: u64) -> Self {
+        Self {
+            slot,
+            prefix,
+            has_children: false,
+        }
+    }
+}
+
 impl Traversal {
     pub(super) fn new(root: Slot, fingerprint: u64) -> Self {
-        let frame = Frame {
-            slot: root,
-            prefix: 0,
-            has_children: false,
-        };
-        let stack = vec![frame];
+        let stack = vec![Frame::new(root, 0)];
         Self { fingerprint, stack }
     }
 
@@ -55,9 +60,7 @@ impl Traversal {
         while let Some(frame) = self.stack.last_mut() {
             let slot = frame.slot;
             if slot.index >> slot.bits != 0 {
-                if !frame.has_children && slot.base > 0 {
-                    return Err(corrupt(LABEL));
-                }
+                corrupt_if(!frame.has_children && slot.base > 0, LABEL)?;
                 self.stack.pop();
                 if slot.bits > 0 {
                     return Ok(Some(Visit::Node(slot.node())));
@@ -74,12 +77,8 @@ impl Traversal {
             match target {
                 Target::Nothing => {}
                 Target::Node { at, bits } => {
-                    let frame = Frame {
-                        slot: slot.child(at, bits, hash)?,
-                        prefix: hash,
-                        has_children: false,
-                    };
-                    self.stack.push(frame);
+                    let child = slot.child(at, bits, hash)?;
+                    self.stack.push(Frame::new(child, hash));
                 }
                 Target::Leaf { at, depth } => {
                     let count = slot.leaf_slots(depth)?.len() as u64;
@@ -88,9 +87,7 @@ impl Traversal {
                     // The prefix check also verifies that this is the first slot that points to the
                     // leaf.
                     let head = leaf::head(tx, at, self.fingerprint, prefix)?;
-                    if slot.index % count != 0 {
-                        return Err(corrupt(LABEL));
-                    }
+                    corrupt_if(slot.index % count != 0, LABEL)?;
                     return Ok(Some(Visit::Leaf { at, prefix, head }));
                 }
             }
@@ -145,9 +142,7 @@ impl<'t, K: Key, V: Plain> Iter<'t, K, V> {
                 return Ok(None);
             };
             match traversal.next(self.tx)? {
-                None => {
-                    (self.traversal, self.tags) = (None, None);
-                }
+                None => (self.traversal, self.tags) = (None, None),
                 Some(Visit::Node(_)) => {}
                 Some(Visit::Leaf { at, head, .. }) => {
                     (self.leaf, self.tags, self.index) = (at, Some(head), 0);

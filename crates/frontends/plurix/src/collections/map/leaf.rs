@@ -16,7 +16,7 @@ use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
 use super::LABEL;
 use crate::collections::{Key, blocks};
-use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::error::{OrCorrupt as _, Result, corrupt_if};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -231,11 +231,9 @@ pub(super) fn head<'t>(
     prefix: u64,
 ) -> Result<&'t LeafHeader> {
     let head = tx.get(Ptr::<LeafHeader>::at(leaf)).or_corrupt(LABEL)?;
-    if head.fingerprint == fingerprint && head.prefix == prefix {
-        Ok(head)
-    } else {
-        Err(corrupt(LABEL))
-    }
+    let is_valid = head.fingerprint == fingerprint && head.prefix == prefix;
+    corrupt_if(!is_valid, LABEL)?;
+    Ok(head)
 }
 
 #[inline]

@@ -132,9 +132,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, key: K::Query<'_>) -> Result<Option<&'t V>> {
         let entry = self.find(tx, K::hash_of(key), key)?;
-        entry
-            .map(|at| LeafLayout::<K, V>::value(tx, at))
-            .transpose()
+        let value = entry.map(|at| LeafLayout::<K, V>::value(tx, at));
+        value.transpose()
     }
 
     /// Returns the values of several keys.
@@ -191,10 +190,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
                 let old = LeafLayout::<K, V>::value_mut(tx, found)?;
                 Ok(Some(std::mem::replace(old, value)))
             }
-            Err(vacant) => {
-                self.insert_at(tx, vacant, hash, key, value)?;
-                Ok(None)
-            }
+            Err(vacant) => self.insert_at(tx, vacant, hash, key, value).map(|()| None),
         }
     }
 

@@ -42,11 +42,10 @@ handle! {
 pub struct Owned<C: Collection>(C);
 
 impl<C: Collection> Plain for Owned<C> {
-    const LAYOUT: Layout = Layout::of_struct("Owned", size_of::<C>(), align_of::<C>()).field(
-        "0",
-        0,
-        <C as Plain>::LAYOUT,
-    );
+    const LAYOUT: Layout = {
+        let layout = Layout::of_struct("Owned", size_of::<C>(), align_of::<C>());
+        layout.field("0", 0, <C as Plain>::LAYOUT)
+    };
 }
 
 impl<K: Key, C: Collection> OwningMap<K, C> {
@@ -100,10 +99,8 @@ impl<K: Key, C: Collection> OwningMap<K, C> {
     /// # Errors
     /// The errors of [`HeapMap::clear`].
     pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
-        let values: Vec<C> = self
-            .iter(tx)?
-            .map(|entry| Ok(entry?.1))
-            .collect::<Result<_>>()?;
+        let values = self.iter(tx)?.map(|entry| Ok(entry?.1));
+        let values: Vec<C> = values.collect::<Result<_>>()?;
         values.into_iter().try_for_each(|value| value.destroy(tx))?;
         self.map().clear(tx)
     }

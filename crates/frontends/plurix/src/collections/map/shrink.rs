@@ -36,10 +36,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let found = walk(tx, root, link, hash)?;
         if let Some((leaf, depth)) = found.leaf {
             LeafLayout::<K, V>::free(tx, leaf)?;
-            let slots = tx
-                .get_mut(found.slot.leaf_slots(depth)?)
-                .or_corrupt(LABEL)?;
-            slots.fill(Link::NONE.0);
+            let slots = found.slot.leaf_slots(depth)?;
+            tx.get_mut(slots).or_corrupt(LABEL)?.fill(Link::NONE.0);
         }
         loop {
             let (root, link) = self.root(tx)?;

@@ -96,13 +96,11 @@ impl<T: Plain> HeapVec<T> {
         let location = Self::locate(index);
         let segment_left = Self::segment_length(location.segment) - location.index;
         let available = segment_left.min(end - index);
-        // Chunks are aligned to their length, and the following data is prefetched.
+        // End the slice at a multiple of the chunk length, and prefetch the data that follows.
         let count = available.min(Self::CHUNK_LEN - location.index % Self::CHUNK_LEN);
         let prefetch_len = (PREFETCH_BYTES / size_of::<T>()) as u64;
-        if location
-            .index
-            .is_multiple_of(prefetch_len.max(Self::CHUNK_LEN))
-        {
+        let prefetch_interval = prefetch_len.max(Self::CHUNK_LEN);
+        if location.index.is_multiple_of(prefetch_interval) {
             let prefetch_len = available.min(2 * prefetch_len.max(1));
             tx.prefetch(Ptr::<[T]>::slice_at(first.offset(), prefetch_len));
         }

@@ -15,9 +15,11 @@ mod iter;
 
 pub use iter::Iter;
 
+use zerocopy::FromZeros as _;
+
 use super::blocks::{self, LINE_BYTES};
 use super::{check_fingerprint, handle};
-use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt};
+use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt_if};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
@@ -94,12 +96,8 @@ impl<T: Plain> HeapVec<T> {
 
     /// Creates an empty vector.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
-        let inner = Inner {
-            fingerprint: Self::FINGERPRINT,
-            segments: [0; SEGMENTS_MAX],
-            length: 0,
-            unused: [0; 7],
-        };
+        let mut inner = Inner::new_zeroed();
+        inner.fingerprint = Self::FINGERPRINT;
         Self::make(tx, inner)
     }
 
@@ -219,9 +217,7 @@ impl<T: Plain> HeapVec<T> {
     /// Returns a pointer to the storage of element `index`, allocating its segment if necessary.
     fn reserve_slot(self, tx: &mut Transaction<'_>, index: u64) -> Result<Ptr<T>> {
         let location = Self::locate(index);
-        if location.segment >= SEGMENTS_MAX {
-            return Err(corrupt(LABEL));
-        }
+        corrupt_if(location.segment >= SEGMENTS_MAX, LABEL)?;
         let at = self.segment_at(location.segment);
         let mut segment = *tx.get(at)?;
         if segment == 0 {

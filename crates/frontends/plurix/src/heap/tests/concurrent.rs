@@ -1,7 +1,8 @@
 //! Tests in which stations concurrently allocate blocks and free each other's blocks.
 
-use super::{MIB, cluster, run};
+use super::MIB;
 use crate::station::Station;
+use crate::test_support::{assert_no_leak, in_parallel, next_random, run, small_stations};
 use crate::{Ptr, Result};
 
 const SLOTS: usize = 48;
@@ -9,13 +10,11 @@ const ROUNDS: u64 = 400;
 
 type Slots = [Ptr<[u8]>; SLOTS];
 
-/// Repeatedly frees or fills a slot chosen by a linear congruential generator (Knuth's MMIX).
+/// Repeatedly frees or fills a random slot.
 fn churn(station: &mut Station, slots: Ptr<Slots>, seed: u64) -> Result<()> {
-    let mut random = seed;
+    let mut state = seed;
     for _ in 0..ROUNDS {
-        random = random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
+        let random = next_random(&mut state);
         let slot = (random >> 40) as usize % SLOTS;
         let bytes = [16, 64, 100, 2016, 5000, 40_000][(random >> 50) as usize % 6];
         let fill = slot as u8 + 1;
@@ -40,20 +39,15 @@ fn churn(station: &mut Station, slots: Ptr<Slots>, seed: u64) -> Result<()> {
 
 #[test]
 fn concurrent_alloc_and_free_keep_heap_consistent() {
-    let mut cluster = cluster(3, 4 * MIB);
-    let slots: Ptr<Slots> = run(&mut cluster.stations()[0], |tx| {
+    let (all, _) = &mut small_stations::<3>(4 * MIB);
+    let slots: Ptr<Slots> = run(&mut all[0], |tx| {
         let slots = tx.alloc([Ptr::null(); SLOTS])?;
         tx.set_root("slots", slots)?;
         Ok(slots)
     });
-    std::thread::scope(|scope| {
-        for (seed, station) in cluster.stations().iter_mut().enumerate() {
-            station.latest().unwrap();
-            scope.spawn(move || churn(station, slots, seed as u64).unwrap());
-        }
-    });
+    in_parallel(all, |seed, station| churn(station, slots, seed).unwrap());
 
-    let station = &mut cluster.stations()[0];
+    let station = &mut all[0];
     station.latest().unwrap();
     station.check_heap().unwrap();
     run(station, |tx| {
@@ -63,7 +57,5 @@ fn concurrent_alloc_and_free_keep_heap_consistent() {
         tx.free(slots)?;
         tx.remove_root("slots")
     });
-    let usage = station.check_heap().unwrap().usage;
-    assert_eq!((usage.blocks, usage.allocated_bytes), (0, 0));
-    assert_eq!(usage.free_pages, usage.program_pages);
+    assert_no_leak(station);
 }

@@ -2,14 +2,15 @@
 
 use proptest::prelude::*;
 
-use super::{MIB, cluster, is_invalid_free, run, stations};
+use super::{MIB, is_invalid_free};
 use crate::heap::layout::{ARENAS, FREE_LISTS, NAMES, PAGE_MAP, SUPERBLOCK};
 use crate::station::Station;
+use crate::test_support::{assert_error, assert_no_leak, run, small_stations};
 use crate::{ErrorKind, Ptr, Result};
 
 #[test]
 fn invalid_frees_are_rejected() {
-    let ([station], _) = &mut stations(8 * MIB);
+    let ([station], _) = &mut small_stations(8 * MIB);
     run(station, |tx| {
         let small = tx.alloc([1u64; 4])?;
         let large = tx.alloc_slice::<u8>(10_000)?;
@@ -37,29 +38,22 @@ fn invalid_frees_are_rejected() {
                 assert!(is_invalid_free(freed), "{garbage:#x}");
             }
         }
-        let null = tx.free(Ptr::<u64>::null()).unwrap_err();
-        assert!(matches!(null.kind(), ErrorKind::Null));
+        assert_error!(tx.free(Ptr::<u64>::null()), ErrorKind::Null);
         tx.free(small)?;
         tx.free(large)?;
         assert!(is_invalid_free(tx.free(small)), "twice");
         assert!(is_invalid_free(tx.free(large)), "twice");
         Ok(())
     });
-    let usage = station.check_heap().unwrap().usage;
-    assert_eq!((usage.blocks, usage.allocated_bytes), (0, 0));
+    assert_no_leak(station);
 }
 
 #[test]
 fn unknown_heap_format_is_rejected() {
     for (at, value) in [(SUPERBLOCK, 7u64), (SUPERBLOCK + 8, 99)] {
-        let mut cluster = cluster(1, 8 * MIB);
-        let word = Ptr::<u64>::at(at);
-        run(&mut cluster.stations()[0], |tx| tx.set(word, value));
-        let error = cluster.join().unwrap_err();
-        assert!(
-            matches!(error.kind(), ErrorKind::HeapFormat { .. }),
-            "{error}"
-        );
+        let ([station], cluster) = &mut small_stations(8 * MIB);
+        run(station, |tx| tx.set(Ptr::at(at), value));
+        assert_error!(cluster.join(), ErrorKind::HeapFormat { .. });
     }
 }
 
@@ -91,14 +85,13 @@ proptest! {
 
     #[test]
     fn corrupt_heap_causes_error_without_panic_or_hang(
-        damage in prop::collection::vec((0usize..6, 0u64..128, any::<u32>(), 0u32..3), 1..8)
+        corruptions in prop::collection::vec((0usize..6, 0u64..128, any::<u32>(), 0u32..3), 1..8)
     ) {
-        let mut cluster = cluster(1, 2 * MIB);
-        let station = &mut cluster.stations()[0];
+        let ([station], _) = &mut small_stations(2 * MIB);
         exercise(station).unwrap();
         let slab = run(station, |tx| Ok(tx.alloc(1u64)?.offset() & !4095));
         run(station, |tx| {
-            for &(part, at, value, how) in &damage {
+            for &(part, at, value, how) in &corruptions {
                 let base = [NAMES, ARENAS, FREE_LISTS, PAGE_MAP + 34 * 16, slab, PAGE_MAP + 128 * 16][part];
                 let word = tx.get_mut(Ptr::<u32>::at(base + at * 4))?;
                 *word = match how {

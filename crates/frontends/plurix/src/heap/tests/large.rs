@@ -6,10 +6,13 @@ use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
 use proptest::prelude::*;
 
-use super::{MIB, all_pages, cluster, run, stations};
+use super::{MIB, all_pages};
 use crate::heap::buddy::{ORDER_MAX, dirty_range_of, entry_at, free_list, offset_of};
 use crate::heap::zero_fill;
 use crate::station::Station;
+use crate::test_support::{
+    assert_error, in_parallel, run, run_and_abort, small_cluster, small_stations,
+};
 use crate::{ErrorKind, Ptr, Result};
 
 /// Number of bytes written per transaction, well below the commit size limit.
@@ -25,19 +28,16 @@ fn free(station: &mut Station, block: Ptr<[u8]>) {
 
 /// Fills `range` of a block, using as many transactions as necessary.
 fn fill(station: &mut Station, block: Ptr<[u8]>, range: std::ops::Range<u64>, value: u8) {
-    let mut at = range.start;
-    while at < range.end {
+    for at in range.clone().step_by(FILL_CHUNK_BYTES as usize) {
         let end = range.end.min(at + FILL_CHUNK_BYTES);
         let part = block.range(at as usize..end as usize).unwrap();
         run(station, |tx| tx.set_slice(part, &vec![value; part.len()]));
-        at = end;
     }
 }
 
 fn is_all(station: &mut Station, block: Ptr<[u8]>, value: u8) -> bool {
     let expected = vec![value; block.len()];
-    let compared = station.transaction(|tx| Ok(tx.get(block)? == expected));
-    compared.unwrap()
+    run(station, |tx| Ok(tx.get(block)? == expected))
 }
 
 /// Allocates a block of `bytes` bytes, fills it with nonzero data and frees it.
@@ -70,7 +70,7 @@ fn check(station: &mut Station) {
 
 #[test]
 fn reused_block_larger_than_commit_limit_is_zeroed() {
-    let ([station], _) = &mut stations(64 * MIB);
+    let ([station], _) = &mut small_stations(64 * MIB);
     let used = dirty_and_free(station, 30 * MIB);
     let again = alloc_zeroed(station, 30 * MIB).unwrap();
     assert_eq!(again.offset(), used.offset());
@@ -82,7 +82,7 @@ fn reused_block_larger_than_commit_limit_is_zeroed() {
 
 #[test]
 fn one_transaction_allocates_several_large_zeroed_slices() {
-    let ([station], _) = &mut stations(256 * MIB);
+    let ([station], _) = &mut small_stations(256 * MIB);
     dirty_and_free(station, 90 * MIB);
     let blocks = station.transaction(|tx| {
         let make = |_| tx.alloc_slice::<u8>(20 << 20);
@@ -96,21 +96,17 @@ fn one_transaction_allocates_several_large_zeroed_slices() {
 
 #[test]
 fn aborted_large_allocation_leaves_heap_unchanged() {
-    let ([station], _) = &mut stations(64 * MIB);
+    let ([station], _) = &mut small_stations(64 * MIB);
     dirty_and_free(station, 30 * MIB);
     let before = station.check_heap().unwrap();
-    let aborted = station.transaction(|tx| {
-        tx.alloc_slice::<u8>(30 << 20)?;
-        Err::<(), _>(tx.abort("intentional abort"))
-    });
-    assert!(matches!(aborted.unwrap_err().kind(), ErrorKind::Aborted(_)));
+    run_and_abort(station, |tx| tx.alloc_slice::<u8>(30 << 20));
     assert_eq!(station.check_heap().unwrap(), before);
     check(station);
 }
 
 #[test]
 fn partial_zeroing_is_continued_by_another_station() {
-    let ([first, second], _) = &mut stations(64 * MIB);
+    let ([first, second], _) = &mut small_stations(64 * MIB);
     let used = dirty_and_free(first, 30 * MIB);
     let pages = (30 * MIB / 4096) as u32;
     let range = PageRange::new(PageNumber::containing(used.offset()), pages);
@@ -122,16 +118,13 @@ fn partial_zeroing_is_continued_by_another_station() {
     let again = alloc_zeroed(second, 30 * MIB).unwrap();
     assert!(is_all(second, again, 0));
     first.latest().unwrap();
-    assert!(
-        !zero_chunk(first).unwrap(),
-        "allocated pages must not be zeroed"
-    );
+    assert!(!zero_chunk(first).unwrap(), "allocated pages were zeroed");
     check(first);
 }
 
 #[test]
 fn zeroing_skips_pages_that_are_already_zero() {
-    let ([station], _) = &mut stations(512 * MIB);
+    let ([station], _) = &mut small_stations(512 * MIB);
     let sparse = alloc_zeroed(station, 200 * MIB).unwrap();
     fill(station, sparse, 100 * MIB..100 * MIB + 4096, 7);
     free(station, sparse);
@@ -144,40 +137,33 @@ fn zeroing_skips_pages_that_are_already_zero() {
 
 #[test]
 fn large_free_and_realloc_in_one_transaction_is_too_large() {
-    let ([station], _) = &mut stations(256 * MIB);
+    let ([station], _) = &mut small_stations(256 * MIB);
     let block = alloc_zeroed(station, 60 * MIB).unwrap();
     fill(station, block, 0..60 * MIB, 1);
     let exchanged = station.transaction(|tx| {
         tx.free(block)?;
         tx.alloc_slice::<u8>(60 << 20)
     });
-    let error = exchanged.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::TooLarge { .. }),
-        "{error}"
-    );
+    assert_error!(exchanged, ErrorKind::TooLarge { .. });
     assert!(is_all(station, block, 1));
     check(station);
 }
 
 #[test]
 fn concurrent_large_allocations_are_all_zeroed() {
-    let mut cluster = cluster(3, 256 * MIB);
-    dirty_and_free(&mut cluster.stations()[0], 100 * MIB);
-    std::thread::scope(|scope| {
-        for (value, station) in (1..).zip(cluster.stations()) {
-            scope.spawn(move || {
-                for _ in 0..3 {
-                    let block = alloc_zeroed(station, 20 * MIB).unwrap();
-                    assert!(is_all(station, block, 0));
-                    fill(station, block, 0..20 * MIB, value);
-                    assert!(is_all(station, block, value));
-                    free(station, block);
-                }
-            });
+    let (all, _) = &mut small_stations::<3>(256 * MIB);
+    dirty_and_free(&mut all[0], 100 * MIB);
+    in_parallel(all, |index, station| {
+        let value = index as u8 + 1;
+        for _ in 0..3 {
+            let block = alloc_zeroed(station, 20 * MIB).unwrap();
+            assert!(is_all(station, block, 0));
+            fill(station, block, 0..20 * MIB, value);
+            assert!(is_all(station, block, value));
+            free(station, block);
         }
     });
-    let station = &mut cluster.stations()[0];
+    let station = &mut all[0];
     check(station);
     assert_eq!(station.usage().unwrap().free_pages, all_pages(station));
 }
@@ -189,7 +175,7 @@ proptest! {
     fn random_slices_start_zeroed_and_do_not_leak(
         steps in prop::collection::vec((0usize..2, 0u8..8, any::<[u64; 3]>()), 1..24)
     ) {
-        let mut cluster = cluster(2, 160 * MIB);
+        let mut cluster = small_cluster(2, 160 * MIB);
         let mut blocks = BTreeMap::<u64, Ptr<[u8]>>::new();
         for (station, what, [first, second, third]) in steps {
             let station = &mut cluster.stations()[station];
@@ -203,10 +189,7 @@ proptest! {
                             prop_assert!(is_all(station, block, 0));
                             blocks.insert(block.offset(), block);
                         }
-                        Err(error) => {
-                            let full = matches!(error.kind(), ErrorKind::OutOfMemory { .. });
-                            prop_assert!(full, "{error}");
-                        }
+                        failed => assert_error!(failed, ErrorKind::OutOfMemory { .. }),
                     }
                 }
                 (3..5, Some(block)) => {

@@ -8,29 +8,10 @@ mod property;
 mod roots;
 
 use crate::station::Station;
-use crate::{Cluster, ClusterOptions, ErrorKind, Ptr, Result, Transaction};
+use crate::test_support::{assert_no_leak, in_parallel, read, run, run_and_abort, small_stations};
+use crate::{Cluster, ClusterOptions, ErrorKind, Ptr, Result};
 
 const MIB: u64 = 1 << 20;
-
-/// A cluster with a heap of `heap_bytes` on emulated memory.
-fn cluster(stations: usize, heap_bytes: u64) -> Cluster {
-    let mut options = ClusterOptions::new(stations);
-    options.server.heap_bytes = Some(heap_bytes);
-    options.server.segment_bytes = 64 << 20;
-    options.station.emulated_memory = true;
-    Cluster::start(options).unwrap()
-}
-
-/// Starts a cluster and joins `N` stations. The tuple order drops the stations before the cluster.
-fn stations<const N: usize>(heap_bytes: u64) -> ([Station; N], Cluster) {
-    let cluster = cluster(0, heap_bytes);
-    ([(); N].map(|()| cluster.join().unwrap()), cluster)
-}
-
-/// Runs a transaction that is expected to succeed.
-fn run<R>(station: &mut Station, body: impl FnMut(&mut Transaction<'_>) -> Result<R>) -> R {
-    station.transaction(body).unwrap()
-}
 
 fn is_out_of_memory<T>(result: &Result<T>) -> bool {
     matches!(result, Err(error) if matches!(error.kind(), ErrorKind::OutOfMemory { .. }))
@@ -47,11 +28,10 @@ fn all_pages(station: &mut Station) -> u64 {
 
 #[test]
 fn new_heap_is_empty_and_consistent() {
-    let ([station], _) = &mut stations(8 * MIB);
+    let ([station], _) = &mut small_stations(8 * MIB);
     let report = station.check_heap().unwrap();
     assert_eq!(report.usage.heap_bytes, 8 * MIB);
-    assert_eq!(report.usage.free_pages, report.usage.program_pages);
-    assert_eq!((report.usage.blocks, report.usage.allocated_bytes), (0, 0));
+    assert_no_leak(station);
     assert_eq!((report.slabs, report.extents, report.roots), (0, 0, 0));
 }
 
@@ -69,7 +49,7 @@ fn initializing_large_heap_touches_few_pages() {
 
 #[test]
 fn other_station_can_read_and_free_allocations() {
-    let ([first, second], _) = &mut stations(8 * MIB);
+    let ([first, second], _) = &mut small_stations(8 * MIB);
     let (value, slice) = run(first, |tx| {
         Ok((tx.alloc(77u64)?, tx.alloc_slice_from(&[1u32, 2, 3])?))
     });
@@ -79,34 +59,26 @@ fn other_station_can_read_and_free_allocations() {
         tx.free(value)?;
         tx.free(slice)
     });
-    first.latest().unwrap();
-    let usage = first.usage().unwrap();
-    assert_eq!((usage.blocks, usage.allocated_bytes), (0, 0));
-    first.check_heap().unwrap();
+    assert_no_leak(first);
 }
 
 #[test]
 fn aborted_transaction_leaves_heap_unchanged() {
-    let ([station], _) = &mut stations(8 * MIB);
+    let ([station], _) = &mut small_stations(8 * MIB);
     let kept = run(station, |tx| tx.alloc([5u64; 8]));
     let before = station.check_heap().unwrap();
-    let aborted = station.transaction(|tx| {
+    run_and_abort(station, |tx| {
         tx.free(kept)?;
         tx.alloc_slice::<u8>(100_000)?;
-        for value in 0..1000u64 {
-            tx.alloc(value)?;
-        }
-        Err::<(), _>(tx.abort("intentional abort"))
+        (0..1000u64).try_for_each(|value| tx.alloc(value).map(drop))
     });
-    assert!(aborted.is_err());
     assert_eq!(station.check_heap().unwrap(), before);
-    let value = run(station, |tx| Ok(*tx.get(kept)?));
-    assert_eq!(value, [5; 8]);
+    assert_eq!(read(station, kept), [5; 8]);
 }
 
 #[test]
 fn slices_in_reused_memory_are_zeroed() {
-    let ([station], _) = &mut stations(8 * MIB);
+    let ([station], _) = &mut small_stations(8 * MIB);
     for bytes in [1, 16, 100, 2016, 2017, 4096, 4097, 100_000, 3_000_000] {
         run(station, |tx| {
             let dirty = tx.alloc_slice::<u8>(bytes)?;
@@ -123,20 +95,18 @@ fn slices_in_reused_memory_are_zeroed() {
 
 #[test]
 fn unused_memory_is_not_zeroed_again() {
-    let ([station], _) = &mut stations(64 * MIB);
+    let ([station], _) = &mut small_stations(64 * MIB);
     let used = run(station, |tx| tx.alloc_slice_from(&[1u8; 10_000]));
     run(station, |tx| tx.free(used));
     // This slice exceeds the commit size limit, and only its first pages were used before.
     let large = run(station, |tx| tx.alloc_slice::<u64>(4 << 20));
-    let sample = station.transaction(|tx| {
-        Ok([0, 1000, 4_000_000].map(|at| *tx.get(large.get(at).unwrap()).unwrap()))
-    });
-    assert_eq!(sample.unwrap(), [0; 3]);
+    let sample = [0, 1000, 4_000_000].map(|at| read(station, large.get(at).unwrap()));
+    assert_eq!(sample, [0; 3]);
 }
 
 #[test]
 fn empty_slices_use_no_memory() {
-    let ([station], _) = &mut stations(8 * MIB);
+    let ([station], _) = &mut small_stations(8 * MIB);
     run(station, |tx| {
         let empty = tx.alloc_slice::<u64>(0)?;
         let other = tx.alloc_slice_from::<[u8; 3]>(&[])?;
@@ -158,7 +128,7 @@ fn allocations_are_aligned_to_type_and_cache_line() {
     #[repr(C, align(256))]
     struct Wide([u8; 256]);
 
-    let ([station], _) = &mut stations(8 * MIB);
+    let ([station], _) = &mut small_stations(8 * MIB);
     run(station, |tx| {
         tx.alloc(1u8)?;
         let line = tx.alloc(Line([1; 64]))?;
@@ -178,25 +148,21 @@ fn allocations_are_aligned_to_type_and_cache_line() {
 
 #[test]
 fn concurrent_allocations_do_not_conflict() {
-    let (pair, _) = &mut stations::<2>(16 * MIB);
+    let (pair, _) = &mut small_stations::<2>(16 * MIB);
     // An arena's first allocation uses the shared buddy allocator. Later ones stay in the arena.
     for station in pair.iter_mut() {
         run(station, |tx| tx.alloc([0u64; 4]));
     }
-    std::thread::scope(|scope| {
-        for station in pair.iter_mut() {
-            scope.spawn(move || {
-                let before = station.statistics().restarts;
-                for _ in 0..300 {
-                    run(station, |tx| {
-                        let value = tx.alloc([7u64; 4])?;
-                        tx.alloc([8u64; 4])?;
-                        tx.free(value)
-                    });
-                }
-                assert_eq!(station.statistics().restarts, before);
+    in_parallel(pair, |_, station| {
+        let before = station.statistics().restarts;
+        for _ in 0..300 {
+            run(station, |tx| {
+                let value = tx.alloc([7u64; 4])?;
+                tx.alloc([8u64; 4])?;
+                tx.free(value)
             });
         }
+        assert_eq!(station.statistics().restarts, before);
     });
     let station = &mut pair[0];
     station.latest().unwrap();
@@ -224,10 +190,6 @@ fn heap_persists_across_restart() {
     let mut second = Cluster::start(options()).unwrap();
     let station = &mut second.stations()[0];
     assert_eq!(station.check_heap().unwrap(), report);
-    let found = station.transaction(|tx| {
-        let value: Ptr<u64> = tx.root("value")?;
-        assert_eq!(*tx.get(value)?, 9);
-        Ok(value)
-    });
-    assert_eq!(found.unwrap(), left.unwrap());
+    let found: Ptr<u64> = run(station, |tx| tx.root("value"));
+    assert_eq!((found, read(station, found)), (left.unwrap(), 9));
 }

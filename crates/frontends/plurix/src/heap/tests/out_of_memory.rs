@@ -1,8 +1,9 @@
 //! Tests of running out of memory and recovering from it.
 
-use super::{MIB, all_pages, is_out_of_memory, run, stations};
+use super::{MIB, all_pages, is_out_of_memory};
 use crate::Ptr;
 use crate::station::Station;
+use crate::test_support::{read, run, small_stations};
 
 /// Allocates blocks of `bytes` bytes, in several transactions, until the heap is full.
 fn fill(station: &mut Station, bytes: usize) -> Vec<Ptr<[u8]>> {
@@ -36,7 +37,7 @@ fn free_all(station: &mut Station, blocks: &[Ptr<[u8]>]) {
 
 #[test]
 fn full_heap_rejects_allocations_until_blocks_are_freed() {
-    let ([station], _) = &mut stations(MIB);
+    let ([station], _) = &mut small_stations(MIB);
     let pages = all_pages(station);
     for (bytes, blocks_per_page) in [(48, 84.0), (4096, 1.0), (2016, 2.0), (12_288, 1.0 / 4.0)] {
         let blocks = fill(station, bytes);
@@ -53,7 +54,7 @@ fn full_heap_rejects_allocations_until_blocks_are_freed() {
 
 #[test]
 fn failed_allocation_leaves_transaction_usable() {
-    let ([station], _) = &mut stations(MIB);
+    let ([station], _) = &mut small_stations(MIB);
     let kept = run(station, |tx| {
         let kept = tx.alloc(1u64)?;
         assert!(is_out_of_memory(&tx.alloc_slice::<u8>(2 << 20)));
@@ -64,18 +65,16 @@ fn failed_allocation_leaves_transaction_usable() {
     });
     let usage = station.check_heap().unwrap().usage;
     assert_eq!(usage.blocks, 1);
-    let value = run(station, |tx| Ok(*tx.get(kept)?));
-    assert_eq!(value, 2);
+    assert_eq!(read(station, kept), 2);
 }
 
 #[test]
 fn freed_memory_is_reused_across_arenas_and_sizes() {
-    let ([first, second], _) = &mut stations(MIB);
+    let ([first, second], _) = &mut small_stations(MIB);
     let small = fill(first, 64);
     second.latest().unwrap();
-    assert!(is_out_of_memory(
-        &second.transaction(|tx| tx.alloc_slice::<u8>(64))
-    ));
+    let rejected = second.transaction(|tx| tx.alloc_slice::<u8>(64));
+    assert!(is_out_of_memory(&rejected));
     // One free block in the other station's arena is enough.
     run(second, |tx| tx.free(small[5]));
     let again = run(second, |tx| tx.alloc_slice::<u8>(64));
@@ -92,7 +91,7 @@ fn freed_memory_is_reused_across_arenas_and_sizes() {
 
 #[test]
 fn alternating_alloc_and_free_retains_the_slab() {
-    let ([station], _) = &mut stations(MIB);
+    let ([station], _) = &mut small_stations(MIB);
     let first = run(station, |tx| tx.alloc(0u64));
     run(station, |tx| tx.free(first));
     for _ in 0..3 {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::{MIB, cluster, is_out_of_memory, run};
+use super::{MIB, is_out_of_memory};
 use crate::heap::size_classes::AllocRequest;
 use crate::station::Station;
+use crate::test_support::{assert_error, assert_no_leak, run, small_cluster};
 use crate::{ErrorKind, Ptr, Result};
 
 /// (operation kind, block index or size, fill byte).
@@ -21,10 +22,8 @@ struct Model(BTreeMap<u64, (Ptr<[u8]>, u8)>);
 
 impl Model {
     fn nth(&self, index: usize) -> Option<(Ptr<[u8]>, u8)> {
-        self.0
-            .values()
-            .nth(index.checked_rem(self.0.len())?)
-            .copied()
+        let index = index.checked_rem(self.0.len())?;
+        self.0.values().nth(index).copied()
     }
 
     fn insert(&mut self, block: Ptr<[u8]>, fill: u8) {
@@ -50,11 +49,8 @@ impl Model {
     }
 }
 
-fn execute(
-    station: &mut Station,
-    model: &Model,
-    (_, operations, commits): &Program,
-) -> Result<Model> {
+fn execute(station: &mut Station, model: &Model, program: &Program) -> Result<Model> {
+    let (_, operations, commits) = program;
     // The model includes the commits of all stations, so this station must catch up.
     station.latest()?;
     station.transaction(|tx| {
@@ -128,13 +124,13 @@ proptest! {
             1..40,
         ),
     ) {
-        let mut cluster = cluster(stations, 2 * MIB);
+        let mut cluster = small_cluster(stations, 2 * MIB);
         let mut model = Model::default();
         for (round, program) in programs.iter().enumerate() {
             let station = &mut cluster.stations()[program.0 % stations];
             match execute(station, &model, program) {
                 Ok(after) => model = after,
-                Err(error) => prop_assert!(matches!(error.kind(), ErrorKind::Aborted(_)), "{error}"),
+                failed => assert_error!(failed, ErrorKind::Aborted(_)),
             }
             if round % 8 == 0 {
                 check(&mut cluster.stations()[round / 8 % stations], &model);
@@ -145,9 +141,7 @@ proptest! {
         run(station, |tx| {
             model.0.values().try_for_each(|&(block, _)| tx.free(block))
         });
-        let report = station.check_heap().unwrap();
-        prop_assert_eq!((report.usage.blocks, report.usage.allocated_bytes), (0, 0));
-        prop_assert_eq!(report.usage.free_pages, report.usage.program_pages);
-        prop_assert_eq!(report.extents, 0);
+        assert_no_leak(station);
+        prop_assert_eq!(station.check_heap().unwrap().extents, 0);
     }
 }

@@ -1,11 +1,12 @@
 //! Tests of root lookup by name and type.
 
-use super::{MIB, run, stations};
+use super::MIB;
+use crate::test_support::{assert_error, run, small_stations};
 use crate::{ErrorKind, Ptr};
 
 #[test]
 fn root_lookup_checks_the_type() {
-    let ([first, second], _) = &mut stations(8 * MIB);
+    let ([first, second], _) = &mut small_stations(8 * MIB);
     run(first, |tx| {
         let number = tx.alloc(3u64)?;
         let text = tx.alloc_slice_from(b"text")?;
@@ -22,11 +23,9 @@ fn root_lookup_checks_the_type() {
             tx.root::<[u64]>("number").map(drop),
             tx.root::<u8>("text").map(drop),
         ] {
-            let error = wrong.unwrap_err();
-            assert!(matches!(error.kind(), ErrorKind::LayoutMismatch { .. }));
+            assert_error!(wrong, ErrorKind::LayoutMismatch { .. });
         }
-        let error = tx.root::<u64>("nothing").unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::NoSuchRoot(_)));
+        assert_error!(tx.root::<u64>("nothing"), ErrorKind::NoSuchRoot(_));
         Ok(())
     });
     let roots = second.roots().unwrap();
@@ -36,25 +35,18 @@ fn root_lookup_checks_the_type() {
 
 #[test]
 fn root_name_must_have_1_to_64_bytes() {
-    let ([station], _) = &mut stations(8 * MIB);
-    for (good, name) in [
-        (true, "a".to_owned()),
-        (true, "ü".repeat(32)),
-        (false, String::new()),
-        (false, "x".repeat(65)),
-    ] {
-        let set = station.transaction(|tx| tx.set_root(&name, Ptr::<u64>::at(4096)));
-        match set {
-            Ok(()) => assert!(good),
-            Err(error) => assert!(!good && matches!(error.kind(), ErrorKind::InvalidName { .. })),
-        }
-    }
+    let ([station], _) = &mut small_stations(8 * MIB);
+    let mut set = |name: &str| station.transaction(|tx| tx.set_root(name, Ptr::<u64>::at(4096)));
+    set("a").unwrap();
+    set(&"ü".repeat(32)).unwrap();
+    assert_error!(set(""), ErrorKind::InvalidName { .. });
+    assert_error!(set(&"x".repeat(65)), ErrorKind::InvalidName { .. });
     assert_eq!(station.roots().unwrap().len(), 2);
 }
 
 #[test]
 fn many_roots_are_set_replaced_and_removed() {
-    let ([station], _) = &mut stations(8 * MIB);
+    let ([station], _) = &mut small_stations(8 * MIB);
     // More roots than buckets, so that entries are found and removed at every chain position.
     let name = |index: u64| format!("root {index}");
     run(station, |tx| {
@@ -78,10 +70,8 @@ fn many_roots_are_set_replaced_and_removed() {
         }
         (0..2000).try_for_each(|index| tx.remove_root(&name(1999 - index)))
     });
-    let error = station
-        .transaction(|tx| tx.remove_root("root 1"))
-        .unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::NoSuchRoot(_)));
+    let removed_again = station.transaction(|tx| tx.remove_root("root 1"));
+    assert_error!(removed_again, ErrorKind::NoSuchRoot(_));
     assert_eq!(station.usage().unwrap().blocks, 0);
     assert!(station.roots().unwrap().is_empty());
 }

@@ -12,7 +12,7 @@ use super::{AnySubmission, InFlight, Queued};
 use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
 use crate::station::transaction_loop::RetryState;
-use crate::transaction::{AttemptStart, CommitCallbacks};
+use crate::transaction::{AttemptStart, CommitCallbacks, Transaction};
 
 /// Number of commit requests that are batched while others are in flight.
 const SEND_BATCH: u32 = 8;
@@ -98,14 +98,9 @@ impl Station {
         let submission = Arc::clone(queued.submission());
         let is_pipelined = !self.pipeline.in_flight.is_empty();
         let span = debug_span!(target: "plurix::pipeline", "attempt", snapshot = start.snapshot.0);
-        let executed = span.in_scope(|| {
-            self.execute(
-                start,
-                &mut |tx| submission.run(tx),
-                &RetryState::default(),
-                is_pipelined,
-            )
-        });
+        let mut body = |tx: &mut Transaction<'_>| submission.run(tx);
+        let retry = RetryState::default();
+        let executed = span.in_scope(|| self.execute(start, &mut body, &retry, is_pipelined));
         let queued = queued.0.take().expect("not finished yet");
         drop(submission);
         let request = executed.effects().map(|effects| match effects {
@@ -166,10 +161,7 @@ impl Station {
             };
             let oldest = self.pipeline.in_flight.pop_front();
             let oldest = oldest.expect("only in-flight commits are settled");
-            assert_eq!(
-                oldest.sequence, sequence,
-                "outcomes arrive in submission order"
-            );
+            assert_eq!(oldest.sequence, sequence, "outcomes arrive in order");
             match outcome {
                 Outcome::Committed(number) if oldest.writes => {
                     driver.metrics.record_pipelined_commit();
@@ -233,7 +225,7 @@ impl Station {
     ) {
         submission.settle(error);
         effects.into_iter().for_each(|effect| effect());
-        // No other reference exists, so the handle has been dropped.
+        // If the program has dropped its handle, keep the error for `flush` to report.
         if Arc::strong_count(&submission) == 1
             && let Some(error) = submission.take_error()
         {

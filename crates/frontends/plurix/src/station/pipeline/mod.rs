@@ -21,6 +21,7 @@ use plurix_wire::CommitSequence;
 
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
+use crate::threading::MutexExt as _;
 use crate::transaction::{CommitCallbacks, Transaction};
 pub use submission::Commit;
 use submission::{AnySubmission, Submission, UnreportedError};
@@ -108,7 +109,10 @@ impl Station {
         if let Err(error) = self.advance() {
             self.fail(error);
         }
-        Commit::new(submission, Arc::clone(&self.pipeline.unreported))
+        Commit {
+            submission,
+            unreported: Arc::clone(&self.pipeline.unreported),
+        }
     }
 
     /// Waits until every submitted transaction has committed or failed.
@@ -120,7 +124,8 @@ impl Station {
         while !self.pipeline.is_empty() {
             self.progress();
         }
-        submission::take_unreported(&self.pipeline.unreported).map_or(Ok(()), Err)
+        let unreported = self.pipeline.unreported.lock_unpoisoned().take();
+        unreported.map_or(Ok(()), Err)
     }
 
     /// Number of submitted transactions that have no final outcome yet.

@@ -1,30 +1,22 @@
 //! A submitted transaction: its closure, its result, and the handle that waits for it.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
+use crate::threading::MutexExt as _;
 use crate::transaction::Transaction;
 
 /// The first error of a submission whose handle was dropped. An abort by the closure is replaced by
 /// any other error, which the program has no other way to learn.
 pub(super) type UnreportedError = Arc<Mutex<Option<Error>>>;
 
-pub(super) fn take_unreported(unreported: &UnreportedError) -> Option<Error> {
-    unreported
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take()
-}
-
 pub(super) fn store_unreported(unreported: &UnreportedError, error: Error) {
-    let mut unreported = unreported.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut unreported = unreported.lock_unpoisoned();
     let is_abort = |error: &Error| matches!(error.kind(), ErrorKind::Aborted(_));
-    if unreported
-        .as_ref()
-        .is_none_or(|known| is_abort(known) && !is_abort(&error))
-    {
+    let first = unreported.as_ref();
+    if first.is_none_or(|first| is_abort(first) && !is_abort(&error)) {
         *unreported = Some(error);
     }
 }
@@ -66,7 +58,7 @@ impl<R, F> Submission<R, F> {
 
     fn inner(&self) -> MutexGuard<'_, Inner<R, F>> {
         // Poisoning can be ignored, because a closure that panicked never runs again.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 
@@ -86,10 +78,8 @@ where
             Err(error) if matches!(error.kind(), ErrorKind::Restart) => Err(error),
             Err(error) => {
                 inner.result = Some(Err(error));
-                Err(
-                    ErrorKind::Aborted("the actual error is stored in the submission".into())
-                        .into(),
-                )
+                let placeholder = "the actual error is stored in the submission";
+                Err(ErrorKind::Aborted(placeholder.into()).into())
             }
         }
     }
@@ -112,7 +102,7 @@ where
 }
 
 /// The handle's view of a submission, with the closure type erased.
-trait SubmissionResult<R>: Send + Sync {
+pub(super) trait SubmissionResult<R>: Send + Sync {
     fn is_settled(&self) -> bool;
     fn take(&self) -> Option<Result<R>>;
 }
@@ -124,32 +114,19 @@ impl<R: Send, F: Send> SubmissionResult<R> for Submission<R, F> {
 
     fn take(&self) -> Option<Result<R>> {
         let mut inner = self.inner();
-        if inner.is_settled {
-            inner.result.take()
-        } else {
-            None
-        }
+        let is_settled = inner.is_settled;
+        inner.result.take_if(|_| is_settled)
     }
 }
 
 /// The handle of a transaction that was [submitted](Station::submit).
 #[must_use = "the outcome is known only after waiting on this handle or flushing the station"]
 pub struct Commit<R> {
-    submission: Arc<dyn SubmissionResult<R>>,
-    unreported: UnreportedError,
+    pub(super) submission: Arc<dyn SubmissionResult<R>>,
+    pub(super) unreported: UnreportedError,
 }
 
 impl<R: Send + 'static> Commit<R> {
-    pub(super) fn new<F: Send + 'static>(
-        submission: Arc<Submission<R, F>>,
-        unreported: UnreportedError,
-    ) -> Self {
-        Self {
-            submission,
-            unreported,
-        }
-    }
-
     /// Whether the station has learned the transaction's final outcome.
     #[must_use]
     pub fn is_settled(&self) -> bool {

@@ -1,7 +1,5 @@
 //! The protocol counters of a station's engine.
 
-use plurix_wire::message::peer::{SequentialMessage, ToPeer, WeakMessage};
-
 use super::Core;
 use crate::plain;
 use crate::team::statistics::region_counts::RegionCounts;
@@ -70,28 +68,5 @@ impl Core {
         self.counts = self.counts();
         self.regions
             .carry_over(&self.peer.invalidation_counts().collect::<Vec<_>>());
-    }
-
-    pub(super) fn record_send(&mut self, message: &ToPeer) {
-        self.counts.messages += 1;
-        self.regions.record_send(message);
-        match message {
-            ToPeer::Weak(WeakMessage::Fetch { .. }) => self.counts.fetches += 1,
-            ToPeer::Weak(WeakMessage::Pages { pages, .. })
-            | ToPeer::Sequential(
-                SequentialMessage::ReadCopies(pages) | SequentialMessage::Push(pages),
-            ) => {
-                self.counts.bytes += pages.bytes.len() as u64;
-            }
-            ToPeer::Sequential(SequentialMessage::Request(_)) => self.counts.fetches += 1,
-            ToPeer::Sequential(SequentialMessage::Grant(grant)) => {
-                self.counts.bytes += grant.pages.bytes.len() as u64;
-            }
-            ToPeer::Weak(WeakMessage::Diffs(diffs)) => {
-                self.counts.diffs += 1;
-                self.counts.bytes += diffs.diffs.as_bytes().len() as u64;
-            }
-            _ => {}
-        }
     }
 }

@@ -46,21 +46,19 @@ impl DatagramTransport {
         epoch: &Epoch,
         links: &mut Links,
     ) -> Result<Option<Self>, TeamError> {
-        let own = &epoch.addresses[usize::from(epoch.rank)];
-        let (Some(host), true) = (host(own), snooping != Snooping::Off) else {
+        let host = host(&epoch.addresses[usize::from(epoch.rank)]);
+        let Some(host) = host.filter(|_| snooping != Snooping::Off) else {
             return Ok(None);
         };
-        let open = || -> io::Result<(PageSender, PageReceiver)> {
+        let open = || -> io::Result<(UdpAddress, PageSender, PageReceiver)> {
             let receiver = match snooping {
                 Snooping::Multicast(group) => PageReceiver::join_group(group)?,
                 _ => PageReceiver::bind(host)?,
             };
             receiver.set_read_timeout(None)?;
-            Ok((PageSender::new(host)?, receiver))
+            Ok((receiver.address()?, PageSender::new(host)?, receiver))
         };
-        let opened =
-            open().and_then(|(sender, receiver)| Ok((receiver.address()?, sender, receiver)));
-        let (address, sender, receiver) = match opened {
+        let (address, sender, receiver) = match open() {
             Ok(opened) => opened,
             Err(error) => {
                 warn!(target: "plurix::team", %error, "cannot open datagram sockets; sending pages over the peer connections");
@@ -81,7 +79,11 @@ impl DatagramTransport {
                 rank: Rank(epoch.rank),
             },
             sender,
-            received: ReceiveBuffer::new(receiver),
+            received: ReceiveBuffer {
+                receiver,
+                pages: BTreeMap::new(),
+                order: VecDeque::new(),
+            },
             peers: links.iter().map(|_| Default::default()).collect(),
         }))
     }
@@ -106,7 +108,7 @@ impl DatagramTransport {
                 self.sender.send(*address, to, page, bytes);
             }
         }
-        // The digests are useless without the message, so they need not wake the peer.
+        // The peer cannot use the digests until `message` follows, so they need not wake it.
         let sent = link.send_deferrable(&digests);
         sent.map_err(|source| TeamError::peer_failed(rank, &source))?;
         Ok(())
@@ -174,14 +176,6 @@ struct ReceiveBuffer {
 }
 
 impl ReceiveBuffer {
-    fn new(receiver: PageReceiver) -> Self {
-        Self {
-            receiver,
-            pages: BTreeMap::new(),
-            order: VecDeque::new(),
-        }
-    }
-
     /// Removes and returns the version of `page` with the given digest, if it has arrived.
     fn find(&mut self, own: Recipient, page: PageNumber, digest: &Digest) -> Option<Bytes> {
         self.take(page, digest).or_else(|| {
@@ -204,10 +198,8 @@ impl ReceiveBuffer {
             let Some(datagram) = datagram.filter(|datagram| datagram.to == own) else {
                 continue;
             };
-            self.pages
-                .entry(datagram.page)
-                .or_default()
-                .push(datagram.bytes);
+            let versions = self.pages.entry(datagram.page).or_default();
+            versions.push(datagram.bytes);
             self.order.push_back(datagram.page);
             if self.order.len() > BUFFERED_PAGES_MAX
                 && let Some(oldest) = self.order.pop_front()

@@ -42,7 +42,7 @@ use poller::EpollPoller;
 pub(super) use suspension::ParkedWorkers;
 
 /// Maximum time for which a worker sleeps without spinning after it was preempted. The limit is low
-/// because that worker may be serving its station's peers.
+/// because a worker that sleeps is slow to answer the requests of other stations.
 const SPIN_BACKOFF_MAX: Duration = Duration::from_millis(4);
 
 /// The parts of the engine that are replaced in each membership epoch.
@@ -69,7 +69,8 @@ pub(super) struct Core {
     origin: Instant,
     /// The time at which the poller's timer wakes the service thread.
     timer_deadline: Time,
-    /// A page that a worker has just requested. The view prepares for it once the request is sent.
+    /// A page that a worker has just requested. Once the request is sent, the view warms the CPU
+    /// cache for that page.
     pub(super) pending_fault: Option<PageNumber>,
     /// Set if a barrier was released and the other waiting workers have not been notified.
     barrier_released: bool,
@@ -104,17 +105,13 @@ pub(super) struct Engine {
 impl Engine {
     pub(super) fn new(
         peer: Peer<View>,
-        EpochResources {
-            links,
-            datagrams,
-            checkpoints,
-        }: EpochResources,
+        resources: EpochResources,
         spin: Duration,
     ) -> std::io::Result<Self> {
-        let poller = EpollPoller::new(&links)?;
+        let poller = EpollPoller::new(&resources.links)?;
         let core = Core {
-            links,
-            datagrams,
+            links: resources.links,
+            datagrams: resources.datagrams,
             peer,
             write_blocked: 0,
             spinner: Spinner::new(spin, Instant::now()).with_max_backoff(SPIN_BACKOFF_MAX),
@@ -128,11 +125,11 @@ impl Engine {
             parked: None,
             is_suspended: false,
             local_barrier: LocalBarrier::default(),
-            checkpoints,
+            checkpoints: resources.checkpoints,
             counts: Counts::default(),
             regions: RegionTable::default(),
         };
-        // Both ends of a connection start awake.
+        // A new connection assumes that both of its ends are polling and need no wake-ups.
         core.mark_awake();
         Ok(Self {
             monitor: Monitor::new(core, poller, spin),
@@ -297,23 +294,20 @@ impl Core {
         bytes: &[u8],
         next_phase: Option<u64>,
     ) -> Result<(), TeamError> {
-        self.local_barrier.arrived += 1;
+        let local = &mut self.local_barrier;
+        local.arrived += 1;
         if !bytes.is_empty() {
-            self.local_barrier
-                .contributions
-                .resize(local_count * bytes.len(), 0);
-            self.local_barrier.contributions[local_index * bytes.len()..][..bytes.len()]
-                .copy_from_slice(bytes);
+            local.contributions.resize(local_count * bytes.len(), 0);
+            local.contributions[local_index * bytes.len()..][..bytes.len()].copy_from_slice(bytes);
         }
-        if self.local_barrier.arrived < local_count {
+        if local.arrived < local_count {
             return Ok(());
         }
-        let LocalBarrier { contributions, .. } = std::mem::take(&mut self.local_barrier);
+        let LocalBarrier { contributions, .. } = std::mem::take(local);
         let contributions = (!contributions.is_empty()).then_some(contributions);
+        let is_coordinator = self.peer.rank() == Rank(0);
         let kind = match next_phase {
-            Some(phase) => self
-                .checkpoints
-                .barrier_kind(phase, self.peer.rank() == Rank(0)),
+            Some(phase) => self.checkpoints.barrier_kind(phase, is_coordinator),
             None => BarrierKind::WithinPhase,
         };
         Ok(self.peer.arrive(contributions, kind)?)
@@ -446,7 +440,7 @@ impl Core {
         while let Some(command) = self.peer.poll() {
             match command {
                 Command::Send(rank, mut message) => {
-                    self.record_send(&message);
+                    self.regions.record_send(&message, &mut self.counts);
                     if let Some(link) = &mut self.links[usize::from(rank.0)] {
                         if let Some(datagrams) = &mut self.datagrams {
                             datagrams.send_pages(rank, link, &mut message)?;
@@ -558,10 +552,9 @@ impl StateMachine for Core {
         self.failure.is_some()
     }
 
-    /// Messages on the shm transport do not make a socket readable while this side is awake.
+    /// Only connections without the shm transport wake the poller while a thread is polling them.
     fn can_wake_poller(&self) -> bool {
-        let mut links = self.links.iter().flatten();
-        !links.all(Connection::uses_shm)
+        !self.all_peers_local()
     }
 
     /// Updates the poller's timer and each connection's write interest.

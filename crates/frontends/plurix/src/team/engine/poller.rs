@@ -72,17 +72,11 @@ impl EpollPoller {
     /// timer.
     pub(crate) fn set_timer(&self, delay: Option<Duration>) {
         let never = Timespec::default();
-        let value = match delay {
-            // A zero value would cancel the timer.
-            Some(delay) => delay
-                .max(Duration::from_nanos(1))
-                .try_into()
-                .unwrap_or(never),
-            None => never,
-        };
+        // A delay of zero would cancel the timer, so wait for at least 1 ns.
+        let value = delay.and_then(|delay| delay.max(Duration::from_nanos(1)).try_into().ok());
         let spec = Itimerspec {
             it_interval: never,
-            it_value: value,
+            it_value: value.unwrap_or(never),
         };
         // Cannot fail, because all arguments are valid.
         let _ = timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &spec);

@@ -14,13 +14,14 @@
 
 use std::ops::Range;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 
 use plurix_protocol::Time;
 use plurix_protocol::team::message_log::BorrowedRanges;
 
 use super::{Core, Engine, EpochResources, LocalBarrier};
 use crate::team::TeamError;
+use crate::threading::MutexExt as _;
 
 /// State for suspending the workers of a station that uses message logging.
 #[derive(Debug)]
@@ -48,23 +49,16 @@ impl ParkedWorkers {
 
     /// Returns the byte ranges that `worker` has mutably borrowed.
     pub(in crate::team) fn borrows(&self, worker: usize) -> MutexGuard<'_, BorrowedRanges> {
-        let borrows = self.borrows[worker - self.local_workers.start].lock();
-        borrows.unwrap_or_else(PoisonError::into_inner)
+        self.borrows[worker - self.local_workers.start].lock_unpoisoned()
     }
 
     fn set_paused(&self, is_paused: bool) {
-        *self
-            .is_paused
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = is_paused;
+        *self.is_paused.lock_unpoisoned() = is_paused;
         self.resumed.notify_all();
     }
 
     fn park(&self) {
-        let is_paused = self
-            .is_paused
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let is_paused = self.is_paused.lock_unpoisoned();
         drop(self.resumed.wait_while(is_paused, |is_paused| *is_paused));
     }
 }
@@ -160,18 +154,16 @@ impl Core {
 
     /// Wakes the parked workers.
     pub(in crate::team) fn resume_workers(&self) {
-        self.parked
-            .iter()
-            .for_each(|parked| parked.set_paused(false));
+        if let Some(parked) = &self.parked {
+            parked.set_paused(false);
+        }
     }
 
-    /// Returns the location at which to park if the workers are suspended.
+    /// Returns the state on which a worker must park, or `None` if the workers are not suspended.
     fn parked_workers(&self) -> Option<Arc<ParkedWorkers>> {
         let are_aborted = self.failure.is_some() && !self.is_suspended;
-        let parked = self.parked.as_ref();
-        parked
-            .filter(|_| self.peer.is_suspended() && !are_aborted)
-            .cloned()
+        let must_park = self.peer.is_suspended() && !are_aborted;
+        self.parked.as_ref().filter(|_| must_park).cloned()
     }
 
     /// Tries to suspend the workers, and returns whether it succeeded.
@@ -199,7 +191,8 @@ impl Core {
         if let Some((on_failure, error)) = self.on_failure.zip(self.failure.as_ref()) {
             on_failure(error);
         }
-        // A page that stays protected faults again, and the handler gets the same failure.
+        // Errors can be ignored: an access to a page that stays protected faults again, and the
+        // fault handler then sees the team's failure.
         let _ = self.peer.view_mut().abandon();
         self.resume_workers();
     }

@@ -3,11 +3,12 @@
 
 use std::fmt::Debug;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::process::Process;
 use crate::error::{Error, Result};
 use crate::team::{Phase, Program, Setup, TeamError, Worker};
+use crate::threading::MutexExt as _;
 
 /// A read that `main` asks worker 0 to perform.
 pub(super) type Request = Box<dyn FnOnce(&Worker<'_>) + Send>;
@@ -48,8 +49,8 @@ impl<P: Program + Debug + Send> Adapter<P> {
     /// Runs this process's worker. Returns only with an error of the program.
     pub(super) fn run_in(&self, process: &Process) -> Error {
         let team = process.team_options().fingerprint_of(&self.program);
-        // Only a transactional team gets as far as `finish`. Its regions are in the heap, and its
-        // workers have nothing left to do, even if worker 0 must run its last phase again.
+        // Only a transactional team reaches this callback. Its regions are in the heap, so `main`
+        // can read them without any worker, and this thread parks until the process exits.
         let ended = process.station().run_team_and_finish(&team, self, |_, _| {
             drop(self.send_result());
             loop {
@@ -66,9 +67,9 @@ impl<P: Program + Debug + Send> Adapter<P> {
     /// Sends the result to `main`, if this process has it. Returns the requests that `main` makes.
     fn send_result(&self) -> Receiver<Request> {
         let (requests, received) = channel();
-        let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut result = self.result.lock_unpoisoned();
         if let Some((output, data)) = result.take() {
-            // `main` waits for this message.
+            // Sending cannot fail, because `main` is blocked in `launch` until it has the result.
             let _ = self.main.send((output, data, requests));
         }
         received
@@ -86,7 +87,8 @@ impl<P: Program + Debug + Send> Adapter<P> {
             // exit.
             if worker.index() > 0 {
                 process.tolerate_failures();
-                // If this fails, worker 0 notices the failure too, or does not need this worker.
+                // An error can be ignored: either worker 0 gets it too and restarts the job, or
+                // worker 0 has already passed the barrier.
                 let _ = worker.barrier();
                 let [_, slot, incarnation] = all[0];
                 process.restart_with(slot as usize, incarnation);
@@ -125,7 +127,7 @@ impl<P: Program + Debug + Send> Program for Adapter<P> {
             return Ok(Phase::Continue);
         };
         if worker.index() == 0 {
-            *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some((output, *data));
+            *self.result.lock_unpoisoned() = Some((output, *data));
         }
         if !self.process.is_some_and(Process::is_transactional) {
             self.finish(worker)?;

@@ -56,7 +56,7 @@ impl Console {
             drop(done);
         };
         std::thread::Builder::new().spawn(probe).map_err(system)?;
-        // Either outcome is recorded in the flag.
+        // A timeout is not an error: `can_flush` stays false until the probe gets the lock.
         let _ = probed.recv_timeout(LOCK_TIMEOUT);
         Ok(Self {
             job,
@@ -81,7 +81,8 @@ impl Console {
         Ok(())
     }
 
-    /// Publishes the output that `writer` produced in `phase`, unless a predecessor has.
+    /// Publishes the output that `writer` produced in `phase`, unless an earlier process in the
+    /// same slot has already published it.
     pub(super) fn publish(&self, station: &mut Station, writer: usize, phase: u64) -> Result<()> {
         self.flush()?;
         for (stream, file) in streams() {

@@ -24,8 +24,11 @@ use std::sync::mpsc::{Sender, channel};
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 
 use super::{Consistency, Program, Region, TeamError, Worker, job, run_on_threads};
-use crate::error::{ErrorKind, Result};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::Result;
 use crate::plain::Plain;
+use crate::threading::spawn_named;
 use adapter::{Adapter, Request};
 use process::Process;
 
@@ -98,8 +101,7 @@ where
         Some(process) => Err(adapter.run_in(process)),
         None => run_on_threads(thread_count()?, &adapter).map(drop),
     };
-    let thread = std::thread::Builder::new().name("plurix-launch".to_owned());
-    let thread = thread.spawn(run).map_err(ErrorKind::system)?;
+    let thread = spawn_named("plurix-launch", run)?;
     let Ok((output, data, requests)) = result.recv() else {
         let ended = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
         return Err(ended.expect_err("a team that succeeds has sent its result"));
@@ -153,10 +155,7 @@ impl<P: Program> Finished<P> {
     /// # Errors
     /// [`ErrorKind::OutOfRegion`] if `range` is not within the region.
     pub fn read_range<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<Vec<T>> {
-        let Some((offset, count)) = region.locate(&range) else {
-            let (start, end, len) = (range.start, range.end, region.len());
-            return Err(ErrorKind::OutOfRegion { start, end, len }.into());
-        };
+        let (offset, count) = region.locate(&range)?;
         let values = match self.process {
             Some(process) if process.is_transactional() => process.read_heap(offset, count),
             _ => {
@@ -166,10 +165,10 @@ impl<P: Program> Finished<P> {
                 let read = move |worker: &Worker<'_>| {
                     let mut values = vec![T::new_zeroed(); count];
                     let read = worker.read_into(region, range.start, &mut values);
-                    // The receiver waits for this reply.
+                    // Sending cannot fail, because `read_range` blocks until it has the reply.
                     let _ = reply.send(read.map(|()| values));
                 };
-                // If worker 0 has exited, the reply's sender has been dropped.
+                // If worker 0 has exited, sending fails and drops `reply`, so `recv` fails too.
                 let _ = self.requests.send(Box::new(read));
                 let gone = |_| Err(TeamError::WorkerFailed.into());
                 values.recv().unwrap_or_else(gone)

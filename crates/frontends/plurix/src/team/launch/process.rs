@@ -15,7 +15,7 @@ use std::env::{var, var_os};
 use std::error::Error as StdError;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use plurix_net::{Address, Credentials, Secret};
@@ -33,10 +33,11 @@ use crate::team::job::{
     EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, Session, Settings, State, environment,
 };
 use crate::team::{Consistency, TeamError, TeamOptions};
+use crate::threading::MutexExt as _;
 
 /// Worker processes use station numbers from here on, one for each job and slot.
 const FIRST_STATION: u32 = 1 << 30;
-/// Maximum wait for the predecessor's station number to become free.
+/// Maximum wait until the previous process of this slot has released its station number.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the other workers. The job's clients report the wait much earlier.
 const TEAM_TIMEOUT: Duration = Duration::from_secs(600);
@@ -92,7 +93,7 @@ impl Environment {
         })
     }
 
-    /// Joins the cluster. The predecessor may still hold station `number` for a moment.
+    /// Joins the cluster. Retries while the previous process of this slot holds station `number`.
     fn join(&self, number: Option<u32>) -> Result<Station> {
         let options = Options {
             station: number,
@@ -178,9 +179,9 @@ impl Process {
             progress: Some(settings.progress),
             join_timeout: TEAM_TIMEOUT,
             on_failure: Some(on_team_failure),
-            // The launcher announces a resume.
+            // The launcher already tells the user when a job resumes.
             announce_resume: false,
-            // The job removes its team.
+            // The team is removed together with its job, not when its last station leaves.
             retain: true,
             ..TeamOptions::new(&settings.name)
         }
@@ -196,23 +197,21 @@ impl Process {
     }
 
     pub(super) fn station(&self) -> MutexGuard<'_, Station> {
-        self.station.lock().unwrap_or_else(PoisonError::into_inner)
+        self.station.lock_unpoisoned()
     }
 
     fn side(&self) -> MutexGuard<'_, Station> {
-        self.side.lock().unwrap_or_else(PoisonError::into_inner)
+        self.side.lock_unpoisoned()
     }
 
-    /// Returns `result` if it is the program's own. Restarts the process if it is an error that a
-    /// restart may fix, or a value that may have been read from the memory of a failed team.
+    /// Returns `result` unless the process must restart. It restarts after an error that a restart
+    /// may fix, and if `result` may have been computed from the invalid memory of a failed team.
     pub(super) fn check<T>(&self, result: Result<T>) -> Result<T> {
         let has_finished = TOLERATES_FAILURES.load(Ordering::SeqCst);
         match FAILURE.get() {
             Some(reason) if result.is_ok() || has_finished || restart_code(reason).is_some() => {
-                restart(
-                    restart_code(reason).unwrap_or(EXIT_RESTART),
-                    &reason.to_string(),
-                )
+                let code = restart_code(reason).unwrap_or(EXIT_RESTART);
+                restart(code, &reason.to_string())
             }
             _ => restart_on_failure(result),
         }
@@ -251,8 +250,8 @@ impl Process {
         TOLERATES_FAILURES.store(true, Ordering::SeqCst);
     }
 
-    /// Waits for the process in `slot` to be replaced, and then restarts this one. Normally that
-    /// process ends the job instead, and the station kills this one.
+    /// Waits until the process in `slot` no longer has `incarnation`, and then restarts the current
+    /// process. Normally the watched process ends the job first, which kills the current process.
     pub(super) fn restart_with(&self, slot: usize, incarnation: u64) -> ! {
         let mut station = self.side();
         loop {
@@ -283,10 +282,7 @@ fn on_team_failure(reason: &TeamError) {
 /// Returns the exit code that requests a restart after `reason`, or `None` if the program is at
 /// fault.
 fn restart_code(reason: &TeamError) -> Option<i32> {
-    use TeamError::{
-        AddressTooLong, CheckpointExpired, Connect, Finished, Full, IncompatibleCheckpoint,
-        JoinTimeout, Listen, Memory, Protocol, Reservation, UnreachableAddress,
-    };
+    use TeamError::*;
     match reason {
         Reservation(_)
         | Memory(_)
@@ -295,9 +291,9 @@ fn restart_code(reason: &TeamError) -> Option<i32> {
         | AddressTooLong(_)
         | JoinTimeout(_)
         | IncompatibleCheckpoint(_)
-        | CheckpointExpired(_) => Some(EXIT_RETRY),
-        TeamError::RestartLimit { .. } => Some(EXIT_RETRY),
-        TeamError::Excluded { .. } => Some(EXIT_EXCLUDED),
+        | CheckpointExpired(_)
+        | RestartLimit { .. } => Some(EXIT_RETRY),
+        Excluded { .. } => Some(EXIT_EXCLUDED),
         // The peer that aborted reports the cause and ends the job.
         Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
         _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))
@@ -328,7 +324,8 @@ fn restart(code: i32, reason: &str) -> ! {
     // would truncate it, and the process could exit before the file is filled again.
     static EXITING: Mutex<()> = Mutex::new(());
     let _held_until_exit = EXITING.lock();
-    // The file distinguishes this exit from one of the program with the same code.
+    // The station treats the exit code as a restart request only if this file is written, because
+    // the program itself may exit with the same code.
     let written = var_os(environment::REASON).map(|path| std::fs::write(path, reason));
     if !matches!(written, Some(Ok(()))) {
         eprintln!("error: {reason}");

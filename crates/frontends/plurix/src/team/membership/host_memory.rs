@@ -9,52 +9,64 @@ use std::sync::Arc;
 
 use plurix_memory::HostMemory;
 use plurix_protocol::team::Consistency;
-use tracing::debug;
+use tracing::warn;
 
 use crate::error::Result;
 use crate::team::engine::Engine;
 use crate::team::record::Epoch;
-use crate::team::region::RegionRecord;
+use crate::team::region::{RegionRecord, any_region_is};
 use crate::team::{TeamError, TeamOptions};
 
-/// Maps the same memory into all stations, if that is enabled and they are on one host. This is a
-/// collective operation, and must precede adding the regions.
+/// Maps the same memory into all stations if [`TeamOptions::share_host_memory`] is set, or logs a
+/// warning that says why the team cannot. This is a collective operation, and must precede adding
+/// the regions.
 pub(crate) fn negotiate(
     engine: &Engine,
     epoch: &Epoch,
     team: &TeamOptions,
     regions: &[RegionRecord],
 ) -> Result<()> {
-    let mut models = regions.iter().map(RegionRecord::consistency);
-    if !team.share_host_memory || models.any(|model| model == Consistency::Sequential) {
+    if !team.share_host_memory {
         return Ok(());
     }
-    let (bytes, is_local) = engine.with(|core| (core.peer.view().len(), core.all_peers_local()));
-    let mut memory = match is_local && epoch.rank == 0 {
-        true => ok_or_log(HostMemory::create(bytes, epoch.id)),
-        false => None,
+    let memory = match any_region_is(regions, Consistency::Sequential) {
+        true => Err("a region is sequentially consistent".to_owned()),
+        false => open_on_all_stations(engine, epoch)?,
     };
-    let name = memory.as_ref().and_then(HostMemory::name);
+    match memory {
+        Ok(memory) => {
+            let adopted = engine.with(|core| core.adopt_host_memory(&memory));
+            adopted.map_err(|error| TeamError::Memory(Arc::new(error)))?;
+            engine.host_memory.get_or_init(|| memory);
+        }
+        Err(reason) => {
+            warn!(
+                target: "plurix::team",
+                team = team.name,
+                "the team transfers pages instead of sharing host memory, because {reason}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the memory if all stations could open it, and otherwise the reason why they could not.
+fn open_on_all_stations(engine: &Engine, epoch: &Epoch) -> Result<Result<HostMemory, String>> {
+    let (bytes, is_local) = engine.with(|core| (core.peer.view().len(), core.all_peers_local()));
+    let mut memory = (is_local && epoch.rank == 0).then(|| HostMemory::create(bytes, epoch.id));
+    let name = memory.iter().flatten().find_map(HostMemory::name);
     let names = engine.station_barrier(name.map(String::into_bytes))?;
     let name = names.first().cloned().flatten().unwrap_or_default();
     if epoch.rank > 0 && is_local && !name.is_empty() {
         let name = String::from_utf8_lossy(&name);
-        memory = ok_or_log(HostMemory::open(&name, bytes, epoch.id));
+        memory = Some(HostMemory::open(&name, bytes, epoch.id));
     }
-    let mapped = engine.station_barrier(memory.is_some().then(|| vec![1]))?;
-    if mapped.len() != usize::from(epoch.size()) || !mapped.iter().all(Option::is_some) {
-        return Ok(());
-    }
-    let Some(memory) = memory else { return Ok(()) };
-    let adopted = engine.with(|core| core.adopt_host_memory(&memory));
-    adopted.map_err(|error| TeamError::Memory(Arc::new(error)))?;
-    engine.host_memory.get_or_init(|| memory);
-    Ok(())
-}
-
-fn ok_or_log(memory: std::io::Result<HostMemory>) -> Option<HostMemory> {
-    let log = |error: &std::io::Error| {
-        debug!(target: "plurix::team", %error, "host-shared memory is unavailable; falling back to page transfers");
-    };
-    memory.inspect_err(log).ok()
+    let opened = engine.station_barrier(matches!(memory, Some(Ok(_))).then(|| vec![1]))?;
+    let all_opened = opened.iter().flatten().count() == usize::from(epoch.size());
+    Ok(match memory {
+        Some(Ok(memory)) if all_opened => Ok(memory),
+        Some(Err(error)) => Err(format!("this station cannot map the memory: {error}")),
+        _ if is_local => Err("another station cannot map the memory".to_owned()),
+        _ => Err("a station is on another host or does not use the shm transport".to_owned()),
+    })
 }

@@ -1,7 +1,7 @@
 //! Joining a team: each station registers in the heap, waits until all stations have registered,
 //! and connects to them.
 
-use std::io::ErrorKind as ErrorKindOfSystem;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -58,7 +58,8 @@ impl Endpoint {
             }
             None => SocketAddr::new(host, 0).into(),
         };
-        // The task belongs to the incarnation that claimed it, which may have ended already.
+        // Within a task, join as the incarnation that claimed the task. If that incarnation has
+        // ended, the station is then fenced.
         let claim = station.tasks.claim;
         let incarnation = claim.map_or_else(|| station.incarnation(), |claim| claim.incarnation);
         Self::bind(station, &address, host, incarnation)
@@ -74,13 +75,9 @@ impl Endpoint {
         let bound = Listener::check_credentials(address, &credentials)
             .and_then(|()| Listener::bind(address));
         let listener = bound.map_err(|error| TeamError::Listen(Arc::new(error)))?;
-        let address = listener
-            .address()
-            .map_err(TeamError::from)?
-            .with_default_host(host);
         Ok(Self {
+            address: advertised_address(&listener, host)?,
             listener,
-            address,
             incarnation,
         })
     }
@@ -88,28 +85,22 @@ impl Endpoint {
     /// Makes the endpoint reachable from `other`, a station on another host.
     fn expose_to(&mut self, station: &Station, team: &TeamOptions, other: &Address) -> Result<()> {
         let host = other.local_ip().map_err(TeamError::from)?;
-        match &team.listen {
-            None => {
-                *self = Self::bind(
-                    station,
-                    &SocketAddr::new(host, 0).into(),
-                    host,
-                    self.incarnation,
-                )?
-            }
-            Some(_) => {
-                self.address = self
-                    .listener
-                    .address()
-                    .map_err(TeamError::from)?
-                    .with_default_host(host)
-            }
+        if team.listen.is_some() {
+            self.address = advertised_address(&self.listener, host)?;
+        } else {
+            let any_port = SocketAddr::new(host, 0).into();
+            *self = Self::bind(station, &any_port, host, self.incarnation)?;
         }
         match self.address.is_local() {
             true => Err(TeamError::UnreachableAddress(self.address.clone()).into()),
             false => Ok(()),
         }
     }
+}
+
+/// Returns the address of `listener`, with `host` in place of a wildcard address.
+fn advertised_address(listener: &Listener, host: IpAddr) -> Result<Address, TeamError> {
+    Ok(listener.address()?.with_default_host(host))
 }
 
 /// Reserves address space for the team's regions. If that fails, waits for `unmap_thread` to
@@ -130,7 +121,7 @@ fn reserve_view(
         view = View::reserve_at(bytes, team.mechanism, addresses);
     }
     view.map_err(|error| match &error {
-        MemoryError::View { source, .. } if source.kind() == ErrorKindOfSystem::OutOfMemory => {
+        MemoryError::View { source, .. } if source.kind() == io::ErrorKind::OutOfMemory => {
             TeamError::Reservation(bytes)
         }
         _ => TeamError::Memory(Arc::new(error)),
@@ -198,14 +189,12 @@ pub(crate) fn connect(
     let checkpoints = Checkpoints::new(options, mailbox);
     let (snooping, cluster) = (station.snooping(), station.cluster());
     let datagrams = DatagramTransport::open(snooping, cluster, &epoch, &mut links)?;
-    Ok((
-        EpochResources {
-            links,
-            datagrams,
-            checkpoints,
-        },
-        epoch,
-    ))
+    let resources = EpochResources {
+        links,
+        datagrams,
+        checkpoints,
+    };
+    Ok((resources, epoch))
 }
 
 /// Returns the connector for the station's checkpoints, or `None` if the page server has no
@@ -254,7 +243,8 @@ fn await_epoch(
     loop {
         let mut epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
         if epoch.is_none() {
-            // If this station just registered as the last one, no other commit would wake it.
+            // If this station has just completed the team, no other commit would end the wait
+            // below, so read the record again now.
             epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
         }
         if let Some(epoch) = epoch {

@@ -52,9 +52,7 @@ impl MeshBuilder<'_> {
         mut is_current: impl FnMut(&[Rank]) -> Result<bool>,
     ) -> Result<Option<Links>> {
         let mut connected = Vec::new();
-        let size = self.addresses.len();
-        let mut links = Links::new();
-        links.resize_with(size, || None);
+        let mut links: Links = self.addresses.iter().map(|_| None).collect();
         let own = usize::from(self.rank.0);
         for (rank, address) in self.addresses.iter().enumerate().take(own) {
             match self.connect_to(address, &mut || is_current(&connected))? {
@@ -63,11 +61,9 @@ impl MeshBuilder<'_> {
             }
             connected.push(Rank(rank as u16));
         }
-        while links[own + 1..].iter().any(Option::is_none) {
+        while let Some(missing) = (own + 1..links.len()).find(|rank| links[*rank].is_none()) {
             if Instant::now() > self.deadline {
-                let missing = links[own + 1..].iter().position(Option::is_none);
-                let rank = Rank((own + 1 + missing.unwrap_or(0)) as u16);
-                return Err(TeamError::JoinTimeout(rank).into());
+                return Err(TeamError::JoinTimeout(Rank(missing as u16)).into());
             }
             match self.listener.accept(HANDSHAKE_BYTES_MAX) {
                 // A client that fails to identify itself is not a member, and is ignored.
@@ -104,7 +100,7 @@ impl MeshBuilder<'_> {
         };
         let start = Instant::now();
         let mut link = loop {
-            // In another thread, because the attempt blocks if the peer's host has crashed.
+            // Connect in another thread, because the attempt blocks if the peer's host has crashed.
             let (target, (sender, attempt)) = (address.clone(), channel());
             let spawned = client.spawn(move |client| drop(sender.send(connect(&target, client))));
             spawned.map_err(ErrorKind::system)?;
@@ -209,9 +205,6 @@ mod tests {
         };
         assert!(mesh.connect_all(|_| Ok(false)).unwrap().is_none());
         let waiting = listener.accept(HANDSHAKE_BYTES_MAX).unwrap();
-        assert!(
-            waiting.is_some(),
-            "connect_all should return before the accept queue is empty"
-        );
+        assert!(waiting.is_some(), "connect_all drained the accept queue");
     }
 }

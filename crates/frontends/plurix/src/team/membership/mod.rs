@@ -27,13 +27,14 @@ use super::engine::{Core, Engine, ParkedWorkers};
 use super::record::{self, Epoch};
 use super::recovery::checkpoint_client::{self, CheckpointConnector};
 use super::recovery::message_logging;
-use super::region::RegionRecord;
+use super::region::{RegionRecord, any_region_is};
 use super::run::type_erasure::ErasedProgram;
 use super::run::worker_threads::Supervisor;
 use super::run::{data_name, set_up};
 use super::{TeamError, TeamOptions};
-use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
+use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, corrupt_if, is_station_error};
 use crate::station::Station;
+use crate::threading::spawn_named;
 use join::Endpoint;
 use watchdog::Watchdog;
 
@@ -122,9 +123,7 @@ impl<'t> Membership<'t> {
         run: impl FnOnce(&Engine) + Send + 'static,
     ) -> Result<JoinHandle<()>> {
         let engine = Arc::clone(self.engine);
-        let thread = std::thread::Builder::new().name(name.to_owned());
-        let spawned = thread.spawn(move || run(&engine));
-        Ok(spawned.map_err(ErrorKind::system)?)
+        spawn_named(name, move || run(&engine))
     }
 
     fn stop_epoch_threads(&mut self) {
@@ -156,8 +155,7 @@ impl<'t> Membership<'t> {
             self.threads.push(self.spawn("plurix-ckpt", run_client)?);
         }
         let (phase, regions) = self.init_regions(station, connector.as_ref())?;
-        let mut models = regions.iter().map(RegionRecord::consistency);
-        self.is_mixed = models.any(|model| model == Consistency::Transactional);
+        self.is_mixed = any_region_is(&regions, Consistency::Transactional);
         message_logging::exchange_determinants(self.engine, phase, size, self.local_workers())?;
         Ok(phase)
     }
@@ -169,18 +167,12 @@ impl<'t> Membership<'t> {
         station: &mut Station,
         connector: Option<&CheckpointConnector>,
     ) -> Result<(u64, Vec<RegionRecord>)> {
-        let Self {
-            team,
-            program,
-            engine,
-            ..
-        } = *self;
-        let epoch = &self.epoch;
+        let (team, program, engine, epoch) = (self.team, self.program, self.engine, &self.epoch);
         let name = &team.name;
         let mut checkpoint = None;
         if epoch.rank == 0 {
-            // Only rank 0 asks, so that all stations use the same checkpoint even if the page
-            // server fails.
+            // Only rank 0 asks the page server for the latest checkpoint, so that all stations use
+            // the same one even if the page server fails in between.
             if let Some((epoch, found)) = connector.map(latest_checkpoint).transpose()? {
                 let mut bytes = epoch.to_le_bytes().to_vec();
                 if let Some(found) = found {
@@ -200,16 +192,13 @@ impl<'t> Membership<'t> {
         })?;
         let phase = engine.with(Core::resume_from_checkpoint)?;
         host_memory::negotiate(engine, epoch, team, &regions)?;
-        engine.with(|core| {
-            let disjoint = regions.iter().all(|region| {
+        let are_disjoint = engine.with(|core| {
+            regions.iter().all(|region| {
                 core.regions.add(region.range());
                 core.peer.add_region(region.to_protocol())
-            });
-            match disjoint {
-                true => Ok(()),
-                false => Err(Error::from(ErrorKind::Corrupt { what: "team" })),
-            }
-        })?;
+            })
+        });
+        corrupt_if(!are_disjoint, "team")?;
         Ok((phase, regions))
     }
 

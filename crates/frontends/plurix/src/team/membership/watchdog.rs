@@ -14,12 +14,14 @@ use plurix_wire::Rank;
 use plurix_wire::message::introspection::TeamHealth;
 use tracing::warn;
 
+use crate::error::Result;
 use crate::session::SessionWatch;
 use crate::station::Station;
 use crate::team::TeamError;
 use crate::team::engine::Engine;
 use crate::team::record::{self, Epoch};
 use crate::team::statistics::wait_time::ns;
+use crate::threading::spawn_named;
 
 /// Interval between two checks of the membership. It adds to the recovery time.
 const PERIOD: Duration = Duration::from_millis(20);
@@ -53,11 +55,7 @@ impl Warnings {
     }
 
     /// Warns if ranks of the team have been vacant for several seconds.
-    pub(crate) fn check_vacancies(
-        &mut self,
-        station: &mut Station,
-        size: u16,
-    ) -> crate::Result<()> {
+    pub(crate) fn check_vacancies(&mut self, station: &mut Station, size: u16) -> Result<()> {
         let missing = station.transaction(|tx| record::vacancies(tx, &self.team))?;
         let since = self.incomplete_since.unwrap_or_else(Instant::now);
         self.incomplete_since = (missing > 0).then_some(since);
@@ -134,9 +132,9 @@ impl Watchdog {
     /// [`TeamError::Excluded`] or [`TeamError::Fenced`] if this station must leave the team.
     pub(crate) fn check_connecting(&mut self, connected: &[Rank]) -> Result<(), TeamError> {
         let now = self.now();
-        connected
-            .iter()
-            .for_each(|rank| self.detector.on_received(now, *rank));
+        for rank in connected {
+            self.detector.on_received(now, *rank);
+        }
         let verdict = self.tick();
         self.heartbeats.clear();
         let warning = self.partition();
@@ -192,7 +190,8 @@ impl Watchdog {
         if self.heartbeats.is_empty() {
             return;
         }
-        // Heartbeats are due on all links between hosts together, so these are all that matter.
+        // Heartbeats become due on all links between hosts at the same time, so `ranks` covers
+        // every link that the detector monitors.
         let ranks = std::mem::take(&mut self.heartbeats);
         for (rank, total) in engine.send_heartbeats(&ranks) {
             if std::mem::replace(&mut received[usize::from(rank.0)], total) != total {
@@ -205,9 +204,8 @@ impl Watchdog {
         for (rank, is_reachable) in self.probes.1.try_iter() {
             self.detector.probed(rank, is_reachable);
         }
-        let verdict = self
-            .detector
-            .tick(self.now(), &self.warnings.session.view());
+        let view = self.warnings.session.view();
+        let verdict = self.detector.tick(self.now(), &view);
         while let Some(action) = self.detector.poll() {
             match action {
                 PeerAction::Heartbeat(rank) => self.heartbeats.push(rank),
@@ -227,10 +225,8 @@ impl Watchdog {
             // The team may have ended in the meantime.
             let _ = results.send((rank, is_reachable));
         };
-        // Without a result, the detector eventually reports the link as stalled.
-        let _ = std::thread::Builder::new()
-            .name("plurix-probe".to_owned())
-            .spawn(probe);
+        // If the thread cannot start, the detector eventually reports the link as stalled.
+        let _ = spawn_named("plurix-probe", probe);
     }
 
     /// Describes the partition that this station has noticed, if there is one.
@@ -280,24 +276,17 @@ impl CheckpointClock {
     /// If a checkpoint is overdue, returns the reason and the age of the last one.
     fn overdue(&mut self, engine: &Engine) -> Option<(String, Duration)> {
         let elapsed = self.checked.replace(Instant::now()).map(|at| at.elapsed());
-        // A longer gap means that the process was suspended, and no work was done.
+        // A longer gap between two checks means that the process was suspended. That time does not
+        // count, because no work was done in it.
         self.age += elapsed.filter(|it| *it < OVERDUE_GRACE).unwrap_or_default();
         engine.with(|core| {
             if std::mem::replace(&mut self.taken, core.checkpoints.taken) != self.taken {
                 self.age = Duration::ZERO;
             }
-            let limit = core
-                .checkpoints
-                .interval()?
-                .saturating_mul(2)
-                .saturating_add(OVERDUE_GRACE);
-            let warning = || {
-                format!(
-                    "a checkpoint is overdue: {}",
-                    core.checkpoints.overdue_reason()
-                )
-            };
-            (self.age > limit).then(|| (warning(), self.age))
+            let interval = core.checkpoints.interval()?;
+            let limit = interval.saturating_mul(2).saturating_add(OVERDUE_GRACE);
+            let reason = (self.age > limit).then(|| core.checkpoints.overdue_reason())?;
+            Some((format!("a checkpoint is overdue: {reason}"), self.age))
         })
     }
 }

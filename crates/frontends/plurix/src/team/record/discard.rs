@@ -67,17 +67,13 @@ impl Station {
         let Some(route) = self.route.clone() else {
             return Ok(true);
         };
-        let timeout = self
-            .shared
-            .driver()
-            .options()
-            .connect_timeout
-            .min(MAX_TIMEOUT);
+        let timeout = self.shared.driver().options().connect_timeout;
+        let timeout = timeout.clamp(RESPONSE_TIMEOUT, MAX_TIMEOUT);
         let (mut connection, mut done, mut progressed) = (None, 0, Instant::now());
         loop {
             self.latest()?;
             // In invalidate mode, the commit that released the block could be lost if this station
-            // fails.
+            // fails, so make it durable before the pages are discarded.
             let has_dirty_pages = self.shared.driver().machine.needs_write_back();
             let owned = self.transaction(|tx| {
                 if has_dirty_pages {
@@ -97,13 +93,10 @@ impl Station {
             });
             let request = ToLeader::TeamCheckpoint(identity, request);
             let reason = match self.request(&route, &mut connection, &request) {
-                Ok(TeamCheckpointResponse::Discarded {
-                    pages,
-                    is_logged: is_settled,
-                }) => {
+                Ok(TeamCheckpointResponse::Discarded { pages, is_logged }) => {
                     done += pages.min(range.count - done);
-                    if done == range.count && is_settled {
-                        // This station's cached copies must be zero too.
+                    if done == range.count && is_logged {
+                        // Catch up, so that this station's cached copies become zero too.
                         return self.latest().map(|()| true);
                     }
                     if pages > 0 {
@@ -125,7 +118,7 @@ impl Station {
                     }
                 }
             };
-            if progressed.elapsed() > timeout.max(RESPONSE_TIMEOUT) {
+            if progressed.elapsed() > timeout {
                 return Err(ErrorKind::DiscardFailed(reason).into());
             }
             std::thread::sleep((progressed.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX));

@@ -61,15 +61,14 @@ pub(crate) fn of_value(value: &dyn Debug) -> u64 {
 }
 
 fn of_process(station: &Station, program_type: &str) -> io::Result<u64> {
-    // The same heap may be served at another address after a restart.
+    // Exclude the page server's address from the arguments, because the same heap may be served at
+    // another address after a restart.
     let address = station.route.as_ref().map(LeaderLocator::address);
     let address = address.map(|address| address.to_string());
     let arguments = std::env::args_os().skip(1).map(|argument| {
         let bytes = argument.as_bytes();
-        let rest = address
-            .as_ref()
-            .and_then(|address| bytes.strip_suffix(address.as_bytes()));
-        rest.unwrap_or(bytes).to_vec()
+        let address = address.as_deref().unwrap_or_default().as_bytes();
+        bytes.strip_suffix(address).unwrap_or(bytes).to_vec()
     });
     let arguments: Vec<_> = arguments.collect();
     Ok(of_value(&(executable_checksum()?, program_type, arguments)))

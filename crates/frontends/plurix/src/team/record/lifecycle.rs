@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use plurix_net::MAX_TIMEOUT;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
-use plurix_wire::{Incarnation, PAGE_BYTES, PageNumber, TeamId};
+use plurix_wire::{Incarnation, PageBytes, PageNumber, TeamId};
 use tracing::warn;
 use zerocopy::FromZeros;
 
@@ -134,12 +134,9 @@ pub(crate) fn enter(
         let error = match station.transaction(|tx| admit(tx, team, fingerprint)) {
             Ok(Admission::Entered { id, resumes }) => {
                 if resumes && team.announce_resume {
-                    // Not a trace event: most programs have no subscriber.
-                    let _ = writeln!(
-                        std::io::stderr(),
-                        "plurix: resuming the unfinished run of team '{}'",
-                        team.name
-                    );
+                    // Print instead of tracing, because most programs have no tracing subscriber.
+                    let notice = format!("resuming the unfinished run of team '{}'", team.name);
+                    let _ = writeln!(std::io::stderr(), "plurix: {notice}");
                 }
                 return Ok(id);
             }
@@ -184,7 +181,8 @@ fn admit(
     let resumes = is_set_up && stations.incarnations[rank].is_some();
     let changed = || TeamError::FingerprintMismatch(name.clone()).into();
     let Some(run) = find(tx, name)? else {
-        // Without a fingerprint, only a launcher that has checked its own may resume the run.
+        // An earlier release started this run and stored no fingerprint. Resume it only for a
+        // launcher, which sets a fingerprint and has checked the program itself.
         return match team.fingerprint {
             Some(_) => Ok(Admission::Entered { id, resumes }),
             None => Err(changed()),
@@ -251,7 +249,7 @@ pub(crate) fn leave<T>(station: &mut Station, team: &TeamOptions, outcome: &Resu
     if matches!(outcome, Err(error) if is_station_error(error.kind())) {
         return;
     }
-    // The outcome stays valid. The next run under this name removes any remaining state.
+    // An error here does not change `outcome`. The next run under this name removes what is left.
     if let Err(error) = try_leave(station, team) {
         warn!(target: "plurix::team", team = team.name, %error, "cannot leave the team");
     }
@@ -264,11 +262,8 @@ fn try_leave(station: &mut Station, team: &TeamOptions) -> Result<()> {
             return Ok(None);
         };
         let own = tx.incarnation();
-        if let Some(rank) = stations
-            .incarnations
-            .iter()
-            .position(|incarnation| *incarnation == Some(own))
-        {
+        let mut holders = stations.incarnations.iter();
+        if let Some(rank) = holders.position(|holder| *holder == Some(own)) {
             tx.get_mut(run)?.left[rank] = own.0;
         }
         let is_last = stations.is_over && count_inside(tx, name)? == 0;
@@ -314,20 +309,14 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
         if self::id(tx, name)? != Some(id) {
             return Ok(());
         }
-        let regions = record::regions(tx, name)?;
-        if regions.is_some() {
+        if record::regions(tx, name)?.is_some() {
             tx.remove_root(&data_name(name))?;
         }
-        if let Some(Run { adopted, data, .. }) = take_root::<Run>(tx, &root(name))? {
-            for (index, region) in regions.iter().flatten().enumerate() {
-                if adopted & 1 << index == 0 {
-                    let range = region.range();
-                    let offset = u64::from(range.first.0) * PAGE_BYTES as u64;
-                    tx.free(Ptr::<[[u8; PAGE_BYTES]]>::slice_at(
-                        offset,
-                        range.count.into(),
-                    ))?;
-                }
+        let owned = owned_regions(tx, name)?;
+        if let Some(Run { data, .. }) = take_root::<Run>(tx, &root(name))? {
+            for range in owned {
+                let pages = Ptr::<[PageBytes]>::slice_at(range.first.offset(), range.count.into());
+                tx.free(pages)?;
             }
             if data.offset != 0 {
                 tx.free_untyped(data.offset, data.bytes, data.align as usize)?;
@@ -347,19 +336,25 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
 fn discard_checkpoints(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
     let is_current = |tx: &Transaction<'_>| Ok(self::id(tx, name)? == Some(id));
     station.discard_range(Some(id), PageRange::new(PageNumber(0), 0), is_current)?;
-    let regions = station.transaction(|tx| match find(tx, name)? {
-        Some(run) if is_current(tx)? => {
-            let adopted = tx.get(run)?.adopted;
-            let regions = record::regions(tx, name)?.into_iter().flatten().enumerate();
-            let owned = regions.filter(|(index, _)| adopted & 1 << index == 0);
-            Ok(owned.map(|(_, region)| region.range()).collect())
-        }
-        _ => Ok(Vec::new()),
+    let regions = station.transaction(|tx| match is_current(tx)? {
+        true => owned_regions(tx, name),
+        false => Ok(Vec::new()),
     })?;
     for range in regions {
         station.discard_range(None, range, is_current)?;
     }
     Ok(())
+}
+
+/// Returns the regions that the run's setup allocated, as opposed to those that it adopted.
+fn owned_regions(tx: &Transaction<'_>, name: &str) -> Result<Vec<PageRange>> {
+    let Some(run) = find(tx, name)? else {
+        return Ok(Vec::new());
+    };
+    let adopted = tx.get(run)?.adopted;
+    let regions = record::regions(tx, name)?.into_iter().flatten().enumerate();
+    let owned = regions.filter(|(index, _)| adopted & 1 << index == 0);
+    Ok(owned.map(|(_, region)| region.range()).collect())
 }
 
 /// Removes the root `name` and frees its block, if there is such a root.

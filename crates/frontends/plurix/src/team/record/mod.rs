@@ -4,16 +4,17 @@ mod discard;
 pub(super) mod fingerprint;
 pub(super) mod lifecycle;
 
-use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use std::ops::Range;
 
 use plurix_net::Address;
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{Incarnation, TeamId};
 use zerocopy::FromZeros;
 
 use super::region::RegionRecord;
 use super::{TeamError, TeamOptions};
 use crate::error::{OrCorrupt as _, Result};
+use crate::plain::{FNV_OFFSET, FNV_PRIME};
 use crate::ptr::Ptr;
 use crate::station::Station;
 use crate::transaction::Transaction;
@@ -73,6 +74,11 @@ impl Epoch {
     }
 }
 
+/// Returns the heap root name of a team's record.
+fn root(name: &str) -> String {
+    format!("{PREFIX}{name}")
+}
+
 /// Acquires a rank in a team whose stations do not connect to each other.
 pub(super) fn acquire_rank(station: &mut Station, team: &TeamOptions) -> Result<u16> {
     station.latest()?;
@@ -93,16 +99,10 @@ pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result
 
 /// Returns whether the team is unfinished, has had all its ranks filled, and has a failed station.
 pub(super) fn has_failed_station(tx: &Transaction<'_>, name: &str) -> Result<bool> {
-    let team = stations(tx, name)?;
-    let incarnations = team
-        .filter(|team| !team.is_over)
-        .map(|team| team.incarnations);
-    let incarnations: Option<Vec<_>> = incarnations.into_iter().flatten().collect();
-    Ok(incarnations.is_some_and(|incarnations| {
-        incarnations
-            .iter()
-            .any(|incarnation| !tx.is_alive(*incarnation))
-    }))
+    let Some(team) = stations(tx, name)?.filter(|team| !team.is_over) else {
+        return Ok(false);
+    };
+    Ok(!team.incarnations.contains(&None) && vacancies(tx, name)? > 0)
 }
 
 /// Returns the team's record, the incarnation of each rank, the rank that this station holds or can
@@ -112,56 +112,41 @@ fn find_rank(
     team: &TeamOptions,
 ) -> Result<(Ptr<Record>, Vec<u64>, usize, bool)> {
     // A missing record means that the team has finished and was removed.
-    let record = tx.find_root::<Record>(&format!("{PREFIX}{}", team.name))?;
+    let record = tx.find_root::<Record>(&root(&team.name))?;
     let record = record.ok_or(TeamError::Finished)?;
     let own = tx.incarnation().0;
     let found = tx.get(record)?;
     if found.size != u64::from(team.stations) {
-        let (found, expected) = (found.size as u16, team.stations);
-        return Err(TeamError::SizeMismatch {
-            found,
-            requested: expected,
-        }
-        .into());
+        let (found, requested) = (found.size as u16, team.stations);
+        return Err(TeamError::SizeMismatch { found, requested }.into());
     }
     if found.is_over != 0 {
         return Err(TeamError::Finished.into());
     }
     let slots = &found.slots[..usize::from(team.stations)];
     let incarnations: Vec<u64> = slots.iter().map(|slot| slot.incarnation).collect();
-    let own_rank = incarnations
-        .iter()
-        .position(|incarnation| *incarnation == own);
+    let own_rank = incarnations.iter().position(|holder| *holder == own);
     let left = lifecycle::departures(tx, &team.name)?;
-    let free = || {
-        incarnations
-            .iter()
-            .position(|incarnation| !is_alive(tx, *incarnation) || left.contains(incarnation))
-    };
-    let rank = own_rank
-        .or_else(free)
-        .ok_or(TeamError::Full(team.stations))?;
+    let is_free = |holder: &u64| !is_alive(tx, *holder) || left.contains(holder);
+    let rank = own_rank.or_else(|| incarnations.iter().position(is_free));
+    let rank = rank.ok_or(TeamError::Full(team.stations))?;
     Ok((record, incarnations, rank, own_rank.is_some()))
 }
 
 /// Fails unless the transaction belongs to `incarnation`. A station that was declared failed
 /// rejoins the cluster as a new incarnation, which must not continue the work of the old one.
 pub(super) fn fence(tx: &Transaction<'_>, incarnation: Incarnation) -> Result<()> {
-    if tx.incarnation() == incarnation {
-        Ok(())
-    } else {
-        Err(TeamError::Fenced.into())
+    if tx.incarnation() != incarnation {
+        return Err(TeamError::Fenced.into());
     }
+    Ok(())
 }
 
 /// Number of the team's ranks that no live station holds.
 pub(super) fn vacancies(tx: &Transaction<'_>, name: &str) -> Result<usize> {
-    let incarnations = stations(tx, name)?
-        .into_iter()
-        .flat_map(|team| team.incarnations);
-    Ok(incarnations
-        .filter(|incarnation| incarnation.is_none_or(|incarnation| !tx.is_alive(incarnation)))
-        .count())
+    let holders = stations(tx, name)?.map_or_else(Vec::new, |team| team.incarnations);
+    let is_vacant = |holder: &Option<Incarnation>| holder.is_none_or(|it| !tx.is_alive(it));
+    Ok(holders.into_iter().filter(is_vacant).count())
 }
 
 fn is_alive(tx: &Transaction<'_>, incarnation: u64) -> bool {
@@ -201,29 +186,17 @@ pub(super) fn register(
         if live.len() < incarnations.len() && !may_shrink {
             return Ok(None);
         }
-        let record_now = tx.get(record)?;
-        if live
-            .iter()
-            .any(|at| record_now.slots[*at].address_bytes == 0)
-        {
+        let slots = &tx.get(record)?.slots;
+        let slots = live.iter().map(|at| &slots[*at]);
+        if slots.clone().any(|slot| slot.address_bytes == 0) {
             return Ok(None);
         }
-        let addresses = live.iter().map(|at| address_of(&record_now.slots[*at]));
-        let addresses = addresses.collect::<Result<_>>()?;
-        let before = live.iter().filter(|at| **at < rank);
-        let members: Vec<_> = live
-            .iter()
-            .map(|at| Incarnation(incarnations[*at]))
-            .collect();
-        let id = members
-            .iter()
-            .fold(0xcbf2_9ce4_8422_2325, |hash: u64, incarnation| {
-                (hash ^ incarnation.0).wrapping_mul(0x0100_0000_01b3)
-            });
-        let rank = before.count() as u16;
+        let addresses = slots.clone().map(address_of).collect::<Result<_>>()?;
+        let members: Vec<_> = slots.map(|slot| Incarnation(slot.incarnation)).collect();
+        let mix = |hash: u64, member: &Incarnation| (hash ^ member.0).wrapping_mul(FNV_PRIME);
         Ok(Some(Epoch {
-            rank,
-            id,
+            rank: live.iter().filter(|at| **at < rank).count() as u16,
+            id: members.iter().fold(FNV_OFFSET, mix),
             addresses,
             team: lifecycle::id(tx, &team.name)?.or_corrupt("team")?,
             incarnations: members,
@@ -236,18 +209,17 @@ pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()>
     let mut record = Record::new_zeroed();
     record.size = u64::from(team.stations);
     let record = tx.alloc(record)?;
-    tx.set_root(&format!("{PREFIX}{}", team.name), record)
+    tx.set_root(&root(&team.name), record)
 }
 
 /// The heap offset of a team's record, if the team exists.
 pub(super) fn offset(tx: &Transaction<'_>, name: &str) -> Result<Option<u64>> {
-    let record = tx.find_root::<Record>(&format!("{PREFIX}{name}"))?;
-    Ok(record.map(Ptr::offset))
+    Ok(tx.find_root::<Record>(&root(name))?.map(Ptr::offset))
 }
 
 /// Frees a team's record and name.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
-    lifecycle::free_root::<Record>(tx, &format!("{PREFIX}{name}"))
+    lifecycle::free_root::<Record>(tx, &root(name))
 }
 
 fn address_of(slot: &Slot) -> Result<Address> {
@@ -259,8 +231,7 @@ fn address_of(slot: &Slot) -> Result<Address> {
 
 /// Returns the regions of a team, or `None` before setup.
 pub(super) fn regions(tx: &Transaction<'_>, name: &str) -> Result<Option<Vec<RegionRecord>>> {
-    let record = tx.root::<Record>(&format!("{PREFIX}{name}"))?;
-    let record = tx.get(record)?;
+    let record = tx.get(tx.root::<Record>(&root(name))?)?;
     let regions = record.region.get(..record.regions as usize);
     let regions = regions.or_corrupt("team")?;
     Ok((record.is_set_up == 1).then(|| regions.to_vec()))
@@ -268,8 +239,7 @@ pub(super) fn regions(tx: &Transaction<'_>, name: &str) -> Result<Option<Vec<Reg
 
 /// Stores the regions of a team, and marks its setup as complete.
 pub(super) fn set_up(tx: &mut Transaction<'_>, name: &str, regions: &[RegionRecord]) -> Result<()> {
-    let record = tx.root::<Record>(&format!("{PREFIX}{name}"))?;
-    let record = tx.get_mut(record)?;
+    let record = tx.get_mut(tx.root::<Record>(&root(name))?)?;
     record.region[..regions.len()].copy_from_slice(regions);
     record.regions = regions.len() as u64;
     record.is_set_up = 1;
@@ -278,7 +248,7 @@ pub(super) fn set_up(tx: &mut Transaction<'_>, name: &str, regions: &[RegionReco
 
 /// Marks the team as finished, so that no further station can join.
 pub(super) fn mark_finished(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
-    let record = tx.root::<Record>(&format!("{PREFIX}{name}"))?;
+    let record = tx.root::<Record>(&root(name))?;
     if tx.get(record)?.is_over == 0 {
         tx.get_mut(record)?.is_over = 1;
     }
@@ -295,7 +265,7 @@ pub(super) struct Roster {
 
 /// Returns the roster of team `name`, if the team exists.
 pub(super) fn stations(tx: &Transaction<'_>, name: &str) -> Result<Option<Roster>> {
-    let Some(record) = tx.find_root::<Record>(&format!("{PREFIX}{name}"))? else {
+    let Some(record) = tx.find_root::<Record>(&root(name))? else {
         return Ok(None);
     };
     let record = tx.get(record)?;

@@ -3,8 +3,8 @@
 //! the log, and a replay thread acts for suspended workers.
 
 use std::ops::Range;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use plurix_protocol::team::message_log::{Event, EventResult, MessageLog, ReplayAction};
 use plurix_wire::SyncId;
@@ -15,6 +15,7 @@ use crate::team::TeamError;
 use crate::team::engine::{Core, Engine, ParkedWorkers};
 use crate::team::statistics::wait_time::WaitClock;
 use crate::team::worker::Synchronizer;
+use crate::threading::MutexExt as _;
 
 /// Maximum total size of the determinants that all stations exchange, which must fit in one
 /// message.
@@ -37,12 +38,7 @@ pub(crate) fn exchange_determinants(
         core.peer.message_log()?;
         let determinants = core.peer.determinant_log(checkpoint_phase, max_bytes);
         // An empty contribution means that this station has no determinant log.
-        Some(
-            determinants
-                .as_ref()
-                .map(DeterminantLog::to_bytes)
-                .unwrap_or_default(),
-        )
+        Some(determinants.map(|log| log.to_bytes()).unwrap_or_default())
     });
     let contributions = engine.station_barrier(contribution)?;
     if contributions.is_empty() {
@@ -52,9 +48,10 @@ pub(crate) fn exchange_determinants(
     let all = contributions.iter().map(read).collect();
     let can_resume = engine.with(|core| core.peer.resume(checkpoint_phase, local_workers, all));
     engine.station_barrier(None)?;
-    Ok(can_resume
-        .then_some(())
-        .ok_or(TeamError::ReplayIncomplete)?)
+    if !can_resume {
+        return Err(TeamError::ReplayIncomplete.into());
+    }
+    Ok(())
 }
 
 /// Replays the logs of the suspended workers until they can resume.
@@ -85,11 +82,11 @@ fn replay_next(
         ReplayAction::Completed(..) => Ok(true),
         ReplayAction::ArriveAtBarrier {
             contribution,
-            next_phase: next,
+            next_phase,
         } => {
             let position = (worker - local_workers.start, local_workers.len());
-            core.arrive_at_barrier(position, &contribution, next)
-                .map(|()| true)
+            core.arrive_at_barrier(position, &contribution, next_phase)?;
+            Ok(true)
         }
     }
 }
@@ -133,13 +130,10 @@ impl<'t> Recorder<'t> {
         if matches!(event, Event::Barrier { ends_phase, .. } if ends_phase) {
             self.has_raced.store(false, Ordering::Relaxed);
         }
-        let _guard = self
-            .request_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.request_lock.lock_unpoisoned();
         let (worker, mut request) = (self.worker, Some(event));
-        // Stored outside the closure, because the team may fail while the resulting messages are
-        // sent.
+        // The response is stored outside the closure so that it is not lost if the team fails while
+        // the engine sends the resulting messages.
         let mut response = None;
         self.engine.wait_for_worker(|core| {
             if let Some(event) = request.take() {
@@ -196,7 +190,7 @@ impl Synchronizer for Recorder<'_> {
         self.parked.borrows(self.worker).add(range);
     }
 
-    /// A phase with a racy access cannot be replayed.
+    /// Logs the first racy access of a phase, because such a phase cannot be replayed.
     fn on_racy_access(&self) -> Result<()> {
         match self.has_raced.swap(true, Ordering::Relaxed) {
             true => Ok(()),
@@ -219,10 +213,7 @@ impl Synchronizer for Recorder<'_> {
     }
 
     fn wants_checkpoint(&self) -> bool {
-        self.engine.with(|core| {
-            core.peer
-                .message_log()
-                .is_some_and(MessageLog::is_nearly_full)
-        })
+        let is_log_full = |core: &mut Core| core.peer.message_log().map(MessageLog::is_nearly_full);
+        self.engine.with(is_log_full) == Some(true)
     }
 }

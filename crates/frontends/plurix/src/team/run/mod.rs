@@ -7,7 +7,6 @@ pub(super) mod worker_threads;
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix_memory::{Access, FaultHandler, Mechanism, with_fault_stack};
@@ -31,6 +30,7 @@ use super::{Program, Setup, TeamError, TeamOptions, Worker, record, statistics, 
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;
+use crate::threading::spawn_named;
 use crate::transaction::Transaction;
 use type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
 use worker_threads::{WorkerResult, run_phases, values_or_root_cause};
@@ -185,7 +185,7 @@ impl Station {
                         return Err(TeamError::Finished.into());
                     }
                 }
-                // Leaving the cluster signals the other stations to continue.
+                // Leave the cluster, which tells the other stations to continue without this one.
                 Some(TeamError::Excluded { .. }) => {
                     self.leave_handle().leave();
                     return result;
@@ -212,13 +212,8 @@ impl Station {
             if let Some(log) = log.take() {
                 engine.with(|core| core.peer.enable_message_log(log));
             }
-            let mut member = Membership::new(
-                (team, program),
-                &mut endpoint,
-                &engine,
-                epoch,
-                &mut restarts,
-            );
+            let job = (team, program);
+            let mut member = Membership::new(job, &mut endpoint, &engine, epoch, &mut restarts);
             let result = run_member(self, &mut member, finish);
             member.finish(result.as_ref().err());
             let error = match result {
@@ -228,14 +223,14 @@ impl Station {
             warn!(target: "plurix::team", team = team.name, %error, "re-forming the team");
             restarts += 1;
             let has_checkpoint = engine.with(|core| core.checkpoints.taken > 0);
-            let has_progressed = has_checkpoint || formed.elapsed() > QUICK_RESTART;
-            quick_restarts = if has_progressed {
-                0
-            } else {
-                quick_restarts + 1
-            };
+            quick_restarts += 1;
+            if has_checkpoint || formed.elapsed() > QUICK_RESTART {
+                quick_restarts = 0;
+            }
             log = engine.with(|core| core.peer.take_message_log());
-            unmap_thread = Some(unmap_in_background(engine)?);
+            // Unmapping takes as long as hundreds of messages, so it runs in the background while
+            // the next epoch forms.
+            unmap_thread = Some(spawn_named("plurix-memory", move || drop(engine))?);
             self.back_off(team, quick_restarts, &error)?;
         }
     }
@@ -253,14 +248,6 @@ impl Station {
         }
         Ok(())
     }
-}
-
-/// Unmaps the memory of a finished epoch in a background thread while the next epoch forms.
-/// Unmapping takes as long as hundreds of messages.
-fn unmap_in_background(engine: Arc<Engine>) -> Result<JoinHandle<()>> {
-    let thread = std::thread::Builder::new().name("plurix-memory".to_owned());
-    let spawned = thread.spawn(move || drop(engine));
-    spawned.map_err(|error| ErrorKind::system(error).into())
 }
 
 /// Runs setup if necessary, runs this station's workers, and commits their results.
@@ -297,10 +284,7 @@ fn run_member(
         checkpoints: core.checkpoints.taken,
         checkpoint_pages: core.checkpoints.pages,
         snooped_pages: core.checkpoints.snooped,
-        preserved_phases: core
-            .peer
-            .message_log()
-            .map_or(0, MessageLog::phases_preserved),
+        preserved_phases: (core.peer.message_log()).map_or(0, MessageLog::phases_preserved),
     });
     station.transaction(|tx| {
         record::fence(tx, member.incarnation())?;
@@ -336,6 +320,8 @@ fn run_workers(
         })
     };
     let reporter = Reporter {
+        team,
+        rank: member.epoch.rank,
         totals: &totals,
         waits: &waits,
         phases,
@@ -359,15 +345,7 @@ fn run_workers(
         };
         run_worker(program, worker, engine, (first_phase, phases))
     };
-    let member_rank = (station, member.epoch.rank);
-    worker_threads::run(
-        member_rank,
-        team,
-        local_workers.clone(),
-        &reporter,
-        member,
-        &work,
-    )
+    worker_threads::run(station, local_workers.clone(), &reporter, member, &work)
 }
 
 /// Announces that this station has finished, and keeps serving its peers until they have too.

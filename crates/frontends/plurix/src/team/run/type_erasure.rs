@@ -11,6 +11,7 @@ use std::sync::{Mutex, PoisonError, RwLock};
 use crate::error::{OrCorrupt as _, Result};
 use crate::team::record::lifecycle::Block;
 use crate::team::{Phase, Program, Report, Setup, Worker};
+use crate::threading::MutexExt as _;
 use crate::transaction::Transaction;
 
 /// The object-safe interface of a [`Program`].
@@ -26,11 +27,9 @@ pub(crate) trait ErasedProgram: Sync {
     fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>>;
 }
 
-/// Refers to a worker's output, which is stored in [`TypedProgram`].
+/// Refers to a worker's output, which is stored in [`TypedProgram`], by the worker's index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OutputHandle {
-    worker: usize,
-}
+pub(crate) struct OutputHandle(usize);
 
 /// A program together with its typed data and outputs.
 pub(crate) struct TypedProgram<'p, P: Program> {
@@ -54,8 +53,8 @@ impl<'p, P: Program> TypedProgram<'p, P> {
 
     /// Removes and returns the outputs that `handles` refer to.
     pub(crate) fn take(&self, handles: &[OutputHandle]) -> Vec<P::Output> {
-        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
-        let take = |handle: &OutputHandle| outputs.remove(&handle.worker);
+        let mut outputs = self.outputs.lock_unpoisoned();
+        let take = |handle: &OutputHandle| outputs.remove(&handle.0);
         handles.iter().filter_map(take).collect()
     }
 
@@ -67,8 +66,8 @@ impl<'p, P: Program> TypedProgram<'p, P> {
     ) -> T {
         let typed = report.with_outputs(self.take(&report.outputs));
         let result = inspect(&typed);
-        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
-        let workers = report.outputs.iter().map(|handle| handle.worker);
+        let workers = report.outputs.iter().map(|handle| handle.0);
+        let mut outputs = self.outputs.lock_unpoisoned();
         outputs.extend(workers.zip(typed.outputs));
         result
     }
@@ -93,16 +92,11 @@ impl<P: Program> ErasedProgram for TypedProgram<'_, P> {
 
     fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>> {
         let data = *self.data.read().unwrap_or_else(PoisonError::into_inner);
-        let outcome = self
-            .program
-            .phase(worker, &data.or_corrupt("team")?, phase)?;
-        let Phase::Done(output) = outcome else {
+        let data = data.or_corrupt("team")?;
+        let Phase::Done(output) = self.program.phase(worker, &data, phase)? else {
             return Ok(Phase::Continue);
         };
-        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
-        outputs.insert(worker.index, output);
-        Ok(Phase::Done(OutputHandle {
-            worker: worker.index,
-        }))
+        self.outputs.lock_unpoisoned().insert(worker.index, output);
+        Ok(Phase::Done(OutputHandle(worker.index)))
     }
 }

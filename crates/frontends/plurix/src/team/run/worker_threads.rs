@@ -11,7 +11,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
 use crate::team::statistics::reporter::Reporter;
 use crate::team::statistics::wait_time::WaitClock;
-use crate::team::{Phase, TeamError, TeamOptions, Worker};
+use crate::team::{Phase, TeamError, Worker};
+use crate::threading::join_scoped;
 
 /// A worker's output and its total wait time.
 pub(crate) type WorkerResult = (OutputHandle, Duration);
@@ -65,8 +66,7 @@ pub(crate) fn values_or_root_cause<T>(mut results: Vec<Result<T>>) -> Result<Vec
 
 /// Runs `work` in a separate thread for each local worker, and waits for all of them to exit.
 pub(crate) fn run(
-    (station, rank): (&mut Station, u16),
-    team: &TeamOptions,
+    station: &mut Station,
     local_workers: Range<usize>,
     reporter: &Reporter<'_>,
     supervisor: &mut dyn Supervisor,
@@ -88,16 +88,11 @@ pub(crate) fn run(
             })
             .collect();
         drop(running);
-        let reported = reporter.report(station, team, rank, (&wakeups, supervisor));
+        let reported = reporter.report(station, &wakeups, supervisor);
         if reported.is_err() {
             supervisor.abort();
         }
-        let joined = workers.into_iter().map(|worker| {
-            worker
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        let joined = joined.collect();
+        let joined = workers.into_iter().map(join_scoped).collect();
         reported.map(|()| joined)
     })
 }

@@ -124,20 +124,15 @@ pub fn statistics(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamStatist
     let Some(stations) = record::stations(tx, name)? else {
         return Ok(None);
     };
-    let slots = match tx.find_root::<[Slot]>(&root_name(name))? {
-        Some(slots) => tx.get(slots)?,
-        None => &[],
-    };
-    let station = |(index, incarnation): (usize, &Option<plurix_wire::Incarnation>)| {
-        let slot = slots.get(index);
-        let slot = slot.filter(|slot| {
-            incarnation.is_some_and(|incarnation| incarnation.0 == slot.incarnation)
-        });
+    let slots = slots::<Slot>(tx, &root_name(name))?;
+    let station = |(index, holder): (usize, &Option<plurix_wire::Incarnation>)| {
+        let incarnation = holder.map(|holder| holder.0);
+        let is_current = |slot: &&Slot| Some(slot.incarnation) == incarnation;
         StationStatistics {
             rank: index as u16,
-            incarnation: incarnation.map(|incarnation| incarnation.0),
-            is_alive: incarnation.is_some_and(|incarnation| tx.is_alive(incarnation)),
-            sample: slot.map(StationSample::from),
+            incarnation,
+            is_alive: holder.is_some_and(|holder| tx.is_alive(holder)),
+            sample: slots.get(index).filter(is_current).map(StationSample::from),
         }
     };
     let incarnations = stations.incarnations.iter().enumerate();
@@ -154,6 +149,12 @@ pub fn statistics(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamStatist
     }))
 }
 
+/// Returns the slots under the root `name`, which are empty before the team's setup.
+fn slots<'t, T: crate::Plain>(tx: &'t Transaction<'_>, name: &str) -> Result<&'t [T]> {
+    let slots = tx.find_root::<[T]>(name)?;
+    slots.map_or(Ok(&[]), |slots| tx.get(slots))
+}
+
 /// Sums each region's counters over the stations that have published a sample.
 fn sum_regions(
     tx: &Transaction<'_>,
@@ -161,10 +162,7 @@ fn sum_regions(
     regions: &[RegionRecord],
     stations: &[StationStatistics],
 ) -> Result<Vec<RegionStatistics>> {
-    let slots = match tx.find_root::<[RegionCounts]>(&regions_root(name))? {
-        Some(slots) => tx.get(slots)?,
-        None => &[],
-    };
+    let slots = slots::<RegionCounts>(tx, &regions_root(name))?;
     let ranks = stations.iter().filter(|station| station.sample.is_some());
     let ranks: Vec<usize> = ranks.map(|station| station.rank.into()).collect();
     let sum = |(index, region): (usize, &RegionRecord)| {
@@ -182,10 +180,8 @@ fn sum_regions(
 /// Returns the names of all teams in the heap.
 pub fn names(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let roots = heap::roots(tx)?;
-    let names = roots
-        .iter()
-        .filter_map(|root| root.name.strip_prefix(PREFIX));
-    Ok(names.map(str::to_owned).collect())
+    let team_name = |root: &heap::Root| root.name.strip_prefix(PREFIX).map(str::to_owned);
+    Ok(roots.iter().filter_map(team_name).collect())
 }
 
 /// Allocates the statistics slots of a team.
@@ -232,7 +228,8 @@ pub(super) fn slot(tx: &Transaction<'_>, name: &str, rank: u16) -> Result<Option
     Ok(slots.and_then(|slots| slots.get(rank.into())))
 }
 
-/// The prefix is as long as that of the team's data root, so it does not further limit team names.
+/// Returns the root name of a team's statistics. Its prefix is as long as `data/`, so it does not
+/// lower the maximum length of a team name.
 fn root_name(name: &str) -> String {
     format!("stat/{name}")
 }

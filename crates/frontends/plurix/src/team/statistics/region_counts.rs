@@ -5,9 +5,10 @@ use std::time::Duration;
 use plurix_memory::Access;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{SequentialMessage, ToPeer, WeakMessage};
-use plurix_wire::{PageNumber, Section, WriteSet};
+use plurix_wire::{PageNumber, WriteSet};
 
 use crate::plain;
+use crate::team::Counts;
 
 /// Protocol counters of one station for one region, since the station's workers started. The type
 /// occupies one cache line.
@@ -53,17 +54,6 @@ impl RegionCounts {
 #[derive(Debug, Default)]
 pub(crate) struct RegionTable(Vec<(PageRange, RegionCounts)>);
 
-impl FromIterator<PageRange> for RegionTable {
-    fn from_iter<I: IntoIterator<Item = PageRange>>(regions: I) -> Self {
-        let regions = regions.into_iter();
-        Self(
-            regions
-                .map(|range| (range, RegionCounts::default()))
-                .collect(),
-        )
-    }
-}
-
 impl RegionTable {
     /// Adds a region, unless it is already present.
     pub(crate) fn add(&mut self, range: PageRange) {
@@ -74,8 +64,9 @@ impl RegionTable {
 
     /// Adds the protocol's write notice counts to the totals, before the protocol resets them.
     pub(crate) fn carry_over(&mut self, write_notices: &[(PageRange, u64)]) {
-        for (index, counts) in self.counts(write_notices).into_iter().enumerate() {
-            self.0[index].1 = counts;
+        let totals = self.counts(write_notices);
+        for ((_, counts), total) in self.0.iter_mut().zip(totals) {
+            *counts = total;
         }
     }
 
@@ -103,9 +94,9 @@ impl RegionTable {
 
     /// Records a transaction's cache miss on `page`, which took `time`.
     pub(crate) fn record_load(&mut self, page: PageNumber, time: Duration) {
-        self.record_fault(page, Access::Read);
-        self.record_wait(page, time.as_nanos() as u64);
         if let Some(counts) = self.counts_for(page) {
+            counts.loads += 1;
+            counts.waited_ns += time.as_nanos() as u64;
             counts.fetches += 1;
         }
     }
@@ -113,39 +104,38 @@ impl RegionTable {
     /// Records the write set of a transaction that is about to commit.
     pub(crate) fn record_commit(&mut self, writes: &WriteSet) {
         for (range, counts) in &mut self.0 {
-            let is_here = |section: &Section<'_>| range.contains(section.page());
-            let bytes = writes
-                .sections()
-                .filter(is_here)
-                .map(|it| it.encoded().len());
-            let bytes = bytes.sum::<usize>() as u64;
+            let sections = writes.sections().filter(|it| range.contains(it.page()));
+            let bytes: u64 = sections.map(|it| it.encoded().len() as u64).sum();
             counts.bytes += bytes;
             counts.diffs += u64::from(bytes > 0);
         }
     }
 
-    pub(crate) fn record_send(&mut self, message: &ToPeer) {
+    /// Counts an outgoing message, both for the region that it concerns and in the station's
+    /// `total`.
+    pub(crate) fn record_send(&mut self, message: &ToPeer, total: &mut Counts) {
+        use SequentialMessage::{Grant, Push, ReadCopies, Request};
+        total.messages += 1;
         let (page, fetches, diffs, bytes) = match message {
-            ToPeer::Weak(WeakMessage::Fetch { range, .. }) => (range.first, 1, 0, 0),
-            ToPeer::Sequential(SequentialMessage::Request(request)) => {
-                (request.range.first, 1, 0, 0)
-            }
+            ToPeer::Weak(WeakMessage::Fetch { range, .. }) => (Some(range.first), 1, 0, 0),
+            ToPeer::Sequential(Request(request)) => (Some(request.range.first), 1, 0, 0),
             ToPeer::Weak(WeakMessage::Pages { pages, .. })
-            | ToPeer::Sequential(
-                SequentialMessage::ReadCopies(pages) | SequentialMessage::Push(pages),
-            ) => (pages.range.first, 0, 0, pages.bytes.len()),
-            ToPeer::Sequential(SequentialMessage::Grant(grant)) => {
-                (grant.pages.range.first, 0, 0, grant.pages.bytes.len())
+            | ToPeer::Sequential(ReadCopies(pages) | Push(pages)) => {
+                (Some(pages.range.first), 0, 0, pages.bytes.len())
+            }
+            ToPeer::Sequential(Grant(grant)) => {
+                (Some(grant.pages.range.first), 0, 0, grant.pages.bytes.len())
             }
             ToPeer::Weak(WeakMessage::Diffs(changes)) => {
-                let Some(first) = changes.diffs.pages().next() else {
-                    return;
-                };
-                (first.page(), 0, 1, changes.diffs.as_bytes().len())
+                let page = changes.diffs.pages().next().map(|first| first.page());
+                (page, 0, 1, changes.diffs.as_bytes().len())
             }
             _ => return,
         };
-        if let Some(counts) = self.counts_for(page) {
+        total.fetches += fetches;
+        total.diffs += diffs;
+        total.bytes += bytes as u64;
+        if let Some(counts) = page.and_then(|page| self.counts_for(page)) {
             counts.fetches += fetches;
             counts.diffs += diffs;
             counts.bytes += bytes as u64;

@@ -25,6 +25,7 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
 const STATISTICS_PERIOD: Duration = Duration::from_millis(250);
 
 /// A station's cumulative counters for its team.
+#[derive(Default)]
 pub(crate) struct Totals {
     pub(crate) counts: Counts,
     /// Number of committed checkpoints.
@@ -39,6 +40,8 @@ pub(crate) struct Totals {
 
 /// Publishes the progress and statistics of a station's workers.
 pub(crate) struct Reporter<'t> {
+    pub(crate) team: &'t TeamOptions,
+    pub(crate) rank: u16,
     /// Reads the counters. Returns `None` after a team failure, when nothing is reported because
     /// the team is about to restart or exit.
     pub(crate) totals: &'t dyn Fn() -> Option<Totals>,
@@ -69,10 +72,10 @@ impl Reporter<'_> {
     pub(crate) fn report(
         &self,
         station: &mut Station,
-        team: &TeamOptions,
-        rank: u16,
-        (wakeups, supervisor): (&Receiver<()>, &mut dyn Supervisor),
+        wakeups: &Receiver<()>,
+        supervisor: &mut dyn Supervisor,
     ) -> Result<()> {
+        let (team, rank) = (self.team, self.rank);
         let incarnation = station.incarnation();
         let slot = station.transaction(|tx| statistics::slot(tx, &team.name, rank));
         let regions = station.transaction(|tx| statistics::region_slots(tx, &team.name, rank));
@@ -90,7 +93,8 @@ impl Reporter<'_> {
             statistics_due: now + STATISTICS_PERIOD,
         };
         let mut failed = None;
-        // Other teams stop when a station fails, and report missing stations while they form again.
+        // Only a transactional team keeps running after a station fails, so only it warns about
+        // vacant ranks here. Page-based teams warn while they re-form.
         let is_transactional = team.consistency == Some(Consistency::Transactional);
         let mut warnings =
             is_transactional.then(|| Warnings::new(station.watch_session(), &team.name));
@@ -104,11 +108,8 @@ impl Reporter<'_> {
             if (self.totals)().is_some() {
                 failed = None;
             } else {
-                let since = *failed.get_or_insert(now);
-                if team
-                    .exit_after_failure
-                    .is_some_and(|limit| now - since > limit)
-                {
+                let stuck_for = now - *failed.get_or_insert(now);
+                if stuck_for > team.exit_after_failure.unwrap_or(Duration::MAX) {
                     error!(target: "plurix::team", team = team.name, "a worker did not stop after the team failed; exiting");
                     std::process::exit(EXIT_STUCK);
                 }
@@ -171,14 +172,11 @@ impl Reporter<'_> {
     fn sample(&self, last: &mut ReportState) -> Slot {
         let elapsed = self.waits.elapsed();
         let waited: Vec<Duration> = self.waits.at(elapsed).collect();
-        let since = last
-            .computed
-            .iter_mut()
-            .zip(&waited)
-            .map(|(before, waited)| {
-                let computed = elapsed.saturating_sub(*waited);
-                computed.saturating_sub(std::mem::replace(before, computed))
-            });
+        let workers = last.computed.iter_mut().zip(&waited);
+        let since = workers.map(|(before, waited)| {
+            let computed = elapsed.saturating_sub(*waited);
+            computed.saturating_sub(std::mem::replace(before, computed))
+        });
         last.busiest += since.max().unwrap_or_default();
         let extreme = |waited: Option<&Duration>| ns(waited.copied().unwrap_or_default());
         let mut slot = Slot::new_zeroed();

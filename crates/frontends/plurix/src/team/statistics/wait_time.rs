@@ -59,16 +59,9 @@ impl WaitTimes {
 
     /// Returns each worker's total wait time at `elapsed` after the start.
     pub(crate) fn at(&self, elapsed: Duration) -> impl Iterator<Item = Duration> {
-        self.cells.iter().map(move |cell| {
-            let value = cell.0.load(Ordering::Relaxed);
-            let time = Duration::from_nanos(value & !WAITING);
-            let waited = match value & WAITING {
-                0 => time,
-                // The wait may have started after `elapsed` was read.
-                _ => elapsed.saturating_sub(time),
-            };
-            waited.min(elapsed)
-        })
+        // A wait may have started after `elapsed` was read, so limit the result to `elapsed`.
+        let waited = move |cell: &ClockCell| wait_time(&cell.0, || elapsed).min(elapsed);
+        self.cells.iter().map(waited)
     }
 }
 
@@ -94,12 +87,18 @@ impl WaitClock<'_> {
 
     /// Returns the worker's total wait time so far.
     pub(crate) fn waited(&self) -> Duration {
-        let value = self.cell.load(Ordering::Relaxed);
-        let time = Duration::from_nanos(value & !WAITING);
-        match value & WAITING {
-            0 => time,
-            _ => self.origin.elapsed().saturating_sub(time),
-        }
+        wait_time(self.cell, || self.origin.elapsed())
+    }
+}
+
+/// Decodes a worker's published value into its total wait time. `elapsed` returns the time since
+/// the workers started.
+fn wait_time(cell: &AtomicU64, elapsed: impl FnOnce() -> Duration) -> Duration {
+    let value = cell.load(Ordering::Relaxed);
+    let time = Duration::from_nanos(value & !WAITING);
+    match value & WAITING {
+        0 => time,
+        _ => elapsed().saturating_sub(time),
     }
 }
 

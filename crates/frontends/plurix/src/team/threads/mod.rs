@@ -8,13 +8,14 @@ use std::sync::atomic::AtomicU64;
 
 use plurix_memory::{Mechanism, View};
 
-use super::region::RegionRecord;
+use super::region::any_region_is;
 use super::run::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
 use super::run::worker_threads::{run_phases, values_or_root_cause};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::{Memory, ThreadBackend, ThreadSync};
 use super::{Consistency, Program, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
+use crate::threading::join_scoped;
 use trace::TraceSink;
 
 /// Runs `program` on `workers` threads of this process, without a cluster. Returns the output of
@@ -84,8 +85,7 @@ fn run_erased(
     let handle = view.map_err(ErrorKind::system)?.handle();
     let (sync, waits) = (ThreadSync::new(workers), WaitTimes::new(workers));
     let phases = AtomicU64::new(0);
-    let mut models = setup.regions.iter().map(RegionRecord::consistency);
-    let serialize_sections = models.any(|model| model == Consistency::Transactional);
+    let serialize_sections = any_region_is(&setup.regions, Consistency::Transactional);
     let run_worker = |worker, waits: WaitClock<'_>| {
         let memory = ThreadBackend {
             view: handle.clone(),
@@ -115,10 +115,7 @@ fn run_erased(
         let threads: Vec<_> = clocks
             .map(|(worker, waits)| scope.spawn(move || run_worker(worker, waits)))
             .collect();
-        let joined = threads.into_iter().map(|thread| thread.join());
-        joined
-            .map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
-            .collect()
+        threads.into_iter().map(join_scoped).collect()
     });
     values_or_root_cause(results)
 }

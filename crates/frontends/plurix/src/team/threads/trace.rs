@@ -52,14 +52,10 @@ pub fn run_traced<P: Program>(
     sink: TraceSink<'_>,
 ) -> Result<(u64, Vec<P::Output>)> {
     let timed_sink = |worker, event| {
-        let is_nonblocking = matches!(
-            event,
-            Event::Read(..) | Event::Write(..) | Event::RacyAccess(_) | Event::FetchAdd(..)
-        );
-        if let Some(work) = (!is_nonblocking)
-            .then(take_cpu_time)
-            .filter(|work| *work > 0)
-        {
+        use Event::{FetchAdd, RacyAccess, Read, Write};
+        let is_nonblocking = matches!(event, Read(..) | Write(..) | RacyAccess(_) | FetchAdd(..));
+        let work = if is_nonblocking { 0 } else { take_cpu_time() };
+        if work > 0 {
             sink(worker, Event::Compute(work));
         }
         sink(worker, event);
@@ -67,14 +63,8 @@ pub fn run_traced<P: Program>(
     run_with_sink(workers, program, Some(&timed_sink))
 }
 
-/// Discards the CPU time that this thread has spent on synchronization since its last event. With a
-/// thousand threads on a few CPUs, that time exceeds the program's own.
-pub(crate) fn discard_cpu_time() {
-    take_cpu_time();
-}
-
 /// Returns this thread's CPU time since the previous call, in microseconds.
-fn take_cpu_time() -> u64 {
+pub(crate) fn take_cpu_time() -> u64 {
     thread_local! {
         static REPORTED_MICROS: Cell<u64> = const { Cell::new(0) };
     }

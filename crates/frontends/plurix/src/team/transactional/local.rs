@@ -10,7 +10,6 @@ use super::side_session::Missing;
 use super::worker_sessions::WorkerSessions;
 use crate::error::Result;
 use crate::station::Station;
-use crate::team::statistics::region_counts::RegionTable;
 use crate::team::{TeamError, TeamOptions};
 
 /// The sessions, progress table and team layout that a station's workers share.
@@ -26,14 +25,9 @@ pub(super) struct LocalWorkers {
 }
 
 impl LocalWorkers {
-    pub(super) fn new(
-        station: &Station,
-        team: &TeamOptions,
-        table: ProgressTable,
-        regions: RegionTable,
-    ) -> Result<Self> {
+    pub(super) fn new(station: &Station, team: &TeamOptions, table: ProgressTable) -> Result<Self> {
         Ok(Self {
-            sessions: Arc::new(WorkerSessions::for_station(station, team, regions)?),
+            sessions: Arc::new(WorkerSessions::for_station(station, team)?),
             table,
             incarnation: station.incarnation(),
             count: team.total_workers(),
@@ -50,19 +44,16 @@ impl LocalWorkers {
     /// Waits until all workers have completed `phase`. Fails unless they agree on whether it was
     /// the last one.
     pub(super) fn end_phase(&self, station: &mut Station, phase: u64, is_last: bool) -> Result<()> {
-        let agree = self.wait(station, |tx| {
+        self.wait(station, |tx| {
             for worker in 0..self.count {
                 let slot = tx.get(self.table.slot(worker)?)?;
                 match (slot.phases > phase, slot.last == phase + 1) {
                     (false, false) => return Ok(Err(Missing(Some(worker)))),
-                    (_, last) if last != is_last => return Ok(Ok(false)),
-                    _ => {}
+                    (_, last) if last == is_last => {}
+                    _ => return Err(TeamError::CollectiveMismatch.into()),
                 }
             }
-            Ok(Ok(true))
-        })?;
-        agree
-            .then_some(())
-            .ok_or(TeamError::CollectiveMismatch.into())
+            Ok(Ok(()))
+        })
     }
 }

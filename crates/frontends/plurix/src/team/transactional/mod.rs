@@ -29,13 +29,12 @@ mod worker_sessions;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use tracing::info;
 
 use super::record::lifecycle::take_root;
-use super::region::RegionRecord;
 use super::run::type_erasure::{ErasedProgram, OutputHandle};
 use super::run::worker_threads::{self, WorkerResult};
 use super::run::{Finish, data_name, set_up};
@@ -45,6 +44,7 @@ use super::worker::Memory;
 use super::{Phase, Report, TeamError, TeamOptions, Worker, record};
 use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
+use crate::threading::MutexExt as _;
 use crate::transaction::Transaction;
 use local::LocalWorkers;
 pub(super) use phase::PhaseTransaction;
@@ -61,9 +61,7 @@ pub(super) fn run(
 ) -> Result<Report<OutputHandle>> {
     let rank = record::acquire_rank(station, team)?;
     let mut reports = run_with_takeover(station, team, program, rank)?.into_iter();
-    let mut report = reports
-        .next()
-        .expect("the first report is this station's own");
+    let mut report = reports.next().expect("this station has its own report");
     for other in reports {
         report.outputs.extend(other.outputs);
         report.waited.extend(other.waited);
@@ -83,28 +81,26 @@ fn run_rank(
     program: &dyn ErasedProgram,
     rank: u16,
 ) -> Result<Report<OutputHandle>> {
-    let local = claim_workers(station, team, program, rank)?;
-    info!(target: "plurix::team", team = team.name, rank, "joined the team");
     let own = usize::from(rank) * usize::from(team.workers);
     let own = own..own + usize::from(team.workers);
-    let first = station.transaction(|tx| {
-        let phases = own
-            .clone()
-            .map(|worker| Ok(tx.get(local.table.slot(worker)?)?.phases));
-        phases.collect::<Result<Vec<u64>>>()
+    let local = claim_workers(station, team, program, rank, &own)?;
+    info!(target: "plurix::team", team = team.name, rank, "joined the team");
+    let first: Vec<u64> = station.transaction(|tx| {
+        let phases = |worker| Ok(tx.get(local.table.slot(worker)?)?.phases);
+        own.clone().map(phases).collect()
     })?;
     let first_phase = first.into_iter().min().unwrap_or(0);
     let (waits, phases) = (WaitTimes::new(own.len()), AtomicU64::new(first_phase));
     let totals = || {
         Some(Totals {
-            counts: local.sessions.counters.counts(),
-            checkpoints: 0,
-            checkpoint_pages: 0,
-            snooped_pages: 0,
-            regions: local.sessions.counters.regions(),
+            counts: local.sessions.counts(),
+            regions: local.sessions.regions().counts(&[]),
+            ..Totals::default()
         })
     };
     let reporter = Reporter {
+        team,
+        rank,
         totals: &totals,
         waits: &waits,
         phases: &phases,
@@ -120,15 +116,7 @@ fn run_rank(
         }
         result.unwrap_or_else(|panic| resume_unwind(panic))
     };
-    let member_rank = (&mut *station, rank);
-    let result = worker_threads::run(
-        member_rank,
-        team,
-        own,
-        &reporter,
-        &mut &*local.sessions,
-        &work,
-    )?;
+    let result = worker_threads::run(station, own, &reporter, &mut &*local.sessions, &work)?;
     let elapsed = start.elapsed();
     let result = worker_threads::values_or_root_cause(result);
     if matches!(&result, Err(error) if !is_station_error(error.kind())) {
@@ -142,7 +130,7 @@ fn run_rank(
         first_phase,
         elapsed,
         waited,
-        counts: local.sessions.counters.counts(),
+        counts: local.sessions.counts(),
         mechanism: None,
         restarts: 0,
         checkpoints: 0,
@@ -163,12 +151,13 @@ pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     table.map_or(Ok(()), |table| table.destroy(tx))
 }
 
-/// Runs setup if necessary, and assigns the workers of `rank` to this station.
+/// Runs setup if necessary, and assigns the `workers` of `rank` to this station.
 fn claim_workers(
     station: &mut Station,
     team: &TeamOptions,
     program: &dyn ErasedProgram,
     rank: u16,
+    workers: &std::ops::Range<usize>,
 ) -> Result<Arc<LocalWorkers>> {
     let root = progress_root(&team.name);
     let count = team.total_workers();
@@ -178,8 +167,6 @@ fn claim_workers(
         tx.set_root(&root, table)
     })?;
     let incarnation = station.incarnation();
-    let first = usize::from(rank) * usize::from(team.workers);
-    let workers = first..first + usize::from(team.workers);
     let (regions, table) = station.transaction(|tx| {
         program.load_data(tx, &data_name(&team.name))?;
         let regions = record::regions(tx, &team.name)?.or_corrupt("team")?;
@@ -193,8 +180,11 @@ fn claim_workers(
         }
         Ok((regions, table))
     })?;
-    let regions = regions.iter().map(RegionRecord::range).collect();
-    Ok(Arc::new(LocalWorkers::new(station, team, table, regions)?))
+    let local = LocalWorkers::new(station, team, table)?;
+    for region in regions {
+        local.sessions.regions().add(region.range());
+    }
+    Ok(Arc::new(local))
 }
 
 /// Runs the phases of one worker.
@@ -232,10 +222,7 @@ fn run_worker(
         }
         local.end_phase(&mut station, phase, matches!(outcome, Phase::Done(_)))?;
         waits.stop();
-        local
-            .sessions
-            .counters
-            .add(&mut reported, station.statistics());
+        local.sessions.add_statistics(&station, &mut reported);
         phase += 1;
         phases.fetch_max(phase, Ordering::Relaxed);
         if let Phase::Done(output) = outcome {
@@ -261,14 +248,16 @@ fn run_phase(
         if tx.get(slot)?.incarnation != local.incarnation.0 {
             return Err(TeamError::Fenced.into());
         }
-        side.lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .begin(phase);
+        side.lock_unpoisoned().begin(phase);
         let mut handle = Worker {
             index: worker,
             count: local.count,
             waits,
-            memory: Memory::Heap(PhaseTransaction::new(tx.slices(), waits, side)),
+            memory: Memory::Heap(PhaseTransaction {
+                slices: tx.slices(),
+                waits,
+                side: Some(side),
+            }),
         };
         let outcome = program.phase(&mut handle, phase);
         let Memory::Heap(memory) = handle.memory else {
@@ -277,22 +266,22 @@ fn run_phase(
         let has_written = memory.slices.has_writes();
         let accesses = memory.slices.end();
         tx.resume(&accesses);
-        local.sessions.counters.record_misses(&accesses.misses);
+        for (page, time) in accesses.misses {
+            local.sessions.regions().record_load(page, time);
+        }
         waits.start();
         let outcome = outcome?;
         let is_journaled = is_large && has_written && large_phase::is_large(&tx.pages.write_set());
         if is_journaled {
             let changes = tx.pages.take_writes();
-            side.lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .journal_changes(&changes)?;
+            side.lock_unpoisoned().journal_changes(&changes)?;
         }
         let slot = tx.get_mut(slot)?;
         match outcome {
             Phase::Continue if is_journaled => slot.large_phase = phase + 1,
             Phase::Continue => slot.phases = phase + 1,
-            // The last phase runs again if the station fails before it stores its results, and must
-            // then read the same data.
+            // The last phase must not write: it runs again if the station fails before it stores
+            // its results, and must then read the same data.
             Phase::Done(_) if has_written => return Err(TeamError::WriteInLastPhase.into()),
             Phase::Done(value) => {
                 slot.last = phase + 1;

@@ -1,7 +1,7 @@
 //! A worker's view of a transactional phase: heap slices in the phase's transaction, and a side
 //! session for synchronization.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
@@ -10,6 +10,7 @@ use crate::error::Result;
 use crate::team::TeamError;
 use crate::team::statistics::wait_time::WaitClock;
 use crate::team::worker::Synchronizer;
+use crate::threading::MutexExt as _;
 use crate::transaction::Slices;
 
 /// The transaction of a running phase, or of an atomic section. An atomic section has no side
@@ -17,25 +18,13 @@ use crate::transaction::Slices;
 pub(in crate::team) struct PhaseTransaction<'t> {
     pub(in crate::team) slices: Slices<'t>,
     pub(in crate::team) waits: WaitClock<'t>,
-    side: Option<&'t Mutex<SideSession>>,
+    pub(super) side: Option<&'t Mutex<SideSession>>,
 }
 
 impl<'t> PhaseTransaction<'t> {
-    pub(super) fn new(
-        slices: Slices<'t>,
-        waits: WaitClock<'t>,
-        side: &'t Mutex<SideSession>,
-    ) -> Self {
-        Self {
-            slices,
-            waits,
-            side: Some(side),
-        }
-    }
-
     fn side(&self) -> Result<MutexGuard<'t, SideSession>, TeamError> {
         let side = self.side.ok_or(TeamError::SyncInAtomicSection)?;
-        Ok(side.lock().unwrap_or_else(PoisonError::into_inner))
+        Ok(side.lock_unpoisoned())
     }
 
     /// Returns the side session for an operation that would publish the worker's writes. Fails if

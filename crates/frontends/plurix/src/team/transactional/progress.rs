@@ -44,8 +44,8 @@ pub(super) struct WorkerSlot {
     unused: [u64; 3],
 }
 
-/// An ordered record of one worker's operations in its current phase. A retry of the phase reads
-/// them from here.
+/// An ordered record of one worker's operations in its current phase. If the phase is retried, it
+/// reads the results of those operations from the journal instead of repeating them.
 #[plain]
 #[repr(C, align(64))]
 struct Journal {
@@ -91,7 +91,7 @@ impl ProgressTable {
 
     /// Frees everything that the progress table points to.
     pub(super) fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
-        // A worker that outlived its station finds that it was replaced.
+        // Clear the assignments, so that a worker that is still running fails as fenced.
         self.assign(tx, 0..self.slots.len(), Incarnation(0))?;
         tx.free(self.slots)?;
         for journals in [self.section_results, self.contributions, self.changes] {

@@ -16,7 +16,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use super::large_phase::chunks;
 use super::local::LocalWorkers;
 use super::progress::{EntryKey, JournalKind};
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::station::{Station, Statistics};
 use crate::team::TeamError;
 use crate::transaction::Transaction;
@@ -57,10 +57,8 @@ impl SideSession {
     pub(super) fn begin(&mut self, phase: u64) {
         (self.phase, self.sections, self.barriers) = (phase, 0, 0);
         if let Some(station) = &self.station {
-            self.local
-                .sessions
-                .counters
-                .add(&mut self.reported, station.statistics());
+            let sessions = &self.local.sessions;
+            sessions.add_statistics(station, &mut self.reported);
         }
     }
 
@@ -114,12 +112,9 @@ impl SideSession {
 
     /// Contributes `bytes` to a barrier. Returns the contributions of all workers, concatenated.
     pub(super) fn barrier(&mut self, bytes: &[u8]) -> Result<Vec<u8>> {
-        let index = self.barriers;
+        let own = self.entry(JournalKind::Contributions, self.barriers);
         self.barriers += 1;
-        let (local, own) = (
-            Arc::clone(&self.local),
-            self.entry(JournalKind::Contributions, index),
-        );
+        let local = Arc::clone(&self.local);
         let station = self.station()?;
         station.transaction(|tx| match local.table.find(tx, own)? {
             Some(_) => Ok(()),
@@ -128,12 +123,10 @@ impl SideSession {
         local.wait(station, |tx| {
             let mut all = Vec::with_capacity(bytes.len() * local.count);
             for worker in 0..local.count {
-                match local.table.find(tx, EntryKey { worker, ..own })? {
-                    Some(contribution) => {
-                        all.extend(contribution.get(..bytes.len()).unwrap_or_default())
-                    }
-                    None => return Ok(Err(Missing(Some(worker)))),
-                }
+                let Some(contribution) = local.table.find(tx, EntryKey { worker, ..own })? else {
+                    return Ok(Err(Missing(Some(worker))));
+                };
+                all.extend(contribution.get(..bytes.len()).unwrap_or_default());
             }
             Ok(Ok(all))
         })
@@ -156,11 +149,7 @@ impl SideSession {
         let local = Arc::clone(&self.local);
         local.wait(self.station()?, |tx| {
             let value = local.table.flags.get(tx, flag)?.copied().unwrap_or(0);
-            Ok(if value >= min_value {
-                Ok(())
-            } else {
-                Err(Missing(None))
-            })
+            Ok((value >= min_value).then_some(()).ok_or(Missing(None)))
         })
     }
 
@@ -202,11 +191,11 @@ impl LocalWorkers {
                     false => Err(tx.wait_for_change_for(LIVENESS_PERIOD)),
                 }
             })?;
-            let missing = match found {
+            let worker = match found {
                 Ok(found) => return Ok(found),
-                Err(Missing(worker)) => worker,
+                Err(Missing(Some(worker))) => worker,
+                Err(Missing(None)) => continue,
             };
-            let Some(worker) = missing else { continue };
             let incarnation = station.transaction(|tx| {
                 let incarnation = Incarnation(tx.get(self.table.slot(worker)?)?.incarnation);
                 Ok((!tx.is_alive(incarnation)).then_some(incarnation))
@@ -216,7 +205,7 @@ impl LocalWorkers {
                 _ => (incarnation, Instant::now()),
             });
             if absent.is_some_and(|(_, since)| since.elapsed() > self.join_timeout) {
-                return Err(ErrorKind::from(TeamError::JoinTimeout(self.rank_of(worker))).into());
+                return Err(TeamError::JoinTimeout(self.rank_of(worker)).into());
             }
         }
     }

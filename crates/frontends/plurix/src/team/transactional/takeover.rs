@@ -2,7 +2,6 @@
 //! transactional team. Each station has a thread that watches for failures, joins the cluster as a
 //! new station, and runs the failed station's workers.
 
-use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use crate::station::Station;
 use crate::team::TeamError::{Fenced, Finished, Full};
 use crate::team::run::type_erasure::{ErasedProgram, OutputHandle};
 use crate::team::{Report, TeamOptions, record};
+use crate::threading::join_scoped;
 
 /// Interval between two checks for failed stations.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -31,14 +31,12 @@ pub(super) fn run_with_takeover(
     let config = JoinConfig::for_station(station, team)?;
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
-        let others = team
-            .shrink_on_failure
-            .then(|| scope.spawn(|| take_over_failed(&config, team, program, &is_done)));
+        let take_over = || take_over_failed(&config, team, program, &is_done);
+        let others = team.shrink_on_failure.then(|| scope.spawn(take_over));
         let guard = SetOnDrop(&is_done);
         let own = run_rank(station, team, program, rank);
         drop(guard);
-        let others =
-            others.map(|others| others.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        let others = others.map(join_scoped);
         let mut reports = vec![own?];
         reports.extend(others.transpose()?.into_iter().flatten());
         Ok(reports)

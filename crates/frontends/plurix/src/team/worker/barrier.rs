@@ -58,10 +58,9 @@ impl Worker<'_> {
             .chunks(size_of::<T>())
             .filter_map(|bytes| T::read_from_bytes(bytes).ok())
             .collect();
-        if values.len() == self.count {
-            Ok(values)
-        } else {
-            Err(TeamError::CollectiveMismatch.into())
+        if values.len() != self.count {
+            return Err(TeamError::CollectiveMismatch.into());
         }
+        Ok(values)
     }
 }

@@ -4,13 +4,16 @@
 //! regions are weak pages instead, and its atomic sections are serializable because each holds one
 //! team-wide lock (single global lock atomicity; Menon et al., SPAA 2008).
 //!
+//! A section cannot deadlock on that lock: it gets only a shared reference to its worker, and every
+//! operation that waits for another worker needs a mutable one.
+//!
 //! **Invariant:** no section is running at the end of a phase, and all effects of a section are in
 //! the team's pages. A checkpoint therefore contains exactly the sections that precede its barrier,
 //! and these regions need no recovery of their own.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageNumber};
@@ -18,6 +21,7 @@ use plurix_wire::{PAGE_BYTES, PageNumber};
 use super::PageBackend;
 use crate::error::Result;
 use crate::team::TeamError;
+use crate::threading::MutexExt as _;
 
 /// The lock that every atomic section of a mixed team holds. It is always acquired last.
 const SECTION_LOCK: u32 = u32::MAX;
@@ -25,15 +29,8 @@ const SECTION_LOCK: u32 = u32::MAX;
 /// The previous contents of the transactional pages that the running section has written.
 type UndoLog = BTreeMap<PageNumber, Vec<u8>>;
 
-/// The atomic section that a worker of a mixed team is running, if any.
-#[derive(Default)]
-pub(crate) struct CurrentSection(Mutex<Option<UndoLog>>);
-
-impl CurrentSection {
-    fn undo_log(&self) -> MutexGuard<'_, Option<UndoLog>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+/// The undo log of the atomic section that a worker of a mixed team is running, if any.
+pub(crate) type CurrentSection = Mutex<Option<UndoLog>>;
 
 impl PageBackend<'_> {
     /// Fails if the program may not use this lock number.
@@ -51,9 +48,9 @@ impl PageBackend<'_> {
             return body();
         };
         self.sync.lock(SECTION_LOCK)?;
-        *section.undo_log() = Some(UndoLog::new());
+        *section.lock_unpoisoned() = Some(UndoLog::new());
         let result = body();
-        let undo_log = section.undo_log().take().filter(|_| result.is_err());
+        let undo_log = section.lock_unpoisoned().take().filter(|_| result.is_err());
         let undone = undo_log.iter().flatten().try_for_each(|(page, bytes)| {
             let page = self.write::<u8>(page.offset(), PAGE_BYTES);
             page.map(|mut page| page.copy_from_slice(bytes))
@@ -65,7 +62,7 @@ impl PageBackend<'_> {
     /// Prepares an access to a transactional region that may write the pages `written`. Fails
     /// outside an atomic section.
     pub(super) fn open_transactional(&self, written: Option<PageRange>) -> Result<()> {
-        let mut undo_log = self.section.as_ref().map(CurrentSection::undo_log);
+        let mut undo_log = self.section.as_ref().map(|log| log.lock_unpoisoned());
         let undo_log = undo_log.as_mut().and_then(|log| log.as_mut());
         let undo_log = undo_log.ok_or(TeamError::OutsideAtomicSection)?;
         for page in written.into_iter().flat_map(PageRange::pages) {

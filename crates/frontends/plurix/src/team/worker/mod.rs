@@ -21,7 +21,9 @@ use super::region::Region;
 use super::statistics::wait_time::WaitClock;
 use super::threads::trace::Event;
 use super::transactional::PhaseTransaction;
-use crate::error::{Error, ErrorKind, Result};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;
 pub use locks::LockGuard;
@@ -78,11 +80,12 @@ impl<'t> Worker<'t> {
 
     fn backing<T: Plain>(&self, region: Region<T>) -> Result<Backing<'_, 't>> {
         Ok(match &self.memory {
-            Memory::Pages(pages) if region.consistency() == Consistency::Transactional => {
-                pages.open_transactional(None)?;
+            Memory::Pages(pages) => {
+                if region.consistency() == Consistency::Transactional {
+                    pages.open_transactional(None)?;
+                }
                 Backing::Pages(pages)
             }
-            Memory::Pages(pages) => Backing::Pages(pages),
             Memory::Heap(phase) => Backing::Heap(&phase.slices),
             Memory::Threads(threads) => Backing::Threads(threads),
         })
@@ -127,7 +130,7 @@ impl<'t> Worker<'t> {
     /// [`ErrorKind::OutOfRegion`] if `range` is out of bounds; [`ErrorKind::AlreadyBorrowed`] if
     /// another worker of this station has mutably borrowed an overlapping range.
     pub fn read<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<Shared<'_, T>> {
-        let (offset, count) = locate(region, &range)?;
+        let (offset, count) = region.locate(&range)?;
         match self.backing(region)? {
             Backing::Pages(pages) => pages.read(offset, count),
             Backing::Heap(slices) => slices.read(offset, count),
@@ -148,7 +151,7 @@ impl<'t> Worker<'t> {
         region: Region<T>,
         range: Range<usize>,
     ) -> Result<Exclusive<'_, T>> {
-        let (offset, count) = locate(region, &range)?;
+        let (offset, count) = region.locate(&range)?;
         match self.backing(region)? {
             Backing::Pages(pages) => {
                 if region.consistency() == Consistency::Transactional {
@@ -181,7 +184,7 @@ impl<'t> Worker<'t> {
     /// [`ErrorKind::AlreadyBorrowed`] if a worker of this station has borrowed the element as a
     /// slice; otherwise as [`read`](Self::read).
     pub fn cell<T: Plain + Number>(&self, region: Region<T>, index: usize) -> Result<Cell<'_, T>> {
-        let (offset, _) = locate(region, &(index..index.saturating_add(1)))?;
+        let (offset, _) = region.locate(&(index..index.saturating_add(1)))?;
         match (&self.memory, region.consistency()) {
             (Memory::Pages(pages), model) if has_cells(model) => pages.cell(offset),
             (Memory::Threads(threads), model) if has_cells(model) => {
@@ -206,7 +209,7 @@ impl<'t> Worker<'t> {
 
     /// Starts fetching part of a region, without waiting for it.
     pub fn prefetch<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<()> {
-        let (offset, count) = locate(region, &range)?;
+        let (offset, count) = region.locate(&range)?;
         match (self.backing(region)?, region.pages(&range)) {
             (Backing::Pages(memory), Some(pages)) => memory.prefetch(pages)?,
             (Backing::Heap(slices), Some(_)) => slices.prefetch(offset, count * size_of::<T>()),
@@ -228,7 +231,7 @@ impl<'t> Worker<'t> {
     ) -> Result<()> {
         let range = start..start.saturating_add(into.len());
         if let Some(view) = self.racy_view(region) {
-            let (offset, count) = locate(region, &range)?;
+            let (offset, count) = region.locate(&range)?;
             self.trace(Event::Read(offset, bytes_of::<T>(count)));
             self.prefault(region, &range, Access::Read)?;
             return Ok(view.load_into(offset, into.as_mut_bytes())?);
@@ -248,11 +251,11 @@ impl<'t> Worker<'t> {
     pub fn write_from<T: Plain>(&self, region: Region<T>, start: usize, from: &[T]) -> Result<()> {
         let range = start..start.saturating_add(from.len());
         if let Backing::Heap(slices) = self.backing(region)? {
-            let (offset, _) = locate(region, &range)?;
+            let (offset, _) = region.locate(&range)?;
             return slices.overwrite(offset, from.as_bytes());
         }
         if let Some(view) = self.racy_view(region) {
-            let (offset, count) = locate(region, &range)?;
+            let (offset, count) = region.locate(&range)?;
             self.trace(Event::Write(offset, bytes_of::<T>(count)));
             if let Memory::Pages(pages) = &self.memory {
                 pages.sync.on_write(offset..offset + bytes_of::<T>(count));
@@ -301,7 +304,7 @@ impl<'t> Worker<'t> {
     /// [`TeamError::UnsupportedInTransactions`] in a transactional team; otherwise as
     /// [`read`](Self::read).
     pub fn publish<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
-        locate(region, &range)?;
+        region.locate(&range)?;
         match self.backing(region)? {
             Backing::Pages(pages) => pages.publish(region.pages(&range)),
             Backing::Heap(_) => Err(TeamError::UnsupportedInTransactions("publish").into()),
@@ -315,7 +318,7 @@ impl<'t> Worker<'t> {
     /// # Errors
     /// As [`publish`](Self::publish).
     pub fn refresh<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
-        locate(region, &range)?;
+        region.locate(&range)?;
         match (self.backing(region)?, region.pages(&range)) {
             (Backing::Pages(memory), Some(pages)) => memory.refresh(pages),
             (Backing::Heap(_), _) => Err(TeamError::UnsupportedInTransactions("refresh").into()),
@@ -370,6 +373,15 @@ impl<'t> Worker<'t> {
     /// # }
     /// ```
     ///
+    /// A section cannot wait for a lock, a barrier or a flag, which could deadlock. Those calls
+    /// need `&mut Worker`, so they do not compile:
+    ///
+    /// ```compile_fail,E0596
+    /// # fn phase(worker: &mut plurix::team::Worker<'_>) -> plurix::Result<()> {
+    /// worker.atomically(0, |worker| worker.barrier())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// The error that `section` returns.
     pub fn atomically<R: FromBytes + IntoBytes + Immutable>(
@@ -414,18 +426,8 @@ fn bytes_of<T>(count: usize) -> u64 {
     (count * size_of::<T>()) as u64
 }
 
-fn locate<T: Plain>(region: Region<T>, range: &Range<usize>) -> Result<(u64, usize)> {
-    let located = region.locate(range);
-    located.ok_or_else(|| {
-        let (start, end, len) = (range.start, range.end, region.len());
-        ErrorKind::OutOfRegion { start, end, len }.into()
-    })
-}
-
 /// Returns whether regions of this model allow racy accesses.
 fn has_cells(model: Consistency) -> bool {
-    matches!(
-        model,
-        Consistency::Sequential | Consistency::TotalStoreOrder
-    )
+    use Consistency::{Sequential, TotalStoreOrder};
+    matches!(model, Sequential | TotalStoreOrder)
 }

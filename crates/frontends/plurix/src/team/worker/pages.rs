@@ -38,40 +38,34 @@ impl PageBackend<'_> {
     }
 
     pub(super) fn prefetch(&self, pages: PageRange) -> Result<()> {
-        let prefetched = self.engine.wait_for_worker(|core| {
+        Ok(self.engine.wait_for_worker(|core| {
             core.peer.prefetch(pages);
             Ok(Some(()))
-        });
-        Ok(prefetched?)
+        })?)
     }
 
     /// Waits until `pages` can be accessed without a page fault.
     pub(super) fn prefault(&self, pages: PageRange, access: Access) -> Result<()> {
-        let result = self.engine.wait_for_worker(|core| {
-            let is_ready = core.peer.access_range(pages, access)?;
-            Ok(is_ready.then_some(()))
-        });
-        Ok(result?)
+        let is_ready = |core: &mut Core| Ok(core.peer.access_range(pages, access)?.then_some(()));
+        Ok(self.engine.wait_for_worker(is_ready)?)
     }
 
     pub(super) fn publish(&self, mut pages: Option<PageRange>) -> Result<()> {
         self.sync.on_racy_access()?;
-        let published = self.engine.wait_for_worker(|core| {
+        Ok(self.engine.wait_for_worker(|core| {
             if let Some(pages) = pages.take() {
                 core.peer.flush_range(pages);
             }
             Ok(core.peer.is_flushed().then_some(()))
-        });
-        Ok(published?)
+        })?)
     }
 
     pub(super) fn refresh(&self, pages: PageRange) -> Result<()> {
         self.sync.on_racy_access()?;
-        let refreshed = self.engine.with_peer(|peer| {
+        Ok(self.engine.with_peer(|peer| {
             peer.refresh_range(pages);
             Ok(())
-        });
-        Ok(refreshed?)
+        })?)
     }
 
     /// Waits for the current checkpoint to complete, if checkpoints are blocking.

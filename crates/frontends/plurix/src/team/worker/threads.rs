@@ -4,15 +4,16 @@
 use std::collections::{HashMap, HashSet};
 use std::hint;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use plurix_memory::ViewHandle;
 
-use super::super::TeamError;
 use super::Synchronizer;
 use crate::error::Result;
+use crate::team::TeamError;
 use crate::team::statistics::wait_time::WaitClock;
-use crate::team::threads::trace::{Event, TraceSink, discard_cpu_time};
+use crate::team::threads::trace::{Event, TraceSink, take_cpu_time};
+use crate::threading::MutexExt as _;
 
 /// Spin iterations at a barrier before the worker sleeps, about 20 µs.
 const BARRIER_SPINS: u32 = 10_000;
@@ -70,17 +71,13 @@ impl ThreadSync {
 
     /// Marks the team as failed, and wakes all waiting workers.
     pub(in super::super) fn fail(&self) {
-        self.state().has_failed = true;
+        self.state.lock_unpoisoned().has_failed = true;
         self.generation.fetch_add(1, Ordering::Release);
         self.changed.notify_all();
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn wait(&self, mut condition: impl FnMut(&mut State) -> bool) -> Result<(), TeamError> {
-        let mut state = self.state();
+        let mut state = self.state.lock_unpoisoned();
         loop {
             if state.has_failed {
                 return Err(TeamError::WorkerFailed);
@@ -102,18 +99,17 @@ impl ThreadBackend<'_> {
         }
     }
 
-    /// Called after a synchronization operation, to exclude its CPU time from the trace.
+    /// Called after a synchronization operation, to exclude its CPU time from the trace. With a
+    /// thousand threads on a few CPUs, that time exceeds the program's own.
     fn end_sync(&self) {
         if self.sink.is_some() {
-            discard_cpu_time();
+            take_cpu_time();
         }
     }
 
     pub(super) fn atomic_section<R>(&self, body: impl FnOnce() -> R) -> R {
-        let guard = self
-            .serialize_sections
-            .then(|| self.sync.section_lock.lock());
-        let _guard = guard.map(|guard| guard.unwrap_or_else(PoisonError::into_inner));
+        let lock = || self.sync.section_lock.lock_unpoisoned();
+        let _guard = self.serialize_sections.then(lock);
         body()
     }
 
@@ -131,7 +127,7 @@ impl Synchronizer for ThreadBackend<'_> {
         let sync = self.sync;
         let before = sync.generation.load(Ordering::Acquire);
         self.waits.start();
-        let mut state = sync.state();
+        let mut state = sync.state.lock_unpoisoned();
         state.contributions[self.worker] = bytes.to_vec();
         state.arrived += 1;
         if state.arrived == sync.workers {
@@ -149,7 +145,7 @@ impl Synchronizer for ThreadBackend<'_> {
         }
         sync.wait(|_| is_released())?;
         self.waits.stop();
-        let gathered = Arc::clone(&sync.state().gathered);
+        let gathered = Arc::clone(&sync.state.lock_unpoisoned().gathered);
         self.end_sync();
         Ok(gathered.to_vec())
     }
@@ -161,14 +157,14 @@ impl Synchronizer for ThreadBackend<'_> {
 
     fn unlock(&self, lock: u32) {
         self.trace(Event::Unlock(lock));
-        self.sync.state().locked.remove(&lock);
+        self.sync.state.lock_unpoisoned().locked.remove(&lock);
         self.sync.changed.notify_all();
         self.end_sync();
     }
 
     fn set_flag(&self, flag: u32, value: u64) -> Result<()> {
         self.trace(Event::SetFlag(flag, value));
-        let mut state = self.sync.state();
+        let mut state = self.sync.state.lock_unpoisoned();
         let current = state.flags.entry(flag).or_default();
         *current = value.max(*current);
         self.sync.changed.notify_all();
@@ -183,7 +179,7 @@ impl Synchronizer for ThreadBackend<'_> {
 
     fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
         self.trace(Event::FetchAdd(counter, value));
-        let mut state = self.sync.state();
+        let mut state = self.sync.state.lock_unpoisoned();
         let current = state.counters.entry(counter).or_default();
         Ok(std::mem::replace(current, current.wrapping_add(value)))
     }

@@ -195,8 +195,8 @@ impl<D: StateMachine> Monitor<D> {
             if !self.poller.sleep() {
                 return;
             }
-            // Wait for the lock, because its holder may be about to sleep in the belief that the
-            // poller is armed. A driving worker yields the lock to contenders.
+            // Block on the lock instead of only trying it: its holder may be about to sleep in the
+            // belief that the poller is still armed. A driving worker yields the lock on request.
             self.on_wakeup(self.take());
         }
     }
@@ -278,10 +278,8 @@ impl<D: StateMachine> Monitor<D> {
             std::hint::spin_loop();
             self.shared.try_lock().ok()
         });
-        let guard = match quick {
-            Some(guard) => guard,
-            None => self.shared.lock().unwrap_or_else(PoisonError::into_inner),
-        };
+        let block = || self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = quick.unwrap_or_else(block);
         self.contenders.fetch_sub(1, Ordering::Relaxed);
         guard.machine.mark_awake();
         guard
@@ -362,6 +360,6 @@ fn spin_until(spin: Duration, condition: impl Fn() -> bool) {
     }
 }
 
-/// Time does not pass under `loom`, so the caller's next check is the only one.
+/// Does not spin, because time does not pass under `loom`. The caller checks the condition once.
 #[cfg(loom)]
 fn spin_until(_spin: Duration, _condition: impl Fn() -> bool) {}

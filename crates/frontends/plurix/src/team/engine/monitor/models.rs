@@ -286,9 +286,9 @@ fn one_waits(transport: Transport, serve: Serve, script: Script) {
     station(transport, serve, |team, kernel| {
         let peer = peer(kernel, script);
         let responses = script.iter().filter(|act| **act == Some(Response));
-        (1..)
-            .zip(responses)
-            .for_each(|(count, _)| wait_for_responses(team, count));
+        for count in 1..=responses.count() as u32 {
+            wait_for_responses(team, count);
+        }
         peer.join().unwrap();
     });
 }
@@ -352,13 +352,9 @@ fn response_wakes_both_waiting_workers() {
 
 #[test]
 fn brief_lock_holder_loses_no_wakeup() {
-    check_model(
-        2,
-        "one waiter and a brief lock holder",
-        |transport, serve| {
-            one_waits_while(transport, serve, |team| team.with(|_| ()));
-        },
-    );
+    check_model(2, "a brief lock holder", |transport, serve| {
+        one_waits_while(transport, serve, |team| team.with(|_| ()));
+    });
 }
 
 #[test]
@@ -377,6 +373,12 @@ fn abort_wakes_waiting_worker() {
     check_model(3, "abort during a wait", abort_while_waiting);
 }
 
+/// Asserts that `loom` finds a deadlock in `model`.
+fn assert_deadlock(model: impl Fn() + Send + Sync + 'static) {
+    let message = failure_message(model);
+    assert!(message.starts_with("deadlock"), "{message}");
+}
+
 /// If the service thread does not wait for the lock, it sleeps while a worker assumes that the
 /// poller is armed.
 #[test]
@@ -391,19 +393,14 @@ fn service_that_only_tries_the_lock_deadlocks() {
         }
     };
     for transport in [Transport::Socket, Transport::SharedMemory] {
-        let failure_message =
-            failure_message(move || one_waits(transport, try_lock_service, &[Some(Response)]));
-        assert!(
-            failure_message.starts_with("deadlock"),
-            "{transport:?}: {failure_message}"
-        );
+        assert_deadlock(move || one_waits(transport, try_lock_service, &[Some(Response)]));
     }
 }
 
 /// Input that arrives while the lock is being released may be what a sleeping worker waits for.
 #[test]
 fn release_without_notifying_workers_deadlocks() {
-    let release_without_notify = |team: &Team| {
+    let silent_release = |team: &Team| {
         let mut guard = team.take();
         if !guard.has_driver {
             while !guard.machine.prepare_sleep(guard.sleepers > 0) {
@@ -413,16 +410,13 @@ fn release_without_notifying_workers_deadlocks() {
             team.arm_poller(&mut guard);
         }
     };
-    let failure_message = failure_message(move || {
-        one_waits_while(Transport::SharedMemory, Team::serve, release_without_notify)
-    });
-    assert!(failure_message.starts_with("deadlock"), "{failure_message}");
+    assert_deadlock(move || one_waits_while(Transport::SharedMemory, Team::serve, silent_release));
 }
 
 /// Messages may be deferred while workers compute, but not while a worker sleeps.
 #[test]
 fn deep_sleep_with_a_sleeping_worker_deadlocks() {
-    let release_with_deep_sleep = |team: &Team| {
+    let deep_release = |team: &Team| {
         let mut guard = team.take();
         if !guard.has_driver {
             while !guard.machine.prepare_sleep(false) {
@@ -431,12 +425,5 @@ fn deep_sleep_with_a_sleeping_worker_deadlocks() {
             team.arm_poller(&mut guard);
         }
     };
-    let failure_message = failure_message(move || {
-        one_waits_while(
-            Transport::SharedMemory,
-            Team::serve,
-            release_with_deep_sleep,
-        )
-    });
-    assert!(failure_message.starts_with("deadlock"), "{failure_message}");
+    assert_deadlock(move || one_waits_while(Transport::SharedMemory, Team::serve, deep_release));
 }

@@ -22,7 +22,7 @@ impl HostSharedSync<'_> {
         self.protocol.engine.with(|core| core.failure().is_some())
     }
 
-    /// Returns the failure of the team that canceled a wait.
+    /// Returns the team failure that canceled a wait in host-shared memory, as an error.
     fn failure(&self) -> Result<()> {
         Ok(self.protocol.engine.wait_for_worker(|_| Ok(Some(())))?)
     }
