@@ -3,7 +3,6 @@
 
 use std::path::Path;
 
-use plurix_apps::raytrace::scene::Camera;
 use plurix_apps::raytrace::{LoadError, RenderOptions, Scene, Tile, nff, obj, render_tile};
 
 use crate::Seeds;
@@ -46,18 +45,10 @@ fn check_result(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
 
 /// Checks that an accepted scene can be rendered.
 fn render(mut scene: Scene) {
-    let small = Camera {
-        width: IMAGE_SIDE,
-        height: IMAGE_SIDE,
-        ..*scene.camera()
-    };
-    scene.set_camera(small).expect("a smaller image is valid");
-    let tile = Tile {
-        x: 0,
-        y: 0,
-        width: IMAGE_SIDE,
-        height: IMAGE_SIDE,
-    };
+    scene
+        .set_resolution(IMAGE_SIDE, IMAGE_SIDE)
+        .expect("a smaller image is also valid");
+    let tile = Tile::new(0, 0, IMAGE_SIDE, IMAGE_SIDE);
     let pixels = render_tile(&scene.view(), tile, RenderOptions::default());
     let pixels = pixels.expect("the default options are in range");
     assert_eq!(pixels.len(), tile.pixels());

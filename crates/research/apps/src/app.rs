@@ -8,7 +8,7 @@
 //! ```
 
 use std::fmt::Display;
-use std::ops::RangeInclusive;
+use std::ops::{Deref, RangeInclusive};
 use std::path::PathBuf;
 
 use plurix::Station;
@@ -45,6 +45,10 @@ pub struct Progress {
 }
 
 impl Progress {
+    pub(crate) fn new(done: u64, total: u64, unit: &'static str) -> Self {
+        Self { done, total, unit }
+    }
+
     /// Returns whether all work is complete.
     #[must_use]
     pub fn is_finished(&self) -> bool {
@@ -55,7 +59,8 @@ impl Progress {
 /// The summary of a finished run.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct Report {
-    /// Named results and statistics, in display order.
+    /// Named results and statistics, in display order. The names are in snake case, because they
+    /// become JSON keys.
     pub facts: Vec<(String, serde_json::Value)>,
     /// Whether the result passed verification, or `None` if it was not verified.
     pub verified: Option<bool>,
@@ -64,6 +69,13 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns the value of the fact `name`, or null if the report has no such fact.
+    #[must_use]
+    pub fn fact(&self, name: &str) -> &serde_json::Value {
+        let fact = self.facts.iter().find(|(fact, _)| fact == name);
+        fact.map_or(&serde_json::Value::Null, |(_, value)| value)
+    }
+
     /// Creates a report that contains only the result of verification.
     pub(crate) fn new(verified: bool) -> Self {
         Self {
@@ -77,7 +89,7 @@ impl Report {
         Self::default().with("checksum", format!("{checksum:016x}"))
     }
 
-    /// Appends a named value.
+    /// Appends a fact. `name` must be in snake case.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl Into<serde_json::Value>) -> Self {
         self.facts.push((name.to_owned(), value.into()));
@@ -98,12 +110,21 @@ pub struct InvalidOption {
 }
 
 impl InvalidOption {
-    pub(crate) fn new(option: &'static str, value: impl Display, expected: impl Display) -> Self {
-        Self {
+    /// Returns an error for `value` unless it `is_valid`.
+    pub(crate) fn check(
+        is_valid: bool,
+        option: &'static str,
+        value: impl Display,
+        expected: impl Display,
+    ) -> Result<(), Self> {
+        if is_valid {
+            return Ok(());
+        }
+        Err(Self {
             option,
             value: value.to_string(),
             expected: expected.to_string(),
-        }
+        })
     }
 
     /// Returns an error if `value` is outside `range`.
@@ -112,11 +133,8 @@ impl InvalidOption {
         value: T,
         range: RangeInclusive<T>,
     ) -> Result<(), Self> {
-        if range.contains(&value) {
-            return Ok(());
-        }
-        let (min, max) = range.into_inner();
-        Err(Self::new(option, value, format_args!("{min} to {max}")))
+        let expected = format!("{} to {}", range.start(), range.end());
+        Self::check(range.contains(&value), option, value, expected)
     }
 }
 
@@ -135,11 +153,21 @@ impl<O: Validate> Validated<O> {
     pub fn new(options: O) -> Result<Self, InvalidOption> {
         options.validate().map(|()| Self(options))
     }
+}
 
-    /// Returns the validated options.
-    pub fn options(&self) -> &O {
+impl<O> Deref for Validated<O> {
+    type Target = O;
+
+    fn deref(&self) -> &O {
         &self.0
     }
+}
+
+/// Returns the options that the command line yields if none are given, so that each default is
+/// stated only once, in its `#[arg]` attribute.
+pub(crate) fn cli_defaults<T: clap::Args>() -> T {
+    let matches = T::augment_args(clap::Command::new("app")).get_matches_from(["app"]);
+    T::from_arg_matches(&matches).expect("every option has a default")
 }
 
 /// An error that stops an application.
@@ -172,21 +200,15 @@ pub enum AppError {
     /// An option has an invalid value.
     #[error(transparent)]
     Option(#[from] InvalidOption),
-    /// The heap contains a run with different input or options.
+    /// The heap contains a run of the named application with different input or options.
     #[error(
-        "the heap holds a run of {app} with different input or options; repeat the original \
+        "the heap holds a run of {0} with different input or options; repeat the original \
          command to resume it, or use a new directory"
     )]
-    RunMismatch {
-        /// The application's name.
-        app: &'static str,
-    },
-    /// The result was requested before the run finished.
-    #[error("{app} is not finished; wait until its tasks have completed")]
-    Unfinished {
-        /// The application's name.
-        app: &'static str,
-    },
+    RunMismatch(&'static str),
+    /// The result of the named application was requested before its run finished.
+    #[error("{0} is not finished; wait until its tasks have completed")]
+    Unfinished(&'static str),
 }
 
 impl AppError {

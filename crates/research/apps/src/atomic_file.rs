@@ -49,9 +49,7 @@ fn replace(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) ->
 
 /// Creates a temporary file in the same directory as `path`.
 fn temp_file_for(path: &Path) -> io::Result<NamedTempFile> {
-    let directory = path
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty());
+    let directory = path.parent().filter(|dir| *dir != Path::new(""));
     Builder::new()
         .permissions(Permissions::from_mode(MODE))
         .tempfile_in(directory.unwrap_or(Path::new(".")))
@@ -77,10 +75,8 @@ mod tests {
         check_writable(&in_directory("new")).unwrap();
         check_writable(Path::new("/dev/null")).unwrap();
         for invalid in [in_directory("missing/new"), directory.path().to_owned()] {
-            assert!(matches!(
-                check_writable(&invalid),
-                Err(AppError::File { .. })
-            ));
+            let checked = check_writable(&invalid);
+            assert!(matches!(checked, Err(AppError::File { .. })));
         }
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
     }

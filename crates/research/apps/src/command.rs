@@ -177,42 +177,30 @@ mod tests {
         app: AppCommand,
     }
 
+    fn parse(line: &str) -> Result<AppCommand, clap::Error> {
+        let words = ["plurix"].into_iter().chain(line.split_whitespace());
+        Ok(TestCli::try_parse_from(words)?.app)
+    }
+
     #[test]
     fn subcommands_are_valid_and_match_names() {
         let command = TestCli::command();
         command.clone().debug_assert();
-        let about = command.get_about().map(ToString::to_string);
-        assert_eq!(
-            about.as_deref(),
-            Some("A parser that embeds the applications")
-        );
-        let names: Vec<_> = command
-            .get_subcommands()
-            .map(|app| app.get_name())
-            .collect();
+        let about = command.get_about().unwrap().to_string();
+        assert_eq!(about, "A parser that embeds the applications");
+        let apps = || command.get_subcommands();
+        let names: Vec<_> = apps().map(|app| app.get_name()).collect();
         assert_eq!(names, AppCommand::NAMES);
-        assert!(
-            command
-                .get_subcommands()
-                .all(|app| app.get_after_help().is_some())
-        );
+        assert!(apps().all(|app| app.get_after_help().is_some()));
     }
 
     #[test]
     fn default_options_match_cli_defaults() {
-        let parse = |line: &str| {
-            let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            TestCli::try_parse_from(words).expect(line).app
-        };
+        let raytrace = raytrace::Options::new("x");
+        let wordcount = wordcount::Options::new(vec!["x".into()]);
         for (line, options) in [
-            (
-                "raytrace --out x",
-                AppCommand::Raytrace(raytrace::Options::new("x")),
-            ),
-            (
-                "wordcount x",
-                AppCommand::Wordcount(wordcount::Options::new(vec!["x".into()])),
-            ),
+            ("raytrace --out x", AppCommand::Raytrace(raytrace)),
+            ("wordcount x", AppCommand::Wordcount(wordcount)),
             ("bank", AppCommand::Bank(bank::Options::default())),
             ("jacobi", AppCommand::Jacobi(TeamAppArgs::default())),
             ("sor", AppCommand::Sor(TeamAppArgs::default())),
@@ -225,7 +213,7 @@ mod tests {
             ("barnes", AppCommand::Barnes(TeamAppArgs::default())),
             ("water", AppCommand::Water(TeamAppArgs::default())),
         ] {
-            assert_eq!(parse(line), options);
+            assert_eq!(parse(line).expect(line), options);
         }
     }
 
@@ -237,8 +225,7 @@ mod tests {
             ("bank --seconds 0.5", Some(Duration::from_millis(500))),
             ("bank --transfers 10", None),
         ] {
-            let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            let mut app = TestCli::try_parse_from(words).expect(line).app;
+            let mut app = parse(line).expect(line);
             app.set_default_duration(seconds);
             let AppCommand::Bank(options) = app else {
                 panic!("{line}")
@@ -246,8 +233,7 @@ mod tests {
             assert_eq!(options.seconds, expected, "{line}");
         }
         for line in ["bank --seconds 0", "bank --transfers 1 --seconds 2"] {
-            let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            assert!(TestCli::try_parse_from(words).is_err(), "{line}");
+            assert!(parse(line).is_err(), "{line}");
         }
     }
 
@@ -278,8 +264,7 @@ mod tests {
             "sort /nonexistent",
             "sort /dev/null --out /nonexistent/sorted",
         ] {
-            let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            let app = TestCli::try_parse_from(words).expect(line).app;
+            let app = parse(line).expect(line);
             let name = app.name();
             assert!(app.into_app(Placement::new(2)).is_err(), "{line}");
             assert!(line.starts_with(name));

@@ -56,6 +56,7 @@ pub mod jacobi;
 mod local;
 pub mod lu;
 pub mod matmul;
+pub mod particles;
 pub mod radix;
 pub mod raytrace;
 pub mod replay;

@@ -15,29 +15,10 @@ pub(crate) type Fingerprint = [u8; 32];
 /// Bytes that [`fill`] writes per transaction. Well below the maximum commit size.
 const FILL_CHUNK_BYTES: usize = 1 << 20;
 
-/// The record of a run, stored under a heap root.
-pub(crate) trait RunRecord: Plain {
-    /// The name of the root, which is also the application's name.
-    const NAME: &'static str;
-
-    /// Returns the fingerprint of the input that the run was started with.
-    fn fingerprint(&self) -> Fingerprint;
-}
-
-/// Returns the existing run record, or stores a new one built by `create`.
+/// Returns the run record under the heap root `name`, or stores a new one built by `create`.
 ///
 /// Fails with [`AppError::RunMismatch`] if the existing record has a different fingerprint.
-pub(crate) fn open<R: RunRecord>(
-    station: &mut Station,
-    fingerprint: Fingerprint,
-    create: impl FnMut(&mut Transaction<'_>) -> plurix::Result<R>,
-) -> Result<(Ptr<R>, R), AppError> {
-    open_named(station, R::NAME, fingerprint, R::fingerprint, create)
-}
-
-/// Like [`open`], for a record type that several applications share. `name` is the application's
-/// name.
-pub(crate) fn open_named<R: Plain>(
+pub(crate) fn open<R: Plain>(
     station: &mut Station,
     name: &'static str,
     fingerprint: Fingerprint,
@@ -55,14 +36,14 @@ pub(crate) fn open_named<R: Plain>(
         Ok((ptr, run))
     })?;
     if fingerprint_of(&run) != fingerprint {
-        return Err(AppError::RunMismatch { app: name });
+        return Err(AppError::RunMismatch(name));
     }
     Ok((ptr, run))
 }
 
-/// Reads the existing run record.
-pub(crate) fn find<R: RunRecord>(tx: &Transaction<'_>) -> plurix::Result<R> {
-    Ok(*tx.get(tx.root::<R>(R::NAME)?)?)
+/// Reads the run record under the heap root `name`.
+pub(crate) fn find<R: Plain>(tx: &Transaction<'_>, name: &str) -> plurix::Result<R> {
+    Ok(*tx.get(tx.root::<R>(name)?)?)
 }
 
 /// Copies `values` into `slice`, which must have the same length, using as many transactions as
@@ -114,9 +95,8 @@ pub fn fingerprint<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Fingerprin
 pub(crate) fn element<T: Plain>(slice: Ptr<[T]>, index: usize) -> plurix::Result<Ptr<T>> {
     let length = size_of::<T>() as u64;
     slice.get(index).ok_or_else(|| {
-        let offset = slice
-            .offset()
-            .saturating_add((index as u64).saturating_mul(length));
+        let skipped = (index as u64).saturating_mul(length);
+        let offset = slice.offset().saturating_add(skipped);
         ErrorKind::OutOfBounds { offset, length }.into()
     })
 }

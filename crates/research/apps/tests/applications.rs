@@ -55,19 +55,13 @@ fn run_with_failure(app: &mut dyn App, stations: usize) -> Report {
 /// report must pass verification and `check`.
 fn run_all_configurations<A: App>(make: impl Fn() -> A, mut check: impl FnMut(&Report)) {
     for (stations, fails) in (1..=3).flat_map(|stations| [(stations, false), (stations, true)]) {
-        let run = if fails {
-            run_with_failure
-        } else {
-            run_without_failure
+        let report = match fails {
+            true => run_with_failure(&mut make(), stations),
+            false => run_local(&mut make(), stations).unwrap(),
         };
-        let report = run(&mut make(), stations);
         assert_ne!(report.verified, Some(false), "{report:?}");
         check(&report);
     }
-}
-
-fn run_without_failure(app: &mut dyn App, stations: usize) -> Report {
-    run_local(app, stations).unwrap()
 }
 
 /// Waits until 1 / `divisor` of the work is done.
@@ -79,13 +73,6 @@ fn wait_for(app: &mut dyn App, coordinator: &mut Station, divisor: u64) {
         }
         thread::sleep(Duration::from_millis(1));
     }
-}
-
-fn fact(report: &Report, name: &str) -> serde_json::Value {
-    let fact = report.facts.iter().find(|(fact, _)| fact == name);
-    fact.unwrap_or_else(|| panic!("no {name} in {report:?}"))
-        .1
-        .clone()
 }
 
 fn raytracer(out: PathBuf) -> Raytrace {
@@ -107,7 +94,7 @@ fn image_is_independent_of_stations_and_failures() {
     run_all_configurations(
         || raytracer(out.clone()),
         |report| {
-            assert_eq!(fact(report, "pixels"), 200 * 150);
+            assert_eq!(*report.fact("pixels"), 200 * 150);
             files.push(std::fs::read(&out).unwrap());
         },
     );
@@ -126,8 +113,8 @@ fn bank_preserves_total_balance() {
     run_all_configurations(
         || BankApp::new(options.clone()).unwrap(),
         |report| {
-            assert_eq!(fact(report, "transfers"), 5 * 1500);
-            assert_eq!(fact(report, "sum"), 20 * 1000);
+            assert_eq!(*report.fact("transfers"), 5 * 1500);
+            assert_eq!(*report.fact("sum"), 20 * 1000);
         },
     );
 }
@@ -140,8 +127,8 @@ fn time_limited_bank_terminates() {
     };
     let report = run_local(&mut BankApp::new(options).unwrap(), 2).unwrap();
     assert_ne!(report.verified, Some(false), "{report:?}");
-    assert!(fact(&report, "transfers").as_u64() > Some(0));
-    assert_eq!(fact(&report, "sum"), 1000 * 1000);
+    assert!(report.fact("transfers").as_u64() > Some(0));
+    assert_eq!(*report.fact("sum"), 1000 * 1000);
 }
 
 /// Runs the reference shell pipeline on `files`. Returns `None` if a tool is missing.
@@ -197,10 +184,7 @@ fn word_count_matches_shell_pipeline() {
     );
     assert!(outputs.iter().all(|result| *result == outputs[0]));
     if let Some(expected) = pipeline(&files) {
-        assert!(
-            outputs[0] == expected,
-            "output differs from the shell pipeline"
-        );
+        assert!(outputs[0] == expected, "differs from the shell pipeline");
     }
 }
 
@@ -216,10 +200,8 @@ fn same_run_resumes_and_different_run_is_rejected() {
         assert!(station.run_next_task().unwrap());
     }
     let mut successor = raytracer(out.clone());
-    assert!(matches!(
-        successor.finish(station),
-        Err(AppError::Unfinished { .. })
-    ));
+    let early = successor.finish(station);
+    assert!(matches!(early, Err(AppError::Unfinished(_))));
     successor.setup(station).unwrap();
     assert_eq!(successor.progress(station).unwrap().done, 10);
     station.wait_all().unwrap();
@@ -231,5 +213,5 @@ fn same_run_resumes_and_different_run_is_rejected() {
         ..raytrace::Options::new(out)
     };
     let other = Raytrace::new(options).unwrap().setup(station);
-    assert!(matches!(other, Err(AppError::RunMismatch { .. })));
+    assert!(matches!(other, Err(AppError::RunMismatch(_))));
 }

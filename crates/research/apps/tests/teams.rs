@@ -36,9 +36,9 @@ fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand
             ..arguments(workers)
         };
         let report = run(stations, app(arguments));
-        let actual = fact(&report, "checksum");
-        assert_eq!(actual, *checksum, "{stations} x {workers}, {model}");
-        assert_eq!(fact(&report, "workers"), stations * u32::from(workers));
+        let actual = report.fact("checksum");
+        assert_eq!(actual, checksum, "{stations} x {workers}, {model}");
+        assert_eq!(*report.fact("workers"), stations * u32::from(workers));
         assert_eq!(report.verified, Some(true), "{report:?}");
     }
 }
@@ -51,7 +51,7 @@ where
 {
     let reference = Validated::new(program).unwrap();
     let expected = reference.report(&reference.serial());
-    check(&fact(&expected, "checksum"), |team| {
+    check(expected.fact("checksum"), |team| {
         app(TeamAppArgs { program, team })
     });
 }
@@ -66,12 +66,6 @@ fn arguments(workers: u16) -> TeamArguments {
         workers,
         ..TeamArguments::default()
     }
-}
-
-fn fact(report: &Report, name: &str) -> serde_json::Value {
-    let fact = report.facts.iter().find(|(fact, _)| fact == name);
-    let fact = fact.unwrap_or_else(|| panic!("no {name} in {report:?}"));
-    fact.1.clone()
 }
 
 #[test]
@@ -172,7 +166,7 @@ fn team_image_matches_task_based_image() {
             ..raytrace::Options::new(&out)
         };
         let report = run(2, AppCommand::Raytrace(options));
-        (fact(&report, "sha256"), std::fs::read(out).unwrap())
+        (report.fact("sha256").clone(), std::fs::read(out).unwrap())
     };
     let expected = render("tasks", None);
     for model in Consistency::ALL {
@@ -190,8 +184,7 @@ fn missing_sort_input_is_generated() {
     };
     let reports = [1, 2].map(|stations| run(stations, AppCommand::Sort(options())));
     assert!(reports.iter().all(|report| report.verified == Some(true)));
-    let [first, again] = reports.map(|report| fact(&report, "checksum"));
-    assert_eq!(first, again);
+    assert_eq!(reports[0].fact("checksum"), reports[1].fact("checksum"));
 }
 
 #[test]
@@ -206,12 +199,7 @@ fn no_verify_skips_serial_run() {
     };
     let report = run(1, AppCommand::Jacobi(TeamAppArgs { program, team }));
     assert_eq!(report.verified, None);
-    assert!(
-        report
-            .facts
-            .iter()
-            .all(|(name, _)| name != "serial seconds")
-    );
+    assert!(report.fact("serial_seconds").is_null());
 }
 
 #[test]

@@ -20,9 +20,11 @@ use plurix::{Ptr, Result, Station, Transaction, plain};
 use zerocopy::IntoBytes;
 
 use super::{Bank, BankOptions};
-use crate::app::{App, AppError, Progress, Report};
-use crate::run_record::{self, Fingerprint, RunRecord};
+use crate::app::{App, AppError, Progress, Report, cli_defaults};
+use crate::run_record::{self, Fingerprint, element};
 
+/// The name of the heap root that records a run.
+const ROOT: &str = "bank";
 /// Number of transfers between two audits by a client.
 const AUDIT_INTERVAL: u64 = 1000;
 
@@ -56,13 +58,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self {
-            accounts: 1000,
-            clients: 8,
-            transfers: None,
-            seconds: None,
-            amount_max: 100,
-        }
+        cli_defaults()
     }
 }
 
@@ -77,25 +73,20 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The termination condition of a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StopAfter {
-    /// Each client stops after this many transfers.
-    Transfers(u64),
-    /// All clients stop after this time.
-    Elapsed(Duration),
-}
-
 /// The `bank` application.
 #[derive(Debug)]
 pub struct BankApp {
     bank: Bank,
     clients: u64,
-    stop_after: StopAfter,
+    /// Number of transfers per client, or `u64::MAX` for a time-limited run.
+    transfers: u64,
+    /// The time after which all clients stop, if the run is time-limited.
+    duration: Option<Duration>,
     /// When this coordinator first polled the run after setup.
     started: Option<Instant>,
-    /// Number of audits by the coordinator. `failed_audits` counts those that found a wrong total.
+    /// Number of audits by the coordinator.
     audits: u64,
+    /// Number of the coordinator's audits that found a wrong total.
     failed_audits: u64,
 }
 
@@ -114,14 +105,6 @@ struct Ledger {
     clients: Ptr<[ClientState]>,
     /// 1 once the accounts are initialized and the client tasks are spawned.
     is_open: u64,
-}
-
-impl RunRecord for Ledger {
-    const NAME: &'static str = "bank";
-
-    fn fingerprint(&self) -> Fingerprint {
-        self.fingerprint
-    }
 }
 
 /// An account, padded to a full cache line.
@@ -173,15 +156,12 @@ impl Task for ClientTask {
     const STATION_FAILURES_MAX: u16 = 1000;
 
     fn run(mut work: TaskContext<'_, Self>, args: ClientArgs) -> Result<Done<Self>> {
-        let (ledger, bank, client) = work.transaction(|tx| {
+        let (ledger, bank) = work.transaction(|tx| {
             let ledger = *tx.get(args.ledger)?;
             let bank = Bank::new(ledger.options).map_err(|error| tx.abort(error))?;
-            Ok((
-                ledger,
-                bank,
-                run_record::element(ledger.clients, args.number as usize)?,
-            ))
+            Ok((ledger, bank))
         })?;
+        let client = element(ledger.clients, args.number as usize)?;
         let (mut sequence, mut audits) = (work.transaction(|tx| Ok(tx.get(client)?.sequence))?, 0);
         let mut restarts = 0;
         while sequence < ledger.transfers {
@@ -221,15 +201,15 @@ fn transfer(
     if ledger.is_timed != 0 && *tx.get(ledger.closed)? != 0 {
         return Ok(None);
     }
-    let client = run_record::element(ledger.clients, number as usize)?;
+    let client = element(ledger.clients, number as usize)?;
     let sequence = tx.get(client)?.sequence;
     if sequence == ledger.transfers {
         return Ok(Some(sequence));
     }
     let transfer = bank.transfer(number, sequence);
     let [from, to] = tx.get_many_mut([
-        run_record::element(ledger.accounts, transfer.from as usize)?,
-        run_record::element(ledger.accounts, transfer.to as usize)?,
+        element(ledger.accounts, transfer.from as usize)?,
+        element(ledger.accounts, transfer.to as usize)?,
     ])?;
     let balances = transfer.apply(from.balance, to.balance);
     if let Some((from_after, to_after)) = balances {
@@ -243,11 +223,8 @@ fn transfer(
 
 /// Sums all balances at the transaction's snapshot.
 fn sum(tx: &Transaction<'_>, ledger: &Ledger) -> Result<u128> {
-    let accounts = tx.get(ledger.accounts)?;
-    Ok(accounts
-        .iter()
-        .map(|account| u128::from(account.balance))
-        .sum())
+    let accounts = tx.get(ledger.accounts)?.iter();
+    Ok(accounts.map(|account| u128::from(account.balance)).sum())
 }
 
 /// Aborts the transaction if the balances do not sum to the initial total.
@@ -256,15 +233,14 @@ fn audit(tx: &Transaction<'_>, ledger: &Ledger, bank: &Bank) -> Result<()> {
     if actual == u128::from(total) {
         return Ok(());
     }
-    Err(tx.abort(format!(
-        "audit failed: the balances sum to {actual}, expected {total}"
-    )))
+    let message = format!("audit failed: the balances sum to {actual}, expected {total}");
+    Err(tx.abort(message))
 }
 
 /// Stops a time-limited run, even if its time has not expired.
 pub fn close(station: &mut Station) -> Result<()> {
     station.transaction(|tx| {
-        let closed = run_record::find::<Ledger>(tx)?.closed;
+        let closed = run_record::find::<Ledger>(tx, ROOT)?.closed;
         if *tx.get(closed)? == 0 {
             tx.set(closed, 1)?;
         }
@@ -275,82 +251,28 @@ pub fn close(station: &mut Station) -> Result<()> {
 impl BankApp {
     /// Validates `options` and creates the application.
     pub fn new(options: Options) -> Result<Self, AppError> {
-        let Options {
-            accounts,
-            clients,
-            transfers,
-            seconds,
-            amount_max,
-        } = options;
         let params = BankOptions {
-            accounts,
-            max_amount: amount_max,
+            accounts: options.accounts,
+            max_amount: options.amount_max,
             ..BankOptions::default()
         };
         Ok(Self {
             bank: Bank::new(params)?,
-            clients,
-            stop_after: match seconds {
-                Some(time) => StopAfter::Elapsed(time),
-                None => StopAfter::Transfers(transfers.unwrap_or(DEFAULT_TRANSFERS)),
+            clients: options.clients,
+            transfers: match options.seconds {
+                Some(_) => u64::MAX,
+                None => options.transfers.unwrap_or(DEFAULT_TRANSFERS),
             },
+            duration: options.seconds,
             started: None,
             audits: 0,
             failed_audits: 0,
         })
     }
 
-    fn fingerprint(&self) -> Fingerprint {
-        let counts = [self.clients, self.max_transfers(), self.is_timed()];
-        run_record::fingerprint([self.bank.options().as_bytes(), counts.as_bytes()])
-    }
-
-    /// Returns the maximum number of transfers per client.
-    fn max_transfers(&self) -> u64 {
-        match self.stop_after {
-            StopAfter::Transfers(count) => count,
-            StopAfter::Elapsed(_) => u64::MAX,
-        }
-    }
-
-    /// Returns the value of [`Ledger::is_timed`]. The duration itself is not part of the run's
-    /// fingerprint.
-    fn is_timed(&self) -> u64 {
-        u64::from(matches!(self.stop_after, StopAfter::Elapsed(_)))
-    }
-
-    /// Closes the bank once `duration` has elapsed.
-    fn close_if_expired(
-        &mut self,
-        station: &mut Station,
-        duration: Duration,
-    ) -> Result<(), AppError> {
-        if self.started.get_or_insert_with(Instant::now).elapsed() < duration {
-            return Ok(());
-        }
-        Ok(close(station)?)
-    }
-
-    /// Returns the progress after `done` transfers, in transfers or, for a time-limited run, in
-    /// seconds.
-    fn progress_at(&self, done: u64, is_done: bool) -> Progress {
-        let (done, total, unit) = match self.stop_after {
-            StopAfter::Transfers(count) => (done, self.clients.saturating_mul(count), "transfers"),
-            StopAfter::Elapsed(duration) => {
-                let total = duration.as_secs_f64().ceil() as u64;
-                let elapsed = self
-                    .started
-                    .map_or(0, |started| started.elapsed().as_secs());
-                // The run is not finished until every client has completed its last transfer.
-                let done = if is_done {
-                    total
-                } else {
-                    elapsed.min(total - 1)
-                };
-                (done, total, "seconds")
-            }
-        };
-        Progress { done, total, unit }
+    /// Returns the total number of transfers in a run that is not time-limited.
+    fn expected_transfers(&self) -> u64 {
+        self.clients.saturating_mul(self.transfers)
     }
 
     /// Records the result of an audit by the coordinator.
@@ -362,17 +284,21 @@ impl BankApp {
 
 impl App for BankApp {
     fn root(&self) -> &'static str {
-        Ledger::NAME
+        ROOT
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
-        let (params, fingerprint) = (*self.bank.options(), self.fingerprint());
-        let (ptr, ledger) = run_record::open(station, fingerprint, |tx| {
+        let (params, is_timed) = (self.bank.0, u64::from(self.duration.is_some()));
+        // The duration is not part of the fingerprint, so a run can resume with a different one.
+        let counts = [self.clients, self.transfers, is_timed];
+        let fingerprint = run_record::fingerprint([params.as_bytes(), counts.as_bytes()]);
+        let stored = |ledger: &Ledger| ledger.fingerprint;
+        let (ptr, ledger) = run_record::open(station, ROOT, fingerprint, stored, |tx| {
             Ok(Ledger {
                 fingerprint,
                 options: params,
-                transfers: self.max_transfers(),
-                is_timed: self.is_timed(),
+                transfers: self.transfers,
+                is_timed,
                 closed: tx.alloc(0)?,
                 accounts: tx.alloc_slice(params.accounts as usize)?,
                 clients: tx.alloc_slice(self.clients as usize)?,
@@ -386,59 +312,61 @@ impl App for BankApp {
             balance: params.initial_balance,
             reserved: [0; 7],
         };
-        run_record::fill(
-            station,
-            ledger.accounts,
-            &vec![account; params.accounts as usize],
-        )?;
+        let accounts = vec![account; params.accounts as usize];
+        run_record::fill(station, ledger.accounts, &accounts)?;
         Ok(station.transaction(|tx| spawn_clients(tx, ptr, self.clients))?)
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
         run_record::check_failures(station)?;
-        if let StopAfter::Elapsed(duration) = self.stop_after {
-            self.close_if_expired(station, duration)?;
+        let started = *self.started.get_or_insert_with(Instant::now);
+        let is_expired = |limit| started.elapsed() >= limit;
+        if self.duration.is_some_and(is_expired) {
+            close(station)?;
         }
         let (done, is_done, sum) = station.transaction(|tx| {
-            let ledger = run_record::find::<Ledger>(tx)?;
+            let ledger = run_record::find::<Ledger>(tx, ROOT)?;
             let clients = tx.get(ledger.clients)?;
             let done = clients.iter().map(|client| client.sequence).sum();
             let is_done = clients.iter().all(|client| client.is_done != 0);
             Ok((done, is_done, sum(tx, &ledger)?))
         })?;
         self.record_audit(sum);
-        Ok(self.progress_at(done, is_done))
+        let Some(duration) = self.duration else {
+            return Ok(Progress::new(done, self.expected_transfers(), "transfers"));
+        };
+        let total = duration.as_secs_f64().ceil() as u64;
+        // The run is not finished until every client has completed its last transfer.
+        let elapsed = started.elapsed().as_secs().min(total - 1);
+        let done = if is_done { total } else { elapsed };
+        Ok(Progress::new(done, total, "seconds"))
     }
 
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         station.latest()?;
         let (clients, sum) = station.transaction(|tx| {
-            let ledger = run_record::find::<Ledger>(tx)?;
+            let ledger = run_record::find::<Ledger>(tx, ROOT)?;
             Ok((tx.get(ledger.clients)?.to_vec(), sum(tx, &ledger)?))
         })?;
         self.record_audit(sum);
         let total = |count: fn(&ClientState) -> u64| clients.iter().map(count).sum::<u64>();
         let transfers = total(|client| client.sequence);
-        let (is_complete, expected) = match self.stop_after {
-            StopAfter::Transfers(_) => {
-                let expected = self.progress_at(transfers, true).total;
-                (transfers == expected, Some(expected))
-            }
-            StopAfter::Elapsed(_) => (clients.iter().all(|client| client.is_done != 0), None),
+        let is_complete = match self.duration {
+            None => transfers == self.expected_transfers(),
+            Some(_) => clients.iter().all(|client| client.is_done != 0),
         };
-        let report = Report::new(self.failed_audits == 0 && is_complete);
-        let report = report.with("transfers", transfers);
-        let report = match expected {
-            Some(expected) => report.with("expected transfers", expected),
-            None => report,
-        };
+        let is_correct = self.failed_audits == 0 && is_complete;
+        let mut report = Report::new(is_correct).with("transfers", transfers);
+        if self.duration.is_none() {
+            report = report.with("expected_transfers", self.expected_transfers());
+        }
         Ok(report
-            .with("rejected transfers", total(|client| client.rejected))
+            .with("rejected_transfers", total(|client| client.rejected))
             .with("conflicts", total(|client| client.restarts))
             .with("audits", self.audits + total(|client| client.audits))
-            .with("accounts", self.bank.options().accounts)
+            .with("accounts", self.bank.0.accounts)
             .with("sum", u64::try_from(sum).unwrap_or(u64::MAX))
-            .with("expected sum", self.bank.total()))
+            .with("expected_sum", self.bank.total()))
     }
 }
 

@@ -21,15 +21,15 @@ pub use splitmix::SplitMix64;
 /// The parameters of a bank.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
-pub struct BankOptions {
+struct BankOptions {
     /// Number of accounts, at least 2. Fewer accounts cause more conflicts.
-    pub accounts: u64,
+    accounts: u64,
     /// Initial balance of each account.
-    pub initial_balance: u64,
+    initial_balance: u64,
     /// Maximum amount of one transfer, at least 1.
-    pub max_amount: u64,
+    max_amount: u64,
     /// Random seed for the transfers.
-    pub seed: u64,
+    seed: u64,
 }
 
 impl Default for BankOptions {
@@ -45,43 +45,35 @@ impl Default for BankOptions {
 
 /// A transfer between two accounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Transfer {
+struct Transfer {
     /// Index of the debited account.
-    pub from: u64,
+    from: u64,
     /// Index of the credited account. Never equal to `from`.
-    pub to: u64,
+    to: u64,
     /// The amount, at least 1.
-    pub amount: u64,
+    amount: u64,
 }
 
 /// A bank with validated parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bank(BankOptions);
+struct Bank(BankOptions);
 
 impl Bank {
     /// Validates `options`.
-    pub fn new(options: BankOptions) -> Result<Self, InvalidOption> {
+    fn new(options: BankOptions) -> Result<Self, InvalidOption> {
         let (accounts, balance) = (options.accounts, options.initial_balance);
         InvalidOption::check_range("--accounts", accounts, 2..=u64::MAX / balance.max(1))?;
         InvalidOption::check_range("--amount-max", options.max_amount, 1..=u64::MAX)?;
         Ok(Self(options))
     }
 
-    /// Returns the bank's parameters.
-    #[must_use]
-    pub fn options(&self) -> &BankOptions {
-        &self.0
-    }
-
     /// Returns the sum of all balances, which is invariant.
-    #[must_use]
-    pub fn total(&self) -> u64 {
+    fn total(&self) -> u64 {
         self.0.accounts * self.0.initial_balance
     }
 
     /// Returns transfer number `sequence` of `client`. Does not depend on any other transfer.
-    #[must_use]
-    pub fn transfer(&self, client: u64, sequence: u64) -> Transfer {
+    fn transfer(&self, client: u64, sequence: u64) -> Transfer {
         let mut generator = SplitMix64::new(self.0.seed);
         for word in [client, sequence] {
             generator = SplitMix64::new(generator.next_u64() ^ word);
@@ -104,13 +96,13 @@ impl Transfer {
     /// # Panics
     /// If the balance of `to` overflows. The total of a [`Bank`] fits in 64 bits, so this indicates
     /// corrupt balances.
-    #[must_use]
-    pub fn apply(&self, from_balance: u64, to_balance: u64) -> Option<(u64, u64)> {
+    fn apply(&self, from_balance: u64, to_balance: u64) -> Option<(u64, u64)> {
         let from_after = from_balance.checked_sub(self.amount)?;
-        let to_after = to_balance
-            .checked_add(self.amount)
-            .expect("balance exceeds the bank's total");
-        Some((from_after, to_after))
+        let to_after = to_balance.checked_add(self.amount);
+        Some((
+            from_after,
+            to_after.expect("balance exceeds the bank's total"),
+        ))
     }
 }
 
@@ -122,31 +114,17 @@ mod tests {
 
     #[test]
     fn invalid_options_are_rejected() {
-        let valid = BankOptions::default();
-        for (options, expected) in [
-            (
-                BankOptions {
-                    accounts: 1,
-                    ..valid
-                },
-                "--accounts",
-            ),
-            (
-                BankOptions {
-                    max_amount: 0,
-                    ..valid
-                },
-                "--amount-max",
-            ),
-            (
-                BankOptions {
-                    accounts: u64::MAX,
-                    initial_balance: 2,
-                    ..valid
-                },
-                "--accounts",
-            ),
+        for (accounts, max_amount, expected) in [
+            (1, 100, "--accounts"),
+            (1000, 0, "--amount-max"),
+            (u64::MAX, 100, "--accounts"),
         ] {
+            let options = BankOptions {
+                accounts,
+                initial_balance: 2,
+                max_amount,
+                seed: 1,
+            };
             assert_eq!(Bank::new(options).unwrap_err().option, expected);
         }
     }

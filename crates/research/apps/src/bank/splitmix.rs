@@ -6,30 +6,38 @@ const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// SplitMix64 (Steele, Lea, Flood: *Fast splittable pseudorandom number generators*, OOPSLA 2014).
 #[derive(Debug, Clone)]
-pub struct SplitMix64 {
-    state: u64,
-}
+pub struct SplitMix64(u64);
 
 impl SplitMix64 {
     /// Creates a generator from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self { state: seed }
+        Self(seed)
     }
 
     /// Returns the generator advanced by `count` outputs, in constant time.
     #[must_use]
     pub fn skip(self, count: u64) -> Self {
-        Self::new(self.state.wrapping_add(GOLDEN_GAMMA.wrapping_mul(count)))
+        Self::new(self.0.wrapping_add(GOLDEN_GAMMA.wrapping_mul(count)))
     }
 
     /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(GOLDEN_GAMMA);
-        let mut z = self.state;
+        self.0 = self.0.wrapping_add(GOLDEN_GAMMA);
+        let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
+    }
+
+    /// Returns a uniformly distributed number in [0, 1).
+    pub(crate) fn next_fraction(&mut self) -> f64 {
+        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
+    }
+
+    /// Returns a uniformly distributed number in [-1, 1).
+    pub(crate) fn next_signed(&mut self) -> f64 {
+        2.0 * self.next_fraction() - 1.0
     }
 
     /// Returns a number below `bound`, using the multiply-shift method (Lemire 2019). Omits the

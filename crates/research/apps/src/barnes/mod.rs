@@ -14,21 +14,20 @@
 //! SPLASH-2.
 //!
 //! The tree depends only on the bodies, so the result is bit-identical for any number of workers.
-//! [`octree`] implements the tree and [`plummer`] generates the initial conditions.
+//! `octree` implements the tree and `plummer` generates the initial conditions.
 
-pub mod octree;
-pub mod plummer;
+mod octree;
+mod plummer;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
-use crate::team::{Checksum, SyntheticProgram};
-
-pub use team::Arrays;
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::particles::Outcome;
+use crate::team::SyntheticProgram;
 
 /// A three-dimensional position or direction.
-pub type Vector = [f64; 3];
+type Vector = [f64; 3];
 
 /// Options of the `barnes` application.
 #[plain]
@@ -40,23 +39,19 @@ pub type Vector = [f64; 3];
 The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct BarnesOptions {
     /// Number of bodies
-    #[arg(long, value_name = "N", default_value_t = Self::default().bodies)]
+    #[arg(long, value_name = "N", default_value_t = 16384)]
     pub bodies: u64,
     /// Number of time steps
-    #[arg(long, value_name = "N", default_value_t = Self::default().steps)]
+    #[arg(long, value_name = "N", default_value_t = 4)]
     pub steps: u64,
     /// Random seed for the initial conditions
-    #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Default for BarnesOptions {
     fn default() -> Self {
-        Self {
-            bodies: 16384,
-            steps: 4,
-            seed: 1,
-        }
+        cli_defaults()
     }
 }
 
@@ -69,42 +64,13 @@ impl Validate for BarnesOptions {
     }
 }
 
-/// The result of a run, or one worker's contribution to it.
-#[plain]
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Outcome {
-    /// Checksum of the final positions.
-    pub checksum: u64,
-    /// Total kinetic energy in units of 2⁻⁴⁰. Fixed point makes the sum independent of the order of
-    /// addition.
-    pub energy: u64,
-}
-
 /// Fixed-point scale factor of [`Outcome::energy`].
 const ENERGY_SCALE: f64 = (1_u64 << 40) as f64;
 
-impl Outcome {
-    /// Combines the results for two disjoint sets of bodies.
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
-        Self {
-            checksum: Checksum::sum(self.checksum, other.checksum),
-            energy: self.energy + other.energy,
-        }
-    }
-}
-
 impl Barnes {
     /// Returns the number of bodies.
-    #[must_use]
-    pub fn bodies(&self) -> usize {
-        self.options().bodies as usize
-    }
-
-    /// Returns the mass of each body.
-    #[must_use]
-    pub fn mass(&self) -> f64 {
-        1.0 / self.bodies() as f64
+    fn bodies(&self) -> usize {
+        self.bodies as usize
     }
 }
 
@@ -113,12 +79,12 @@ impl SyntheticProgram for Barnes {
 
     /// One phase for initialization, two per time step, and one to compute the result.
     fn phases(&self) -> u64 {
-        2 * self.options().steps + 2
+        2 * self.steps + 2
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
         Report::with_checksum(outcome.checksum)
-            .with("kinetic energy", outcome.energy as f64 / ENERGY_SCALE)
+            .with("kinetic_energy", outcome.energy as f64 / ENERGY_SCALE)
     }
 }
 
@@ -127,34 +93,30 @@ mod tests {
     use super::*;
     use crate::team::app::tests::{check_rejected, check_threads};
 
+    fn options(bodies: u64, steps: u64, seed: u64) -> BarnesOptions {
+        BarnesOptions {
+            bodies,
+            steps,
+            seed,
+        }
+    }
+
     #[test]
     fn zero_bodies_are_rejected() {
-        let valid = BarnesOptions::default();
-        check_rejected(BarnesOptions { bodies: 0, ..valid }, "--bodies", 0);
+        check_rejected(options(0, 1, 1), "--bodies", 0);
     }
 
     #[test]
     fn result_is_independent_of_thread_count() {
         for (bodies, steps) in [(1, 2), (2, 3), (50, 0), (700, 3)] {
-            check_threads(BarnesOptions {
-                bodies,
-                steps,
-                seed: 2,
-            });
+            check_threads(options(bodies, steps, 2));
         }
     }
 
     #[test]
     fn cluster_stays_in_virial_equilibrium() {
-        let run = |steps| {
-            let options = BarnesOptions {
-                bodies: 3000,
-                steps,
-                seed: 4,
-            };
-            Barnes::new(options).unwrap().serial().energy as f64 / ENERGY_SCALE
-        };
-        let (first, later) = (run(0), run(20));
+        let run = |steps| Barnes::new(options(3000, steps, 4)).unwrap().serial();
+        let [first, later] = [0, 20].map(|steps| run(steps).energy as f64 / ENERGY_SCALE);
         // By the virial theorem, the kinetic energy is 1/4 in these units.
         assert!((first - 0.25).abs() < 0.02, "{first}");
         assert!((later - first).abs() < 0.02, "{first}, {later}");

@@ -23,12 +23,12 @@ const LEVELS: u32 = 21;
 /// Number of leading bits of a Morton code that select one of the [`CELLS`].
 const CELL_BITS: u32 = 9;
 /// Number of cells, which are the cubes whose subtrees are built independently.
-pub const CELLS: usize = 1 << CELL_BITS;
+pub(crate) const CELLS: usize = 1 << CELL_BITS;
 
-/// An octree node: a body, or a cube that aggregates its contents.
+/// An octree node: either a body, or a cube with the total mass of the bodies inside it.
 #[plain]
 #[derive(Debug, Default, PartialEq)]
-pub struct Node {
+pub(crate) struct Node {
     /// The center of mass.
     pub position: Vector,
     /// The total mass.
@@ -42,9 +42,20 @@ pub struct Node {
     pub cell: u32,
 }
 
+impl Node {
+    /// Creates the leaf for a body.
+    pub(crate) fn body(position: Vector, mass: f64) -> Self {
+        Self {
+            position,
+            mass,
+            ..Self::default()
+        }
+    }
+}
+
 /// A leaf to insert into a tree.
 #[derive(Debug, Clone, Copy)]
-pub struct Item {
+pub(crate) struct Item {
     /// The Morton code of the leaf's position.
     pub code: u64,
     /// The node to insert.
@@ -53,14 +64,14 @@ pub struct Item {
 
 /// A cube centered on the origin that encloses all bodies.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct BoundingCube {
+pub(crate) struct BoundingCube {
     /// Half the side length, a power of two.
     pub half_side: f64,
 }
 
 impl BoundingCube {
     /// Returns the smallest bounding cube that contains `positions`.
-    pub fn enclosing<'a>(positions: impl IntoIterator<Item = &'a Vector>) -> Self {
+    pub(crate) fn enclosing<'a>(positions: impl IntoIterator<Item = &'a Vector>) -> Self {
         let coordinates = positions.into_iter().flatten();
         let largest = coordinates.fold(0.0_f64, |largest, component| largest.max(component.abs()));
         let mut half_side = 1.0;
@@ -71,8 +82,7 @@ impl BoundingCube {
     }
 
     /// Returns the Morton code of `position`.
-    #[must_use]
-    pub fn morton_code(self, position: &Vector) -> u64 {
+    pub(crate) fn morton_code(self, position: &Vector) -> u64 {
         let scale = (1_u64 << LEVELS) as f64 / (2.0 * self.half_side);
         let max = (1 << LEVELS) - 1;
         let bits = position
@@ -81,8 +91,7 @@ impl BoundingCube {
     }
 
     /// Builds the tree of `items`, which must be sorted by Morton code.
-    #[must_use]
-    pub fn build_tree(self, items: &[Item]) -> Vec<Node> {
+    pub(crate) fn build_tree(self, items: &[Item]) -> Vec<Node> {
         let mut nodes = Vec::with_capacity(2 * items.len());
         if !items.is_empty() {
             self.push_subtree(items, &mut nodes);
@@ -97,9 +106,7 @@ impl BoundingCube {
         if items.len() > 1 {
             // Split at the highest level at which the codes differ. Items with equal codes share
             // the smallest cube.
-            let level = (first.code ^ last.code)
-                .checked_ilog2()
-                .map_or(0, |bit| bit / 3);
+            let level = (first.code ^ last.code).checked_ilog2().unwrap_or(0) / 3;
             let octant = |item: &Item| item.code >> (3 * level);
             let codes_differ = first.code != last.code;
             for group in items.chunk_by(|one, other| codes_differ && octant(one) == octant(other)) {
@@ -133,20 +140,18 @@ fn spread_bits(number: u64) -> u64 {
 }
 
 /// Returns the index of the cell that contains a Morton code.
-#[must_use]
-pub fn cell(code: u64) -> usize {
+pub(crate) fn cell(code: u64) -> usize {
     (code >> (3 * LEVELS - CELL_BITS)) as usize
 }
 
 /// Returns the lowest Morton code in `cell`.
-#[must_use]
-pub fn first_code(cell: usize) -> u64 {
+pub(crate) fn first_code(cell: usize) -> u64 {
     (cell as u64) << (3 * LEVELS - CELL_BITS)
 }
 
 /// Adds the gravitational acceleration that `tree` causes at `position` to `acceleration`. Calls
 /// `enter` for each cell that is too close to approximate.
-pub fn add_acceleration(
+pub(crate) fn add_acceleration(
     tree: &[Node],
     position: &Vector,
     acceleration: &mut Vector,
@@ -180,20 +185,16 @@ mod tests {
     use super::*;
     use crate::barnes::plummer::sample_body;
 
-    fn items(positions: &[Vector], cube: BoundingCube) -> Vec<Item> {
+    /// Builds the tree of bodies with unit mass at `positions`.
+    fn tree_of(positions: &[Vector]) -> Vec<Node> {
+        let cube = BoundingCube::enclosing(positions);
         let item = |position: &Vector| Item {
             code: cube.morton_code(position),
-            node: Node {
-                position: *position,
-                mass: 1.0,
-                size: 0.0,
-                skip: 0,
-                cell: 0,
-            },
+            node: Node::body(*position, 1.0),
         };
         let mut items: Vec<Item> = positions.iter().map(item).collect();
         items.sort_by_key(|item| item.code);
-        items
+        cube.build_tree(&items)
     }
 
     #[test]
@@ -202,18 +203,12 @@ mod tests {
         // Add coincident and nearly coincident bodies.
         positions.extend([[0.5; 3]; 4]);
         positions.extend([[1e-9, 0.0, 0.0], [2e-9, 0.0, 0.0]]);
-        let cube = BoundingCube::enclosing(&positions);
-        let tree = cube.build_tree(&items(&positions, cube));
+        let tree = tree_of(&positions);
         assert!(tree.len() < 2 * positions.len());
-        let mut bodies: Vec<Vector> = tree
-            .iter()
-            .filter(|node| node.size == 0.0)
-            .map(|node| node.position)
-            .collect();
-        let sort =
-            |positions: &mut Vec<Vector>| positions.sort_by(|a, b| a.partial_cmp(b).unwrap());
-        sort(&mut bodies);
-        sort(&mut positions);
+        let leaves = tree.iter().filter(|node| node.size == 0.0);
+        let mut bodies: Vec<Vector> = leaves.map(|node| node.position).collect();
+        bodies.sort_by(|a, b| a.partial_cmp(b).unwrap());
+        positions.sort_by(|a, b| a.partial_cmp(b).unwrap());
         assert_eq!(bodies, positions);
         assert!((tree[0].mass - positions.len() as f64).abs() < 1e-9);
         for (at, node) in tree.iter().enumerate().filter(|(_, node)| node.size > 0.0) {
@@ -228,17 +223,9 @@ mod tests {
     #[test]
     fn tree_force_approximates_direct_sum() {
         let positions: Vec<Vector> = (0..2000).map(|at| sample_body(5, at).0).collect();
-        let cube = BoundingCube::enclosing(&positions);
-        let tree = cube.build_tree(&items(&positions, cube));
-        let bodies: Vec<Node> = tree
-            .iter()
-            .filter(|node| node.size == 0.0)
-            .copied()
-            .collect();
-        let bodies: Vec<Node> = (1..)
-            .zip(bodies)
-            .map(|(skip, node)| Node { skip, ..node })
-            .collect();
+        let tree = tree_of(&positions);
+        let leaves = (1..).zip(tree.iter().filter(|node| node.size == 0.0));
+        let bodies: Vec<Node> = leaves.map(|(skip, &node)| Node { skip, ..node }).collect();
         for position in positions.iter().step_by(100) {
             let accelerate = |tree: &[Node]| {
                 let mut acceleration = [0.0; 3];
@@ -248,18 +235,10 @@ mod tests {
                 acceleration
             };
             let (approximate, exact) = (accelerate(&tree), accelerate(&bodies));
-            let length = |vector: Vector| {
-                vector
-                    .iter()
-                    .map(|component| component * component)
-                    .sum::<f64>()
-                    .sqrt()
-            };
+            let length = |[x, y, z]: Vector| (x * x + y * y + z * z).sqrt();
             let error = length(std::array::from_fn(|axis| approximate[axis] - exact[axis]));
-            assert!(
-                error < 0.1 * length(exact) + 20.0,
-                "{approximate:?}, {exact:?}"
-            );
+            let tolerance = 0.1 * length(exact) + 20.0;
+            assert!(error < tolerance, "{approximate:?}, {exact:?}");
         }
     }
 }

@@ -7,7 +7,7 @@ use plurix::{Result, plain};
 use super::octree::{BoundingCube, CELLS, Item, Node, add_acceleration, cell, first_code};
 use super::plummer::sample_body;
 use super::{Barnes, ENERGY_SCALE, Outcome, Vector};
-use crate::team::Checksum;
+use crate::team::checksum;
 
 /// Simulated time per step.
 const TIME_STEP: f64 = 0.025;
@@ -58,7 +58,7 @@ impl Program for Barnes {
     ) -> Result<Phase<Outcome>> {
         if phase == 0 {
             self.initialize(worker, arrays)?;
-        } else if phase > 2 * self.options().steps {
+        } else if phase > 2 * self.steps {
             let outcome = self.local_outcome(worker, arrays)?;
             return Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?));
         } else if phase % 2 == 1 {
@@ -71,11 +71,15 @@ impl Program for Barnes {
 }
 
 impl Barnes {
+    /// Returns the mass of each body.
+    fn mass(&self) -> f64 {
+        1.0 / self.bodies() as f64
+    }
+
     /// Initializes this worker's bodies. Bodies are sorted by Morton code, so that consecutive
     /// bodies need the same parts of the tree.
     fn initialize(&self, worker: &Worker<'_>, arrays: &Arrays) -> Result<()> {
-        let stars =
-            (0..self.options().bodies).map(|number| sample_body(self.options().seed, number));
+        let stars = (0..self.bodies).map(|number| sample_body(self.seed, number));
         let mut stars: Vec<(Vector, Vector)> = stars.collect();
         let cube = BoundingCube::enclosing(stars.iter().map(|(position, _)| position));
         stars.sort_by_key(|(position, _)| cube.morton_code(position));
@@ -91,10 +95,7 @@ impl Barnes {
         worker.prefetch(arrays.positions, 0..self.bodies())?;
         let positions = worker.read(arrays.positions, 0..self.bodies())?;
         let cube = BoundingCube::enclosing(&positions[..]);
-        let codes: Vec<u64> = positions
-            .iter()
-            .map(|position| cube.morton_code(position))
-            .collect();
+        let codes: Vec<u64> = positions.iter().map(|at| cube.morton_code(at)).collect();
         let mut counts = [0; CELLS];
         codes.iter().for_each(|code| counts[cell(*code)] += 1);
         let mut end = 0;
@@ -106,11 +107,7 @@ impl Barnes {
         let mut items: Vec<Vec<Item>> = vec![Vec::new(); CELLS];
         let bodies = codes.iter().zip(&positions[..]);
         for (&code, &position) in bodies.filter(|(code, _)| owner(cell(**code)) == worker.index()) {
-            let node = Node {
-                position,
-                mass: self.mass(),
-                ..Node::default()
-            };
+            let node = Node::body(position, self.mass());
             items[cell(code)].push(Item { code, node });
         }
         for (cell, mut items) in items.into_iter().enumerate() {
@@ -120,13 +117,13 @@ impl Barnes {
             // The sort is stable, so bodies with equal codes keep their order.
             items.sort_by_key(|item| item.code);
             let (nodes, first) = (cube.build_tree(&items), 2 * offsets[cell]);
-            let cell_of = |root: Option<&Node>| Cell {
-                root: root.copied().unwrap_or_default(),
+            let descriptor = Cell {
+                root: nodes.first().copied().unwrap_or_default(),
                 first: first as u32,
                 count: nodes.len() as u32,
                 half_side: cube.half_side,
             };
-            worker.write_from(arrays.cells, cell, &[cell_of(nodes.first())])?;
+            worker.write_from(arrays.cells, cell, &[descriptor])?;
             if !nodes.is_empty() {
                 worker.write_from(arrays.nodes, first, &nodes)?;
             }
@@ -175,12 +172,10 @@ impl Barnes {
         let positions = worker.read(arrays.positions, own.clone())?;
         let velocities = worker.read(arrays.velocities, own.clone())?;
         let energy = |[x, y, z]: &Vector| self.mass() / 2.0 * (x * x + y * y + z * z);
-        let energies = velocities
-            .iter()
-            .map(|it| (energy(it) * ENERGY_SCALE).round() as u64);
+        let fixed_point = |velocity| (energy(velocity) * ENERGY_SCALE).round() as u64;
         Ok(Outcome {
-            checksum: Checksum::of_range(3 * own.start, positions.as_flattened()),
-            energy: energies.sum(),
+            checksum: checksum::of_range(3 * own.start, positions.as_flattened()),
+            energy: velocities.iter().map(fixed_point).sum(),
         })
     }
 }

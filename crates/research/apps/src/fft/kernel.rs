@@ -1,7 +1,7 @@
 //! FFT operations on one row of complex numbers.
 
 /// A complex number as `[real, imaginary]`.
-pub type Complex = [f64; 2];
+pub(crate) type Complex = [f64; 2];
 
 #[inline]
 fn multiply([a, b]: Complex, [c, d]: Complex) -> Complex {
@@ -10,7 +10,7 @@ fn multiply([a, b]: Complex, [c, d]: Complex) -> Complex {
 
 /// The roots of unity needed to transform a `side` × `side` matrix, where `side` is a power of two.
 #[derive(Debug, Clone)]
-pub struct Roots {
+pub(crate) struct Roots {
     /// All roots of order `side`, in clockwise order.
     coarse: Vec<Complex>,
     /// The first `side` roots of order `side`², starting at 1.
@@ -22,8 +22,7 @@ impl Roots {
     ///
     /// # Panics
     /// If `side` is not a power of two.
-    #[must_use]
-    pub fn new(side: usize) -> Self {
+    pub(crate) fn new(side: usize) -> Self {
         assert!(side.is_power_of_two(), "{side} is not a power of two");
         let bits = side.trailing_zeros();
         // `first[n]` is the principal root of order 2^n, obtained by halving the angle of
@@ -53,7 +52,7 @@ impl Roots {
 
     /// Multiplies each element of `row` by its twiddle factor ω^(row × column), where ω is the
     /// principal root of order `side`².
-    pub fn apply_twiddles(&self, row: usize, numbers: &mut [Complex]) {
+    pub(crate) fn apply_twiddles(&self, row: usize, numbers: &mut [Complex]) {
         let side = self.coarse.len();
         for (column, number) in numbers.iter_mut().enumerate() {
             let angle = row * column;
@@ -66,7 +65,7 @@ impl Roots {
     ///
     /// # Panics
     /// If the row's length is not `side`.
-    pub fn transform(&self, numbers: &mut [Complex]) {
+    pub(crate) fn transform(&self, numbers: &mut [Complex]) {
         let count = numbers.len();
         assert_eq!(count, self.coarse.len(), "wrong row length");
         let shift = usize::BITS - count.trailing_zeros();
@@ -98,7 +97,8 @@ mod tests {
     use std::f64::consts::TAU;
 
     use super::*;
-    use crate::fft::{Fft, FftOptions};
+    use crate::fft::tests::options;
+    use crate::fft::{Fft, Outcome};
     use crate::team::SyntheticProgram as _;
 
     fn root(power: usize, order: usize) -> Complex {
@@ -115,12 +115,10 @@ mod tests {
         for side in [1, 2, 4, 8, 1024] {
             let roots = Roots::new(side);
             for power in 0..side {
+                let (coarse, fine) = (roots.coarse[power], roots.fine[power]);
+                assert!(is_near(coarse, root(power, side)), "{power} of {side}");
                 assert!(
-                    is_near(roots.coarse[power], root(power, side)),
-                    "{power} of {side}"
-                );
-                assert!(
-                    is_near(roots.fine[power], root(power, side * side)),
+                    is_near(fine, root(power, side * side)),
                     "{power} of {side}²"
                 );
             }
@@ -145,20 +143,13 @@ mod tests {
 
     #[test]
     fn six_step_fft_matches_single_fft() {
-        let run = Fft::new(FftOptions {
-            log_points: 6,
-            seed: 9,
-        })
-        .unwrap();
+        let run = Fft::new(options(6, 9)).unwrap();
         let mut numbers: Vec<Complex> = (0..64).map(|place| run.input(place)).collect();
         Roots::new(64).transform(&mut numbers);
         let actual = crate::fft::team::serial_transform(&run);
         assert!(actual.iter().zip(numbers).all(|(a, b)| is_near(*a, b)));
         let rows = actual.chunks(8).enumerate();
         let outcomes = rows.map(|(row, numbers)| run.outcome(row, numbers));
-        assert_eq!(
-            outcomes.reduce(crate::fft::Outcome::merge),
-            Some(run.serial())
-        );
+        assert_eq!(outcomes.reduce(Outcome::merge), Some(run.serial()));
     }
 }

@@ -10,16 +10,16 @@
 //! Modeled on FFT from SPLASH-2. The roots of unity are computed with square roots and basic
 //! arithmetic only, so the result is bit-identical on every machine.
 //!
-//! [`kernel`] contains the operations on a single row.
+//! `kernel` contains the operations on a single row.
 
-pub mod kernel;
+mod kernel;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, SyntheticProgram};
+use crate::team::{SyntheticProgram, checksum};
 use kernel::Complex;
 
 /// Options of the `fft` application.
@@ -32,19 +32,16 @@ use kernel::Complex;
 The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct FftOptions {
     /// Base-2 logarithm of the number of points; must be even
-    #[arg(long, value_name = "N", default_value_t = Self::default().log_points)]
+    #[arg(long, value_name = "N", default_value_t = 16)]
     pub log_points: u64,
     /// Random seed for the input
-    #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Default for FftOptions {
     fn default() -> Self {
-        Self {
-            log_points: 16,
-            seed: 1,
-        }
+        cli_defaults()
     }
 }
 
@@ -57,15 +54,9 @@ pub type Fft = Validated<FftOptions>;
 impl Validate for FftOptions {
     fn validate(&self) -> Result<(), InvalidOption> {
         InvalidOption::check_range("--log-points", self.log_points, 2..=MAX_LOG_POINTS)?;
-        if !self.log_points.is_multiple_of(2) {
-            let expected = "an even number, so that the points form a square matrix";
-            return Err(InvalidOption::new(
-                "--log-points",
-                self.log_points,
-                expected,
-            ));
-        }
-        Ok(())
+        let is_even = self.log_points.is_multiple_of(2);
+        let expected = "an even number, so that the points form a square matrix";
+        InvalidOption::check(is_even, "--log-points", self.log_points, expected)
     }
 }
 
@@ -86,10 +77,9 @@ const POWER_SCALE: f64 = (1 << 20) as f64;
 
 impl Outcome {
     /// Combines the results for two disjoint sets of rows.
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
+    fn merge(self, other: Self) -> Self {
         Self {
-            checksum: Checksum::sum(self.checksum, other.checksum),
+            checksum: self.checksum.wrapping_add(other.checksum),
             power: self.power + other.power,
         }
     }
@@ -97,26 +87,23 @@ impl Outcome {
 
 impl Fft {
     /// Returns the side length of the matrix.
-    #[must_use]
-    pub fn side(&self) -> usize {
-        1 << (self.options().log_points / 2)
+    fn side(&self) -> usize {
+        1 << (self.log_points / 2)
     }
 
     /// Returns input point `index`. Its real and imaginary parts are in [-1, 1).
-    #[must_use]
-    pub fn input(&self, index: usize) -> Complex {
-        let mut generator = SplitMix64::new(self.options().seed).skip(2 * index as u64);
-        [(); 2].map(|()| (generator.next_u64() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0)
+    fn input(&self, index: usize) -> Complex {
+        let mut generator = SplitMix64::new(self.seed).skip(2 * index as u64);
+        [(); 2].map(|()| generator.next_signed())
     }
 
     /// Returns the contribution of one output row to the result.
-    #[must_use]
-    pub fn outcome(&self, row: usize, numbers: &[Complex]) -> Outcome {
+    fn outcome(&self, row: usize, numbers: &[Complex]) -> Outcome {
         let side = self.side();
         let scale = POWER_SCALE / (side * side) as f64;
         let square = |[re, im]: &Complex| ((re * re + im * im) * scale).round() as u64;
         Outcome {
-            checksum: Checksum::of_range(2 * row * side, numbers.as_flattened()),
+            checksum: checksum::of_range(2 * row * side, numbers.as_flattened()),
             power: numbers.iter().map(square).sum(),
         }
     }
@@ -133,7 +120,7 @@ impl SyntheticProgram for Fft {
     fn report(&self, outcome: &Outcome) -> Report {
         let points = (self.side() * self.side()) as f64;
         Report::with_checksum(outcome.checksum)
-            .with("mean square", outcome.power as f64 / POWER_SCALE / points)
+            .with("mean_square", outcome.power as f64 / POWER_SCALE / points)
     }
 }
 
@@ -142,34 +129,27 @@ mod tests {
     use super::*;
     use crate::team::app::tests::{check_rejected, check_threads};
 
+    pub(super) fn options(log_points: u64, seed: u64) -> FftOptions {
+        FftOptions { log_points, seed }
+    }
+
     #[test]
     fn invalid_sizes_are_rejected() {
         for log_points in [0, 1, 3, 15, MAX_LOG_POINTS + 2, u64::MAX] {
-            let options = FftOptions {
-                log_points,
-                seed: 1,
-            };
-            check_rejected(options, "--log-points", log_points);
+            check_rejected(options(log_points, 1), "--log-points", log_points);
         }
     }
 
     #[test]
     fn result_is_independent_of_thread_count() {
         for log_points in [2, 4, 6, 12] {
-            check_threads(FftOptions {
-                log_points,
-                seed: 5,
-            });
+            check_threads(options(log_points, 5));
         }
     }
 
     #[test]
     fn transform_satisfies_parseval() {
-        let run = Fft::new(FftOptions {
-            log_points: 12,
-            seed: 2,
-        })
-        .unwrap();
+        let run = Fft::new(options(12, 2)).unwrap();
         let numbers = (0..1 << 12).map(|index| run.input(index));
         let before: f64 = numbers.map(|[re, im]| re * re + im * im).sum();
         assert!((run.serial().power as f64 / POWER_SCALE - before).abs() < 0.01);

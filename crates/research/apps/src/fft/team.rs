@@ -39,10 +39,9 @@ impl Program for Fft {
                 elements.for_each(|(number, index)| *number = self.input(index));
             }
             1 | 2 => {
-                let (from, to) = if phase == 1 {
-                    (one, other)
-                } else {
-                    (other, one)
+                let (from, to) = match phase {
+                    1 => (one, other),
+                    _ => (other, one),
                 };
                 let mut numbers = worker.write_prefaulted(to, own)?;
                 transpose(worker, from, &rows, &mut numbers)?;
@@ -54,12 +53,10 @@ impl Program for Fft {
                     }
                 }
             }
-            3 => transpose(
-                worker,
-                one,
-                &rows,
-                &mut worker.write_prefaulted(other, own)?,
-            )?,
+            3 => {
+                let mut numbers = worker.write_prefaulted(other, own)?;
+                transpose(worker, one, &rows, &mut numbers)?;
+            }
             _ => {
                 let numbers = worker.read(other, own)?;
                 let rows = rows.zip(numbers.chunks_exact(side));
@@ -87,9 +84,8 @@ fn transpose(
     // Each worker starts at its own rows, so that the workers do not all fetch from the same
     // station.
     let first = rows.start / BLOCK_ROWS * BLOCK_ROWS;
-    let blocks = (first..side)
-        .step_by(BLOCK_ROWS)
-        .chain((0..first).step_by(BLOCK_ROWS));
+    let starts = |rows: Range<usize>| rows.step_by(BLOCK_ROWS);
+    let blocks = starts(first..side).chain(starts(0..first));
     let blocks = blocks.map(|block| block..(block + BLOCK_ROWS).min(side));
     let mut ahead = blocks.clone().skip(PREFETCH_BLOCKS);
     let segment = |row: usize| row * side + rows.start..row * side + rows.end;
@@ -97,10 +93,8 @@ fn transpose(
         for row in ahead.next().into_iter().flatten() {
             worker.prefetch(from, segment(row))?;
         }
-        let segments = block_rows
-            .clone()
-            .map(|row| worker.read(from, segment(row)));
-        let segments: Vec<_> = segments.collect::<Result<_>>()?;
+        let read = |row| worker.read(from, segment(row));
+        let segments: Vec<_> = block_rows.clone().map(read).collect::<Result<_>>()?;
         for (column, to) in to.chunks_exact_mut(side).enumerate() {
             let elements = to[block_rows.clone()].iter_mut().zip(&segments);
             elements.for_each(|(number, segment)| *number = segment[column]);

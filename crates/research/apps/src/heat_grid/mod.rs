@@ -5,10 +5,9 @@ mod placement;
 
 use plurix::plain;
 
-pub(crate) use placement::{alloc_grid, initialize_grids};
+pub(crate) use placement::{alloc_grids, initialize_grids};
 
 use crate::app::Report;
-use crate::team::Checksum;
 
 /// The temperature of the top edge.
 pub const EDGE_TEMPERATURE: f64 = 1.0;
@@ -29,10 +28,9 @@ pub struct Outcome {
 impl Outcome {
     /// Combines the results for two disjoint sets of rows. `center` must be 0 in a set that does
     /// not contain the center.
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
+    pub(crate) fn merge(self, other: Self) -> Self {
         Self {
-            checksum: Checksum::sum(self.checksum, other.checksum),
+            checksum: self.checksum.wrapping_add(other.checksum),
             residual: self.residual.max(other.residual),
             center: self.center + other.center,
         }
@@ -63,11 +61,16 @@ pub(crate) fn row_windows([above, rows, below]: [&[f64]; 3]) -> impl Iterator<It
     let count = rows.len() / row_len;
     (0..count).map(move |index| {
         let above = index.checked_sub(1).map_or(above, row);
-        let below = if index + 1 < count {
-            row(index + 1)
-        } else {
-            below
-        };
+        let is_last = index + 1 == count;
+        let below = if is_last { below } else { row(index + 1) };
         [above, row(index), below]
     })
+}
+
+/// Generates grids of random values for property tests.
+#[cfg(test)]
+pub(crate) fn grid(min_width: usize) -> impl proptest::strategy::Strategy<Value = Vec<Vec<f64>>> {
+    use proptest::{collection::vec, strategy::Strategy as _};
+
+    (min_width..20, 3usize..20).prop_flat_map(|(width, height)| vec(vec(-1.0..1.0, width), height))
 }

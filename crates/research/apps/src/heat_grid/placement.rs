@@ -24,11 +24,12 @@ use crate::team::inner_rows;
 /// The block size of a grid region, which is one row of a default-sized grid.
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// Allocates a region for a grid with `points` points.
-pub(crate) fn alloc_grid(setup: &mut Setup<'_, '_>, points: usize) -> Result<Region<f64>> {
+/// Allocates the regions for two grids with `points` points each.
+pub(crate) fn alloc_grids(setup: &mut Setup<'_, '_>, points: usize) -> Result<[Region<f64>; 2]> {
     let mut options = RegionOptions::default();
     options.block_size = BLOCK_BYTES;
-    setup.region_with(points, &options)
+    let mut alloc = || setup.region_with(points, &options);
+    Ok([alloc()?, alloc()?])
 }
 
 /// Assigns the homes of the grids' rows and initializes the top edge.

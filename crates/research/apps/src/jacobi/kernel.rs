@@ -9,7 +9,7 @@ use crate::heat_grid::row_windows;
 ///
 /// # Panics
 /// If the slice lengths are inconsistent, or a row has fewer than 2 points.
-pub fn relax(rows: [&[f64]; 3], out: &mut [f64]) {
+pub(crate) fn relax(rows: [&[f64]; 3], out: &mut [f64]) {
     assert_eq!(
         rows[1].len(),
         out.len(),
@@ -26,8 +26,7 @@ pub fn relax(rows: [&[f64]; 3], out: &mut [f64]) {
 ///
 /// # Panics
 /// If the slice lengths are inconsistent, or a row has fewer than 2 points.
-#[must_use]
-pub fn residual(rows: [&[f64]; 3]) -> f64 {
+pub(crate) fn residual(rows: [&[f64]; 3]) -> f64 {
     row_windows(rows).map(residual_row).fold(0.0, f64::max)
 }
 
@@ -63,6 +62,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::heat_grid::grid;
 
     /// A textbook implementation of one iteration.
     fn reference_iteration(grid: &[Vec<f64>]) -> Vec<Vec<f64>> {
@@ -76,15 +76,9 @@ mod tests {
         out
     }
 
-    fn grid() -> impl Strategy<Value = Vec<Vec<f64>>> {
-        (2usize..20, 3usize..20).prop_flat_map(|(width, height)| {
-            prop::collection::vec(prop::collection::vec(-1.0..1.0, width), height)
-        })
-    }
-
     proptest! {
         #[test]
-        fn kernel_matches_reference(grid in grid()) {
+        fn kernel_matches_reference(grid in grid(2)) {
             let (width, last) = (grid[0].len(), grid.len() - 1);
             let rows = grid[1..last].concat();
             let mut out = vec![0.0; rows.len()];

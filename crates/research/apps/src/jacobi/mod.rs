@@ -15,15 +15,15 @@
 //! A worker therefore needs only two halo rows from other workers. Every point is computed from the
 //! same four values in the same order, so the result is bit-identical for any number of workers.
 //!
-//! [`kernel`] contains the stencil.
+//! `kernel` contains the stencil.
 
-pub mod kernel;
+mod kernel;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
-use crate::team::{Checksum, SyntheticProgram};
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::team::{SyntheticProgram, checksum};
 
 pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
 
@@ -38,19 +38,16 @@ pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct JacobiOptions {
     /// Number of grid points per side, including the boundary
-    #[arg(long, value_name = "N", default_value_t = Self::default().side)]
+    #[arg(long, value_name = "N", default_value_t = 2048)]
     pub side: u64,
     /// Number of iterations
-    #[arg(long, value_name = "N", default_value_t = Self::default().iterations)]
+    #[arg(long, value_name = "N", default_value_t = 200)]
     pub iterations: u64,
 }
 
 impl Default for JacobiOptions {
     fn default() -> Self {
-        Self {
-            side: 2048,
-            iterations: 200,
-        }
+        cli_defaults()
     }
 }
 
@@ -68,20 +65,18 @@ impl Validate for JacobiOptions {
 
 impl Jacobi {
     /// Returns the number of grid points per side.
-    #[must_use]
-    pub fn side(&self) -> usize {
-        self.options().side as usize
+    fn side(&self) -> usize {
+        self.side as usize
     }
 
     /// Returns the contribution of `rows`, which start at row `first` and have the given
     /// `residual`, to the result.
-    #[must_use]
-    pub fn outcome(&self, first: usize, rows: &[f64], residual: f64) -> Outcome {
+    fn outcome(&self, first: usize, rows: &[f64], residual: f64) -> Outcome {
         let side = self.side();
         let begin = first * side;
         let center = (side / 2 * side + side / 2).checked_sub(begin);
         Outcome {
-            checksum: Checksum::of_range(begin, rows),
+            checksum: checksum::of_range(begin, rows),
             residual,
             center: center.and_then(|at| rows.get(at)).copied().unwrap_or(0.0),
         }
@@ -93,7 +88,7 @@ impl SyntheticProgram for Jacobi {
 
     /// One phase for initialization, one per iteration, and one to compute the result.
     fn phases(&self) -> u64 {
-        self.options().iterations + 2
+        self.iterations + 2
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
@@ -108,12 +103,9 @@ mod tests {
 
     #[test]
     fn invalid_sizes_are_rejected() {
+        let valid = JacobiOptions::default();
         for side in [0, 2, MAX_SIDE + 1, u64::MAX] {
-            let options = JacobiOptions {
-                side,
-                iterations: 1,
-            };
-            check_rejected(options, "--side", side);
+            check_rejected(JacobiOptions { side, ..valid }, "--side", side);
         }
     }
 
@@ -126,10 +118,8 @@ mod tests {
         // The four rotations of the problem sum to a uniformly hot grid, so each contributes a
         // quarter at the center.
         let outcome = run(17, 2000).serial();
-        assert!(
-            (outcome.center - EDGE_TEMPERATURE / 4.0).abs() < 1e-12,
-            "{outcome:?}"
-        );
+        let error = (outcome.center - EDGE_TEMPERATURE / 4.0).abs();
+        assert!(error < 1e-12, "{outcome:?}");
         assert!(outcome.residual < 1e-12);
     }
 

@@ -14,11 +14,7 @@ impl Program for Jacobi {
     type Output = Outcome;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<f64>; 2]> {
-        let points = self.side() * self.side();
-        Ok([
-            heat_grid::alloc_grid(setup, points)?,
-            heat_grid::alloc_grid(setup, points)?,
-        ])
+        heat_grid::alloc_grids(setup, self.side() * self.side())
     }
 
     fn phase(
@@ -39,7 +35,7 @@ impl Program for Jacobi {
         };
         let rows = inner_rows(worker, side);
         let input = worker.read(from, (rows.start - 1) * side..(rows.end + 1) * side)?;
-        if phase <= self.options().iterations {
+        if phase <= self.iterations {
             let mut out = worker.write(to, rows.start * side..rows.end * side)?;
             kernel::relax(split_halo(&input, side), &mut out);
             return Ok(Phase::Continue);

@@ -9,7 +9,7 @@ fn subtract(row: &mut [f64], factor: f64, other: &[f64]) {
 }
 
 /// Factors a `side` × `side` block in place.
-pub fn factor(block: &mut [f64], side: usize) {
+pub(crate) fn factor(block: &mut [f64], side: usize) {
     for step in 0..side {
         let (done, rest) = block.split_at_mut((step + 1) * side);
         let pivot = &done[step * side..];
@@ -22,7 +22,7 @@ pub fn factor(block: &mut [f64], side: usize) {
 }
 
 /// Solves a block to the right of the factored `diagonal` block in place, producing a block of U.
-pub fn solve_right(diagonal: &[f64], block: &mut [f64], side: usize) {
+pub(crate) fn solve_right(diagonal: &[f64], block: &mut [f64], side: usize) {
     for step in 0..side {
         let (done, rest) = block.split_at_mut((step + 1) * side);
         let lower = diagonal.chunks_exact(side).skip(step + 1);
@@ -33,7 +33,7 @@ pub fn solve_right(diagonal: &[f64], block: &mut [f64], side: usize) {
 }
 
 /// Solves a block below the factored `diagonal` block in place, producing a block of L.
-pub fn solve_below(diagonal: &[f64], block: &mut [f64], side: usize) {
+pub(crate) fn solve_below(diagonal: &[f64], block: &mut [f64], side: usize) {
     for row in block.chunks_exact_mut(side) {
         for (step, upper) in diagonal.chunks_exact(side).enumerate() {
             row[step] /= upper[step];
@@ -44,7 +44,7 @@ pub fn solve_below(diagonal: &[f64], block: &mut [f64], side: usize) {
 }
 
 /// Subtracts the product of `lower` and `upper` from `block`.
-pub fn update(lower: &[f64], upper: &[f64], block: &mut [f64], side: usize) {
+pub(crate) fn update(lower: &[f64], upper: &[f64], block: &mut [f64], side: usize) {
     for (row, factors) in block.chunks_exact_mut(side).zip(lower.chunks_exact(side)) {
         for (&factor, other) in factors.iter().zip(upper.chunks_exact(side)) {
             subtract(row, factor, other);
@@ -55,7 +55,7 @@ pub fn update(lower: &[f64], upper: &[f64], block: &mut [f64], side: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lu::{Lu, LuOptions};
+    use crate::lu::{Lu, tests::options};
 
     /// Multiplies the L and U factors stored in `block`.
     fn product(block: &[f64], side: usize) -> Vec<f64> {
@@ -77,11 +77,7 @@ mod tests {
     #[test]
     fn blocked_and_unblocked_factors_agree() {
         let (side, half) = (12, 6);
-        let options = LuOptions {
-            side: side as u64,
-            block: side as u64,
-            seed: 3,
-        };
+        let options = options(side as u64, side as u64, 3);
         let mut whole = vec![0.0; side * side];
         Lu::new(options).unwrap().fill((0, 0), &mut whole);
         let quarter = |row: usize, column: usize| -> Vec<f64> {
@@ -92,12 +88,8 @@ mod tests {
         let mut factored = whole.clone();
         factor(&mut factored, side);
         let reconstructed = product(&factored, side);
-        assert!(
-            reconstructed
-                .iter()
-                .zip(&whole)
-                .all(|(reconstructed, element)| (reconstructed - element).abs() < 1e-13)
-        );
+        let mut pairs = reconstructed.iter().zip(&whole);
+        assert!(pairs.all(|(actual, expected)| (actual - expected).abs() < 1e-13));
 
         let [mut first, mut right, mut below, mut last] =
             [(0, 0), (0, 1), (1, 0), (1, 1)].map(|(row, column)| quarter(row, column));
@@ -108,10 +100,8 @@ mod tests {
         factor(&mut last, half);
         for (row, parts) in factored.chunks(side).enumerate() {
             let quarters = [[&first, &right], [&below, &last]][row / half];
-            let expected = quarters
-                .map(|part| &part[row % half * half..][..half])
-                .concat();
-            assert_eq!(parts, expected, "row {row}");
+            let halves = quarters.map(|part| &part[row % half * half..][..half]);
+            assert_eq!(parts, halves.concat(), "row {row}");
         }
     }
 }

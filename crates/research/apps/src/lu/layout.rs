@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 /// The row and column of a block, in units of blocks.
-pub type Block = (usize, usize);
+pub(crate) type Block = (usize, usize);
 
 /// Number of `f64` elements in a page.
 const ELEMENTS_PER_PAGE: usize = 512;
@@ -11,7 +11,7 @@ const ELEMENTS_PER_PAGE: usize = 512;
 /// A 2D block-cyclic distribution of a square matrix over a grid of workers. The worker at `(r, c)`
 /// owns all blocks whose coordinates are congruent to `(r, c)` modulo the grid's dimensions.
 #[derive(Debug, Clone)]
-pub struct BlockLayout {
+pub(crate) struct BlockLayout {
     /// Number of blocks per side of the matrix.
     blocks: usize,
     /// Number of elements per block.
@@ -27,12 +27,10 @@ impl BlockLayout {
     ///
     /// # Panics
     /// If `workers` is 0.
-    #[must_use]
-    pub fn new(blocks: usize, elements: usize, workers: usize) -> Self {
+    pub(crate) fn new(blocks: usize, elements: usize, workers: usize) -> Self {
         let divides_evenly = |rows: &usize| workers.is_multiple_of(*rows) && rows * rows <= workers;
         let rows = (1..=workers)
-            .rev()
-            .find(divides_evenly)
+            .rfind(divides_evenly)
             .expect("there is at least one worker");
         let mut layout = Self {
             blocks,
@@ -50,15 +48,8 @@ impl BlockLayout {
     }
 
     /// Returns the total number of elements, including the padding after each worker's blocks.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         *self.starts.last().expect("there is at least one worker")
-    }
-
-    /// Returns whether the matrix has no blocks.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.blocks == 0
     }
 
     /// Returns a worker's row and column in the worker grid.
@@ -74,14 +65,12 @@ impl BlockLayout {
     }
 
     /// Returns the worker that owns a block.
-    #[must_use]
-    pub fn owner(&self, (row, column): Block) -> usize {
+    pub(crate) fn owner(&self, (row, column): Block) -> usize {
         row % self.grid.0 * self.grid.1 + column % self.grid.1
     }
 
     /// Returns the range of elements that stores `block`.
-    #[must_use]
-    pub fn range(&self, block @ (row, column): Block) -> Range<usize> {
+    pub(crate) fn range(&self, block @ (row, column): Block) -> Range<usize> {
         let owner = self.owner(block);
         let index = row / self.grid.0 * self.counts(owner).1 + column / self.grid.1;
         let start = self.starts[owner] + index * self.elements;
@@ -89,19 +78,25 @@ impl BlockLayout {
     }
 
     /// Returns the block rows, starting at `first`, in which `worker` owns blocks.
-    pub fn rows(&self, worker: usize, first: usize) -> impl Iterator<Item = usize> + Clone {
-        let (step, residue) = (self.grid.0, self.grid_position(worker).0);
-        (residue..self.blocks)
-            .step_by(step)
-            .skip_while(move |row| *row < first)
+    pub(crate) fn rows(&self, worker: usize, first: usize) -> impl Iterator<Item = usize> + Clone {
+        let rows = (self.grid_position(worker).0..self.blocks).step_by(self.grid.0);
+        rows.skip_while(move |row| *row < first)
     }
 
     /// Returns the block columns, starting at `first`, in which `worker` owns blocks.
-    pub fn columns(&self, worker: usize, first: usize) -> impl Iterator<Item = usize> + Clone {
-        let (step, residue) = (self.grid.1, self.grid_position(worker).1);
-        (residue..self.blocks)
-            .step_by(step)
-            .skip_while(move |column| *column < first)
+    pub(crate) fn columns(
+        &self,
+        worker: usize,
+        first: usize,
+    ) -> impl Iterator<Item = usize> + Clone {
+        let columns = (self.grid_position(worker).1..self.blocks).step_by(self.grid.1);
+        columns.skip_while(move |column| *column < first)
+    }
+
+    /// Returns all blocks that `worker` owns, in row-major order.
+    pub(crate) fn blocks_of(&self, worker: usize) -> impl Iterator<Item = Block> {
+        let in_row = move |row| self.columns(worker, 0).map(move |column| (row, column));
+        self.rows(worker, 0).flat_map(in_row)
     }
 }
 
@@ -115,12 +110,10 @@ mod tests {
             let layout = BlockLayout::new(blocks, 10, workers);
             let mut taken = vec![false; layout.len()];
             for worker in 0..workers {
-                for row in layout.rows(worker, 0) {
-                    for column in layout.columns(worker, 0) {
-                        assert_eq!(layout.owner((row, column)), worker);
-                        for index in layout.range((row, column)) {
-                            assert!(!std::mem::replace(&mut taken[index], true));
-                        }
+                for block in layout.blocks_of(worker) {
+                    assert_eq!(layout.owner(block), worker);
+                    for index in layout.range(block) {
+                        assert!(!std::mem::replace(&mut taken[index], true));
                     }
                 }
             }

@@ -14,18 +14,18 @@
 //! advantages of integrating block data transfer in cache-coherent multiprocessors*, ASPLOS 1994.
 //! Modeled on the contiguous LU from SPLASH-2.
 //!
-//! The matrix is diagonally dominant, so no pivoting is needed. [`kernel`] contains the block
-//! operations and [`layout`] the distribution.
+//! The matrix is diagonally dominant, so no pivoting is needed. `kernel` contains the block
+//! operations and `layout` the distribution.
 
-pub mod kernel;
-pub mod layout;
+mod kernel;
+mod layout;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, SyntheticProgram};
+use crate::team::{SyntheticProgram, checksum};
 
 /// Options of the `lu` application.
 #[plain]
@@ -37,23 +37,19 @@ use crate::team::{Checksum, SyntheticProgram};
 The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct LuOptions {
     /// Side length of the matrix; must be a multiple of --block
-    #[arg(long, value_name = "N", default_value_t = Self::default().side)]
+    #[arg(long, value_name = "N", default_value_t = 512)]
     pub side: u64,
     /// Side length of a block
-    #[arg(long, value_name = "N", default_value_t = Self::default().block)]
+    #[arg(long, value_name = "N", default_value_t = 16)]
     pub block: u64,
     /// Random seed for the matrix
-    #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Default for LuOptions {
     fn default() -> Self {
-        Self {
-            side: 512,
-            block: 16,
-            seed: 1,
-        }
+        cli_defaults()
     }
 }
 
@@ -67,11 +63,9 @@ impl Validate for LuOptions {
     fn validate(&self) -> Result<(), InvalidOption> {
         InvalidOption::check_range("--side", self.side, 1..=MAX_SIDE)?;
         InvalidOption::check_range("--block", self.block, 1..=self.side)?;
-        if !self.side.is_multiple_of(self.block) {
-            let expected = format!("a divisor of {}", self.side);
-            return Err(InvalidOption::new("--block", self.block, expected));
-        }
-        Ok(())
+        let divides = self.side.is_multiple_of(self.block);
+        let expected = format!("a divisor of {}", self.side);
+        InvalidOption::check(divides, "--block", self.block, expected)
     }
 }
 
@@ -87,10 +81,9 @@ pub struct Outcome {
 
 impl Outcome {
     /// Combines the results for two disjoint sets of blocks.
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
+    fn merge(self, other: Self) -> Self {
         Self {
-            checksum: Checksum::sum(self.checksum, other.checksum),
+            checksum: self.checksum.wrapping_add(other.checksum),
             max_pivot: self.max_pivot.max(other.max_pivot),
         }
     }
@@ -98,25 +91,21 @@ impl Outcome {
 
 impl Lu {
     /// Returns the side length of a block.
-    #[must_use]
-    pub fn block(&self) -> usize {
-        self.options().block as usize
+    fn block(&self) -> usize {
+        self.block as usize
     }
 
     /// Returns the number of blocks per side of the matrix.
-    #[must_use]
-    pub fn blocks(&self) -> usize {
-        (self.options().side / self.options().block) as usize
+    fn blocks(&self) -> usize {
+        (self.side / self.block) as usize
     }
 
     /// Returns an element of the input matrix: a random value in [-1, 1), plus the side length on
     /// the diagonal.
-    #[must_use]
-    pub fn element(&self, row: usize, column: usize) -> f64 {
-        let side = self.options().side;
+    fn element(&self, row: usize, column: usize) -> f64 {
+        let side = self.side;
         let index = row as u64 * side + column as u64;
-        let random = SplitMix64::new(self.options().seed).skip(index).next_u64();
-        let element = (random >> 11) as f64 / (1_u64 << 52) as f64 - 1.0;
+        let element = SplitMix64::new(self.seed).skip(index).next_signed();
         if row == column {
             element + side as f64
         } else {
@@ -131,21 +120,19 @@ impl Lu {
     }
 
     /// Fills `block` with the input elements of the block at `position`.
-    pub fn fill(&self, position: layout::Block, block: &mut [f64]) {
+    fn fill(&self, position: layout::Block, block: &mut [f64]) {
         for ((row, first), elements) in self.rows(position).zip(block.chunks_mut(self.block())) {
-            let columns = first..;
-            let elements = elements.iter_mut().zip(columns);
+            let elements = elements.iter_mut().zip(first..);
             elements.for_each(|(element, column)| *element = self.element(row, column));
         }
     }
 
     /// Returns the contribution of a factored block to the result.
-    #[must_use]
-    pub fn outcome(&self, position: layout::Block, block: &[f64]) -> Outcome {
-        let (side, mut outcome) = (self.options().side as usize, Outcome::default());
+    fn outcome(&self, position: layout::Block, block: &[f64]) -> Outcome {
+        let (side, mut outcome) = (self.side as usize, Outcome::default());
         for ((row, first), elements) in self.rows(position).zip(block.chunks(self.block())) {
-            let checksum = Checksum::of_range(row * side + first, elements);
-            outcome.checksum = Checksum::sum(outcome.checksum, checksum);
+            let checksum = checksum::of_range(row * side + first, elements);
+            outcome.checksum = outcome.checksum.wrapping_add(checksum);
             if position.0 == position.1 {
                 outcome.max_pivot = outcome.max_pivot.max(elements[row - first]);
             }
@@ -164,7 +151,7 @@ impl SyntheticProgram for Lu {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        Report::with_checksum(outcome.checksum).with("largest pivot", outcome.max_pivot)
+        Report::with_checksum(outcome.checksum).with("largest_pivot", outcome.max_pivot)
     }
 }
 
@@ -172,6 +159,10 @@ impl SyntheticProgram for Lu {
 mod tests {
     use super::*;
     use crate::team::app::tests::{check_rejected, check_threads};
+
+    pub(super) fn options(side: u64, block: u64, seed: u64) -> LuOptions {
+        LuOptions { side, block, seed }
+    }
 
     #[test]
     fn invalid_sizes_are_rejected() {
@@ -187,11 +178,7 @@ mod tests {
     #[test]
     fn result_is_independent_of_thread_count() {
         for (side, block) in [(1, 1), (6, 6), (6, 1), (24, 4), (80, 16)] {
-            check_threads(LuOptions {
-                side,
-                block,
-                seed: 7,
-            });
+            check_threads(options(side, block, 7));
         }
     }
 }

@@ -25,9 +25,20 @@ impl Program for Lu {
         let layout = self.layout(worker.count());
         let (step, last) = (phase as usize / 2, 2 * self.blocks() - 1);
         if phase == 0 {
-            self.fill_blocks(worker, matrix, &layout)?;
+            for position in layout.blocks_of(worker.index()) {
+                let mut block = worker.write(matrix, layout.range(position))?;
+                self.fill(position, &mut block);
+                // The first solve phase needs the factors of the first diagonal block.
+                if position == (0, 0) {
+                    kernel::factor(&mut block, self.block());
+                }
+            }
         } else if phase as usize == last {
-            let outcome = self.local_outcome(worker, matrix, &layout)?;
+            let mut outcome = Outcome::default();
+            for position in layout.blocks_of(worker.index()) {
+                let block = worker.read(matrix, layout.range(position))?;
+                outcome = outcome.merge(self.outcome(position, &block));
+            }
             return Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?));
         } else if phase % 2 == 1 {
             self.solve(worker, matrix, &layout, step)?;
@@ -41,26 +52,6 @@ impl Program for Lu {
 impl Lu {
     fn layout(&self, workers: usize) -> BlockLayout {
         BlockLayout::new(self.blocks(), self.block() * self.block(), workers)
-    }
-
-    /// Initializes this worker's blocks. The owner of the first diagonal block also factors it.
-    fn fill_blocks(
-        &self,
-        worker: &Worker<'_>,
-        matrix: Region<f64>,
-        layout: &BlockLayout,
-    ) -> Result<()> {
-        for row in layout.rows(worker.index(), 0) {
-            for column in layout.columns(worker.index(), 0) {
-                let position = (row, column);
-                let mut block = worker.write(matrix, layout.range(position))?;
-                self.fill(position, &mut block);
-                if position == (0, 0) {
-                    kernel::factor(&mut block, self.block());
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Solves this worker's blocks to the right of and below the diagonal block of `step`.
@@ -99,10 +90,8 @@ impl Lu {
     ) -> Result<()> {
         let (rank, side) = (worker.index(), self.block());
         let columns = layout.columns(rank, step + 1);
-        let uppers = columns
-            .clone()
-            .map(|column| worker.read(matrix, layout.range((step, column))));
-        let uppers: Vec<_> = uppers.collect::<Result<_>>()?;
+        let read_upper = |column| worker.read(matrix, layout.range((step, column)));
+        let uppers: Vec<_> = columns.clone().map(read_upper).collect::<Result<_>>()?;
         for row in layout.rows(rank, step + 1) {
             let lower = worker.read(matrix, layout.range((row, step)))?;
             for (column, upper) in columns.clone().zip(&uppers) {
@@ -114,21 +103,5 @@ impl Lu {
             }
         }
         Ok(())
-    }
-
-    fn local_outcome(
-        &self,
-        worker: &Worker<'_>,
-        matrix: Region<f64>,
-        layout: &BlockLayout,
-    ) -> Result<Outcome> {
-        let mut outcome = Outcome::default();
-        for row in layout.rows(worker.index(), 0) {
-            for column in layout.columns(worker.index(), 0) {
-                let block = worker.read(matrix, layout.range((row, column)))?;
-                outcome = outcome.merge(self.outcome((row, column), &block));
-            }
-        }
-        Ok(outcome)
     }
 }

@@ -20,8 +20,8 @@ use std::ops::Range;
 
 use plurix::simd::{self, Fma};
 
-/// Tile height of the portable kernel. With eight columns and two-lane vectors, it fills the
-/// registers. The four-lane FMA kernel uses [`simd::TILE_ROWS`] instead.
+/// Tile height of the portable kernel. With eight columns and two-lane vectors, a tile fills the
+/// vector registers. The four-lane FMA kernel uses [`simd::TILE_ROWS`] instead.
 const TILE_ROWS: usize = 4;
 const TILE_COLUMNS: usize = simd::TILE_COLUMNS;
 
@@ -40,7 +40,7 @@ type Tile<const ROWS: usize> = [[f64; TILE_COLUMNS]; ROWS];
 ///
 /// # Panics
 /// If the slice lengths are inconsistent.
-pub fn multiply(a: &[f64], b: &[f64], side: usize, product: &mut [f64]) {
+pub(crate) fn multiply(a: &[f64], b: &[f64], side: usize, product: &mut [f64]) {
     match Fma::detect() {
         Some(fused) => {
             let add = |a: &[_], b: &[_], tile: &mut Tile<_>| fused.add_products(a, b, tile);
@@ -189,8 +189,8 @@ fn copy(from: &[f64], to: &mut [f64]) {
 
 /// The portable micro-kernel: adds the product of two strips to `tile`.
 ///
-/// This is the hot loop. The fixed array sizes let the compiler unroll the inner loops. The local
-/// copy and `inline(never)` are needed for it to keep the sums in registers.
+/// This is the hot loop. The fixed array sizes let the compiler unroll the inner loops. Without the
+/// local copy and `inline(never)`, the compiler does not keep the sums in registers.
 #[inline(never)]
 fn add_products(a: &[[f64; TILE_ROWS]], b: &[[f64; TILE_COLUMNS]], tile: &mut Tile<TILE_ROWS>) {
     let mut sums = *tile;

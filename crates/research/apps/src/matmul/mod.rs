@@ -16,18 +16,16 @@
 //! Summation order, SIMD width and fused multiply-add do not affect the result, so it can be
 //! verified exactly.
 //!
-//! [`kernel`] contains the cache-blocked multiplication.
+//! `kernel` contains the cache-blocked multiplication.
 
-pub mod kernel;
+mod kernel;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, SyntheticProgram};
-
-pub use team::Matrices;
+use crate::team::{SyntheticProgram, checksum};
 
 /// Options of the `matmul` application.
 #[plain]
@@ -41,19 +39,16 @@ of at most 1 in 65536. The check is cheap and runs even with --no-verify.
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct MatmulOptions {
     /// Side length of each matrix
-    #[arg(long, value_name = "N", default_value_t = Self::default().side)]
+    #[arg(long, value_name = "N", default_value_t = 2048)]
     pub side: u64,
     /// Random seed for the input matrices
-    #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Default for MatmulOptions {
     fn default() -> Self {
-        Self {
-            side: 2048,
-            seed: 1,
-        }
+        cli_defaults()
     }
 }
 
@@ -63,12 +58,10 @@ const MAX_SIDE: u64 = 1 << 15;
 /// The matrix multiplication program with validated options.
 pub type Matmul = Validated<MatmulOptions>;
 
-/// One of the two input matrices.
+/// One of the two input matrices of the product A × B.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operand {
-    /// The left operand.
+enum Operand {
     A,
-    /// The right operand.
     B,
 }
 
@@ -80,16 +73,15 @@ pub struct Outcome {
     pub checksum: u64,
     /// The sum of the product's diagonal.
     pub trace: f64,
-    /// 1 if the product passed [`Matmul::verify`].
+    /// 1 if the product passed Freivalds' check.
     pub is_verified: u64,
 }
 
 impl Outcome {
     /// Combines the results for two disjoint sets of rows.
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
+    fn merge(self, other: Self) -> Self {
         Self {
-            checksum: Checksum::sum(self.checksum, other.checksum),
+            checksum: self.checksum.wrapping_add(other.checksum),
             // The sum is exact, so the order of merging does not matter.
             trace: self.trace + other.trace,
             is_verified: self.is_verified & other.is_verified,
@@ -105,18 +97,17 @@ impl Validate for MatmulOptions {
 
 impl Matmul {
     /// Returns the side length of each matrix.
-    #[must_use]
-    pub fn side(&self) -> usize {
-        self.options().side as usize
+    fn side(&self) -> usize {
+        self.side as usize
     }
 
     /// Fills `elements` with the elements of `operand`, starting at row-major index `first`.
-    pub fn fill(&self, operand: Operand, first: usize, elements: &mut [f64]) {
+    fn fill(&self, operand: Operand, first: usize, elements: &mut [f64]) {
         let offset = match operand {
             Operand::A => 0,
-            Operand::B => self.options().side * self.options().side,
+            Operand::B => self.side * self.side,
         };
-        let mut generator = SplitMix64::new(self.options().seed).skip(offset + first as u64);
+        let mut generator = SplitMix64::new(self.seed).skip(offset + first as u64);
         elements.fill_with(|| element(generator.next_u64()));
     }
 
@@ -128,13 +119,12 @@ impl Matmul {
     ///
     /// # Panics
     /// If the slice lengths are inconsistent.
-    #[must_use]
-    pub fn verify(&self, a: &[f64], b: &[f64], product: &[f64]) -> bool {
+    fn verify(&self, a: &[f64], b: &[f64], product: &[f64]) -> bool {
         const VECTORS: usize = 16;
         let side = self.side();
         assert_eq!(b.len(), side * side, "b has the wrong size");
         assert_eq!(a.len(), product.len(), "a and product differ in length");
-        let mut generator = SplitMix64::new(!self.options().seed);
+        let mut generator = SplitMix64::new(!self.seed);
         let vectors: Vec<[f64; VECTORS]> = (0..side).map(|_| signs(generator.next_u64())).collect();
         apply(a, &apply(b, &vectors)) == apply(product, &vectors)
     }
@@ -144,12 +134,11 @@ impl Matmul {
     ///
     /// # Panics
     /// If the slice lengths are inconsistent.
-    #[must_use]
-    pub fn outcome(&self, first: usize, a: &[f64], b: &[f64], product: &[f64]) -> Outcome {
+    fn outcome(&self, first: usize, a: &[f64], b: &[f64], product: &[f64]) -> Outcome {
         let side = self.side();
         let diagonal = product.iter().skip(first).step_by(side + 1);
         Outcome {
-            checksum: Checksum::of_range(first * side, product),
+            checksum: checksum::of_range(first * side, product),
             trace: diagonal.take(product.len() / side).sum(),
             is_verified: self.verify(a, b, product).into(),
         }

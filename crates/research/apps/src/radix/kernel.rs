@@ -2,7 +2,7 @@
 
 /// The bit field of a key that forms one digit.
 #[derive(Debug, Clone, Copy)]
-pub struct Digit {
+pub(crate) struct Digit {
     /// Position of the digit's lowest bit.
     pub shift: u32,
     /// Number of values of the digit, a power of two.
@@ -12,28 +12,20 @@ pub struct Digit {
 impl Digit {
     /// Returns this digit of `key`.
     #[inline]
-    #[must_use]
-    pub fn extract(self, key: u32) -> usize {
+    pub(crate) fn extract(self, key: u32) -> usize {
         (u64::from(key) >> self.shift) as usize & (self.radix - 1)
     }
 
     /// Counts the keys for each value of the digit.
-    #[must_use]
-    pub fn histogram(self, keys: &[u32]) -> Vec<u32> {
+    pub(crate) fn histogram(self, keys: &[u32]) -> Vec<u32> {
         let mut counts = vec![0; self.radix];
         keys.iter().for_each(|key| counts[self.extract(*key)] += 1);
         counts
     }
 
     /// Returns `keys` stably sorted by this digit. `counts` must be their histogram.
-    #[must_use]
-    pub fn sort(self, keys: &[u32], counts: &[u32]) -> Vec<u32> {
-        let mut offsets: Vec<usize> = counts
-            .iter()
-            .scan(0, |end, count| {
-                Some(std::mem::replace(end, *end + *count as usize))
-            })
-            .collect();
+    pub(crate) fn sort(self, keys: &[u32], counts: &[u32]) -> Vec<u32> {
+        let mut offsets = starts(counts, self.radix, 0);
         let mut sorted = vec![0; keys.len()];
         for key in keys {
             let offset = &mut offsets[self.extract(*key)];
@@ -46,8 +38,7 @@ impl Digit {
 
 /// Returns, for each digit value, the offset in the global output at which the keys of `worker`
 /// start. `counts` contains one histogram per worker.
-#[must_use]
-pub fn starts(counts: &[u32], radix: usize, worker: usize) -> Vec<usize> {
+pub(crate) fn starts(counts: &[u32], radix: usize, worker: usize) -> Vec<usize> {
     let mut before = vec![0_usize; radix];
     let mut all = vec![0_usize; radix];
     for (row, counts) in counts.chunks_exact(radix).enumerate() {

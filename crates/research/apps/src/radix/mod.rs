@@ -10,16 +10,16 @@
 //! SPAA 1991. Modeled on Radix from SPLASH-2. The permutation stresses the memory system with many
 //! short, scattered writes.
 //!
-//! [`kernel`] contains the counting sort for one digit.
+//! `kernel` contains the counting sort for one digit.
 
-pub mod kernel;
+mod kernel;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, SyntheticProgram};
+use crate::team::{SyntheticProgram, checksum};
 
 /// Options of the `radix` application.
 #[plain]
@@ -31,27 +31,22 @@ use crate::team::{Checksum, SyntheticProgram};
 The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct RadixOptions {
     /// Number of keys
-    #[arg(long, value_name = "N", default_value_t = Self::default().count)]
+    #[arg(long, value_name = "N", default_value_t = 1 << 18)]
     pub count: u64,
     /// Exclusive upper bound of the keys
-    #[arg(long, value_name = "N", default_value_t = Self::default().below)]
+    #[arg(long, value_name = "N", default_value_t = 1 << 19)]
     pub below: u64,
     /// Number of values per digit; must be a power of two
-    #[arg(long, value_name = "N", default_value_t = Self::default().radix)]
+    #[arg(long, value_name = "N", default_value_t = 1 << 10)]
     pub radix: u64,
     /// Random seed for the keys
-    #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Default for RadixOptions {
     fn default() -> Self {
-        Self {
-            count: 1 << 18,
-            below: 1 << 19,
-            radix: 1 << 10,
-            seed: 1,
-        }
+        cli_defaults()
     }
 }
 
@@ -63,10 +58,8 @@ impl Validate for RadixOptions {
         InvalidOption::check_range("--count", self.count, 1..=1 << 31)?;
         InvalidOption::check_range("--below", self.below, 1..=1 << 32)?;
         InvalidOption::check_range("--radix", self.radix, 16..=1 << 16)?;
-        if !self.radix.is_power_of_two() {
-            return Err(InvalidOption::new("--radix", self.radix, "a power of two"));
-        }
-        Ok(())
+        let is_valid = self.radix.is_power_of_two();
+        InvalidOption::check(is_valid, "--radix", self.radix, "a power of two")
     }
 }
 
@@ -82,53 +75,47 @@ pub struct Outcome {
 
 impl Radix {
     /// Returns the number of keys.
-    #[must_use]
-    pub fn keys(&self) -> usize {
-        self.options().count as usize
+    fn keys(&self) -> usize {
+        self.count as usize
     }
 
     /// Returns the number of values per digit.
-    #[must_use]
-    pub fn radix(&self) -> usize {
-        self.options().radix as usize
+    fn radix(&self) -> usize {
+        self.radix as usize
     }
 
     /// Returns the number of digits per key.
-    #[must_use]
-    pub fn digits(&self) -> u32 {
-        let bits = u64::BITS - (self.options().below - 1).leading_zeros();
-        bits.div_ceil(self.options().radix.ilog2()).max(1)
+    fn digits(&self) -> u32 {
+        let bits = u64::BITS - (self.below - 1).leading_zeros();
+        bits.div_ceil(self.radix.ilog2()).max(1)
     }
 
     /// Fills `keys` with the input keys, starting at index `first`.
-    pub fn fill(&self, first: usize, keys: &mut [u32]) {
-        let mut generator = SplitMix64::new(self.options().seed).skip(first as u64);
-        keys.fill_with(|| generator.next_below(self.options().below) as u32);
+    fn fill(&self, first: usize, keys: &mut [u32]) {
+        let mut generator = SplitMix64::new(self.seed).skip(first as u64);
+        keys.fill_with(|| generator.next_below(self.below) as u32);
     }
 
     /// Returns the contribution of the sorted `keys`, which start at index `first`, to the result.
     /// `before` is the preceding key.
-    #[must_use]
-    pub fn outcome(&self, first: usize, before: u32, keys: &[u32]) -> Outcome {
-        let (mut checksum, mut last, mut inversions) = (Checksum::default(), before, 0);
-        for (index, &key) in (first..).zip(keys) {
-            checksum.add(index, key.into());
-            inversions += u64::from(key < last);
-            last = key;
-        }
+    fn outcome(&self, first: usize, before: u32, keys: &[u32]) -> Outcome {
+        let predecessors = std::iter::once(&before).chain(keys);
+        let inversions = keys
+            .iter()
+            .zip(predecessors)
+            .filter(|(key, last)| key < last);
         Outcome {
-            checksum: checksum.finish(),
-            inversions,
+            checksum: checksum::of_words((first..).zip(keys.iter().map(|&key| key.into()))),
+            inversions: inversions.count() as u64,
         }
     }
 }
 
 impl Outcome {
     /// Combines the results for two disjoint ranges of keys.
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
+    fn merge(self, other: Self) -> Self {
         Self {
-            checksum: Checksum::sum(self.checksum, other.checksum),
+            checksum: self.checksum.wrapping_add(other.checksum),
             inversions: self.inversions + other.inversions,
         }
     }
@@ -151,7 +138,7 @@ impl SyntheticProgram for Radix {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        let mut report = Report::with_checksum(outcome.checksum).with("keys", self.options().count);
+        let mut report = Report::with_checksum(outcome.checksum).with("keys", self.count);
         report.verified = Some(outcome.inversions == 0);
         report
     }

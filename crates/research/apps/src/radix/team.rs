@@ -65,11 +65,8 @@ impl Program for Radix {
             return Ok(Phase::Continue);
         }
         let sorted = digit.sort(&keys, &counts);
-        let starts = starts(
-            &worker.read(arrays.counts, 0..arrays.counts.len())?,
-            radix,
-            worker.index(),
-        );
+        let all = 0..arrays.counts.len();
+        let starts = starts(&worker.read(arrays.counts, all)?, radix, worker.index());
         let ranges = starts.into_iter().zip(counts);
         let ranges = ranges.map(|(start, count)| start..start + count as usize);
         let ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();

@@ -22,12 +22,15 @@ use zerocopy::IntoBytes;
 
 use super::scene::{Camera, SceneHeader};
 use super::shared_scene::SharedScene;
-use super::team::{OwnedParts, TeamRaytrace};
-use super::{Canvas, Pixel, RenderOptions, Scene, Tile, balls, nff, obj, png, render_tile, tiles};
+use super::team::TeamRaytrace;
+use super::tile::{Canvas, tiles};
+use super::{Pixel, RenderOptions, Scene, Tile, balls, nff, obj, png, render_tile};
 use crate::app::{App, AppError, Progress, Report};
 use crate::atomic_file::{check_writable, write_file};
-use crate::run_record::{self, Fingerprint, RunRecord};
+use crate::run_record::{self, Fingerprint};
 
+/// The name of the heap root that records a run.
+const ROOT: &str = "raytrace";
 /// Number of tile tasks spawned per transaction.
 const SPAWN_BATCH: usize = 256;
 /// Default width and height of the generated scene's image, in pixels.
@@ -109,14 +112,6 @@ struct RenderRecord {
     spawned: u64,
 }
 
-impl RunRecord for RenderRecord {
-    const NAME: &'static str = "raytrace";
-
-    fn fingerprint(&self) -> Fingerprint {
-        self.fingerprint
-    }
-}
-
 /// The output slot of a tile. Each tile has its own pixel buffer, so that stations do not write to
 /// the same page.
 #[plain]
@@ -147,22 +142,17 @@ impl Task for RenderTile {
     type Output = ();
 
     fn run(mut work: TaskContext<'_, Self>, args: TileArgs) -> Result<Done<Self>> {
-        let (slot, pixels) = work.transaction(|tx| {
+        let (mut slot, pixels) = work.transaction(|tx| {
             let record = tx.get(args.record)?;
             let slot = *tx.get(args.slot)?;
             let scene = record.scene.view(tx)?;
             let pixels = render_tile(&scene, slot.tile, record.options);
             Ok((slot, pixels.map_err(|error| tx.abort(error))?))
         })?;
+        slot.is_rendered = 1;
         work.complete(|tx| {
             tx.set_slice(slot.pixels, &pixels)?;
-            tx.set(
-                args.slot,
-                TileSlot {
-                    is_rendered: 1,
-                    ..slot
-                },
-            )
+            tx.set(args.slot, slot)
         })
     }
 }
@@ -176,12 +166,9 @@ impl Raytrace {
         };
         render.validate()?;
         let mut scene = load(&options)?;
-        let camera = Camera {
-            width: options.width.unwrap_or(scene.camera().width),
-            height: options.height.unwrap_or(scene.camera().height),
-            ..*scene.camera()
-        };
-        scene.set_camera(camera)?;
+        let width = options.width.unwrap_or(scene.camera().width);
+        let height = options.height.unwrap_or(scene.camera().height);
+        scene.set_resolution(width, height)?;
         check_writable(&options.out)?;
         Ok(Self {
             scene,
@@ -211,7 +198,7 @@ impl Raytrace {
     /// Returns a team program that renders the same image.
     pub(crate) fn team_program(&self) -> TeamRaytrace {
         TeamRaytrace {
-            scene: OwnedParts::copy_from(&self.scene.parts()),
+            scene: self.scene.clone(),
             options: self.options,
             tile: self.tile,
             // The station that writes the file may have a different working directory.
@@ -224,22 +211,13 @@ impl Raytrace {
         let Camera { width, height, .. } = *self.scene.camera();
         tiles(width, height, self.tile).collect()
     }
-
-    fn write(&self, canvas: &Canvas) -> Result<(), AppError> {
-        write_file(&self.out, |out| png::write(out, canvas).map_err(Into::into))
-    }
 }
 
 /// Loads or generates the scene that `options` selects.
 fn load(options: &Options) -> Result<Scene, AppError> {
     let Some(path) = &options.scene else {
         let mut scene = balls::scene(options.size)?;
-        let (width, height) = (BALLS_SIDE, BALLS_SIDE);
-        scene.set_camera(Camera {
-            width,
-            height,
-            ..*scene.camera()
-        })?;
+        scene.set_resolution(BALLS_SIDE, BALLS_SIDE)?;
         return Ok(scene);
     };
     let extension = path.extension().and_then(OsStr::to_str).unwrap_or_default();
@@ -255,13 +233,14 @@ fn load(options: &Options) -> Result<Scene, AppError> {
 
 impl App for Raytrace {
     fn root(&self) -> &'static str {
-        RenderRecord::NAME
+        ROOT
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         let (parts, tiles) = (self.scene.parts(), self.tiles());
         let fingerprint = self.fingerprint();
-        let (ptr, record) = run_record::open(station, fingerprint, |tx| {
+        let stored = |record: &RenderRecord| record.fingerprint;
+        let (ptr, record) = run_record::open(station, ROOT, fingerprint, stored, |tx| {
             Ok(RenderRecord {
                 fingerprint,
                 scene: SharedScene::allocate(tx, &parts)?,
@@ -280,13 +259,9 @@ impl App for Raytrace {
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
         run_record::check_failures(station)?;
         Ok(station.transaction(|tx| {
-            let slots = tx.get(run_record::find::<RenderRecord>(tx)?.slots)?;
+            let slots = tx.get(run_record::find::<RenderRecord>(tx, ROOT)?.slots)?;
             let done = slots.iter().filter(|slot| slot.is_rendered != 0).count() as u64;
-            Ok(Progress {
-                done,
-                total: slots.len() as u64,
-                unit: "tiles",
-            })
+            Ok(Progress::new(done, slots.len() as u64, "tiles"))
         })?)
     }
 
@@ -294,15 +269,17 @@ impl App for Raytrace {
         station.latest()?;
         let camera = self.scene.camera();
         let Some(canvas) = station.transaction(|tx| assemble(tx, camera))? else {
-            return Err(AppError::Unfinished {
-                app: RenderRecord::NAME,
-            });
+            return Err(AppError::Unfinished(ROOT));
         };
-        self.write(&canvas)?;
-        let digest = Sha256::digest(canvas.pixels().as_flattened());
-        let header = self.scene.parts().header;
-        Ok(report(&self.out, self.tile, header, digest.into()))
+        let digest = save(&self.out, &canvas)?;
+        Ok(report(&self.out, self.tile, &self.scene.header, digest))
     }
+}
+
+/// Writes `canvas` to the PNG file `path` and returns the SHA-256 of its pixels.
+pub(super) fn save(path: &Path, canvas: &Canvas) -> Result<[u8; 32], AppError> {
+    write_file(path, |out| png::write(out, canvas).map_err(Into::into))?;
+    Ok(Sha256::digest(canvas.pixels.as_flattened()).into())
 }
 
 /// Builds the report for a rendered image whose pixels have the SHA-256 `digest`.
@@ -325,23 +302,18 @@ fn spawn_batch(
     tiles: &[Tile],
 ) -> Result<bool> {
     let RenderRecord { slots, spawned, .. } = *tx.get(record)?;
-    let batch = tiles
-        .iter()
-        .enumerate()
-        .skip(spawned as usize)
-        .take(SPAWN_BATCH);
+    let remaining = tiles.iter().enumerate().skip(spawned as usize);
+    let batch = remaining.take(SPAWN_BATCH);
     let spawning = batch.len() as u64;
     for (index, &tile) in batch {
         let slot = run_record::element(slots, index)?;
         let pixels = tx.alloc_slice(tile.pixels())?;
-        tx.set(
-            slot,
-            TileSlot {
-                tile,
-                pixels,
-                is_rendered: 0,
-            },
-        )?;
+        let empty = TileSlot {
+            tile,
+            pixels,
+            is_rendered: 0,
+        };
+        tx.set(slot, empty)?;
         tx.spawn::<RenderTile>(TileArgs { record, slot })?;
     }
     tx.get_mut(record)?.spawned += spawning;
@@ -351,7 +323,7 @@ fn spawn_batch(
 /// Assembles the image from its tiles. Returns `None` if a tile has not been rendered yet.
 fn assemble(tx: &Transaction<'_>, camera: &Camera) -> Result<Option<Canvas>> {
     let mut canvas = Canvas::new(camera.width, camera.height);
-    for slot in tx.get(run_record::find::<RenderRecord>(tx)?.slots)? {
+    for slot in tx.get(run_record::find::<RenderRecord>(tx, ROOT)?.slots)? {
         if slot.is_rendered == 0 {
             return Ok(None);
         }

@@ -27,24 +27,15 @@ pub fn scene(size: u32) -> Result<Scene, InvalidOption> {
         height: 512,
     };
     let mut scene = SceneBuilder::new(camera, vec3(0.078, 0.361, 0.753));
-    for position in [
-        vec3(4.0, 3.0, 2.0),
-        vec3(1.0, -4.0, 4.0),
-        vec3(-3.0, 1.0, 5.0),
-    ] {
-        scene.light(position, Vec3::splat(1.0 / 3.0_f64.sqrt()));
+    for (x, y, z) in [(4.0, 3.0, 2.0), (1.0, -4.0, 4.0), (-3.0, 1.0, 5.0)] {
+        scene.light(vec3(x, y, z), Vec3::splat(1.0 / 3.0_f64.sqrt()));
     }
     scene.material(Material {
         color: vec3(1.0, 0.75, 0.33),
         ..Material::default()
     });
-    let corner = |x, y| vec3(x, y, -0.5);
-    scene.polygon(&[
-        corner(12.0, 12.0),
-        corner(-12.0, 12.0),
-        corner(-12.0, -12.0),
-        corner(12.0, -12.0),
-    ]);
+    let floor = [(12.0, 12.0), (-12.0, 12.0), (-12.0, -12.0), (12.0, -12.0)];
+    scene.polygon(&floor.map(|(x, y)| vec3(x, y, -0.5)));
     scene.material(Material {
         color: vec3(1.0, 0.9, 0.7),
         diffuse: 0.5,
@@ -53,47 +44,24 @@ pub fn scene(size: u32) -> Result<Scene, InvalidOption> {
         reflection: 0.5,
         ..Material::default()
     });
-    add_flake(
-        &mut scene,
-        &directions(),
-        Ball {
-            center: vec3(0.0, 0.0, 0.0),
-            radius: 0.5,
-            top: UP,
-        },
-        size,
-    );
+    add_flake(&mut scene, Vec3::default(), 0.5, UP, size);
     Ok(scene.build().expect("the sphereflake is a valid scene"))
 }
 
 const UP: Vec3 = vec3(0.0, 0.0, 1.0);
 
-/// A sphere and the direction that points away from its parent.
-struct Ball {
-    center: Vec3,
-    radius: f64,
-    top: Vec3,
-}
-
-fn add_flake(scene: &mut SceneBuilder, directions: &[Vec3; 9], ball: Ball, generations: u32) {
-    scene.sphere(ball.center, ball.radius);
-    if generations == 0 {
+/// Adds a sphere and `depth` generations of smaller spheres around it. `top` points away from the
+/// sphere's parent.
+fn add_flake(scene: &mut SceneBuilder, center: Vec3, radius: f64, top: Vec3, depth: u32) {
+    scene.sphere(center, radius);
+    if depth == 0 {
         return;
     }
-    let radius = ball.radius * (1.0 / 3.0);
-    for &direction in directions {
-        let top = rotate_up_to(ball.top, direction);
-        let center = ball.center + top * (ball.radius + radius);
-        add_flake(
-            scene,
-            directions,
-            Ball {
-                center,
-                radius,
-                top,
-            },
-            generations - 1,
-        );
+    let child_radius = radius * (1.0 / 3.0);
+    for direction in directions() {
+        let outward = rotate_up_to(top, direction);
+        let child_center = center + outward * (radius + child_radius);
+        add_flake(scene, child_center, child_radius, outward, depth - 1);
     }
 }
 
@@ -136,11 +104,7 @@ mod tests {
         for (size, spheres) in [(0, 1), (1, 10), (2, 91), (3, 820), (4, 7381), (5, 66430)] {
             let scene = scene(size).unwrap();
             let parts = scene.parts();
-            assert_eq!(
-                (parts.spheres.len(), parts.triangles.len()),
-                (spheres, 2),
-                "{size}"
-            );
+            assert_eq!((parts.spheres.len(), parts.triangles.len()), (spheres, 2));
             assert_eq!(parts.lights.len(), 3);
         }
         assert_eq!(scene(6).unwrap_err().value, "6");
@@ -162,10 +126,8 @@ mod tests {
             (0.471405, -0.471405, 0.0),
         ] {
             let expected = vec3(x, y, z);
-            let spheres = scene.parts().spheres;
-            let near = spheres
-                .iter()
-                .filter(|s| (s.center - expected).max_abs() < 1e-5);
+            let spheres = scene.spheres.iter();
+            let near = spheres.filter(|s| (s.center - expected).max_abs() < 1e-5);
             assert_eq!(near.count(), 1, "{expected:?}");
         }
     }

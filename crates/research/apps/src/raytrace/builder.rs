@@ -9,9 +9,10 @@ use super::view::{SceneError, SceneParts, SceneView, check_camera, check_values}
 
 /// Builds a scene incrementally. Each shape uses the most recently added material.
 #[derive(Debug, Clone, Default)]
-pub struct SceneBuilder {
-    camera: Camera,
-    background: Vec3,
+pub(super) struct SceneBuilder {
+    pub camera: Camera,
+    /// The color of rays that hit nothing.
+    pub background: Vec3,
     materials: Vec<Material>,
     spheres: Vec<Sphere>,
     triangles: Vec<Triangle>,
@@ -20,8 +21,7 @@ pub struct SceneBuilder {
 
 impl SceneBuilder {
     /// Creates an empty scene.
-    #[must_use]
-    pub fn new(camera: Camera, background: Vec3) -> Self {
+    pub(super) fn new(camera: Camera, background: Vec3) -> Self {
         Self {
             camera,
             background,
@@ -29,23 +29,13 @@ impl SceneBuilder {
         }
     }
 
-    /// Sets the camera.
-    pub fn set_camera(&mut self, camera: Camera) {
-        self.camera = camera;
-    }
-
-    /// Sets the color of rays that hit nothing.
-    pub fn set_background(&mut self, background: Vec3) {
-        self.background = background;
-    }
-
     /// Adds a material, which applies to the shapes added after it.
-    pub fn material(&mut self, material: Material) {
+    pub(super) fn material(&mut self, material: Material) {
         self.materials.push(material);
     }
 
     /// Adds a sphere.
-    pub fn sphere(&mut self, center: Vec3, radius: f64) {
+    pub(super) fn sphere(&mut self, center: Vec3, radius: f64) {
         let material = self.current_material();
         self.spheres.push(Sphere {
             center,
@@ -57,7 +47,7 @@ impl SceneBuilder {
 
     /// Adds a planar polygon, which may be concave. The corners must be counterclockwise when seen
     /// from outside. A polygon with zero area is ignored.
-    pub fn polygon(&mut self, corners: &[Vec3]) {
+    pub(super) fn polygon(&mut self, corners: &[Vec3]) {
         for triangle in polygon::triangulate(corners) {
             self.triangle(triangle.map(|corner| corners[corner]), None);
         }
@@ -65,13 +55,11 @@ impl SceneBuilder {
 
     /// Adds a polygon like [`Self::polygon`], smoothly shaded with one normal per corner. Extra
     /// normals are ignored.
-    pub fn patch(&mut self, corners: &[Vec3], normals: &[Vec3]) {
+    pub(super) fn patch(&mut self, corners: &[Vec3], normals: &[Vec3]) {
         let normal = |corner: usize| normals.get(corner).copied().unwrap_or_default();
         for triangle in polygon::triangulate(corners) {
-            self.triangle(
-                triangle.map(|corner| corners[corner]),
-                Some(triangle.map(normal)),
-            );
+            let normals = triangle.map(normal);
+            self.triangle(triangle.map(|corner| corners[corner]), Some(normals));
         }
     }
 
@@ -89,7 +77,7 @@ impl SceneBuilder {
     }
 
     /// Adds a point light.
-    pub fn light(&mut self, position: Vec3, intensity: Vec3) {
+    pub(super) fn light(&mut self, position: Vec3, intensity: Vec3) {
         self.lights.push(Light {
             position,
             intensity,
@@ -97,33 +85,31 @@ impl SceneBuilder {
     }
 
     /// Adds a white light at the camera if the scene has no lights.
-    pub fn add_default_light(&mut self) {
+    pub(super) fn add_default_light(&mut self) {
         if self.lights.is_empty() {
             self.light(self.camera.from, Vec3::splat(1.0));
         }
     }
 
     /// Returns the bounding box of all spheres and triangles, or `None` if there are none.
-    #[must_use]
-    pub fn bounds(&self) -> Option<(Vec3, Vec3)> {
+    pub(super) fn bounds(&self) -> Option<(Vec3, Vec3)> {
         let spheres = self.spheres.iter().map(bvh::sphere_bounds);
         let triangles = self.triangles.iter().map(bvh::triangle_bounds);
-        spheres
-            .chain(triangles)
-            .reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
+        spheres.chain(triangles).reduce(bvh::join)
     }
 
     /// Validates the scene and builds its bounding volume hierarchy.
-    pub fn build(self) -> Result<Scene, SceneError> {
+    pub(super) fn build(self) -> Result<Scene, SceneError> {
         let mut scene = Scene {
             header: SceneHeader {
                 camera: self.camera,
                 background: self.background,
-                materials: 0,
-                spheres: 0,
-                triangles: 0,
+                // `check_values` rejects counts that do not fit.
+                materials: self.materials.len() as u32,
+                spheres: self.spheres.len() as u32,
+                triangles: self.triangles.len() as u32,
                 reserved: 0,
-                lights: 0,
+                lights: self.lights.len() as u32,
                 nodes: 0,
             },
             materials: self.materials,
@@ -134,12 +120,7 @@ impl SceneBuilder {
         };
         check_values(&scene.parts())?;
         scene.nodes = bvh::build(&mut scene.spheres, &mut scene.triangles);
-        // The casts cannot overflow: `check_values` bounds the counts, and the tree has fewer than
-        // two nodes per shape.
-        scene.header.materials = scene.materials.len() as u32;
-        scene.header.spheres = scene.spheres.len() as u32;
-        scene.header.triangles = scene.triangles.len() as u32;
-        scene.header.lights = scene.lights.len() as u32;
+        // The cast cannot overflow, because the tree has fewer than two nodes per shape.
         scene.header.nodes = scene.nodes.len() as u32;
         Ok(scene)
     }
@@ -160,8 +141,8 @@ impl SceneBuilder {
         let mut normals = normals
             .unwrap_or([face; 3])
             .map(|n| n.normalize().unwrap_or_default());
-        // Winding order defines the outside here, but scene files define it by the normals. Make
-        // them agree.
+        // The renderer derives the outside of a triangle from the winding order, but scene files
+        // define it by the normals. Reverse the winding order if the two disagree.
         if face.dot(normals[0] + normals[1] + normals[2]) < 0.0 {
             corners.swap(1, 2);
             normals.swap(1, 2);
@@ -176,15 +157,15 @@ impl SceneBuilder {
     }
 }
 
-/// A validated scene that owns its data.
+/// A scene that owns its data. The public constructors validate it.
 #[derive(Debug, Clone)]
 pub struct Scene {
-    header: SceneHeader,
-    materials: Vec<Material>,
-    spheres: Vec<Sphere>,
-    triangles: Vec<Triangle>,
-    lights: Vec<Light>,
-    nodes: Vec<Node>,
+    pub(super) header: SceneHeader,
+    pub(super) materials: Vec<Material>,
+    pub(super) spheres: Vec<Sphere>,
+    pub(super) triangles: Vec<Triangle>,
+    pub(super) lights: Vec<Light>,
+    pub(super) nodes: Vec<Node>,
 }
 
 impl Scene {
@@ -216,8 +197,10 @@ impl Scene {
         &self.header.camera
     }
 
-    /// Validates and replaces the camera, for example to change the resolution.
-    pub fn set_camera(&mut self, camera: Camera) -> Result<(), SceneError> {
+    /// Validates and sets the size of the image, in pixels.
+    pub fn set_resolution(&mut self, width: u32, height: u32) -> Result<(), SceneError> {
+        let mut camera = self.header.camera;
+        (camera.width, camera.height) = (width, height);
         check_camera(&camera)?;
         self.header.camera = camera;
         Ok(())

@@ -28,13 +28,11 @@ struct Item {
 /// Builds the BVH and sorts `spheres` and `triangles` into leaf order. Each may have at most
 /// [`ITEMS_MAX`] elements.
 pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) -> Vec<Node> {
-    let sphere_items = spheres
-        .iter()
-        .enumerate()
+    let sphere_items = (0..)
+        .zip(&*spheres)
         .map(|(i, s)| item(sphere_bounds(s), true, i));
-    let triangle_items = triangles
-        .iter()
-        .enumerate()
+    let triangle_items = (0..)
+        .zip(&*triangles)
         .map(|(i, t)| item(triangle_bounds(t), false, i));
     let mut items: Vec<Item> = sphere_items.chain(triangle_items).collect();
     if items.is_empty() {
@@ -47,14 +45,8 @@ pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) ->
         triangles: Vec::with_capacity(triangles.len()),
     };
     tree.push_subtree(&mut items, 0);
-    let Tree {
-        nodes,
-        spheres: sorted_spheres,
-        triangles: sorted_triangles,
-        ..
-    } = tree;
-    *spheres = sorted_spheres;
-    *triangles = sorted_triangles;
+    let nodes = tree.nodes;
+    (*spheres, *triangles) = (tree.spheres, tree.triangles);
     nodes
 }
 
@@ -70,13 +62,13 @@ pub(super) fn triangle_bounds(triangle: &Triangle) -> Bounds {
     (a.min(b).min(c), a.max(b).max(c))
 }
 
-fn item(bounds: Bounds, is_sphere: bool, index: usize) -> Item {
+fn item(bounds: Bounds, is_sphere: bool, index: u32) -> Item {
     let center = (bounds.0 + bounds.1) * 0.5;
     Item {
         bounds,
         center,
         is_sphere,
-        index: index as u32,
+        index,
     }
 }
 
@@ -163,9 +155,7 @@ fn split(items: &mut [Item], bounds: Bounds, depth: usize) -> Option<usize> {
     let middle = items.len() / 2;
     items.select_nth_unstable_by(middle, |a, b| {
         let position = |item: &Item| item.center.to_array()[axis];
-        position(a)
-            .total_cmp(&position(b))
-            .then(a.index.cmp(&b.index))
+        f64::total_cmp(&position(a), &position(b)).then(a.index.cmp(&b.index))
     });
     Some(middle)
 }
@@ -196,10 +186,8 @@ impl Bins {
         let mut right = costs(bins.iter().rev());
         right.reverse();
         let cost = |boundary: usize| left[boundary - 1] + right[boundary];
-        let best = (1..BINS)
-            .min_by(|&a, &b| cost(a).total_cmp(&cost(b)))
-            .unwrap_or(1);
-        (best, cost(best))
+        let splits = (1..BINS).map(|boundary| (boundary, cost(boundary)));
+        splits.min_by(|a, b| a.1.total_cmp(&b.1)).expect("BINS > 1")
     }
 }
 
@@ -208,10 +196,7 @@ fn costs<'a>(bins: impl Iterator<Item = &'a (usize, Option<Bounds>)>) -> Vec<f64
     let (mut count, mut bounds) = (0, None);
     bins.map(|&(more, others)| {
         count += more;
-        bounds = match (bounds, others) {
-            (Some(a), Some(b)) => Some(join(a, b)),
-            (a, b) => a.or(b),
-        };
+        bounds = bounds.into_iter().chain(others).reduce(join);
         bounds.map_or(0.0, |bounds| count as f64 * half_area(bounds))
     })
     .collect()
@@ -230,13 +215,13 @@ fn partition(items: &mut [Item], goes_left: impl Fn(&Item) -> bool) -> usize {
     middle
 }
 
-fn join(a: Bounds, b: Bounds) -> Bounds {
+/// Returns the smallest box that contains both boxes.
+pub(super) fn join(a: Bounds, b: Bounds) -> Bounds {
     (a.0.min(b.0), a.1.max(b.1))
 }
 
-fn union(mut all: impl Iterator<Item = Bounds>) -> Bounds {
-    let first = all.next().expect("a node holds at least one item");
-    all.fold(first, join)
+fn union(all: impl Iterator<Item = Bounds>) -> Bounds {
+    all.reduce(join).expect("a node holds at least one item")
 }
 
 fn half_area(bounds: Bounds) -> f64 {
@@ -246,9 +231,8 @@ fn half_area(bounds: Bounds) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::scene::Camera;
     use super::super::vector::vec3;
-    use super::super::{SceneBuilder, SceneView};
+    use super::super::{SceneView, builder::SceneBuilder};
     use super::*;
 
     fn check(builder: SceneBuilder) -> usize {
@@ -259,7 +243,7 @@ mod tests {
 
     #[test]
     fn coincident_primitives_build_valid_tree() {
-        let mut builder = SceneBuilder::new(Camera::default(), Vec3::default());
+        let mut builder = SceneBuilder::default();
         for _ in 0..1000 {
             builder.sphere(vec3(1.0, 2.0, 3.0), 0.5);
         }
@@ -269,7 +253,7 @@ mod tests {
     /// The positions shrink exponentially, so surface area splits are maximally unbalanced.
     #[test]
     fn skewed_scene_respects_depth_limit() {
-        let mut builder = SceneBuilder::new(Camera::default(), Vec3::default());
+        let mut builder = SceneBuilder::default();
         for step in 0..3000 {
             let position = libm::pow(10.0, 11.0 - f64::from(step) / 10.0);
             builder.sphere(vec3(position, 0.0, 0.0), position * 1e-3);

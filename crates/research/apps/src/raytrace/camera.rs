@@ -33,10 +33,7 @@ impl Lens {
             .or(perpendicular_basis(forward).map(|(u, _)| u))
             .expect("a unit vector has a perpendicular");
         let half_angle = camera.angle_degrees * 0.5 * (std::f64::consts::PI / 180.0);
-        let half_size = [
-            f64::from(camera.width) * 0.5,
-            f64::from(camera.height) * 0.5,
-        ];
+        let half_size = [camera.width, camera.height].map(|side| f64::from(side) * 0.5);
         Self {
             from: camera.from,
             forward,

@@ -61,18 +61,15 @@ pub(super) fn perpendicular_basis(axis: Vec3) -> Option<(Vec3, Vec3)> {
 mod tests {
     use super::*;
 
+    fn rim(z: f64, radius: f64) -> Rim {
+        let center = vec3(1.0, 2.0, z);
+        Rim { center, radius }
+    }
+
     #[test]
     fn triangles_face_outward_with_vertices_on_rims() {
-        let base = Rim {
-            center: vec3(1.0, 2.0, 3.0),
-            radius: 2.0,
-        };
         for radius in [2.0, 1.0, 0.0] {
-            let apex = Rim {
-                center: vec3(1.0, 2.0, 7.0),
-                radius,
-            };
-            let triangles = tessellate(base, apex).unwrap();
+            let triangles = tessellate(rim(3.0, 2.0), rim(7.0, radius)).unwrap();
             assert_eq!(triangles.len(), if radius > 0.0 { 128 } else { 64 });
             for [(a, normal), (b, _), (c, _)] in triangles {
                 assert!((b - a).cross(c - a).dot(normal) > 0.0);
@@ -85,10 +82,6 @@ mod tests {
 
     #[test]
     fn degenerate_cones_are_rejected() {
-        let rim = |z, radius| Rim {
-            center: vec3(0.0, 0.0, z),
-            radius,
-        };
         for (base, apex) in [
             (rim(1.0, 1.0), rim(1.0, 2.0)),
             (rim(0.0, 0.0), rim(1.0, 0.0)),

@@ -11,7 +11,7 @@
 //!  png <── Canvas <── pixels <──render_tile── SceneView <──check── SceneParts <──┘
 //! ```
 //!
-//! - [`scene`] defines the plain data types, and [`SceneBuilder`] assembles them. [`SceneView`] is
+//! - [`scene`] defines the plain data types, and `SceneBuilder` assembles them. [`SceneView`] is
 //!   a validated scene: rendering it always terminates and never panics, whatever the source of its
 //!   bytes.
 //! - [`nff`] and [`obj`] parse scene files, and [`balls`] generates the classic benchmark scene.
@@ -30,7 +30,7 @@ mod cone;
 mod intersect;
 pub mod nff;
 pub mod obj;
-pub mod png;
+mod png;
 mod polygon;
 mod render;
 pub mod scene;
@@ -41,10 +41,10 @@ mod vector;
 mod view;
 
 pub use app::{Options, Raytrace, register};
-pub use builder::{Scene, SceneBuilder};
+pub use builder::Scene;
 pub use render::{RenderOptions, render_tile};
 pub(crate) use team::TeamRaytrace;
-pub use tile::{Canvas, Pixel, Tile, tiles};
+pub use tile::{Pixel, Tile};
 pub use vector::Vec3;
 pub use view::{SceneError, SceneParts, SceneView};
 

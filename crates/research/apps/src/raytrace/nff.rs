@@ -15,7 +15,7 @@ use super::cone::Rim;
 use super::polygon::CORNERS_MAX;
 use super::scene::{COEFFICIENT_MAX, COORDINATE_MAX, Camera, Material};
 use super::vector::{Vec3, vec3};
-use super::view::{check_camera, material_rule};
+use super::view::{check_camera, check_material};
 
 /// Loads the NFF file at `path`.
 pub fn load(path: &Path) -> Result<Scene, LoadError> {
@@ -31,10 +31,8 @@ pub fn parse(file: &str, text: &[u8]) -> Result<Scene, LoadError> {
     // Old files have comments that are not valid UTF-8. Everything else is ASCII.
     let text = String::from_utf8_lossy(text);
     let words = text.lines().enumerate().flat_map(|(index, line)| {
-        let content = line.split('#').next().unwrap_or_default();
-        content
-            .split_whitespace()
-            .map(move |word| (index + 1, word))
+        let code = line.split('#').next().unwrap_or_default();
+        code.split_whitespace().map(move |word| (index + 1, word))
     });
     Parser {
         file,
@@ -43,8 +41,6 @@ pub fn parse(file: &str, text: &[u8]) -> Result<Scene, LoadError> {
         scene: SceneBuilder::default(),
         has_viewpoint: false,
         lights: Vec::new(),
-        patch_normals: Vec::new(),
-        corners: Vec::new(),
     }
     .parse()
 }
@@ -59,8 +55,6 @@ struct Parser<'a, I: Iterator<Item = (usize, &'a str)>> {
     /// Light positions and optional colors. The default color depends on the final number of
     /// lights.
     lights: Vec<(Vec3, Option<Vec3>)>,
-    corners: Vec<Vec3>,
-    patch_normals: Vec<Vec3>,
 }
 
 impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
@@ -69,10 +63,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
             self.line = line;
             match word {
                 "v" => self.viewpoint()?,
-                "b" => {
-                    let background = self.color()?;
-                    self.scene.set_background(background);
-                }
+                "b" => self.scene.background = self.color()?,
                 "l" => self.light()?,
                 "f" => self.fill()?,
                 "c" => self.cone()?,
@@ -99,33 +90,22 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
 
     fn viewpoint(&mut self) -> Result<(), LoadError> {
         let line = self.line;
-        self.keyword("from")?;
-        let from = self.point()?;
-        self.keyword("at")?;
-        let at = self.point()?;
-        self.keyword("up")?;
-        let up = self.point()?;
-        self.keyword("angle")?;
-        let angle_degrees = self.number("the angle of view in degrees")?;
-        self.keyword("hither")?;
-        let hither = self.number("the hither distance")?;
-        self.keyword("resolution")?;
-        let width = self.count("the width in pixels")?;
-        let height = self.count("the height in pixels")?;
         let camera = Camera {
-            from,
-            at,
-            up,
-            angle_degrees,
-            hither,
-            width,
-            height,
+            from: self.keyword("from")?.point()?,
+            at: self.keyword("at")?.point()?,
+            up: self.keyword("up")?.point()?,
+            angle_degrees: self
+                .keyword("angle")?
+                .number("the angle of view in degrees")?,
+            hither: self.keyword("hither")?.number("the hither distance")?,
+            width: self.keyword("resolution")?.count("the width in pixels")?,
+            height: self.count("the height in pixels")?,
         };
         check_camera(&camera).map_err(|source| {
             let file = self.file.to_owned();
             LoadError::Viewpoint { file, line, source }
         })?;
-        self.scene.set_camera(camera);
+        self.scene.camera = camera;
         self.has_viewpoint = true;
         Ok(())
     }
@@ -133,10 +113,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
     fn light(&mut self) -> Result<(), LoadError> {
         let position = self.point()?;
         // The color is optional. It is present if another token follows on the same line.
-        let has_color = self
-            .words
-            .peek()
-            .is_some_and(|&(next, _)| next == self.line);
+        let has_color = matches!(self.words.peek(), Some(&(line, _)) if line == self.line);
         let color = if has_color { Some(self.color()?) } else { None };
         self.lights.push((position, color));
         Ok(())
@@ -147,20 +124,17 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         let color = self.color()?;
         let diffuse = self.number("the diffuse coefficient")?;
         let specular = self.number("the specular coefficient")?;
-        let shine = self.number("the Phong exponent")?;
-        let transmission = self.number("the transmittance")?;
-        let refraction_index = self.number("the index of refraction")?;
         let material = Material {
             color,
             ambient: 0.0,
             diffuse,
             specular,
-            shininess: shine,
+            shininess: self.number("the Phong exponent")?,
             reflection: specular,
-            transmission,
-            refraction_index,
+            transmission: self.number("the transmittance")?,
+            refraction_index: self.number("the index of refraction")?,
         };
-        if let Some(rule) = material_rule(&material) {
+        if let Err(rule) = check_material(&material) {
             return self.ensure(line, "fill", false, rule);
         }
         self.scene.material(material);
@@ -172,19 +146,13 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         let mut rim = || {
             let center = self.point()?;
             // A negative radius selects the inner surface, but all surfaces are two-sided here.
-            Ok(Rim {
-                center,
-                radius: self.number("a radius")?.abs(),
-            })
+            let radius = self.number("a radius")?.abs();
+            Ok(Rim { center, radius })
         };
         let (base, apex) = (rim()?, rim()?);
         let exists = self.scene.cone(base, apex);
-        self.ensure(
-            line,
-            "cone",
-            exists,
-            "base and apex must differ, and at least one radius must be positive",
-        )
+        let rule = "base and apex must differ, and at least one radius must be positive";
+        self.ensure(line, "cone", exists, rule)
     }
 
     fn sphere(&mut self) -> Result<(), LoadError> {
@@ -202,20 +170,17 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         let count = self.count("the number of corners")? as usize;
         let in_range = (3..=CORNERS_MAX).contains(&count);
         self.ensure(line, "polygon", in_range, "it must have 3 to 4096 corners")?;
-        self.corners.clear();
-        self.patch_normals.clear();
+        let (mut corners, mut normals) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            let corner = self.point()?;
-            self.corners.push(corner);
+            corners.push(self.point()?);
             if has_normals {
-                let normal = self.point()?;
-                self.patch_normals.push(normal);
+                normals.push(self.point()?);
             }
         }
         if has_normals {
-            self.scene.patch(&self.corners, &self.patch_normals);
+            self.scene.patch(&corners, &normals);
         } else {
-            self.scene.polygon(&self.corners);
+            self.scene.polygon(&corners);
         }
         Ok(())
     }
@@ -231,12 +196,8 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         let green = self.number("a green component")?;
         let color = vec3(red, green, self.number("a blue component")?);
         let in_range = color.all(|component| (0.0..=COEFFICIENT_MAX).contains(&component));
-        self.ensure(
-            self.line,
-            "color",
-            in_range,
-            "its components must be 0 to 1e6",
-        )?;
+        let rule = "its components must be 0 to 1e6";
+        self.ensure(self.line, "color", in_range, rule)?;
         Ok(color)
     }
 
@@ -254,20 +215,17 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         word.parse().map_err(|_| self.syntax(expected, Some(word)))
     }
 
-    fn keyword(&mut self, keyword: &'static str) -> Result<(), LoadError> {
-        let word = self.word(keyword)?;
-        if word == keyword {
-            Ok(())
-        } else {
-            Err(self.syntax(keyword, Some(word)))
+    /// Consumes `keyword`, and returns the parser for reading the value that follows.
+    fn keyword(&mut self, keyword: &'static str) -> Result<&mut Self, LoadError> {
+        match self.word(keyword)? {
+            word if word == keyword => Ok(self),
+            word => Err(self.syntax(keyword, Some(word))),
         }
     }
 
     fn word(&mut self, expected: &'static str) -> Result<&'a str, LoadError> {
-        let (line, word) = self
-            .words
-            .next()
-            .ok_or_else(|| self.syntax(expected, None))?;
+        let next = self.words.next();
+        let (line, word) = next.ok_or_else(|| self.syntax(expected, None))?;
         self.line = line;
         Ok(word)
     }
@@ -333,23 +291,22 @@ mod tests {
         let default = Vec3::splat(1.0 / 2.0_f64.sqrt());
         let intensities: Vec<Vec3> = parts.lights.iter().map(|light| light.intensity).collect();
         assert_eq!(intensities, [default, vec3(0.5, 0.6, 0.7)]);
-        let mut spheres: Vec<_> = parts
-            .spheres
-            .iter()
-            .map(|s| (s.radius, s.material))
-            .collect();
+        let spheres = parts.spheres.iter();
+        let mut spheres: Vec<_> = spheres.map(|s| (s.radius, s.material)).collect();
         spheres.sort_by(|a, b| a.0.total_cmp(&b.0));
         assert_eq!(spheres, [(2.0, 0), (3.0, 1)]);
         assert_eq!(parts.triangles.len(), 2 + 1 + 64);
-        let glass = parts.materials[0];
-        assert_eq!(
-            (glass.diffuse, glass.shininess, glass.refraction_index),
-            (0.8, 20.0, 1.5)
-        );
-        assert_eq!(
-            (glass.specular, glass.reflection, glass.transmission),
-            (0.1, 0.1, 0.3)
-        );
+        let glass = Material {
+            color: vec3(1.0, 0.5, 0.25),
+            ambient: 0.0,
+            diffuse: 0.8,
+            specular: 0.1,
+            shininess: 20.0,
+            reflection: 0.1,
+            transmission: 0.3,
+            refraction_index: 1.5,
+        };
+        assert_eq!(parts.materials[0], glass);
     }
 
     #[test]
@@ -361,46 +318,22 @@ mod tests {
 
     #[test]
     fn syntax_errors_report_line_and_expected_token() {
-        for (text, at, what, actual) in [
-            ("", 1, "a viewpoint (v)", "the end of the file"),
+        let (end, bounded) = ("the end of the file", "a number of magnitude at most 1e12");
+        for (text, line, expected, found) in [
+            ("", 1, "a viewpoint (v)", end),
             ("\n\nx", 3, "one of v, b, l, f, c, s, p, pp", "'x'"),
-            ("v\nfrom 1 2", 2, "a z coordinate", "the end of the file"),
+            ("v\nfrom 1 2", 2, "a z coordinate", end),
             ("v from 1 2 3\nto 1 2 3", 2, "at", "'to'"),
-            ("b 1 2 # 3", 1, "a blue component", "the end of the file"),
+            ("b 1 2 # 3", 1, "a blue component", end),
             ("s 0 0\n\n0 one", 3, "a radius", "'one'"),
-            (
-                "s 0 0 0 NaN",
-                1,
-                "a number of magnitude at most 1e12",
-                "'NaN'",
-            ),
-            (
-                "s 0 0 1e13 1",
-                1,
-                "a number of magnitude at most 1e12",
-                "'1e13'",
-            ),
+            ("s 0 0 0 NaN", 1, bounded, "'NaN'"),
+            ("s 0 0 1e13 1", 1, bounded, "'1e13'"),
             ("p -3", 1, "the number of corners", "'-3'"),
             ("p 99999999999", 1, "the number of corners", "'99999999999'"),
-            (
-                "pp 3\n0 0 0 0 0 1\n1 0 0",
-                3,
-                "an x coordinate",
-                "the end of the file",
-            ),
+            ("pp 3\n0 0 0 0 0 1\n1 0 0", 3, "an x coordinate", end),
         ] {
-            match parse_str(text) {
-                Err(LoadError::Syntax {
-                    file,
-                    line,
-                    expected,
-                    found,
-                }) => {
-                    assert_eq!(file, "a.nff");
-                    assert_eq!((line, expected, &*found), (at, what, actual), "{text:?}");
-                }
-                other => panic!("{text:?} gave {other:?}"),
-            }
+            let message = format!("a.nff:{line}: expected {expected}, found {found}");
+            assert_eq!(parse_str(text).unwrap_err().to_string(), message);
         }
     }
 
@@ -415,12 +348,11 @@ mod tests {
             ("f 1 1 1 -1 0 0 0 0", 1, "fill"),
             ("b 0 -1 0", 1, "color"),
         ] {
-            match parse_str(text) {
-                Err(LoadError::Invalid { line, item, .. }) => {
-                    assert_eq!((line, item), (at, what), "{text:?}");
-                }
-                other => panic!("{text:?} gave {other:?}"),
-            }
+            let error = parse_str(text).unwrap_err().to_string();
+            assert!(
+                error.starts_with(&format!("a.nff:{at}: {what}: ")),
+                "{error}"
+            );
         }
         for (from, to) in [
             ("from 0 0 9", "from 0 0 0"),
@@ -431,11 +363,8 @@ mod tests {
             ("resolution 8 6", "resolution 0 6"),
             ("resolution 8 6", "resolution 8 4000000000"),
         ] {
-            let result = parse_str(&VIEW.replace(from, to));
-            assert!(
-                matches!(result, Err(LoadError::Viewpoint { line: 1, .. })),
-                "{to}"
-            );
+            let error = parse_str(&VIEW.replace(from, to)).expect_err(to);
+            assert!(matches!(error, LoadError::Viewpoint { line: 1, .. }));
         }
     }
 

@@ -75,7 +75,7 @@ pub fn parse(
         })?;
     }
     if let Some(bounds) = scene.bounds() {
-        scene.set_camera(fit_camera(bounds));
+        scene.camera = fit_camera(bounds);
     }
     scene.add_default_light();
     let built = scene.build();
@@ -101,10 +101,8 @@ fn run_parser<T>(
         Some(error) => Err(error),
         None => reader(&mut rest).map_err(|source| {
             let consumed = &text.as_bytes()[..text.len() - rest.len()];
-            (
-                consumed.split_inclusive(|byte| *byte == b'\n').count(),
-                source,
-            )
+            let lines = consumed.split_inclusive(|byte| *byte == b'\n');
+            (lines.count(), source)
         }),
     };
     read.map_err(|(line, source)| {
@@ -215,18 +213,14 @@ fn convert_material(material: &tobj::Material) -> Material {
 fn fit_camera((min, max): (Vec3, Vec3)) -> Camera {
     let center = (min + max) * 0.5;
     let radius = ((max - min).length() * 0.5).max(1e-9);
-    let camera = Camera {
-        at: center,
-        angle_degrees: 40.0,
-        ..Camera::default()
-    };
-    let half_angle = camera.angle_degrees * 0.5 * (std::f64::consts::PI / 180.0);
-    let direction = vec3(0.5, 0.4, 1.0)
-        .normalize()
-        .unwrap_or(vec3(0.0, 0.0, 1.0));
+    let angle_degrees = 40.0;
+    let half_angle = angle_degrees * 0.5 * (std::f64::consts::PI / 180.0);
+    let direction = vec3(0.5, 0.4, 1.0).normalize().expect("nonzero vector");
     Camera {
         from: center + direction * (radius / libm::sin(half_angle)),
-        ..camera
+        at: center,
+        angle_degrees,
+        ..Camera::default()
     }
 }
 
@@ -314,14 +308,9 @@ mod tests {
     #[test]
     fn unrenderable_files_are_rejected() {
         for coordinate in ["nan", "1e30"] {
-            let result = load_text(
-                &format!("v {coordinate} 0 0\nv 1 0 0\nv 0 1 0\nf 1 2 3\n"),
-                "",
-            );
-            assert!(
-                matches!(result, Err(LoadError::Scene { .. })),
-                "{coordinate}"
-            );
+            let text = format!("v {coordinate} 0 0\nv 1 0 0\nv 0 1 0\nf 1 2 3\n");
+            let error = load_text(&text, "").expect_err(coordinate);
+            assert!(matches!(error, LoadError::Scene { .. }), "{error}");
         }
         let missing = load(Path::new("/nonexistent/a.obj"));
         assert!(matches!(missing, Err(LoadError::Read { .. })));

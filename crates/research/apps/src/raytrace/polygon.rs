@@ -20,13 +20,11 @@ pub(super) fn triangulate(corners: &[Vec3]) -> Vec<[usize; 3]> {
     let mut start = 0;
     while remaining.len() > 3 {
         let count = remaining.len();
-        let candidates = (0..count).map(|step| (start + step) % count);
+        let mut candidates = (0..count).map(|step| (start + step) % count);
+        let ear = candidates.find(|&at| is_ear(&flat, &remaining, at));
         // Rounding may hide the last ears. Clipping an arbitrary corner then guarantees
         // termination.
-        let ear = candidates
-            .clone()
-            .find(|&at| is_ear(&flat, &remaining, at))
-            .unwrap_or(start % count);
+        let ear = ear.unwrap_or(start % count);
         triangles.push(ear_triangle(&remaining, ear));
         remaining.remove(ear);
         start = ear;
@@ -44,48 +42,33 @@ fn project(corners: &[Vec3]) -> Option<Vec<[f64; 2]>> {
     if normal[axis] < 0.0 {
         (u, v) = (v, u);
     }
-    Some(
-        corners
-            .iter()
-            .map(|corner| [corner.to_array()[u], corner.to_array()[v]])
-            .collect(),
-    )
+    let project = |corner: &Vec3| [corner.to_array()[u], corner.to_array()[v]];
+    Some(corners.iter().map(project).collect())
 }
 
 /// Returns the polygon's normal, scaled to twice its area (Newell's formula).
 fn area_vector(corners: &[Vec3]) -> Vec3 {
-    let Some(&origin) = corners.first() else {
-        return Vec3::default();
-    };
+    let origin = corners.first().copied().unwrap_or_default();
     corners.windows(2).fold(Vec3::default(), |sum, edge| {
         sum + (edge[0] - origin).cross(edge[1] - origin)
     })
 }
 
 fn ear_triangle(remaining: &[usize], at: usize) -> [usize; 3] {
-    [
-        remaining[(at + remaining.len() - 1) % remaining.len()],
-        remaining[at],
-        remaining[(at + 1) % remaining.len()],
-    ]
+    let count = remaining.len();
+    [at + count - 1, at, at + 1].map(|index| remaining[index % count])
 }
 
 /// Returns whether the corner at `at` is convex and its triangle contains no other corner.
 fn is_ear(flat: &[[f64; 2]], remaining: &[usize], at: usize) -> bool {
     let triangle = ear_triangle(remaining, at);
     let [a, b, c] = triangle.map(|corner| flat[corner]);
-    orientation(a, b, c) > 0.0
-        && remaining
-            .iter()
-            .filter(|corner| !triangle.contains(corner))
-            .all(|&corner| {
-                let p = flat[corner];
-                let is_corner = p == a || p == b || p == c;
-                let is_inside = orientation(a, b, p) >= 0.0
-                    && orientation(b, c, p) >= 0.0
-                    && orientation(c, a, p) >= 0.0;
-                is_corner || !is_inside
-            })
+    let is_inside = |p: [f64; 2]| {
+        let is_left_of = |from, to| orientation(from, to, p) >= 0.0;
+        ![a, b, c].contains(&p) && is_left_of(a, b) && is_left_of(b, c) && is_left_of(c, a)
+    };
+    let mut others = remaining.iter().filter(|corner| !triangle.contains(corner));
+    orientation(a, b, c) > 0.0 && !others.any(|&corner| is_inside(flat[corner]))
 }
 
 /// Returns a positive value if `a`, `b` and `c` are in counterclockwise order.
@@ -99,43 +82,28 @@ mod tests {
     use super::*;
 
     fn area(corners: &[Vec3], triangles: &[[usize; 3]]) -> f64 {
-        let areas = triangles
-            .iter()
-            .map(|t| area_vector(&t.map(|i| corners[i])).length() / 2.0);
-        areas.sum()
+        let area = |triangle: &[usize; 3]| area_vector(&triangle.map(|i| corners[i])).length();
+        triangles.iter().map(area).sum::<f64>() / 2.0
     }
 
     #[test]
     fn concave_polygons_are_covered_exactly_in_any_orientation() {
-        // An arrowhead and a comb. A fan triangulation would overestimate the area of both.
-        let outlines: [(&[[f64; 2]], f64); 2] = [
-            (&[[0.0, 0.0], [2.0, 1.0], [0.0, 2.0], [1.0, 1.0]], 1.0),
-            (
-                &[
-                    [0.0, 0.0],
-                    [5.0, 0.0],
-                    [5.0, 3.0],
-                    [4.0, 3.0],
-                    [4.0, 1.0],
-                    [3.0, 1.0],
-                    [3.0, 3.0],
-                    [2.0, 3.0],
-                    [2.0, 1.0],
-                    [1.0, 1.0],
-                    [1.0, 3.0],
-                    [0.0, 3.0],
-                ],
-                11.0,
-            ),
-        ];
-        for (outline, expected) in outlines {
+        // Each outline lists its u coordinates and then its v coordinates. A fan triangulation
+        // would overestimate the area of both outlines.
+        let arrowhead: (&[u8], &[u8]) = (&[0, 2, 0, 1], &[0, 1, 2, 1]);
+        let comb: (&[u8], &[u8]) = (
+            &[0, 5, 5, 4, 4, 3, 3, 2, 2, 1, 1, 0],
+            &[0, 0, 3, 3, 1, 1, 3, 3, 1, 1, 3, 3],
+        );
+        for ((us, vs), expected) in [(arrowhead, 1.0), (comb, 11.0)] {
+            let outline = us.iter().zip(vs).map(|(&u, &v)| [u, v].map(f64::from));
             for embed in [
                 |[u, v]: [f64; 2]| vec3(u, v, 7.0),
                 |[u, v]: [f64; 2]| vec3(v, u, -7.0),
                 |[u, v]: [f64; 2]| vec3(1.0, u, v),
                 |[u, v]: [f64; 2]| vec3(u, 3.0, v),
             ] {
-                let corners: Vec<Vec3> = outline.iter().map(|&point| embed(point)).collect();
+                let corners: Vec<Vec3> = outline.clone().map(embed).collect();
                 let triangles = triangulate(&corners);
                 assert_eq!(triangles.len(), corners.len() - 2);
                 assert!((area(&corners, &triangles) - expected).abs() < 1e-12);

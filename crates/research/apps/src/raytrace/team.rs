@@ -13,12 +13,12 @@ use std::path::PathBuf;
 
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Ptr, Result, Transaction, plain};
-use sha2::{Digest as _, Sha256};
 
+use super::app::{report, save};
 use super::scene::{Light, Material, Node, SceneHeader, Sphere, Triangle};
-use super::{Canvas, Pixel, RenderOptions, SceneParts, SceneView, Tile, png, render_tile, tiles};
+use super::tile::{Canvas, tiles};
+use super::{Pixel, RenderOptions, Scene, SceneParts, SceneView, Tile, render_tile};
 use crate::app::{AppError, Report};
-use crate::atomic_file::write_file;
 use crate::run_record::Fingerprint;
 use crate::team::app::TeamProgram;
 
@@ -28,36 +28,12 @@ const NEXT_TILE_COUNTER: u32 = 0;
 /// The team program that renders an image.
 #[derive(Debug)]
 pub(crate) struct TeamRaytrace {
-    pub(super) scene: OwnedParts,
+    pub(super) scene: Scene,
     pub(super) options: RenderOptions,
     pub(super) tile: u32,
     pub(super) out: PathBuf,
     /// Fingerprint of the scene and the render options.
     pub(super) fingerprint: Fingerprint,
-}
-
-/// An owned copy of a scene's slices, used to initialize the shared regions.
-#[derive(Debug)]
-pub(super) struct OwnedParts {
-    header: SceneHeader,
-    materials: Vec<Material>,
-    spheres: Vec<Sphere>,
-    triangles: Vec<Triangle>,
-    lights: Vec<Light>,
-    nodes: Vec<Node>,
-}
-
-impl OwnedParts {
-    pub(super) fn copy_from(parts: &SceneParts<'_>) -> Self {
-        Self {
-            header: *parts.header,
-            materials: parts.materials.to_vec(),
-            spheres: parts.spheres.to_vec(),
-            triangles: parts.triangles.to_vec(),
-            lights: parts.lights.to_vec(),
-            nodes: parts.nodes.to_vec(),
-        }
-    }
 }
 
 /// The heap record from which each station reconstructs the [`TeamRaytrace`].
@@ -167,20 +143,8 @@ impl TeamRaytrace {
         let camera = self.scene.header.camera;
         let pixels = worker.read(pixels, 0..pixels.len())?;
         let mut canvas = Canvas::new(camera.width, camera.height);
-        let (x, y) = (0, 0);
-        let (width, height) = (camera.width, camera.height);
-        let whole = Tile {
-            x,
-            y,
-            width,
-            height,
-        };
-        canvas.put(whole, &pixels);
-        let written = write_file(&self.out, |out| {
-            png::write(out, &canvas).map_err(Into::into)
-        });
-        written.map_err(|error| worker.abort(error))?;
-        Ok(Sha256::digest(pixels.as_flattened()).into())
+        canvas.pixels.copy_from_slice(&pixels);
+        save(&self.out, &canvas).map_err(|error| worker.abort(error))
     }
 }
 
@@ -209,7 +173,7 @@ impl TeamProgram for TeamRaytrace {
 
     fn load(tx: &Transaction<'_>, settings: &Settings) -> Result<Self> {
         Ok(Self {
-            scene: OwnedParts {
+            scene: Scene {
                 header: settings.header,
                 materials: tx.get(settings.materials)?.to_vec(),
                 spheres: tx.get(settings.spheres)?.to_vec(),
@@ -228,16 +192,7 @@ impl TeamProgram for TeamRaytrace {
         3
     }
 
-    fn verify_and_report(
-        &self,
-        digest: &[u8; 32],
-        _: bool,
-    ) -> std::result::Result<Report, AppError> {
-        Ok(super::app::report(
-            &self.out,
-            self.tile,
-            &self.scene.header,
-            *digest,
-        ))
+    fn verify_and_report(&self, digest: &[u8; 32], _: bool) -> Result<Report, AppError> {
+        Ok(report(&self.out, self.tile, &self.scene.header, *digest))
     }
 }

@@ -20,6 +20,17 @@ pub struct Tile {
 }
 
 impl Tile {
+    /// Creates a tile whose top left corner is in column `x` and row `y`.
+    #[must_use]
+    pub fn new(x: u32, y: u32, width: u32, height: u32) -> Self {
+        Self {
+            x,
+            y,
+            width,
+            height,
+        }
+    }
+
     /// Number of pixels in the tile.
     #[must_use]
     pub fn pixels(&self) -> usize {
@@ -29,44 +40,32 @@ impl Tile {
     /// Clips the tile to an image of the given size.
     pub(super) fn clip(&self, width: u32, height: u32) -> Self {
         let (x, y) = (self.x.min(width), self.y.min(height));
-        Self {
-            x,
-            y,
-            width: self.width.min(width - x),
-            height: self.height.min(height - y),
-        }
+        Self::new(x, y, self.width.min(width - x), self.height.min(height - y))
     }
 }
 
 /// Splits an image into tiles of `edge` × `edge` pixels (at least 1), in row-major order. Tiles at
 /// the right and bottom may be smaller.
-pub fn tiles(width: u32, height: u32, edge: u32) -> impl Iterator<Item = Tile> {
+pub(super) fn tiles(width: u32, height: u32, edge: u32) -> impl Iterator<Item = Tile> {
     let edge = edge.max(1);
-    (0..height.div_ceil(edge)).flat_map(move |row| {
-        (0..width.div_ceil(edge)).map(move |column| {
-            Tile {
-                x: column * edge,
-                y: row * edge,
-                width: edge,
-                height: edge,
-            }
-            .clip(width, height)
-        })
-    })
+    let tile = move |column, row| Tile::new(column * edge, row * edge, edge, edge);
+    let columns = move |row| (0..width.div_ceil(edge)).map(move |column| tile(column, row));
+    let tiles = (0..height.div_ceil(edge)).flat_map(columns);
+    tiles.map(move |tile| tile.clip(width, height))
 }
 
 /// An image that is assembled from tiles.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Canvas {
-    width: u32,
-    height: u32,
-    pixels: Vec<Pixel>,
+pub(super) struct Canvas {
+    pub(super) width: u32,
+    pub(super) height: u32,
+    /// All pixels in row-major order, starting at the top left corner.
+    pub(super) pixels: Vec<Pixel>,
 }
 
 impl Canvas {
     /// Creates a black image.
-    #[must_use]
-    pub fn new(width: u32, height: u32) -> Self {
+    pub(super) fn new(width: u32, height: u32) -> Self {
         Self {
             width,
             height,
@@ -79,7 +78,7 @@ impl Canvas {
     ///
     /// # Panics
     /// If the number of pixels does not match the clipped tile.
-    pub fn put(&mut self, tile: Tile, pixels: &[Pixel]) {
+    pub(super) fn put(&mut self, tile: Tile, pixels: &[Pixel]) {
         let tile = tile.clip(self.width, self.height);
         assert_eq!(
             pixels.len(),
@@ -93,24 +92,6 @@ impl Canvas {
             let start = (tile.y as usize + row) * self.width as usize + tile.x as usize;
             self.pixels[start..start + source.len()].copy_from_slice(source);
         }
-    }
-
-    /// Width in pixels.
-    #[must_use]
-    pub fn width(&self) -> u32 {
-        self.width
-    }
-
-    /// Height in pixels.
-    #[must_use]
-    pub fn height(&self) -> u32 {
-        self.height
-    }
-
-    /// All pixels in row-major order, starting at the top left corner.
-    #[must_use]
-    pub fn pixels(&self) -> &[Pixel] {
-        &self.pixels
     }
 }
 
@@ -129,10 +110,8 @@ mod tests {
                     }
                 }
             }
-            assert!(
-                covered.iter().all(|&times| times == 1),
-                "{width}x{height} by {edge}"
-            );
+            let once = vec![1; covered.len()];
+            assert_eq!(covered, once, "{width}x{height} by {edge}");
         }
     }
 }

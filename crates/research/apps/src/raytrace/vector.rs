@@ -26,20 +26,17 @@ pub(super) const fn vec3(x: f64, y: f64, z: f64) -> Vec3 {
 
 impl Vec3 {
     /// Creates a vector with all coordinates set to `value`.
-    #[must_use]
-    pub const fn splat(value: f64) -> Self {
+    pub(super) const fn splat(value: f64) -> Self {
         vec3(value, value, value)
     }
 
     /// The dot product.
-    #[must_use]
-    pub fn dot(self, other: Self) -> f64 {
+    pub(super) fn dot(self, other: Self) -> f64 {
         self.x * other.x + self.y * other.y + self.z * other.z
     }
 
     /// The cross product.
-    #[must_use]
-    pub fn cross(self, other: Self) -> Self {
+    pub(super) fn cross(self, other: Self) -> Self {
         vec3(
             self.y * other.z - self.z * other.y,
             self.z * other.x - self.x * other.z,
@@ -48,22 +45,19 @@ impl Vec3 {
     }
 
     /// The Euclidean length.
-    #[must_use]
-    pub fn length(self) -> f64 {
+    pub(super) fn length(self) -> f64 {
         self.dot(self).sqrt()
     }
 
     /// Returns the unit vector in the same direction, or `None` if the length is nearly zero or not
     /// finite.
-    #[must_use]
-    pub fn normalize(self) -> Option<Self> {
+    pub(super) fn normalize(self) -> Option<Self> {
         let length = self.length();
         (length > 1e-150 && length.is_finite()).then(|| self * (1.0 / length))
     }
 
     /// The element-wise minimum.
-    #[must_use]
-    pub fn min(self, other: Self) -> Self {
+    pub(super) fn min(self, other: Self) -> Self {
         vec3(
             self.x.min(other.x),
             self.y.min(other.y),
@@ -72,8 +66,7 @@ impl Vec3 {
     }
 
     /// The element-wise maximum.
-    #[must_use]
-    pub fn max(self, other: Self) -> Self {
+    pub(super) fn max(self, other: Self) -> Self {
         vec3(
             self.x.max(other.x),
             self.y.max(other.y),
@@ -82,20 +75,17 @@ impl Vec3 {
     }
 
     /// The element-wise product, used to modulate one color by another.
-    #[must_use]
-    pub fn mul_elementwise(self, other: Self) -> Self {
+    pub(super) fn mul_elementwise(self, other: Self) -> Self {
         vec3(self.x * other.x, self.y * other.y, self.z * other.z)
     }
 
     /// The coordinates as an array.
-    #[must_use]
-    pub const fn to_array(self) -> [f64; 3] {
+    pub(super) const fn to_array(self) -> [f64; 3] {
         [self.x, self.y, self.z]
     }
 
     /// The largest absolute value of a coordinate.
-    #[must_use]
-    pub fn max_abs(self) -> f64 {
+    pub(super) fn max_abs(self) -> f64 {
         self.x.abs().max(self.y.abs()).max(self.z.abs())
     }
 

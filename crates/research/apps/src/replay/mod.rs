@@ -47,10 +47,7 @@ pub(crate) struct Settings {
     trace: Ptr<[u8]>,
 }
 
-pub(crate) fn new(
-    options: &Options,
-    placement: Placement,
-) -> std::result::Result<TeamApp<Replay>, AppError> {
+pub(crate) fn new(options: &Options, placement: Placement) -> Result<TeamApp<Replay>, AppError> {
     let encoded = std::fs::read(&options.trace).map_err(AppError::file(&options.trace))?;
     let trace = Trace::decode(&encoded)
         .map_err(|error| AppError::Input(format!("{}: {error}", options.trace.display())))?;
@@ -83,7 +80,7 @@ impl TeamProgram for Replay {
         self.trace.phases() + 1
     }
 
-    fn verify_and_report(&self, replayed: &u64, _: bool) -> std::result::Result<Report, AppError> {
+    fn verify_and_report(&self, replayed: &u64, _: bool) -> Result<Report, AppError> {
         let is_complete = *replayed == self.trace.events();
         Ok(Report::new(is_complete).with("events", *replayed))
     }

@@ -23,14 +23,12 @@ impl WorkerMemory {
     fn ranges(self, offset: u64, bytes: u64) -> impl Iterator<Item = Range<usize>> {
         let all = offset as usize..(offset + bytes) as usize;
         let step = self.cache_line.map_or(all.len().max(1), |_| PAGE_BYTES);
-        all.clone()
-            .step_by(step)
-            .map(move |first| match self.cache_line {
-                Some(line) => {
-                    first + line * CACHE_LINE_BYTES..first + (line + 1) * CACHE_LINE_BYTES
-                }
-                None => all.clone(),
-            })
+        let cache_line = |first: usize| first..first + CACHE_LINE_BYTES;
+        let starts = all.clone().step_by(step);
+        starts.map(move |first| match self.cache_line {
+            Some(line) => cache_line(first + line * CACHE_LINE_BYTES),
+            None => all.clone(),
+        })
     }
 }
 
@@ -51,9 +49,8 @@ impl Program for Replay {
     ) -> Result<Phase<u64>> {
         let events = &self.trace.workers[worker.index()];
         if phase == self.trace.phases() {
-            return Ok(Phase::Done(
-                worker.reduce(events.len() as u64, |a, b| a + b)?,
-            ));
+            let total = worker.reduce(events.len() as u64, |a, b| a + b)?;
+            return Ok(Phase::Done(total));
         }
         let line = worker.index() % (PAGE_BYTES / CACHE_LINE_BYTES);
         let memory = WorkerMemory {
@@ -61,18 +58,14 @@ impl Program for Replay {
             cache_line: self.trace.is_page_granular.then_some(line),
         };
         let mut phases = events.split(|event| *event == Event::EndPhase);
-        play_phase(
-            worker,
-            memory,
-            phases.nth(phase as usize).unwrap_or_default(),
-        )?;
+        let events = phases.nth(phase as usize).unwrap_or_default();
+        play_phase(worker, memory, events)?;
         Ok(Phase::Continue)
     }
 }
 
 /// Replays one worker's events for one phase.
-fn play_phase(worker: &mut Worker<'_>, memory: WorkerMemory, events: &[Event]) -> Result<()> {
-    let mut events = events;
+fn play_phase(worker: &mut Worker<'_>, memory: WorkerMemory, mut events: &[Event]) -> Result<()> {
     while let [event, rest @ ..] = events {
         events = rest;
         match *event {

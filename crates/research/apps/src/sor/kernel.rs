@@ -4,7 +4,7 @@ use crate::heat_grid::row_windows;
 
 /// The checkerboard color of a grid point. All of a point's neighbors have the opposite color.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Color {
+pub(crate) enum Color {
     /// The sum of row and column is even.
     Red,
     /// The sum of row and column is odd.
@@ -13,7 +13,7 @@ pub enum Color {
 
 /// The parameters of the stencil.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Params {
+pub(crate) struct Params {
     /// Number of points in a row of the full grid, including the boundary.
     pub side: usize,
     /// The relaxation factor.
@@ -22,8 +22,7 @@ pub struct Params {
 
 impl Color {
     /// Returns the color of a grid point.
-    #[must_use]
-    pub fn of(row: usize, column: usize) -> Self {
+    pub(crate) fn of(row: usize, column: usize) -> Self {
         if (row + column).is_multiple_of(2) {
             Self::Red
         } else {
@@ -49,7 +48,13 @@ impl Color {
 ///
 /// # Panics
 /// If the slices are not rows of half grids for [`Params::side`].
-pub fn relax(params: &Params, color: Color, first: usize, others: [&[f64]; 3], points: &mut [f64]) {
+pub(crate) fn relax(
+    params: &Params,
+    color: Color,
+    first: usize,
+    others: [&[f64]; 3],
+    points: &mut [f64],
+) {
     let half = params.side.div_ceil(2);
     let rows = Neighbors::of_rows(params, color, first, others, points.len());
     for (neighbors, row) in rows.zip(points.chunks_exact_mut(half)) {
@@ -65,8 +70,7 @@ pub fn relax(params: &Params, color: Color, first: usize, others: [&[f64]; 3], p
 ///
 /// # Panics
 /// If the slices are not rows of half grids for [`Params::side`].
-#[must_use]
-pub fn residual(
+pub(crate) fn residual(
     params: &Params,
     color: Color,
     first: usize,
@@ -145,17 +149,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::heat_grid::grid;
 
     /// Extracts the half grid of `color` in row-major order.
     fn half_grid(grid: &[Vec<f64>], color: Color) -> Vec<f64> {
         let half = grid[0].len().div_ceil(2);
         let row = |(i, row): (usize, &Vec<f64>)| {
-            let mut points: Vec<f64> = row
-                .iter()
-                .copied()
-                .skip(color.offset(i))
-                .step_by(2)
-                .collect();
+            let points = row[color.offset(i)..].iter().step_by(2);
+            let mut points: Vec<f64> = points.copied().collect();
             points.resize(half, 0.0);
             points
         };
@@ -176,16 +177,10 @@ mod tests {
         residual
     }
 
-    fn grid() -> impl Strategy<Value = Vec<Vec<f64>>> {
-        (3usize..20, 3usize..20).prop_flat_map(|(width, height)| {
-            prop::collection::vec(prop::collection::vec(-1.0..1.0, width), height)
-        })
-    }
-
     proptest! {
         #[test]
         fn kernel_matches_reference(
-            mut grid in grid(), is_red: bool, omega in 0.1..1.9, first in 1usize..20,
+            mut grid in grid(3), is_red: bool, omega in 0.1..1.9, first in 1usize..20,
         ) {
             let side = grid[0].len();
             let (params, half) = (Params { side, omega }, side.div_ceil(2));

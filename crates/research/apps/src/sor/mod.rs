@@ -17,18 +17,18 @@
 //! its rows, and reads the other color in those rows and in two halo rows. The result is
 //! bit-identical for any number of workers.
 //!
-//! [`kernel`] contains the stencil.
+//! `kernel` contains the stencil.
 
-pub mod kernel;
+mod kernel;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
-use crate::team::{Checksum, SyntheticProgram};
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::team::{SyntheticProgram, checksum};
 
 pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
-pub use kernel::Color;
+use kernel::Color;
 
 /// Options of the `sor` application.
 #[plain]
@@ -41,23 +41,19 @@ pub use kernel::Color;
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct SorOptions {
     /// Number of grid points per side, including the boundary
-    #[arg(long, value_name = "N", default_value_t = Self::default().side)]
+    #[arg(long, value_name = "N", default_value_t = 2048)]
     pub side: u64,
     /// Number of iterations
-    #[arg(long, value_name = "N", default_value_t = Self::default().iterations)]
+    #[arg(long, value_name = "N", default_value_t = 200)]
     pub iterations: u64,
     /// Relaxation factor; 1 gives Gauss-Seidel. Must be strictly between 0 and 2 for convergence
-    #[arg(long, value_name = "X", default_value_t = Self::default().omega)]
+    #[arg(long, value_name = "X", default_value_t = 1.9)]
     pub omega: f64,
 }
 
 impl Default for SorOptions {
     fn default() -> Self {
-        Self {
-            side: 2048,
-            iterations: 200,
-            omega: 1.9,
-        }
+        cli_defaults()
     }
 }
 
@@ -71,34 +67,27 @@ impl Validate for SorOptions {
     fn validate(&self) -> Result<(), InvalidOption> {
         let SorOptions { side, omega, .. } = *self;
         InvalidOption::check_range("--side", side, 3..=MAX_SIDE)?;
-        // The negated form also rejects NaN.
-        if !(omega > 0.0 && omega < 2.0) {
-            let expected = "a number above 0 and below 2";
-            return Err(InvalidOption::new("--omega", omega, expected));
-        }
-        Ok(())
+        let converges = omega > 0.0 && omega < 2.0;
+        InvalidOption::check(converges, "--omega", omega, "a number above 0 and below 2")
     }
 }
 
 impl Sor {
     /// Returns the number of grid points per side.
-    #[must_use]
-    pub fn side(&self) -> usize {
-        self.options().side as usize
+    fn side(&self) -> usize {
+        self.side as usize
     }
 
     /// Returns the number of elements in a row of a half grid.
-    #[must_use]
-    pub fn half_width(&self) -> usize {
+    fn half_width(&self) -> usize {
         self.side().div_ceil(2)
     }
 
     /// Returns the parameters for the kernel.
-    #[must_use]
-    pub fn params(&self) -> kernel::Params {
+    fn params(&self) -> kernel::Params {
         kernel::Params {
             side: self.side(),
-            omega: self.options().omega,
+            omega: self.omega,
         }
     }
 
@@ -107,29 +96,28 @@ impl Sor {
     ///
     /// # Panics
     /// If `red` and `black` differ in length.
-    #[must_use]
-    pub fn outcome(&self, first: usize, red: &[f64], black: &[f64], residual: f64) -> Outcome {
+    fn outcome(&self, first: usize, red: &[f64], black: &[f64], residual: f64) -> Outcome {
         let (side, half) = (self.side(), self.half_width());
         assert_eq!(red.len(), black.len(), "the half grids differ in length");
-        let mut checksum = Checksum::default();
-        let mut center = 0.0;
+        let mut outcome = Outcome {
+            residual,
+            ..Outcome::default()
+        };
         for (color, grid) in [(Color::Red, red), (Color::Black, black)] {
             for (row, points) in (first..).zip(grid.chunks_exact(half)) {
                 let begin = row * side + color.offset(row);
                 let points = &points[..color.count(row, side)];
-                for (at, point) in points.iter().enumerate() {
-                    checksum.add(begin + 2 * at, point.to_bits());
-                }
+                let words = points
+                    .iter()
+                    .enumerate()
+                    .map(|(at, it)| (begin + 2 * at, it.to_bits()));
+                outcome.checksum = outcome.checksum.wrapping_add(checksum::of_words(words));
                 if row == side / 2 && Color::of(row, side / 2) == color {
-                    center = points[side / 2 / 2];
+                    outcome.center = points[side / 2 / 2];
                 }
             }
         }
-        Outcome {
-            checksum: checksum.finish(),
-            residual,
-            center,
-        }
+        outcome
     }
 }
 
@@ -138,7 +126,7 @@ impl SyntheticProgram for Sor {
 
     /// One phase for initialization, two per iteration, and one to compute the result.
     fn phases(&self) -> u64 {
-        2 * self.options().iterations + 2
+        2 * self.iterations + 2
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
@@ -178,10 +166,8 @@ mod tests {
         // quarter at the center.
         for side in [17, 33] {
             let outcome = run(side, 500, 1.83).serial();
-            assert!(
-                (outcome.center - EDGE_TEMPERATURE / 4.0).abs() < 1e-12,
-                "{outcome:?}"
-            );
+            let error = (outcome.center - EDGE_TEMPERATURE / 4.0).abs();
+            assert!(error < 1e-12, "{outcome:?}");
             assert!(outcome.residual < 1e-12);
         }
     }
@@ -195,11 +181,7 @@ mod tests {
     #[test]
     fn result_is_independent_of_thread_count() {
         for (side, iterations) in [(3, 1), (4, 7), (5, 2), (9, 31), (24, 10), (65, 33)] {
-            check_threads(SorOptions {
-                side,
-                iterations,
-                omega: 1.5,
-            });
+            check_threads(*run(side, iterations, 1.5));
         }
     }
 }

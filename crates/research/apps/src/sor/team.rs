@@ -14,11 +14,7 @@ impl Program for Sor {
     type Output = Outcome;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<f64>; 2]> {
-        let points = self.half_width() * self.side();
-        Ok([
-            heat_grid::alloc_grid(setup, points)?,
-            heat_grid::alloc_grid(setup, points)?,
-        ])
+        heat_grid::alloc_grids(setup, self.half_width() * self.side())
     }
 
     fn phase(
@@ -33,7 +29,7 @@ impl Program for Sor {
             heat_grid::initialize_grids(worker, self.side(), self.half_width(), grids)?;
             return Ok(Phase::Continue);
         }
-        if phase <= 2 * self.options().iterations {
+        if phase <= 2 * self.iterations {
             match phase % 2 {
                 1 => self.half_sweep(worker, Color::Red, red, black)?,
                 _ => self.half_sweep(worker, Color::Black, black, red)?,
@@ -65,13 +61,8 @@ impl Sor {
         let (half, rows) = (self.half_width(), inner_rows(worker, self.side()));
         let others = worker.read(other, (rows.start - 1) * half..(rows.end + 1) * half)?;
         let mut points = worker.write(grid, rows.start * half..rows.end * half)?;
-        relax(
-            &self.params(),
-            color,
-            rows.start,
-            split_halo(&others, half),
-            &mut points,
-        );
+        let others = split_halo(&others, half);
+        relax(&self.params(), color, rows.start, others, &mut points);
         Ok(())
     }
 

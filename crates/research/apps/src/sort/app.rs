@@ -64,7 +64,7 @@ pub struct TeamSort {
     pub(super) sort: Sort,
     /// Total number of workers in the team.
     pub(super) workers: usize,
-    output: Option<Output>,
+    pub(super) output: Option<Output>,
 }
 
 /// The heap record from which each station reconstructs the [`TeamSort`].
@@ -76,10 +76,7 @@ pub(crate) struct Settings {
     workers: u64,
 }
 
-pub(crate) fn new(
-    options: Options,
-    placement: Placement,
-) -> std::result::Result<TeamApp<TeamSort>, AppError> {
+pub(crate) fn new(options: Options, placement: Placement) -> Result<TeamApp<TeamSort>, AppError> {
     let output = options.out.as_deref().map(Output::new).transpose()?;
     output.as_ref().map(Output::check).transpose()?;
     if let Some(keys) = options.generate
@@ -88,21 +85,17 @@ pub(crate) fn new(
         generate(&options.input, keys, options.seed)?;
     }
     let workers = placement.stations as usize * usize::from(options.team.workers);
-    let sort = TeamSort::with_output(&options.input, output, workers)?;
+    let sort = TeamSort::open(&options.input, output, workers)?;
     TeamApp::new(sort, options.team, placement)
 }
 
 impl TeamSort {
     /// Creates a program that sorts `input` with `workers` workers and writes no output file.
-    pub fn new(input: &Path, workers: usize) -> std::result::Result<Self, AppError> {
-        Self::with_output(input, None, workers)
+    pub fn new(input: &Path, workers: usize) -> Result<Self, AppError> {
+        Self::open(input, None, workers)
     }
 
-    fn with_output(
-        input: &Path,
-        output: Option<Output>,
-        workers: usize,
-    ) -> std::result::Result<Self, AppError> {
+    fn open(input: &Path, output: Option<Output>, workers: usize) -> Result<Self, AppError> {
         let input = std::path::absolute(input).map_err(AppError::file(input))?;
         Ok(Self {
             sort: Sort::new(&input)?,
@@ -112,28 +105,19 @@ impl TeamSort {
     }
 
     /// Returns an error if the input file no longer contains exactly `keys` keys.
-    pub(super) fn check_key_count(&self, keys: u64) -> std::result::Result<(), AppError> {
+    pub(super) fn check_key_count(&self, keys: u64) -> Result<(), AppError> {
         if self.sort.keys() as u64 == keys {
             return Ok(());
         }
-        let path = self.sort.input().display();
-        Err(AppError::Input(format!(
-            "{path} changed size: expected {keys} keys"
-        )))
-    }
-
-    /// Writes sorted `keys` at key index `first` of the output file, if there is one.
-    pub(super) fn write(&self, first: usize, keys: &[u64]) -> std::result::Result<(), AppError> {
-        match &self.output {
-            Some(output) => output.write(first, keys),
-            None => Ok(()),
-        }
+        let path = self.sort.input.display();
+        let message = format!("{path} changed size: expected {keys} keys");
+        Err(AppError::Input(message))
     }
 
     fn paths(&self) -> Vec<u8> {
-        let input = self.sort.input().as_os_str().as_bytes();
-        let output = self.output.as_ref().map(Output::path);
-        let output = output.map_or(&[][..], |path| path.as_os_str().as_bytes());
+        let input = self.sort.input.as_os_str().as_bytes();
+        let output = self.output.as_ref();
+        let output = output.map_or(&[][..], |it| it.path.as_os_str().as_bytes());
         [input, &[0], output].concat()
     }
 }
@@ -146,11 +130,9 @@ impl TeamProgram for TeamSort {
         let keys = self.sort.keys() as u64;
         // The input may be too large to checksum, so use its modification time, unless an in-place
         // sort will change it.
-        let input = self.sort.input();
-        let is_in_place = self
-            .output
-            .as_ref()
-            .is_some_and(|output| output.path().canonicalize().ok() == input.canonicalize().ok());
+        let input = &self.sort.input;
+        let is_input = |out: &Output| out.path.canonicalize().ok() == input.canonicalize().ok();
+        let is_in_place = self.output.as_ref().is_some_and(is_input);
         let modified = input.metadata().and_then(|metadata| metadata.modified());
         let modified = format!("{:?}", modified.ok().filter(|_| !is_in_place));
         [&self.paths()[..], &keys.to_le_bytes(), modified.as_bytes()].concat()
@@ -172,9 +154,8 @@ impl TeamProgram for TeamSort {
         };
         let output = Some(Path::new(output)).filter(|path| !path.as_os_str().is_empty());
         let output = output.map(Output::new).transpose();
-        let sort = output.and_then(|output| {
-            Self::with_output(Path::new(input), output, settings.workers as usize)
-        });
+        let sort = output
+            .and_then(|output| Self::open(Path::new(input), output, settings.workers as usize));
         let sort = sort.map_err(|error| tx.abort(error))?;
         let checked = sort.check_key_count(settings.keys);
         checked.map_err(|error| tx.abort(error))?;
@@ -185,17 +166,13 @@ impl TeamProgram for TeamSort {
         2
     }
 
-    fn prepare(&self) -> std::result::Result<(), AppError> {
+    fn prepare(&self) -> Result<(), AppError> {
         let output = self.output.as_ref();
         let prepared = output.map(|output| output.prepare(self.sort.keys()));
         prepared.unwrap_or(Ok(()))
     }
 
-    fn verify_and_report(
-        &self,
-        outcome: &Outcome,
-        verify: bool,
-    ) -> std::result::Result<Report, AppError> {
+    fn verify_and_report(&self, outcome: &Outcome, verify: bool) -> Result<Report, AppError> {
         let mut report =
             Report::with_checksum(outcome.checksum()).with("keys", outcome.output.keys);
         let mut is_correct = outcome.is_correct();

@@ -82,10 +82,8 @@ impl Outcome {
     /// Builds the result from the input digest and the output partitions, which must be in output
     /// order.
     pub(super) fn new(input: Digest, parts: &[PartitionSummary]) -> Self {
-        let ends = parts
-            .iter()
-            .filter(|part| part.digest.keys > 0)
-            .flat_map(|part| [part.min, part.max]);
+        let non_empty = parts.iter().filter(|part| part.digest.keys > 0);
+        let ends = non_empty.flat_map(|part| [part.min, part.max]);
         let is_sorted = parts.iter().all(|part| part.is_sorted == 1) && ends.is_sorted();
         Self {
             input,
@@ -116,10 +114,7 @@ mod tests {
     #[test]
     fn only_sorted_permutation_of_input_is_correct() {
         let is_correct = |parts: &[&[u64]]| {
-            let parts: Vec<PartitionSummary> = parts
-                .iter()
-                .map(|keys| PartitionSummary::of(keys))
-                .collect();
+            let parts: Vec<_> = parts.iter().copied().map(PartitionSummary::of).collect();
             Outcome::new(Digest::of(&[1, 2, 3]), &parts).is_correct()
         };
         assert!(is_correct(&[&[1, 2], &[], &[3]]));

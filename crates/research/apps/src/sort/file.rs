@@ -12,12 +12,12 @@ use zerocopy::little_endian::U64;
 use crate::app::AppError;
 
 /// Maximum number of keys per read or write call.
-pub const CHUNK_KEYS: usize = 1 << 17;
+pub(crate) const CHUNK_KEYS: usize = 1 << 17;
 
-const KEY_BYTES: u64 = size_of::<u64>() as u64;
+pub(crate) const KEY_BYTES: u64 = size_of::<u64>() as u64;
 
 /// Opens a key file and returns it with its number of keys.
-pub fn open(path: &Path) -> Result<(File, u64), AppError> {
+pub(crate) fn open(path: &Path) -> Result<(File, u64), AppError> {
     let file = File::open(path).map_err(AppError::file(path))?;
     let metadata = file.metadata().map_err(AppError::file(path))?;
     let bytes = metadata.len();
@@ -32,20 +32,17 @@ pub fn open(path: &Path) -> Result<(File, u64), AppError> {
 }
 
 /// Fills `keys` from `file`, starting at key index `first`.
-pub fn read(file: &File, first: usize, keys: &mut [u64]) -> io::Result<()> {
-    let mut offset = first as u64 * KEY_BYTES;
-    for chunk in keys.chunks_mut(CHUNK_KEYS) {
-        file.read_exact_at(chunk.as_mut_bytes(), offset)?;
-        for key in &mut *chunk {
-            *key = u64::from_le(*key);
-        }
-        offset += chunk.len() as u64 * KEY_BYTES;
+pub(crate) fn read(file: &File, first: usize, keys: &mut [u64]) -> io::Result<()> {
+    let firsts = (first..).step_by(CHUNK_KEYS);
+    for (chunk, first) in keys.chunks_mut(CHUNK_KEYS).zip(firsts) {
+        file.read_exact_at(chunk.as_mut_bytes(), first as u64 * KEY_BYTES)?;
+        chunk.iter_mut().for_each(|key| *key = u64::from_le(*key));
     }
     Ok(())
 }
 
 /// Appends `keys` to `out`.
-pub fn write(out: &mut (impl Write + ?Sized), keys: &[u64]) -> io::Result<()> {
+pub(crate) fn write(out: &mut (impl Write + ?Sized), keys: &[u64]) -> io::Result<()> {
     for chunk in keys.chunks(CHUNK_KEYS) {
         let chunk: Vec<U64> = chunk.iter().copied().map(U64::new).collect();
         out.write_all(chunk.as_bytes())?;
@@ -54,7 +51,7 @@ pub fn write(out: &mut (impl Write + ?Sized), keys: &[u64]) -> io::Result<()> {
 }
 
 /// Writes `keys` to `file`, starting at key index `first`.
-pub fn write_at(file: &File, first: usize, keys: &[u64]) -> io::Result<()> {
+pub(crate) fn write_at(file: &File, first: usize, keys: &[u64]) -> io::Result<()> {
     let mut offset = first as u64 * KEY_BYTES;
     for chunk in keys.chunks(CHUNK_KEYS) {
         let mut bytes = Vec::with_capacity(size_of_val(chunk));

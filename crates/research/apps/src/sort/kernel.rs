@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 /// Maximum number of samples per block.
-pub const SAMPLES: usize = 256;
+pub(crate) const SAMPLES: usize = 256;
 
 /// Samples `block` at regular intervals. Returns the number of samples, which is below [`SAMPLES`]
 /// only if the block has fewer keys.
-pub fn sample(block: &[u64], samples: &mut [u64; SAMPLES]) -> usize {
+pub(crate) fn sample(block: &[u64], samples: &mut [u64; SAMPLES]) -> usize {
     let count = block.len().min(SAMPLES);
     for (index, sample) in samples[..count].iter_mut().enumerate() {
         *sample = block[index * block.len() / count];
@@ -17,8 +17,7 @@ pub fn sample(block: &[u64], samples: &mut [u64; SAMPLES]) -> usize {
 
 /// Sorts `samples` and returns `workers - 1` splitters that divide them evenly. A key that equals a
 /// splitter belongs to the upper bucket.
-#[must_use]
-pub fn choose_splitters(samples: &mut [u64], workers: usize) -> Vec<u64> {
+pub(crate) fn choose_splitters(samples: &mut [u64], workers: usize) -> Vec<u64> {
     samples.sort_unstable();
     let splitter = |worker| samples.get(worker * samples.len() / workers).copied();
     (1..workers)
@@ -32,7 +31,12 @@ pub fn choose_splitters(samples: &mut [u64], workers: usize) -> Vec<u64> {
 /// # Panics
 /// If `starts` does not have one more element than there are workers, or if `partitioned` and
 /// `block` differ in length.
-pub fn partition(block: &[u64], splitters: &[u64], partitioned: &mut [u64], starts: &mut [u64]) {
+pub(crate) fn partition(
+    block: &[u64],
+    splitters: &[u64],
+    partitioned: &mut [u64],
+    starts: &mut [u64],
+) {
     assert_eq!(
         starts.len(),
         splitters.len() + 2,
@@ -59,8 +63,7 @@ pub fn partition(block: &[u64], splitters: &[u64], partitioned: &mut [u64], star
 ///
 /// # Panics
 /// If `worker` is out of range.
-#[must_use]
-pub fn bucket(starts: &[u64], worker: usize) -> Range<usize> {
+pub(crate) fn bucket(starts: &[u64], worker: usize) -> Range<usize> {
     starts[worker] as usize..starts[worker + 1] as usize
 }
 
@@ -68,7 +71,7 @@ pub fn bucket(starts: &[u64], worker: usize) -> Range<usize> {
 ///
 /// # Panics
 /// If the buckets' total length differs from that of `output`.
-pub fn gather<'a>(buckets: impl IntoIterator<Item = &'a [u64]>, output: &mut [u64]) {
+pub(crate) fn gather<'a>(buckets: impl IntoIterator<Item = &'a [u64]>, output: &mut [u64]) {
     let mut rest = &mut *output;
     for bucket in buckets {
         let target;
@@ -137,12 +140,8 @@ mod tests {
         let mut samples = [0; SAMPLES];
         sample(&block, &mut samples);
         let (mut partitioned, mut starts) = (vec![0; block.len()], [0; 5]);
-        partition(
-            &block,
-            &choose_splitters(&mut samples, 4),
-            &mut partitioned,
-            &mut starts,
-        );
+        let splitters = choose_splitters(&mut samples, 4);
+        partition(&block, &splitters, &mut partitioned, &mut starts);
         let largest = (0..4).map(|worker| bucket(&starts, worker).len()).max();
         assert!(largest < Some(40_000), "{starts:?}");
     }

@@ -15,13 +15,13 @@
 //! blocks first). The splitters affect only the load balance, not the result. Equal keys go to the
 //! same worker, so a file with few distinct keys is sorted correctly but with little parallelism.
 //!
-//! The file contains little-endian 64-bit keys, and [`generate`] creates one. [`kernel`] contains
-//! the sampling and partitioning, and [`mod@file`] the I/O.
+//! The file contains little-endian 64-bit keys, and [`generate`] creates one. `kernel` contains
+//! the sampling and partitioning, and `file` the I/O.
 
 mod app;
 mod digest;
-pub mod file;
-pub mod kernel;
+mod file;
+mod kernel;
 mod output;
 mod team;
 
@@ -37,7 +37,6 @@ use crate::bank::SplitMix64;
 pub(crate) use app::new;
 pub use app::{Options, TeamSort};
 pub use digest::{Digest, Outcome};
-pub use team::Regions;
 
 /// A file of keys to be sorted.
 #[derive(Debug)]
@@ -80,11 +79,7 @@ impl Sort {
     pub fn run_on_threads(&self, workers: u16) -> Result<Outcome, AppError> {
         let sort = TeamSort::new(&self.input, workers.into())?;
         sort.check_key_count(self.keys)?;
-        let outcomes = run_on_threads(workers, &sort)?;
-        Ok(outcomes
-            .into_iter()
-            .next()
-            .expect("there is at least one worker"))
+        Ok(run_on_threads(workers, &sort)?[0])
     }
 }
 
@@ -171,11 +166,8 @@ mod tests {
             let expected = Outcome::new(Digest::of(&keys), &[PartitionSummary::of(&keys)]);
             assert!(expected.is_correct());
             for workers in [1, 2, 3, 5, 8] {
-                assert_eq!(
-                    sort.run_on_threads(workers).unwrap(),
-                    expected,
-                    "by {workers}"
-                );
+                let outcome = sort.run_on_threads(workers).unwrap();
+                assert_eq!(outcome, expected, "by {workers}");
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::atomic_file::check_writable;
 /// The paths of the final output file and its temporary file.
 #[derive(Debug, Clone)]
 pub(super) struct Output {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     temp_path: PathBuf,
 }
 
@@ -22,10 +22,6 @@ impl Output {
         temp_path.push(".part");
         let temp_path = temp_path.into();
         Ok(Self { path, temp_path })
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
     }
 
     /// Checks that the output can be written, so that a bad path is reported before sorting starts.
@@ -42,7 +38,8 @@ impl Output {
 
     /// Creates the temporary file with space for `keys` keys.
     pub(super) fn prepare(&self, keys: usize) -> Result<(), AppError> {
-        let created = File::create(&self.temp_path).and_then(|file| file.set_len(bytes(keys)));
+        let bytes = keys as u64 * file::KEY_BYTES;
+        let created = File::create(&self.temp_path).and_then(|file| file.set_len(bytes));
         created.map_err(AppError::file(&self.temp_path))
     }
 
@@ -76,10 +73,6 @@ impl Output {
     }
 }
 
-fn bytes(keys: usize) -> u64 {
-    (keys * size_of::<u64>()) as u64
-}
-
 /// Returns whether the file is sorted and its keys match `digest`.
 fn is_sorted(path: &Path, digest: &Digest) -> Result<bool, AppError> {
     let (opened, count) = file::open(path)?;
@@ -87,14 +80,12 @@ fn is_sorted(path: &Path, digest: &Digest) -> Result<bool, AppError> {
     let mut largest = 0;
     let mut is_sorted = true;
     let mut chunk = vec![0; file::CHUNK_KEYS];
-    let mut first = 0;
-    while first < count as usize {
+    for first in (0..count as usize).step_by(file::CHUNK_KEYS) {
         let keys = chunk.len().min(count as usize - first);
         file::read(&opened, first, &mut chunk[..keys]).map_err(AppError::file(path))?;
         is_sorted &= largest <= chunk[0] && chunk[..keys].is_sorted();
         largest = chunk[keys - 1];
         actual = actual.merge(Digest::of(&chunk[..keys]));
-        first += keys;
     }
     Ok(is_sorted && actual == *digest)
 }

@@ -54,8 +54,10 @@ impl Program for TeamSort {
             return Ok(Phase::Continue);
         }
         let (offset, keys) = self.gather(worker, regions)?;
-        let written = self.write(offset, &keys);
-        written.map_err(|error| worker.abort(error))?;
+        if let Some(output) = &self.output {
+            let written = output.write(offset, &keys);
+            written.map_err(|error| worker.abort(error))?;
+        }
         let parts = worker.gather(PartitionSummary::of(&keys))?;
         let digests = worker.read(regions.digests, 0..regions.digests.len())?;
         let input = Digest::sum(digests.iter().copied());
@@ -71,12 +73,9 @@ impl TeamSort {
         let mut block = vec![0; range.len()];
         let read = self.sort.read(range.start, &mut block);
         read.map_err(|error| worker.abort(error))?;
-        let mut samples = Samples {
-            keys: [0; SAMPLES],
-            count: 0,
-        };
-        samples.count = kernel::sample(&block, &mut samples.keys) as u64;
-        let all = worker.gather(samples)?;
+        let mut keys = [0; SAMPLES];
+        let count = kernel::sample(&block, &mut keys) as u64;
+        let all = worker.gather(Samples { keys, count })?;
         let keys = all.iter().flat_map(|s| &s.keys[..s.count as usize]);
         let splitters =
             kernel::choose_splitters(&mut keys.copied().collect::<Vec<_>>(), worker.count());
@@ -91,13 +90,14 @@ impl TeamSort {
     /// Returns this worker's range of the input. It is aligned to cache lines to avoid false
     /// sharing.
     fn block(&self, worker: &Worker<'_>) -> Range<usize> {
-        let (keys, Range { start, end }) = (self.sort.keys(), worker.chunk(self.sort.keys()));
-        let end = if end == keys {
-            end
+        let (keys, own) = (self.sort.keys(), worker.chunk(self.sort.keys()));
+        let align = |index: usize| index / KEYS_PER_CACHE_LINE * KEYS_PER_CACHE_LINE;
+        let end = if own.end == keys {
+            keys
         } else {
-            end / KEYS_PER_CACHE_LINE * KEYS_PER_CACHE_LINE
+            align(own.end)
         };
-        start / KEYS_PER_CACHE_LINE * KEYS_PER_CACHE_LINE..end
+        align(own.start)..end
     }
 
     /// Gathers and sorts this worker's buckets. Returns their offset in the output and the sorted
@@ -105,11 +105,10 @@ impl TeamSort {
     fn gather(&self, worker: &Worker<'_>, regions: &Regions) -> Result<(usize, Vec<u64>)> {
         let partitioned = worker.read(regions.partitioned, 0..regions.partitioned.len())?;
         let starts = worker.read(regions.starts, 0..regions.starts.len())?;
-        let blocks = || (0..worker.count()).map(|block| &starts[self.row(block)]);
         let mut offset = 0;
         let mut buckets = Vec::new();
         let mut begin = 0;
-        for starts in blocks() {
+        for starts in (0..worker.count()).map(|block| &starts[self.row(block)]) {
             let bucket = kernel::bucket(starts, worker.index());
             offset += bucket.start;
             buckets.push(&partitioned[begin + bucket.start..begin + bucket.end]);

@@ -55,17 +55,13 @@ pub(crate) trait TeamProgram: Program<Output: Plain> + Send + Sized + 'static {
     fn phases(&self) -> u64;
 
     /// Prepares resources outside the heap, such as files, before the run is created.
-    fn prepare(&self) -> std::result::Result<(), AppError> {
+    fn prepare(&self) -> Result<(), AppError> {
         Ok(())
     }
 
     /// Checks `output` and builds the report. `verify` enables checks that may take longer than the
     /// run itself.
-    fn verify_and_report(
-        &self,
-        output: &Self::Output,
-        verify: bool,
-    ) -> std::result::Result<Report, AppError>;
+    fn verify_and_report(&self, output: &Self::Output, verify: bool) -> Result<Report, AppError>;
 }
 
 /// A team program whose input is generated entirely from its options. Implementing this trait makes
@@ -86,11 +82,7 @@ pub trait SyntheticProgram: Program<Output: Plain + PartialEq> + Send + Sized + 
     /// # Panics
     /// If `workers` is 0.
     fn run_on_threads(&self, workers: u16) -> Self::Output {
-        let outputs = run_on_threads(workers, self).expect("validated options cannot fail");
-        outputs
-            .into_iter()
-            .next()
-            .expect("there is at least one worker")
+        run_on_threads(workers, self).expect("validated options cannot fail")[0]
     }
 
     /// Computes the reference output on one thread.
@@ -110,11 +102,11 @@ where
     type Settings = O;
 
     fn identity(&self) -> Vec<u8> {
-        self.options().as_bytes().to_vec()
+        O::as_bytes(self).to_vec()
     }
 
     fn settings(&self, _: &mut Transaction<'_>) -> Result<O> {
-        Ok(*self.options())
+        Ok(**self)
     }
 
     fn load(tx: &Transaction<'_>, options: &O) -> Result<Self> {
@@ -125,16 +117,12 @@ where
         SyntheticProgram::phases(self)
     }
 
-    fn verify_and_report(
-        &self,
-        output: &Self::Output,
-        verify: bool,
-    ) -> std::result::Result<Report, AppError> {
+    fn verify_and_report(&self, output: &Self::Output, verify: bool) -> Result<Report, AppError> {
         let mut report = self.report(output);
         if verify && !Self::SELF_VERIFYING {
             let begin = Instant::now();
             let is_same = self.serial() == *output;
-            report = report.with("serial seconds", seconds(record::ns(begin.elapsed())));
+            report = report.with("serial_seconds", seconds(record::ns(begin.elapsed())));
             report.verified = Some(is_same && report.verified != Some(false));
         }
         Ok(report)
@@ -143,10 +131,7 @@ where
 
 impl<O: Validate + Plain + clap::Args> TeamAppArgs<O> {
     /// Validates the options and creates the application.
-    pub(crate) fn into_app(
-        self,
-        placement: Placement,
-    ) -> std::result::Result<TeamApp<Validated<O>>, AppError>
+    pub(crate) fn into_app(self, placement: Placement) -> Result<TeamApp<Validated<O>>, AppError>
     where
         Validated<O>: SyntheticProgram,
     {
@@ -168,7 +153,7 @@ impl<P: TeamProgram> TeamApp<P> {
         program: P,
         arguments: TeamArguments,
         placement: Placement,
-    ) -> std::result::Result<Self, AppError> {
+    ) -> Result<Self, AppError> {
         let stations = u16::try_from(placement.stations).unwrap_or(u16::MAX);
         let size = TeamOptions::new(P::NAME).stations(stations);
         size.validate().map_err(plurix::Error::from)?;
@@ -206,7 +191,7 @@ impl<P: TeamProgram> Task for StationTask<P> {
 
     fn run(mut work: TaskContext<'_, Self>, number: u64) -> Result<Done<Self>> {
         let (program, team) = work.transaction(|tx| {
-            let record = *tx.get(tx.root::<TeamRecord>(P::NAME)?)?;
+            let record = run_record::find::<TeamRecord>(tx, P::NAME)?;
             let settings = tx.root::<P::Settings>(&settings_name::<P>())?;
             let program = P::load(tx, tx.get(settings)?)?;
             let mut team = TeamOptions::new(P::NAME)
@@ -220,7 +205,8 @@ impl<P: TeamProgram> Task for StationTask<P> {
             team.block_size = record.block_bytes();
             team.join_timeout = JOIN_TIMEOUT;
             team.exit_after_failure = Some(EXIT_AFTER_FAILURE);
-            // The coordinator checks the run's fingerprint and announces a resume.
+            // The coordinator already checks the run's fingerprint and announces a resumed run, so
+            // the team does neither.
             team.fingerprint = Some(0);
             team.announce_resume = false;
             team.retain = true;
@@ -231,8 +217,8 @@ impl<P: TeamProgram> Task for StationTask<P> {
         });
         match result {
             Ok(_) => {}
-            // The previous attempt failed after the last barrier, and another station has stored
-            // the output.
+            // The previous attempt at this task failed after the last barrier. The team has
+            // finished, and another station has stored the output.
             Err(error) if is_team_finished(&error) => {}
             Err(error) => return Err(error),
         }
@@ -253,7 +239,7 @@ impl<P: TeamProgram> App for TeamApp<P> {
         P::NAME
     }
 
-    fn setup(&mut self, station: &mut Station) -> std::result::Result<(), AppError> {
+    fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         station.latest()?;
         let is_started =
             station.transaction(|tx| Ok(tx.find_root::<TeamRecord>(P::NAME)?.is_some()))?;
@@ -262,25 +248,19 @@ impl<P: TeamProgram> App for TeamApp<P> {
         }
         let fingerprint = self.fingerprint();
         let fingerprint_of = |record: &TeamRecord| record.fingerprint;
-        run_record::open_named(station, P::NAME, fingerprint, fingerprint_of, |tx| {
+        run_record::open(station, P::NAME, fingerprint, fingerprint_of, |tx| {
             let settings = self.program.settings(tx)?;
             let settings = tx.alloc(settings)?;
             tx.set_root(&settings_name::<P>(), settings)?;
             for number in 0..self.stations {
                 tx.spawn::<StationTask<P>>(number.into())?;
             }
-            TeamRecord::new(
-                tx,
-                fingerprint,
-                self.stations,
-                self.arguments,
-                self.placement,
-            )
+            TeamRecord::new(tx, fingerprint, self.arguments, self.placement)
         })?;
         Ok(())
     }
 
-    fn progress(&mut self, station: &mut Station) -> std::result::Result<Progress, AppError> {
+    fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
         run_record::check_failures(station)?;
         let (phase, is_done) = station.transaction(|tx| {
             let record = tx.get(tx.root::<TeamRecord>(P::NAME)?)?;
@@ -290,24 +270,19 @@ impl<P: TeamProgram> App for TeamApp<P> {
         })?;
         let total = self.program.phases();
         let done = if is_done { total } else { phase.min(total - 1) };
-        Ok(Progress {
-            done,
-            total,
-            unit: "phases",
-        })
+        Ok(Progress::new(done, total, "phases"))
     }
 
-    fn finish(&mut self, station: &mut Station) -> std::result::Result<Report, AppError> {
+    fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         station.latest()?;
         let (record, reports) = station.transaction(|tx| {
-            let record = *tx.get(tx.root::<TeamRecord>(P::NAME)?)?;
+            let record = run_record::find::<TeamRecord>(tx, P::NAME)?;
             Ok((record, tx.get(record.reports)?.to_vec()))
         })?;
         let output = record.output::<P::Output>();
-        let output = output.ok_or(AppError::Unfinished { app: P::NAME })?;
-        let mut report = self
-            .program
-            .verify_and_report(&output, !self.arguments.no_verify)?;
+        let output = output.ok_or(AppError::Unfinished(P::NAME))?;
+        let verify = !self.arguments.no_verify;
+        let mut report = self.program.verify_and_report(&output, verify)?;
         if record.mismatches != 0 {
             report.verified = Some(false);
         }
@@ -321,39 +296,29 @@ fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationRepo
     let sum = |count: fn(&StationReport) -> u64| reported().map(count).sum::<u64>();
     let max = |count: fn(&StationReport) -> u64| reported().map(count).max().unwrap_or(0);
     let workers = record.stations * record.workers;
-    let (waited, busy) = (
-        sum(|station| station.waited_ns),
-        sum(|station| station.busy_ns),
-    );
-    let counted = sum(|station| station.workers);
-    let mean = busy as f64 / counted.max(1) as f64;
+    let waited = sum(|station| station.waited_ns);
+    let busy = sum(|station| station.busy_ns);
+    let mean_busy = busy as f64 / sum(|station| station.workers).max(1) as f64;
+    let imbalance = ratio(max(|station| station.busiest_ns) as f64, mean_busy);
+    let wait_fraction = ratio(waited as f64, (waited + busy) as f64);
     report
         .with("workers", workers)
         .with("phases", max(|station| station.phases))
-        .with("first phase", max(|station| station.first_phase))
-        .with("team restarts", max(|station| station.restarts))
-        .with("team seconds", seconds(max(|station| station.elapsed_ns)))
-        .with(
-            "wait fraction",
-            ratio(waited as f64, (waited + busy) as f64),
-        )
-        .with(
-            "imbalance",
-            ratio(max(|station| station.busiest_ns) as f64, mean),
-        )
+        .with("first_phase", max(|station| station.first_phase))
+        .with("team_restarts", max(|station| station.restarts))
+        .with("team_seconds", seconds(max(|station| station.elapsed_ns)))
+        .with("wait_fraction", wait_fraction)
+        .with("imbalance", imbalance)
         .with("faults", sum(|station| station.faults))
         .with("fetches", sum(|station| station.fetches))
         .with("diffs", sum(|station| station.diffs))
         .with("retries", sum(|station| station.retries))
         .with("messages", sum(|station| station.messages))
         .with("bytes", sum(|station| station.bytes))
-        .with(
-            "phases not repeated",
-            sum(|station| station.preserved_phases),
-        )
+        .with("phases_not_repeated", sum(|it| it.preserved_phases))
         .with("checkpoints", max(|station| station.checkpoints))
-        .with("checkpoint pages", sum(|station| station.checkpoint_pages))
-        .with("snooped pages", sum(|station| station.snooped_pages))
+        .with("checkpoint_pages", sum(|station| station.checkpoint_pages))
+        .with("snooped_pages", sum(|station| station.snooped_pages))
 }
 
 /// Converts nanoseconds to seconds, truncated to microseconds.

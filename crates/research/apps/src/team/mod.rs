@@ -6,7 +6,7 @@
 //! of this process.
 
 pub(crate) mod app;
-mod checksum;
+pub(crate) mod checksum;
 mod options;
 mod record;
 
@@ -15,7 +15,6 @@ use std::ops::Range;
 use plurix::team::Worker;
 
 pub use app::SyntheticProgram;
-pub use checksum::Checksum;
 pub use options::{Placement, TeamAppArgs, TeamArguments};
 
 /// Returns this worker's rows of a grid with `side` rows, excluding the two boundary rows.

@@ -2,6 +2,8 @@
 
 use plurix::team::{CheckpointPolicy, Consistency};
 
+use crate::app::cli_defaults;
+
 /// Options that configure a team and the verification of its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
 pub struct TeamArguments {
@@ -48,13 +50,7 @@ impl TeamArguments {
 
 impl Default for TeamArguments {
     fn default() -> Self {
-        Self {
-            workers: 1,
-            model: Consistency::default(),
-            block_size_kib: None,
-            message_logging: false,
-            no_verify: false,
-        }
+        cli_defaults()
     }
 }
 

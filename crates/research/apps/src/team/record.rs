@@ -91,7 +91,6 @@ impl TeamRecord {
     pub(super) fn new(
         tx: &mut Transaction<'_>,
         fingerprint: Fingerprint,
-        stations: u16,
         arguments: TeamArguments,
         placement: Placement,
     ) -> Result<Self> {
@@ -102,12 +101,12 @@ impl TeamRecord {
             message_logging: arguments.message_logging.into(),
             shrink_on_failure: placement.shrink_on_failure.into(),
             fingerprint,
-            stations: stations.into(),
+            stations: placement.stations.into(),
             workers: arguments.workers.into(),
             model: arguments.model as u64,
             block_kib: arguments.block_size_kib.unwrap_or(0).into(),
             progress: tx.alloc(0)?,
-            reports: tx.alloc_slice(stations.into())?,
+            reports: tx.alloc_slice(placement.stations as usize)?,
             has_output: 0,
             output: [0; MAX_OUTPUT_BYTES],
             mismatches: 0,
@@ -128,7 +127,7 @@ impl TeamRecord {
     /// Returns the team's checkpoint policy, or `None` if checkpoints are disabled.
     pub(super) fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
         let policy = CheckpointPolicy::every(Duration::from_nanos(self.checkpoint_interval_ns));
-        // Records from earlier versions have an interval for transactional teams too.
+        // Transactional teams take no checkpoints, but earlier versions stored an interval anyway.
         (self.checkpoint_interval_ns > 0 && self.model() != Consistency::Transactional).then(|| {
             policy.strategy(match self.blocking_checkpoints {
                 0 => CheckpointStrategy::NonBlocking,
@@ -205,10 +204,9 @@ pub(super) fn store_report<T: Plain>(
 ) -> Result<()> {
     let ptr = tx.root::<TeamRecord>(name)?;
     let record = tx.get_mut(ptr)?;
-    report
-        .outputs
-        .iter()
-        .for_each(|output| record.add_output(output));
+    for output in &report.outputs {
+        record.add_output(output);
+    }
     let slot = element(record.reports, number as usize)?;
     tx.set(slot, StationReport::from_report(report))
 }
@@ -232,7 +230,7 @@ mod tests {
         let station = &mut cluster.stations()[0];
         let arguments = TeamArguments::default();
         let record =
-            station.transaction(|tx| TeamRecord::new(tx, [7; 32], 2, arguments, Placement::new(2)));
+            station.transaction(|tx| TeamRecord::new(tx, [7; 32], arguments, Placement::new(2)));
         let mut record = record.unwrap();
         assert_eq!(record.output::<[u64; 2]>(), None);
         record.add_output(&[1_u64, 2]);

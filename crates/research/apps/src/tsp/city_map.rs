@@ -11,7 +11,7 @@ const AREA_SIDE: u64 = 1000;
 /// The distances between cities. Entries for unused city indices are 0.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
-pub struct CityMap {
+pub(crate) struct CityMap {
     cities: u32,
     distances: [[u32; CITIES_MAX]; CITIES_MAX],
     /// For each city, the distance to its nearest neighbor.
@@ -28,17 +28,10 @@ impl CityMap {
     ///
     /// # Panics
     /// If `cities` is below 3 or above [`CITIES_MAX`].
-    #[must_use]
-    pub fn generate(cities: usize, seed: u64) -> Self {
+    pub(crate) fn generate(cities: usize, seed: u64) -> Self {
         let mut generator = SplitMix64::new(seed);
-        let positions: Vec<[u64; 2]> = (0..cities)
-            .map(|_| {
-                [
-                    generator.next_below(AREA_SIDE),
-                    generator.next_below(AREA_SIDE),
-                ]
-            })
-            .collect();
+        let position = |_| [(); 2].map(|()| generator.next_below(AREA_SIDE));
+        let positions: Vec<[u64; 2]> = (0..cities).map(position).collect();
         Self::new(cities, |a, b| {
             let [x, y] = [0, 1].map(|axis| positions[a][axis].abs_diff(positions[b][axis]));
             (x * x + y * y).isqrt() as u32
@@ -72,31 +65,25 @@ impl CityMap {
     }
 
     /// Returns the number of cities.
-    #[must_use]
-    pub fn cities(&self) -> usize {
+    pub(crate) fn cities(&self) -> usize {
         self.cities as usize
     }
 
     /// Returns the distance between two cities.
-    #[must_use]
-    pub fn distance(&self, from: usize, to: usize) -> u32 {
+    pub(crate) fn distance(&self, from: usize, to: usize) -> u32 {
         self.distances[from][to]
     }
 
     /// Returns all cities other than `city`, nearest first.
-    #[must_use]
-    pub fn neighbors(&self, city: usize) -> &[u8] {
+    pub(crate) fn neighbors(&self, city: usize) -> &[u8] {
         &self.by_distance[city][..self.cities() - 1]
     }
 
     /// Returns the length of `tour`, including the edge back to its start.
-    #[must_use]
-    pub fn length(&self, tour: &[u8]) -> u32 {
+    pub(crate) fn length(&self, tour: &[u8]) -> u32 {
         let next = tour.iter().cycle().skip(1);
-        let edges = tour.iter().zip(next);
-        edges
-            .map(|(&from, &to)| self.distance(from.into(), to.into()))
-            .sum()
+        let distance = |(&from, &to): (&u8, &u8)| self.distance(from.into(), to.into());
+        tour.iter().zip(next).map(distance).sum()
     }
 
     /// Returns twice a lower bound on the length of any tour. Every city has two tour edges, which

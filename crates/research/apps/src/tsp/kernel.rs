@@ -5,9 +5,9 @@ use plurix::plain;
 use super::CITIES_MAX;
 use super::city_map::CityMap;
 
-/// A partial or complete tour that starts at city 0.
+/// A partial or complete tour that starts at city 0. The default is the empty tour.
 #[plain]
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tour {
     /// Twice the lower bound on the length of any completion. For a complete tour, twice its
     /// length.
@@ -32,8 +32,7 @@ pub struct BestTour {
 
 impl BestTour {
     /// Returns the placeholder that means no tour has been found.
-    #[must_use]
-    pub fn none() -> Self {
+    pub(crate) fn none() -> Self {
         Self {
             length: u32::MAX,
             cities: [0; CITIES_MAX],
@@ -41,7 +40,7 @@ impl BestTour {
     }
 
     /// Replaces this tour by `other` if `other` is better.
-    pub fn improve(&mut self, other: &Self) {
+    pub(crate) fn improve(&mut self, other: &Self) {
         *self = (*self).min(*other);
     }
 
@@ -52,20 +51,8 @@ impl BestTour {
 }
 
 impl Tour {
-    /// Returns the empty tour, which contains no cities.
-    #[must_use]
-    pub fn none() -> Self {
-        Self {
-            bound: 0,
-            count: 0,
-            visited: 0,
-            cities: [0; CITIES_MAX],
-        }
-    }
-
     /// Returns the tour that contains only the start city.
-    #[must_use]
-    pub fn initial(map: &CityMap) -> Self {
+    pub(crate) fn initial(map: &CityMap) -> Self {
         Self {
             bound: map.bound(),
             count: 1,
@@ -129,7 +116,7 @@ impl Tour {
 ///
 /// # Panics
 /// If `tour` belongs to a different map.
-pub fn search(map: &CityMap, tour: &Tour, best: &mut BestTour) {
+pub(crate) fn search(map: &CityMap, tour: &Tour, best: &mut BestTour) {
     for &next in map.neighbors(tour.last()) {
         let Some(longer) = tour.extend_to(map, next.into(), best) else {
             continue;

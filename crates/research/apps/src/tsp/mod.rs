@@ -12,25 +12,23 @@
 //! less but finds the same result. Ties between shortest tours are broken lexicographically, so the
 //! answer does not depend on the number of workers or their timing.
 //!
-//! [`city_map`] contains the distances and bounds, [`queue`] the lock-protected state, and
-//! [`kernel`] the search.
+//! `city_map` contains the distances and bounds, `queue` the lock-protected state, and
+//! `kernel` the search.
 
-pub mod city_map;
-pub mod kernel;
-pub mod queue;
+mod city_map;
+mod kernel;
+mod queue;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated};
-use crate::team::{Checksum, SyntheticProgram};
+use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::team::{SyntheticProgram, checksum};
 use city_map::CityMap;
 use kernel::{BestTour, Tour};
 
-pub use team::Regions;
-
 /// Maximum number of cities, and the length of all per-city arrays.
-pub const CITIES_MAX: usize = 20;
+const CITIES_MAX: usize = 20;
 
 /// Options of the `tsp` application.
 #[plain]
@@ -42,19 +40,16 @@ pub const CITIES_MAX: usize = 20;
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct TspOptions {
     /// Number of cities, 3 to 20; each additional city multiplies the run time
-    #[arg(long, value_name = "N", default_value_t = Self::default().cities)]
+    #[arg(long, value_name = "N", default_value_t = 17)]
     pub cities: u64,
     /// Random seed for the city positions
-    #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
+    #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Default for TspOptions {
     fn default() -> Self {
-        Self {
-            cities: 17,
-            seed: 1,
-        }
+        cli_defaults()
     }
 }
 
@@ -69,9 +64,8 @@ impl Validate for TspOptions {
 
 impl Tsp {
     /// Generates the cities from the seed.
-    #[must_use]
-    pub fn map(&self) -> CityMap {
-        CityMap::generate(self.options().cities as usize, self.options().seed)
+    fn map(&self) -> CityMap {
+        CityMap::generate(self.cities as usize, self.seed)
     }
 }
 
@@ -93,16 +87,12 @@ impl SyntheticProgram for Tsp {
     fn report(&self, best: &BestTour) -> Report {
         let map = self.map();
         let tour = &best.cities[..map.cities()];
-        let mut checksum = Checksum::default();
-        checksum.add(0, best.length.into());
-        for (index, &city) in (1..).zip(tour) {
-            checksum.add(index, city.into());
-        }
+        let words = std::iter::once(best.length.into()).chain(tour.iter().map(|&city| city.into()));
         let names: Vec<String> = tour.iter().map(ToString::to_string).collect();
         let mut sorted = tour.to_vec();
         sorted.sort_unstable();
         let is_complete = sorted.into_iter().eq(0..map.cities() as u8);
-        let mut report = Report::with_checksum(checksum.finish())
+        let mut report = Report::with_checksum(checksum::of_words(words.enumerate()))
             .with("length", best.length)
             .with("tour", names.join(" "));
         report.verified = Some(is_complete && map.length(tour) == best.length);
@@ -130,10 +120,8 @@ mod tests {
             }
         }
         let all = &lengths[(1 << n) - 1];
-        (1..n)
-            .map(|last| all[last] + map.distance(last, 0))
-            .min()
-            .unwrap()
+        let closed = (1..n).map(|last| all[last] + map.distance(last, 0));
+        closed.min().unwrap()
     }
 
     #[test]

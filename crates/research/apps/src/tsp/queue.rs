@@ -18,16 +18,16 @@ use super::kernel::{BestTour, Tour};
 const SPLIT_DEPTH: u32 = 4;
 
 /// Capacity of the queue: the number of partial tours at the split depth for the largest map.
-pub const CAPACITY: usize = 19 * 18 * 17;
+pub(crate) const CAPACITY: usize = 19 * 18 * 17;
 
 /// Free space that [`Queue::take`] normally needs to expand tours to the split depth. With less
 /// space, it returns a shorter tour.
-pub const MAX_GROWTH: usize = SPLIT_DEPTH as usize * CITIES_MAX;
+pub(crate) const MAX_GROWTH: usize = SPLIT_DEPTH as usize * CITIES_MAX;
 
 /// The queue's metadata and the best tour.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
-pub struct State {
+pub(crate) struct State {
     /// The best tour reported so far.
     pub best: BestTour,
     /// Number of tours in the queue.
@@ -38,7 +38,7 @@ pub struct State {
 
 /// A view of the queue for the worker that holds the lock.
 #[derive(Debug)]
-pub struct Queue<'a> {
+pub(crate) struct Queue<'a> {
     state: &'a mut State,
     /// The first [`State::queued`] elements form a binary min-heap, with the children of element i
     /// at 2i + 1 and 2i + 2.
@@ -47,8 +47,7 @@ pub struct Queue<'a> {
 
 impl State {
     /// Returns the state of an empty queue.
-    #[must_use]
-    pub fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         Self {
             best: BestTour::none(),
             queued: 0,
@@ -62,8 +61,7 @@ impl<'a> Queue<'a> {
     ///
     /// # Panics
     /// If `tours` has fewer than [`State::queued`] elements.
-    #[must_use]
-    pub fn new(state: &'a mut State, tours: &'a mut [Tour]) -> Self {
+    pub(crate) fn new(state: &'a mut State, tours: &'a mut [Tour]) -> Self {
         assert!(
             state.queued as usize <= tours.len(),
             "slice is shorter than the queue"
@@ -72,7 +70,7 @@ impl<'a> Queue<'a> {
     }
 
     /// Adds a tour. Returns `false` if the queue is full.
-    pub fn push(&mut self, tour: Tour) -> bool {
+    pub(crate) fn push(&mut self, tour: Tour) -> bool {
         let mut index = self.state.queued as usize;
         if index == self.tours.len() {
             return false;
@@ -88,9 +86,15 @@ impl<'a> Queue<'a> {
 
     /// Reports the caller's best tour, and returns the next partial tour to search together with
     /// the global best tour. Returns `None` if no work remains.
-    pub fn take(&mut self, map: &CityMap, local_best: &BestTour) -> Option<(Tour, BestTour)> {
+    pub(crate) fn take(
+        &mut self,
+        map: &CityMap,
+        local_best: &BestTour,
+    ) -> Option<(Tour, BestTour)> {
         self.state.best.improve(local_best);
         let best = self.state.best;
+        // Limit the depth, so that expanding a tour never completes it.
+        let split_depth = SPLIT_DEPTH.min(map.cities() as u32 - 1);
         while let Some(tour) = self.pop() {
             if best.prunes(tour.bound) {
                 // All remaining tours have at least this bound, so they are pruned too.
@@ -98,7 +102,7 @@ impl<'a> Queue<'a> {
                 return None;
             }
             let free = self.tours.len() - self.state.queued as usize;
-            if tour.count >= self.split_depth(map) || free < map.cities() {
+            if tour.count >= split_depth || free < map.cities() {
                 self.state.taken += 1;
                 return Some((tour, best));
             }
@@ -107,11 +111,6 @@ impl<'a> Queue<'a> {
             }
         }
         None
-    }
-
-    /// Returns the split depth, limited so that expansion never produces a complete tour.
-    fn split_depth(&self, map: &CityMap) -> u32 {
-        SPLIT_DEPTH.min(map.cities() as u32 - 1)
     }
 
     /// Removes and returns the tour with the lowest bound.
@@ -151,9 +150,7 @@ mod tests {
     fn tour(bound: u32) -> Tour {
         Tour {
             bound,
-            count: 1,
-            visited: 1,
-            cities: [0; CITIES_MAX],
+            ..Tour::default()
         }
     }
 

@@ -82,7 +82,7 @@ fn take(
         let len = (state[0].queued as usize + MAX_GROWTH).min(CAPACITY);
         let mut tours = worker.write(regions.tours, 0..len)?;
         let item = Queue::new(&mut state[0], &mut tours).take(map, local_best);
-        let (tour, best) = item.unwrap_or_else(|| (Tour::none(), state[0].best));
+        let (tour, best) = item.unwrap_or_else(|| (Tour::default(), state[0].best));
         Ok(WorkItem { tour, best })
     })
 }

@@ -6,7 +6,7 @@ use plurix::plain;
 use crate::bank::SplitMix64;
 
 /// One vector per atom of a molecule: the oxygen, then the two hydrogens.
-pub type Atoms = [[f64; 3]; 3];
+pub(crate) type Atoms = [[f64; 3]; 3];
 
 /// The mass of each atom.
 const MASSES: [f64; 3] = [15.999, 1.008, 1.008];
@@ -25,7 +25,7 @@ const BONDS: [(usize, usize, f64, f64); 3] = [
 /// Volume per molecule of water at 25 °C.
 const VOLUME: f64 = 30.0;
 /// Simulated time per step, in ps.
-pub const TIME_STEP: f64 = 0.0005;
+pub(crate) const TIME_STEP: f64 = 0.0005;
 
 /// Fixed-point units of force per u Å/ps².
 const FORCE_SCALE: f64 = (1 << 24) as f64;
@@ -34,7 +34,7 @@ const FORCE_SCALE: f64 = (1 << 24) as f64;
 #[plain]
 #[derive(Debug, PartialEq)]
 #[repr(C, align(64))]
-pub struct Molecule {
+pub(crate) struct Molecule {
     /// The position of each atom.
     pub positions: Atoms,
     /// The velocity of each atom.
@@ -54,7 +54,7 @@ pub struct Forces {
 
 impl Forces {
     /// Adds `other`, which must act on the same molecule.
-    pub fn add(&mut self, other: &Self) {
+    pub(crate) fn add(&mut self, other: &Self) {
         let atoms = self.atoms.as_flattened_mut().iter_mut();
         let others = other.atoms.as_flattened();
         atoms.zip(others).for_each(|(sum, other)| *sum += other);
@@ -63,7 +63,7 @@ impl Forces {
 
 /// A cubic simulation box with periodic boundary conditions.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct PeriodicBox {
+pub(crate) struct PeriodicBox {
     /// Number of molecules per side of the initial lattice.
     rows: u64,
     /// The side length of the box.
@@ -72,8 +72,7 @@ pub struct PeriodicBox {
 
 impl PeriodicBox {
     /// Creates a box that holds `molecules` molecules at the density of water.
-    #[must_use]
-    pub fn new(molecules: u64) -> Self {
+    pub(crate) fn new(molecules: u64) -> Self {
         let rows = (1..)
             .find(|rows| rows * rows * rows >= molecules)
             .expect("the search range is unbounded");
@@ -96,10 +95,9 @@ impl PeriodicBox {
     }
 
     /// Returns the initial state of molecule `number`.
-    #[must_use]
-    pub fn molecule(self, seed: u64, number: u64) -> Molecule {
+    pub(crate) fn molecule(self, seed: u64, number: u64) -> Molecule {
         let mut random = SplitMix64::new(SplitMix64::new(seed).skip(number).next_u64());
-        let mut uniform = || (random.next_u64() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0;
+        let mut uniform = || random.next_signed();
         let (rows, spacing) = (self.rows, self.side / self.rows as f64);
         let row = [number / (rows * rows), number / rows % rows, number % rows];
         let center = row.map(|row| (row as f64 + 0.5) * spacing);
@@ -131,7 +129,7 @@ impl PeriodicBox {
     }
 
     /// Adds the forces between two molecules to both. Returns their potential energy in u Å²/ps².
-    pub fn interact(
+    pub(crate) fn interact(
         self,
         [one, other]: [&Molecule; 2],
         [on_one, on_other]: [&mut Forces; 2],
@@ -157,12 +155,8 @@ impl PeriodicBox {
                     magnitude += force - cutoff_force;
                     energy += depth - cutoff_energy + (distance - cutoff) * cutoff_force;
                 }
-                apply_pair_force(
-                    magnitude / distance,
-                    delta,
-                    &mut on_one.atoms[first],
-                    &mut on_other.atoms[second],
-                );
+                let (on_first, on_second) = (&mut on_one.atoms[first], &mut on_other.atoms[second]);
+                apply_pair_force(magnitude / distance, delta, on_first, on_second);
             }
         }
         energy
@@ -197,12 +191,11 @@ fn apply_pair_force(
 
 impl Molecule {
     /// Adds the molecule's bond forces to `forces`. Returns the bond energy in u Å²/ps².
-    pub fn add_bond_forces(&self, forces: &mut Forces) -> f64 {
+    pub(crate) fn add_bond_forces(&self, forces: &mut Forces) -> f64 {
         let mut energy = 0.0;
         for (first, second, length, stiffness) in BONDS {
-            let delta: [f64; 3] = std::array::from_fn(|axis| {
-                self.positions[second][axis] - self.positions[first][axis]
-            });
+            let (from, to) = (self.positions[first], self.positions[second]);
+            let delta = [0, 1, 2].map(|axis| to[axis] - from[axis]);
             let distance = (delta[0] * delta[0] + delta[1] * delta[1] + delta[2] * delta[2]).sqrt();
             let [mut on_first, mut on_second] = [first, second].map(|atom| forces.atoms[atom]);
             let magnitude = stiffness * (length - distance);
@@ -215,7 +208,7 @@ impl Molecule {
 
     /// Advances the molecule by one [`TIME_STEP`] with leapfrog integration, so velocities are at
     /// half steps.
-    pub fn advance(&mut self, forces: &Forces) {
+    pub(crate) fn advance(&mut self, forces: &Forces) {
         for (atom, mass) in MASSES.into_iter().enumerate() {
             for axis in 0..3 {
                 let force = forces.atoms[atom][axis] as f64 / FORCE_SCALE;
@@ -226,8 +219,7 @@ impl Molecule {
     }
 
     /// Returns the kinetic energy in u Å²/ps².
-    #[must_use]
-    pub fn kinetic_energy(&self) -> f64 {
+    pub(crate) fn kinetic_energy(&self) -> f64 {
         let atoms = MASSES.iter().zip(&self.velocities);
         atoms
             .map(|(mass, [x, y, z])| mass / 2.0 * (x * x + y * y + z * z))
@@ -257,18 +249,13 @@ mod tests {
     #[test]
     fn energy_is_conserved_and_net_force_is_zero() {
         let periodic_box = PeriodicBox::new(27);
-        let mut molecules: Vec<_> = (0..27)
-            .map(|number| periodic_box.molecule(5, number))
-            .collect();
+        let mut molecules: Vec<_> = (0..27).map(|at| periodic_box.molecule(5, at)).collect();
         let mut energies = Vec::new();
         for _ in 0..400 {
             let (forces, potential) = forces(periodic_box, &molecules);
             let mut sum = Forces::default();
             forces.iter().for_each(|forces| sum.add(forces));
-            let on_all = sum
-                .atoms
-                .iter()
-                .fold([0; 3], |[a, b, c], [x, y, z]| [a + x, b + y, c + z]);
+            let on_all = [0, 1, 2].map(|axis| sum.atoms.iter().map(|it| it[axis]).sum::<i64>());
             assert_eq!(on_all, [0; 3]);
             let before: f64 = molecules.iter().map(Molecule::kinetic_energy).sum();
             let moved = molecules.iter_mut().zip(&forces);
@@ -276,11 +263,8 @@ mod tests {
             let after: f64 = molecules.iter().map(Molecule::kinetic_energy).sum();
             energies.push((before + after) / 2.0 + potential);
         }
-        let (first, last) = (energies[0], energies[399]);
+        let drift = (energies[399] - energies[0]).abs();
         let kinetic: f64 = molecules.iter().map(Molecule::kinetic_energy).sum();
-        assert!(
-            (last - first).abs() < 0.02 * kinetic,
-            "{first}, {last}, {kinetic}"
-        );
+        assert!(drift < 0.02 * kinetic, "{drift}, {kinetic}");
     }
 }

@@ -6,7 +6,7 @@ use plurix::{Result, plain};
 
 use super::kernel::{Forces, Molecule, PeriodicBox};
 use super::{ENERGY_SCALE, Outcome, Water};
-use crate::team::Checksum;
+use crate::team::checksum;
 
 /// Number of molecules that share a lock. Their forces fill exactly one page.
 const MOLECULES_PER_LOCK: usize = 32;
@@ -37,20 +37,15 @@ impl Program for Water {
     ) -> Result<Phase<Outcome>> {
         let own = worker.chunk(self.molecules());
         if phase == 0 {
-            let periodic_box = PeriodicBox::new(self.options().molecules);
-            let numbers = own.clone().map(|number| number as u64);
-            let all: Vec<_> = numbers
-                .map(|it| periodic_box.molecule(self.options().seed, it))
-                .collect();
+            let periodic_box = PeriodicBox::new(self.molecules);
+            let molecule = |number| periodic_box.molecule(self.seed, number as u64);
+            let all: Vec<_> = own.clone().map(molecule).collect();
             worker.write_from(molecules, own.start, &all)?;
-        } else if phase > 2 * self.options().steps {
-            let outcome = {
-                let molecules = worker.read(molecules, own.clone())?;
-                (own.start..)
-                    .zip(&molecules[..])
-                    .map(molecule_outcome)
-                    .fold(Outcome::default(), Outcome::merge)
-            };
+        } else if phase > 2 * self.steps {
+            let molecules = worker.read(molecules, own.clone())?;
+            let outcomes = own.zip(&molecules[..]).map(molecule_outcome);
+            let outcome = outcomes.fold(Outcome::default(), Outcome::merge);
+            drop(molecules);
             return Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?));
         } else if phase % 2 == 1 {
             let local = self.compute_forces(worker, molecules)?;
@@ -74,7 +69,7 @@ impl Water {
         worker: &Worker<'_>,
         molecules: Region<Molecule>,
     ) -> Result<Vec<Forces>> {
-        let (count, periodic_box) = (self.molecules(), PeriodicBox::new(self.options().molecules));
+        let (count, periodic_box) = (self.molecules(), PeriodicBox::new(self.molecules));
         let molecules = worker.read(molecules, 0..count)?;
         let mut forces = vec![Forces::default(); count];
         for first in worker.chunk(count) {
@@ -123,7 +118,7 @@ fn accumulate_forces(
 fn molecule_outcome((number, molecule): (usize, &Molecule)) -> Outcome {
     let positions = molecule.positions.as_flattened();
     Outcome {
-        checksum: Checksum::of_range(number * positions.len(), positions),
+        checksum: checksum::of_range(number * positions.len(), positions),
         // Convert from u Å²/ps² to kJ/mol.
         energy: (molecule.kinetic_energy() / 100.0 * ENERGY_SCALE).round() as u64,
     }

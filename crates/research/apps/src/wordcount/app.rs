@@ -25,8 +25,10 @@ use super::reader::ChunkReader;
 use super::{Counts, tally};
 use crate::app::{App, AppError, Progress, Report};
 use crate::atomic_file::{check_writable, write_file};
-use crate::run_record::{self, Fingerprint, RunRecord};
+use crate::run_record::{self, Fingerprint};
 
+/// The name of the heap root that records a run.
+const ROOT: &str = "wordcount";
 const READ_BYTES: usize = 1 << 18;
 const PARTITIONS: usize = 16;
 
@@ -91,14 +93,6 @@ struct CountRecord {
     is_loaded: u64,
 }
 
-impl RunRecord for CountRecord {
-    const NAME: &'static str = "wordcount";
-
-    fn fingerprint(&self) -> Fingerprint {
-        self.fingerprint
-    }
-}
-
 /// The state of one chunk of text, padded to a full cache line.
 #[plain]
 #[derive(Default)]
@@ -137,11 +131,8 @@ impl Task for CountChunk {
     fn run(mut work: TaskContext<'_, Self>, args: ChunkArgs) -> Result<Done<Self>> {
         let (maps, text_ptr, text) = work.transaction(|tx| {
             let text_ptr = tx.get(args.chunk)?.text;
-            Ok((
-                tx.get(args.record)?.maps,
-                text_ptr,
-                tx.get(text_ptr)?.to_vec(),
-            ))
+            let maps = tx.get(args.record)?.maps;
+            Ok((maps, text_ptr, tx.get(text_ptr)?.to_vec()))
         })?;
         let counts = tally(&text);
         let words: u64 = counts.values().sum();
@@ -181,7 +172,8 @@ fn word(key: &str) -> Vec<u8> {
     key.chars().map(|character| character as u8).collect()
 }
 
-/// Selects the partition of `key` from hash bits that a map of this size does not use.
+/// Returns the partition of `key`. Uses hash bits that the maps do not use for indexing, so that
+/// the keys of one partition are still spread evenly over its map.
 fn partition(key: &str) -> usize {
     (HeapStr::hash_of(key) >> 8) as usize % PARTITIONS
 }
@@ -272,13 +264,11 @@ fn add_chunk(
     }
     let chunk = run_record::element(record.chunks, index as usize)?;
     let text = tx.alloc_slice_from(text)?;
-    tx.set(
-        chunk,
-        Chunk {
-            text,
-            ..Chunk::default()
-        },
-    )?;
+    let state = Chunk {
+        text,
+        ..Chunk::default()
+    };
+    tx.set(chunk, state)?;
     tx.spawn::<CountChunk>(ChunkArgs {
         record: ptr,
         chunk,
@@ -290,11 +280,12 @@ fn add_chunk(
 
 impl App for Wordcount {
     fn root(&self) -> &'static str {
-        CountRecord::NAME
+        ROOT
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
-        let (ptr, record) = run_record::open(station, self.fingerprint, |tx| {
+        let stored = |record: &CountRecord| record.fingerprint;
+        let (ptr, record) = run_record::open(station, ROOT, self.fingerprint, stored, |tx| {
             let mut maps = [Map::null(); PARTITIONS];
             for map in &mut maps {
                 *map = Map::create(tx)?;
@@ -317,20 +308,14 @@ impl App for Wordcount {
         run_record::check_failures(station)?;
         let (_, chunks) = station.transaction(|tx| loaded_chunks(tx))?;
         let done = chunks.iter().filter(|chunk| chunk.is_counted != 0).count() as u64;
-        Ok(Progress {
-            done,
-            total: chunks.len() as u64,
-            unit: "chunks",
-        })
+        Ok(Progress::new(done, chunks.len() as u64, "chunks"))
     }
 
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         station.latest()?;
         let (maps, chunks) = station.transaction(|tx| loaded_chunks(tx))?;
         if chunks.iter().any(|chunk| chunk.is_counted == 0) {
-            return Err(AppError::Unfinished {
-                app: CountRecord::NAME,
-            });
+            return Err(AppError::Unfinished(ROOT));
         }
         let mut words = Vec::new();
         for map in maps {
@@ -343,10 +328,7 @@ impl App for Wordcount {
             });
             words.extend(entries?);
         }
-        let counts: Counts<'_> = words
-            .iter()
-            .map(|(word, count)| (&word[..], *count))
-            .collect();
+        let counts: Counts<'_> = words.iter().map(|(word, n)| (&word[..], *n)).collect();
         self.write(&counts)?;
         let counted: u64 = counts.values().sum();
         let verified = counted == chunks.iter().map(|chunk| chunk.words).sum::<u64>();
@@ -354,13 +336,13 @@ impl App for Wordcount {
             .with("bytes", self.text_bytes)
             .with("chunks", chunks.len())
             .with("words", counted)
-            .with("distinct words", counts.len()))
+            .with("distinct_words", counts.len()))
     }
 }
 
 /// Returns the maps and the chunks that have been loaded.
 fn loaded_chunks(tx: &Transaction<'_>) -> Result<([Map; PARTITIONS], Vec<Chunk>)> {
-    let record = run_record::find::<CountRecord>(tx)?;
+    let record = run_record::find::<CountRecord>(tx, ROOT)?;
     let chunks = tx.get(record.chunks)?.iter().take(record.loaded as usize);
     Ok((record.maps, chunks.copied().collect()))
 }

@@ -74,11 +74,7 @@ mod tests {
 
     fn read(text: &[u8], target: usize, buffer: usize) -> io::Result<Vec<Vec<u8>>> {
         let mut reader = ChunkReader::new(BufReader::with_capacity(buffer, text), target);
-        let mut all = Vec::new();
-        while let Some(chunk) = reader.next()? {
-            all.push(chunk);
-        }
-        Ok(all)
+        std::iter::from_fn(|| reader.next().transpose()).collect()
     }
 
     proptest! {
@@ -104,13 +100,8 @@ mod tests {
             ("", 1, &[]),
         ] {
             let chunks = read(text.as_bytes(), target, 8).unwrap();
-            assert_eq!(
-                chunks,
-                expected
-                    .iter()
-                    .map(|part| part.as_bytes())
-                    .collect::<Vec<_>>()
-            );
+            let expected: Vec<_> = expected.iter().map(|part| part.as_bytes()).collect();
+            assert_eq!(chunks, expected);
         }
     }
 

@@ -22,11 +22,8 @@ impl Ray {
                 1.0 / d
             }
         };
-        let inverse = vec3(
-            invert(direction.x),
-            invert(direction.y),
-            invert(direction.z),
-        );
+        let [x, y, z] = direction.to_array();
+        let inverse = vec3(invert(x), invert(y), invert(z));
         Self {
             origin,
             direction,
@@ -87,7 +84,7 @@ pub(super) fn transmittance(view: &SceneView<'_>, ray: &Ray, limit: f64) -> f64 
 /// `limit`. `visit` returns the new limit.
 fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(Hit) -> f64) {
     let nodes = view.parts().nodes;
-    let Some(entry) = nodes
+    let Some(mut entry) = nodes
         .first()
         .and_then(|root| intersect_box(root, ray, limit))
     else {
@@ -97,11 +94,11 @@ fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnM
     // one child.
     let mut stack = [(0u32, 0.0f64); TREE_DEPTH_MAX];
     let mut stack_len = 0;
-    let (mut at, mut entry) = (0, entry);
+    let mut at = 0;
     loop {
         let node = &nodes[at];
         if entry >= limit {
-            // A nearer hit was found after this node was pushed.
+            // Skip the node, because a nearer hit was found after the node was pushed.
         } else if node.is_leaf() {
             limit = visit_leaf(view, node, ray, limit, &mut visit);
         } else {
@@ -111,19 +108,13 @@ fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnM
                 intersect_box(&nodes[right], ray, limit),
             ) {
                 (Some(to_left), Some(to_right)) => {
-                    let left_first = to_left <= to_right;
-                    let second = if left_first {
-                        (right, to_right)
-                    } else {
-                        (left, to_left)
-                    };
-                    stack[stack_len] = (second.0 as u32, second.1);
+                    let (mut near, mut far) = ((left, to_left), (right, to_right));
+                    if to_left > to_right {
+                        std::mem::swap(&mut near, &mut far);
+                    }
+                    stack[stack_len] = (far.0 as u32, far.1);
                     stack_len += 1;
-                    (at, entry) = if left_first {
-                        (left, to_left)
-                    } else {
-                        (right, to_right)
-                    };
+                    (at, entry) = near;
                     continue;
                 }
                 (Some(to_left), None) => {
@@ -156,20 +147,16 @@ fn visit_leaf(
     let first = leaf.first_sphere as usize;
     for index in first..first + usize::from(leaf.spheres) {
         if let Some(t) = intersect_sphere(&parts.spheres[index], ray).filter(|&t| t < limit) {
-            limit = visit(Hit {
-                t,
-                surface: Surface::Sphere(index),
-            });
+            let surface = Surface::Sphere(index);
+            limit = visit(Hit { t, surface });
         }
     }
     let first = leaf.first_triangle as usize;
     for index in first..first + usize::from(leaf.triangles) {
         let hit = intersect_triangle(&parts.triangles[index], ray);
         if let Some((t, u, v)) = hit.filter(|hit| hit.0 < limit) {
-            limit = visit(Hit {
-                t,
-                surface: Surface::Triangle(index, u, v),
-            });
+            let surface = Surface::Triangle(index, u, v);
+            limit = visit(Hit { t, surface });
         }
     }
     limit
@@ -180,27 +167,10 @@ fn visit_leaf(
 #[inline]
 fn intersect_box(node: &Node, ray: &Ray, limit: f64) -> Option<f64> {
     let (mut near, mut far) = (0.0, limit);
-    slab(
-        node.min.x - ray.origin.x,
-        node.max.x - ray.origin.x,
-        ray.inverse.x,
-        &mut near,
-        &mut far,
-    );
-    slab(
-        node.min.y - ray.origin.y,
-        node.max.y - ray.origin.y,
-        ray.inverse.y,
-        &mut near,
-        &mut far,
-    );
-    slab(
-        node.min.z - ray.origin.z,
-        node.max.z - ray.origin.z,
-        ray.inverse.z,
-        &mut near,
-        &mut far,
-    );
+    let (low, high) = (node.min - ray.origin, node.max - ray.origin);
+    slab(low.x, high.x, ray.inverse.x, &mut near, &mut far);
+    slab(low.y, high.y, ray.inverse.y, &mut near, &mut far);
+    slab(low.z, high.z, ray.inverse.z, &mut near, &mut far);
     // The factor compensates for rounding errors in the distances.
     (near <= far * (1.0 + 1e-14)).then_some(near)
 }

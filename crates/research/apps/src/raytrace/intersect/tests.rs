@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
-use super::super::SceneBuilder;
-use super::super::scene::{Camera, Material};
+use super::super::builder::SceneBuilder;
+use super::super::scene::Material;
 use super::*;
 
 fn ray(origin: [f64; 3], direction: [f64; 3]) -> Ray {
@@ -26,18 +26,12 @@ fn sphere_intersection_matches_closed_form() {
         ([0.0, 0.0, 0.0], axis, Some(2.0)),
         ([0.0, 0.0, 10.0], axis, None),
         ([2.1, 0.0, -10.0], axis, None),
-        (
-            [-6.0, -6.0, -6.0],
-            [1.0, 1.0, 1.0],
-            Some(6.0 * 3.0_f64.sqrt() - 2.0),
-        ),
+        ([-6.0; 3], [1.0; 3], Some(6.0 * 3.0_f64.sqrt() - 2.0)),
     ] {
         let hit = intersect_sphere(&sphere, &ray(origin, direction));
         assert_eq!(hit.is_some(), expected.is_some(), "{origin:?}");
-        assert!(
-            (hit.unwrap_or(0.0) - expected.unwrap_or(0.0)).abs() < 1e-12,
-            "{origin:?}"
-        );
+        let error = hit.unwrap_or(0.0) - expected.unwrap_or(0.0);
+        assert!(error.abs() < 1e-12, "{origin:?}");
     }
 }
 
@@ -61,11 +55,8 @@ fn triangle_is_hit_from_both_sides_within_its_edges() {
         ([3.0, 3.0, 0.0], [0.0, 0.0, 1.0], None),
         ([0.0, 0.0, 0.0], [1.0, 0.0, 0.0], None),
     ] {
-        assert_eq!(
-            intersect_triangle(&triangle, &ray(origin, direction)),
-            expected,
-            "{origin:?}"
-        );
+        let hit = intersect_triangle(&triangle, &ray(origin, direction));
+        assert_eq!(hit, expected, "{origin:?}");
     }
 }
 
@@ -76,16 +67,14 @@ fn degenerate_triangles_are_never_hit() {
         [[-1.0, 0.0, 5.0], [0.0, 0.0, 5.0], [1.0, 0.0, 5.0]],
         [[0.0, 0.0, 5.0], [1e-300, 0.0, 5.0], [0.0, 1e-300, 5.0]],
     ] {
-        assert_eq!(
-            intersect_triangle(&triangle(corners), &ray([0.0; 3], [0.0, 0.0, 1.0])),
-            None
-        );
+        let ray = ray([0.0; 3], [0.0, 0.0, 1.0]);
+        assert_eq!(intersect_triangle(&triangle(corners), &ray), None);
     }
 }
 
 #[test]
 fn light_is_stopped_by_opaque_and_dimmed_by_transparent_surfaces() {
-    let mut builder = SceneBuilder::new(Camera::default(), Vec3::default());
+    let mut builder = SceneBuilder::default();
     builder.material(Material {
         transmission: 0.5,
         ..Material::default()
@@ -97,11 +86,7 @@ fn light_is_stopped_by_opaque_and_dimmed_by_transparent_surfaces() {
     let scene = builder.build().unwrap();
     let ray = ray([0.0; 3], [0.0, 0.0, 1.0]);
     for (limit, expected) in [(3.0, 1.0), (6.5, 0.5), (9.0, 0.25), (20.0, 0.0)] {
-        assert_eq!(
-            transmittance(&scene.view(), &ray, limit),
-            expected,
-            "{limit}"
-        );
+        assert_eq!(transmittance(&scene.view(), &ray, limit), expected);
     }
 }
 
@@ -123,7 +108,7 @@ proptest! {
         triangles in prop::collection::vec([point(), point(), point()], 0..60),
         rays in prop::collection::vec((point(), direction()), 20),
     ) {
-        let mut builder = SceneBuilder::new(Camera::default(), Vec3::default());
+        let mut builder = SceneBuilder::default();
         for ([x, y, z], radius) in spheres {
             builder.sphere(vec3(x, y, z), radius);
         }

@@ -72,11 +72,8 @@ pub fn render_tile(
 /// Returns the largest absolute coordinate of the camera or any primitive, which determines the
 /// rounding error of hit points.
 fn extent(view: &SceneView<'_>) -> f64 {
-    let bounds = view
-        .parts()
-        .nodes
-        .first()
-        .map_or(0.0, |n| n.min.max_abs().max(n.max.max_abs()));
+    let root = view.parts().nodes.first();
+    let bounds = root.map_or(0.0, |n| n.min.max_abs().max(n.max.max_abs()));
     bounds.max(view.camera().from.max_abs())
 }
 
@@ -108,11 +105,8 @@ impl Tracer<'_> {
                 let coordinate = |pixel, sample| {
                     f64::from(pixel) + (f64::from(sample) + 0.5) / f64::from(samples)
                 };
-                sum += self.trace(
-                    &lens.ray(coordinate(x, column), coordinate(y, row)),
-                    1.0,
-                    self.depth,
-                );
+                let ray = lens.ray(coordinate(x, column), coordinate(y, row));
+                sum += self.trace(&ray, 1.0, self.depth);
             }
         }
         let mean = sum * (1.0 / f64::from(samples * samples));
@@ -193,11 +187,8 @@ impl Tracer<'_> {
                 let [na, nb, nc] = triangle.normals;
                 let geometric_normal = (b - a).cross(c - a).normalize();
                 let normal = (na * (1.0 - u - v) + nb * u + nc * v).normalize();
-                (
-                    triangle.material,
-                    geometric_normal,
-                    normal.or(geometric_normal),
-                )
+                let normal = normal.or(geometric_normal);
+                (triangle.material, geometric_normal, normal)
             }
         };
         // If the primitive is too small to have a normal, treat it as facing the viewer.
@@ -220,11 +211,8 @@ impl SurfacePoint<'_> {
     /// Returns the origin of a secondary ray, offset from the surface to the side that `direction`
     /// points to.
     fn ray_origin(&self, direction: Vec3) -> Vec3 {
-        let side = if self.geometric_normal.dot(direction) < 0.0 {
-            -1.0
-        } else {
-            1.0
-        };
+        let is_inward = self.geometric_normal.dot(direction) < 0.0;
+        let side = if is_inward { -1.0 } else { 1.0 };
         self.position + self.geometric_normal * (self.ray_offset * side)
     }
 

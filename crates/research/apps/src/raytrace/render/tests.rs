@@ -3,37 +3,27 @@
 use super::super::scene::Camera;
 use super::super::tile::{Canvas, tiles};
 use super::super::vector::vec3;
-use super::super::{Scene, SceneBuilder, balls};
+use super::super::{Scene, balls, builder::SceneBuilder};
 use super::*;
-
-/// A camera at (0, 0, 10) with a 3×3 image whose middle pixel is centered on the origin.
-fn camera() -> Camera {
-    Camera {
-        width: 3,
-        height: 3,
-        ..Camera::default()
-    }
-}
 
 fn render(scene: &Scene, options: RenderOptions) -> Canvas {
     let Camera { width, height, .. } = *scene.camera();
     let mut canvas = Canvas::new(width, height);
-    let tile = Tile {
-        x: 0,
-        y: 0,
-        width,
-        height,
-    };
+    let tile = Tile::new(0, 0, width, height);
     canvas.put(tile, &render_tile(&scene.view(), tile, options).unwrap());
     canvas
 }
 
 fn middle_pixel(builder: SceneBuilder) -> Pixel {
-    render(&builder.build().unwrap(), RenderOptions::default()).pixels()[4]
+    render(&builder.build().unwrap(), RenderOptions::default()).pixels[4]
 }
 
+/// Returns an empty scene with a 3×3 image. The camera is at (0, 0, 10), and the middle pixel is
+/// centered on the origin.
 fn background() -> SceneBuilder {
-    SceneBuilder::new(camera(), vec3(0.2, 0.4, 0.6))
+    let mut builder = SceneBuilder::new(Camera::default(), vec3(0.2, 0.4, 0.6));
+    (builder.camera.width, builder.camera.height) = (3, 3);
+    builder
 }
 
 /// A large triangle through (0, 0, `z`) that faces the camera.
@@ -41,12 +31,36 @@ fn wall(z: f64) -> [Vec3; 3] {
     [[-99.0, -99.0], [99.0, -99.0], [0.0, 99.0]].map(|[x, y]| vec3(x, y, z))
 }
 
+/// A material that only transmits light.
+fn glass(transmission: f64, refraction_index: f64) -> Material {
+    Material {
+        diffuse: 0.0,
+        transmission,
+        refraction_index,
+        ..Material::default()
+    }
+}
+
+/// A material that shows `color` without any light.
+fn glow(color: Vec3) -> Material {
+    Material {
+        color,
+        ambient: 1.0,
+        diffuse: 0.0,
+        ..Material::default()
+    }
+}
+
+fn options(samples: u32, depth: u32) -> RenderOptions {
+    RenderOptions { samples, depth }
+}
+
 const BACKGROUND: Pixel = [51, 102, 153];
 
 #[test]
 fn missed_rays_get_background_color() {
     let canvas = render(&background().build().unwrap(), RenderOptions::default());
-    assert!(canvas.pixels().iter().all(|&pixel| pixel == BACKGROUND));
+    assert!(canvas.pixels.iter().all(|&pixel| pixel == BACKGROUND));
 }
 
 #[test]
@@ -74,11 +88,7 @@ fn opaque_spheres_cast_shadows_and_transparent_ones_dim() {
         builder.polygon(&wall(0.0));
         builder.light(vec3(100.0, 0.0, 1e6), Vec3::splat(1.0));
         if let Some(transmission) = transmission {
-            builder.material(Material {
-                transmission,
-                diffuse: 0.0,
-                ..Material::default()
-            });
+            builder.material(glass(transmission, 1.0));
             builder.sphere(vec3(50.0, 0.0, 5e5), 1.0);
         }
         assert_eq!(middle_pixel(builder), [expected; 3], "{transmission:?}");
@@ -94,12 +104,7 @@ fn a_mirror_shows_what_is_behind_the_camera() {
         ..Material::default()
     });
     builder.polygon(&wall(0.0));
-    builder.material(Material {
-        color: vec3(0.0, 1.0, 0.0),
-        ambient: 1.0,
-        diffuse: 0.0,
-        ..Material::default()
-    });
+    builder.material(glow(vec3(0.0, 1.0, 0.0)));
     builder.sphere(vec3(0.0, 0.0, 20.0), 1.0);
     assert_eq!(middle_pixel(builder), [0, 255, 0]);
 }
@@ -107,11 +112,7 @@ fn a_mirror_shows_what_is_behind_the_camera() {
 #[test]
 fn a_clear_sphere_without_refraction_is_invisible() {
     let mut builder = background();
-    builder.material(Material {
-        transmission: 1.0,
-        diffuse: 0.0,
-        ..Material::default()
-    });
+    builder.material(glass(1.0, 1.0));
     for step in 0..3 {
         builder.sphere(vec3(0.0, 0.0, f64::from(step)), 0.7);
     }
@@ -140,28 +141,13 @@ fn refraction_follows_snell_up_to_the_critical_angle() {
 /// shows the glowing sphere inside the glass and none of the background.
 #[test]
 fn total_internal_reflection_loses_no_light() {
-    let camera = Camera {
-        from: vec3(-5.0, -5.0, 0.0),
-        at: vec3(0.0, 0.0, 0.0),
-        ..camera()
-    };
     for (refraction_index, expected) in [(1.5, [255, 0, 0]), (1.0, BACKGROUND)] {
-        let mut builder = SceneBuilder::new(camera, vec3(0.2, 0.4, 0.6));
-        builder.material(Material {
-            diffuse: 0.0,
-            transmission: 1.0,
-            refraction_index,
-            ..Material::default()
-        });
+        let mut builder = background();
+        builder.camera.from = vec3(-5.0, -5.0, 0.0);
+        builder.material(glass(1.0, refraction_index));
         // Rotate the wall so that its front faces up.
         builder.polygon(&wall(0.0).map(|corner| vec3(corner.x, 0.0, -corner.y)));
-        let color = vec3(1.0, 0.0, 0.0);
-        builder.material(Material {
-            color,
-            ambient: 1.0,
-            diffuse: 0.0,
-            ..Material::default()
-        });
+        builder.material(glow(vec3(1.0, 0.0, 0.0)));
         builder.sphere(vec3(5.0, -5.0, 0.0), 1.0);
         assert_eq!(middle_pixel(builder), expected, "{refraction_index}");
     }
@@ -170,20 +156,11 @@ fn total_internal_reflection_loses_no_light() {
 #[test]
 fn image_is_independent_of_tile_size_and_order() {
     let mut scene = balls::scene(2).unwrap();
-    scene
-        .set_camera(Camera {
-            width: 61,
-            height: 47,
-            ..*scene.camera()
-        })
-        .unwrap();
+    scene.set_resolution(61, 47).unwrap();
     for samples in [1, 2] {
-        let options = RenderOptions {
-            samples,
-            ..RenderOptions::default()
-        };
+        let options = options(samples, 6);
         let whole = render(&scene, options);
-        let mut distinct: Vec<Pixel> = whole.pixels().to_vec();
+        let mut distinct: Vec<Pixel> = whole.pixels.to_vec();
         distinct.sort_unstable();
         distinct.dedup();
         assert!(distinct.len() > 100, "the image is nearly uniform");
@@ -201,63 +178,27 @@ fn image_is_independent_of_tile_size_and_order() {
 
 #[test]
 fn supersampling_averages_the_pixel() {
-    let mut builder = SceneBuilder::new(
-        Camera {
-            width: 1,
-            height: 1,
-            ..camera()
-        },
-        Vec3::default(),
-    );
-    let glow = Material {
-        ambient: 1.0,
-        diffuse: 0.0,
-        ..Material::default()
-    };
-    builder.material(glow);
-    let corner = |x: f64, y: f64| vec3(x, y, 0.0);
-    builder.polygon(&[
-        corner(0.0, -9.0),
-        corner(9.0, -9.0),
-        corner(9.0, 9.0),
-        corner(0.0, 9.0),
-    ]);
+    let mut builder = SceneBuilder::default();
+    (builder.camera.width, builder.camera.height) = (1, 1);
+    builder.material(glow(Vec3::splat(1.0)));
+    let right_half = [(0.0, -9.0), (9.0, -9.0), (9.0, 9.0), (0.0, 9.0)];
+    builder.polygon(&right_half.map(|(x, y)| vec3(x, y, 0.0)));
     let scene = builder.build().unwrap();
-    let options = RenderOptions {
-        samples: 4,
-        ..RenderOptions::default()
-    };
-    assert_eq!(render(&scene, options).pixels(), [[128; 3]]);
+    assert_eq!(render(&scene, options(4, 6)).pixels, [[128; 3]]);
 }
 
 #[test]
 fn out_of_range_options_and_tiles_do_not_panic() {
     let scene = background().build().unwrap();
     let view = scene.view();
-    let tile = Tile {
-        x: 2,
-        y: 1,
-        width: u32::MAX,
-        height: u32::MAX,
-    };
-    let options = RenderOptions::default();
-    assert_eq!(render_tile(&view, tile, options).unwrap().len(), 2);
-    let outside = Tile {
-        x: 9,
-        y: 9,
-        width: 5,
-        height: 5,
-    };
-    assert!(render_tile(&view, outside, options).unwrap().is_empty());
-    let samples = |samples| render_tile(&view, tile, RenderOptions { samples, ..options });
-    assert_eq!(samples(0).unwrap_err().option, "--samples");
-    assert_eq!(samples(1000).unwrap_err().value, "1000");
-    let depth = RenderOptions {
-        depth: 99,
-        ..options
-    };
-    let error = render_tile(&view, tile, depth).unwrap_err();
-    assert_eq!(error.value, "99");
+    let tile = Tile::new(2, 1, u32::MAX, u32::MAX);
+    assert_eq!(render_tile(&view, tile, options(1, 6)).unwrap().len(), 2);
+    let outside = Tile::new(9, 9, 5, 5);
+    assert_eq!(render_tile(&view, outside, options(1, 6)), Ok(Vec::new()));
+    let error = |samples, depth| render_tile(&view, tile, options(samples, depth)).unwrap_err();
+    assert_eq!(error(0, 6).option, "--samples");
+    assert_eq!(error(1000, 6).value, "1000");
+    assert_eq!(error(1, 99).value, "99");
 }
 
 /// Renders parallel mirrors, between which a ray would bounce forever, with degenerate camera
@@ -270,13 +211,9 @@ fn facing_mirrors_and_extreme_cameras_terminate() {
         (vec3(1e-200, 1.0, 0.0), 1e-9),
         (vec3(1e12, 0.0, 1.0), 1e-300),
     ] {
-        let camera = Camera {
-            up,
-            angle_degrees,
-            hither: 1.0,
-            ..camera()
-        };
-        let mut builder = SceneBuilder::new(camera, vec3(0.2, 0.4, 0.6));
+        let mut builder = background();
+        let camera = &mut builder.camera;
+        (camera.up, camera.angle_degrees, camera.hither) = (up, angle_degrees, 1.0);
         builder.material(Material {
             reflection: 1.0,
             transmission: 1.0,
@@ -287,10 +224,7 @@ fn facing_mirrors_and_extreme_cameras_terminate() {
         builder.polygon(&wall(12.0));
         builder.sphere(vec3(0.0, 0.0, 0.0), 1e-12);
         builder.sphere(vec3(0.0, 1e12, 0.0), 1e12);
-        let options = RenderOptions {
-            depth: 10,
-            ..RenderOptions::default()
-        };
-        assert_eq!(render(&builder.build().unwrap(), options).pixels().len(), 9);
+        let scene = builder.build().unwrap();
+        assert_eq!(render(&scene, options(1, 10)).pixels.len(), 9);
     }
 }

@@ -131,30 +131,39 @@ pub(super) fn check_values(parts: &SceneParts<'_>) -> Result<(), SceneError> {
             return Err(SceneError::TooMany { items, count });
         }
     }
-    let materials = parts.materials.len();
+    let check_index = |material: u32| {
+        let exists = (material as usize) < parts.materials.len();
+        require(exists, "the material index is out of range")
+    };
     check_camera(&parts.header.camera)?;
-    check_each("background", &[parts.header.background], |&color| {
-        background_rule(color)
-    })?;
-    check_each("material", parts.materials, material_rule)?;
+    check_each("background", &[parts.header.background], check_color)?;
+    check_each("material", parts.materials, check_material)?;
     check_each("sphere", parts.spheres, |sphere| {
-        sphere_rule(sphere, materials)
+        check_point(sphere.center)?;
+        let is_valid = sphere.radius > 0.0 && sphere.radius <= COORDINATE_MAX;
+        require(is_valid, "the radius must be above 0 and at most 1e12")?;
+        check_index(sphere.material)
     })?;
     check_each("triangle", parts.triangles, |triangle| {
-        triangle_rule(triangle, materials)
+        triangle.corners.into_iter().try_for_each(check_point)?;
+        let is_valid = triangle.normals.into_iter().all(is_valid_point);
+        require(is_valid, "normals must be at most 1e12")?;
+        check_index(triangle.material)
     })?;
-    check_each("light", parts.lights, light_rule)
+    check_each("light", parts.lights, |light| {
+        check_point(light.position)?;
+        let is_valid = light.intensity.all(is_coefficient);
+        require(is_valid, "intensity components must be 0 to 1e6")
+    })
 }
 
 fn check_each<T>(
     item: &'static str,
     all: &[T],
-    violation: impl Fn(&T) -> Option<&'static str>,
+    check: impl Fn(&T) -> Check,
 ) -> Result<(), SceneError> {
     for (index, value) in all.iter().enumerate() {
-        if let Some(rule) = violation(value) {
-            return Err(SceneError::Value { item, index, rule });
-        }
+        check(value).map_err(|rule| SceneError::Value { item, index, rule })?;
     }
     Ok(())
 }
@@ -165,44 +174,45 @@ pub(super) fn check_camera(camera: &Camera) -> Result<(), SceneError> {
     if pixels == 0 || width > SIDE_MAX || height > SIDE_MAX || pixels > PIXELS_MAX {
         return Err(SceneError::Resolution { width, height });
     }
-    check_each("camera", &[*camera], camera_rule)
-}
-
-// Comparisons with NaN are false, so each rule must be written as the condition that has to hold.
-
-fn camera_rule(camera: &Camera) -> Option<&'static str> {
-    first_violation([
-        (
-            is_valid_point(camera.from) && is_valid_point(camera.at),
-            "coordinates must be at most 1e12",
-        ),
-        (
-            (camera.at - camera.from).normalize().is_some(),
+    check_each("camera", &[*camera], |camera| {
+        check_point(camera.from)?;
+        check_point(camera.at)?;
+        let differ = (camera.at - camera.from).normalize().is_some();
+        require(
+            differ,
             "the look-at point must differ from the eye position",
-        ),
-        (
-            camera.up.normalize().is_some(),
-            "the up vector must not be zero",
-        ),
-        (
-            camera.angle_degrees > 0.0 && camera.angle_degrees < 180.0,
+        )?;
+        let has_up = camera.up.normalize().is_some();
+        require(has_up, "the up vector must not be zero")?;
+        let valid = camera.angle_degrees > 0.0 && camera.angle_degrees < 180.0;
+        require(
+            valid,
             "the angle of view must lie between 0 and 180 degrees",
-        ),
-        (
-            camera.hither >= 0.0 && camera.hither <= COORDINATE_MAX,
-            "the hither distance must be 0 to 1e12",
-        ),
-    ])
+        )?;
+        let valid = (0.0..=COORDINATE_MAX).contains(&camera.hither);
+        require(valid, "the hither distance must be 0 to 1e12")
+    })
 }
 
-fn background_rule(color: Vec3) -> Option<&'static str> {
-    first_violation([(
-        color.all(is_coefficient),
-        "color components must be 0 to 1e6",
-    )])
+/// The result of checking one object. The error is the violated rule.
+type Check = Result<(), &'static str>;
+
+/// Fails with `rule` unless it `holds`. Stating what must hold also rejects NaN, because all
+/// comparisons with NaN are false.
+fn require(holds: bool, rule: &'static str) -> Check {
+    if holds { Ok(()) } else { Err(rule) }
 }
 
-pub(super) fn material_rule(material: &Material) -> Option<&'static str> {
+fn check_point(point: Vec3) -> Check {
+    require(is_valid_point(point), "coordinates must be at most 1e12")
+}
+
+fn check_color(color: &Vec3) -> Check {
+    let is_valid = color.all(is_coefficient);
+    require(is_valid, "color components must be 0 to 1e6")
+}
+
+pub(super) fn check_material(material: &Material) -> Check {
     let coefficients = [
         material.ambient,
         material.diffuse,
@@ -212,74 +222,13 @@ pub(super) fn material_rule(material: &Material) -> Option<&'static str> {
         material.transmission,
         material.refraction_index,
     ];
-    first_violation([
-        (
-            material.color.all(is_coefficient),
-            "color components must be 0 to 1e6",
-        ),
-        (
-            coefficients.into_iter().all(is_coefficient),
-            "coefficients must be 0 to 1e6",
-        ),
-        (
-            material.transmission == 0.0 || material.refraction_index >= 1e-6,
-            "a transparent material needs an index of refraction above 0",
-        ),
-    ])
-}
-
-fn sphere_rule(sphere: &Sphere, materials: usize) -> Option<&'static str> {
-    first_violation([
-        (
-            is_valid_point(sphere.center),
-            "coordinates must be at most 1e12",
-        ),
-        (
-            sphere.radius > 0.0 && sphere.radius <= COORDINATE_MAX,
-            "the radius must be above 0 and at most 1e12",
-        ),
-        (
-            (sphere.material as usize) < materials,
-            "the material index is out of range",
-        ),
-    ])
-}
-
-fn triangle_rule(triangle: &Triangle, materials: usize) -> Option<&'static str> {
-    first_violation([
-        (
-            triangle.corners.into_iter().all(is_valid_point),
-            "coordinates must be at most 1e12",
-        ),
-        (
-            triangle.normals.into_iter().all(is_valid_point),
-            "normals must be at most 1e12",
-        ),
-        (
-            (triangle.material as usize) < materials,
-            "the material index is out of range",
-        ),
-    ])
-}
-
-fn light_rule(light: &Light) -> Option<&'static str> {
-    first_violation([
-        (
-            is_valid_point(light.position),
-            "coordinates must be at most 1e12",
-        ),
-        (
-            light.intensity.all(is_coefficient),
-            "intensity components must be 0 to 1e6",
-        ),
-    ])
-}
-
-fn first_violation<const N: usize>(rules: [(bool, &'static str); N]) -> Option<&'static str> {
-    rules
-        .into_iter()
-        .find(|(holds, _)| !holds)
-        .map(|(_, rule)| rule)
+    check_color(&material.color)?;
+    let in_range = coefficients.into_iter().all(is_coefficient);
+    require(in_range, "coefficients must be 0 to 1e6")?;
+    require(
+        material.transmission == 0.0 || material.refraction_index >= 1e-6,
+        "a transparent material needs an index of refraction above 0",
+    )
 }
 
 fn is_valid_point(point: Vec3) -> bool {
@@ -328,10 +277,8 @@ fn check_tree(parts: &SceneParts<'_>) -> Result<(), SceneError> {
     }
     let last = parts.nodes.len().saturating_sub(1);
     if !ended {
-        return Err(SceneError::Tree {
-            node: last,
-            rule: "the tree is truncated",
-        });
+        let rule = "the tree is truncated";
+        return Err(SceneError::Tree { node: last, rule });
     }
     if (spheres, triangles) != (parts.spheres.len(), parts.triangles.len()) {
         let rule = "the leaves do not contain every sphere and triangle";

@@ -5,10 +5,13 @@ use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
 use super::super::vector::vec3;
-use super::super::{RenderOptions, Scene, SceneBuilder, Tile, balls, render_tile};
+use super::super::{RenderOptions, Tile, balls, builder::SceneBuilder, render_tile};
 use super::*;
 
-fn invalid_item(builder: SceneBuilder) -> &'static str {
+/// Applies `change` to an empty scene, and returns the kind of object that is then invalid.
+fn invalid_item(change: impl FnOnce(&mut SceneBuilder)) -> &'static str {
+    let mut builder = SceneBuilder::default();
+    change(&mut builder);
     match builder.build() {
         Err(SceneError::Value { item, .. }) => item,
         other => panic!("gave {other:?}"),
@@ -17,71 +20,39 @@ fn invalid_item(builder: SceneBuilder) -> &'static str {
 
 #[test]
 fn invalid_values_are_rejected() {
-    let nan = f64::NAN;
-    let empty = SceneBuilder::default;
-    let with = |add: &dyn Fn(&mut SceneBuilder)| {
-        let mut builder = empty();
-        add(&mut builder);
-        invalid_item(builder)
-    };
-    let origin = Vec3::default();
-    for radius in [0.0, -1.0, nan, f64::INFINITY, 1e13] {
-        assert_eq!(with(&|b| b.sphere(origin, radius)), "sphere");
+    let (nan, origin) = (Vec3::splat(f64::NAN), Vec3::default());
+    for radius in [0.0, -1.0, f64::NAN, f64::INFINITY, 1e13] {
+        assert_eq!(invalid_item(|b| b.sphere(origin, radius)), "sphere");
     }
-    assert_eq!(with(&|b| b.sphere(vec3(0.0, nan, 0.0), 1.0)), "sphere");
-    assert_eq!(with(&|b| b.light(origin, Vec3::splat(-1.0))), "light");
-    assert_eq!(with(&|b| b.light(Vec3::splat(nan), origin)), "light");
-    assert_eq!(with(&|b| b.set_background(Vec3::splat(nan))), "background");
-    let opaque = Material::default();
-    for material in [
-        Material {
-            shininess: nan,
-            ..opaque
-        },
-        Material {
-            reflection: -0.1,
-            ..opaque
-        },
-        Material {
-            transmission: 0.5,
-            refraction_index: 0.0,
-            ..opaque
-        },
-        Material {
-            color: Vec3::splat(1e9),
-            ..opaque
-        },
-    ] {
-        assert_eq!(with(&|b| b.material(material)), "material");
+    let center = vec3(0.0, f64::NAN, 0.0);
+    assert_eq!(invalid_item(|b| b.sphere(center, 1.0)), "sphere");
+    assert_eq!(
+        invalid_item(|b| b.light(origin, Vec3::splat(-1.0))),
+        "light"
+    );
+    assert_eq!(invalid_item(|b| b.light(nan, origin)), "light");
+    assert_eq!(invalid_item(|b| b.background = nan), "background");
+    let material_changes: [fn(&mut Material); 4] = [
+        |it| it.shininess = f64::NAN,
+        |it| it.reflection = -0.1,
+        |it| (it.transmission, it.refraction_index) = (0.5, 0.0),
+        |it| it.color = Vec3::splat(1e9),
+    ];
+    for change in material_changes {
+        let mut material = Material::default();
+        change(&mut material);
+        assert_eq!(invalid_item(|b| b.material(material)), "material");
     }
-    let camera = Camera::default();
-    for camera in [
-        Camera {
-            at: camera.from,
-            ..camera
-        },
-        Camera {
-            from: Vec3::splat(nan),
-            ..camera
-        },
-        Camera {
-            up: origin,
-            ..camera
-        },
-        Camera {
-            angle_degrees: 0.0,
-            ..camera
-        },
-        Camera {
-            angle_degrees: 180.0,
-            ..camera
-        },
-        Camera {
-            hither: nan,
-            ..camera
-        },
-    ] {
-        assert_eq!(with(&|b| b.set_camera(camera)), "camera");
+    let camera_changes: [fn(&mut Camera); 6] = [
+        |it| it.at = it.from,
+        |it| it.from = Vec3::splat(f64::NAN),
+        |it| it.up = Vec3::default(),
+        |it| it.angle_degrees = 0.0,
+        |it| it.angle_degrees = 180.0,
+        |it| it.hither = f64::NAN,
+    ];
+    for change in camera_changes {
+        assert_eq!(invalid_item(|b| change(&mut b.camera)), "camera");
     }
 }
 
@@ -95,15 +66,9 @@ fn empty_and_oversized_images_are_rejected() {
         (32768, 32768),
     ] {
         let mut builder = SceneBuilder::default();
-        builder.set_camera(Camera {
-            width,
-            height,
-            ..Camera::default()
-        });
-        assert_eq!(
-            builder.build().unwrap_err(),
-            SceneError::Resolution { width, height }
-        );
+        (builder.camera.width, builder.camera.height) = (width, height);
+        let error = builder.build().unwrap_err();
+        assert_eq!(error, SceneError::Resolution { width, height });
     }
 }
 
@@ -115,23 +80,16 @@ fn degenerate_triangles_are_dropped() {
     assert!(builder.build().unwrap().parts().triangles.is_empty());
 }
 
-fn sample() -> Scene {
-    balls::scene(2).unwrap()
-}
-
 #[test]
 fn slice_lengths_must_match_header() {
-    let scene = sample();
-    let parts = SceneParts {
-        spheres: &scene.parts().spheres[1..],
-        ..scene.parts()
-    };
+    let mut scene = balls::scene(2).unwrap();
+    scene.spheres.remove(0);
     let expected = SceneError::Count {
         items: "spheres",
         declared: 91,
         count: 90,
     };
-    assert_eq!(SceneView::check(parts).unwrap_err(), expected);
+    assert_eq!(SceneView::check(scene.parts()).unwrap_err(), expected);
 }
 
 /// Builds a maximally unbalanced tree with `length` inner nodes.
@@ -159,29 +117,15 @@ fn chain(length: usize, leans_left: bool) -> Vec<Node> {
 
 #[test]
 fn malformed_bvh_is_rejected() {
-    let scene = SceneBuilder::default().build().unwrap();
     let check = |nodes: &[Node]| {
-        let header = SceneHeader {
-            nodes: nodes.len() as u32,
-            ..*scene.parts().header
-        };
-        SceneView::check(SceneParts {
-            header: &header,
-            nodes,
-            ..scene.parts()
-        })
-        .map(drop)
+        let mut scene = SceneBuilder::default().build().unwrap();
+        (scene.header.nodes, scene.nodes) = (nodes.len() as u32, nodes.to_vec());
+        SceneView::check(scene.parts()).map(drop)
     };
     for leans_left in [true, false] {
         assert_eq!(check(&chain(TREE_DEPTH_MAX, leans_left)), Ok(()));
-        let too_deep = check(&chain(TREE_DEPTH_MAX + 1, leans_left));
-        assert!(matches!(
-            too_deep,
-            Err(SceneError::Tree {
-                node: _,
-                rule: "the tree is too deep"
-            })
-        ));
+        let error = check(&chain(TREE_DEPTH_MAX + 1, leans_left)).unwrap_err();
+        assert!(error.to_string().contains("the tree is too deep"));
     }
     let tree = chain(3, true);
     for (index, right) in [(0, 1), (0, 0), (1, 6), (2, u32::MAX), (3, 1), (6, 3)] {
@@ -199,30 +143,18 @@ proptest! {
     /// After any single-byte corruption, the scene is either rejected or rendered in bounded time.
     #[test]
     fn corrupt_scene_is_rejected_or_renders(slice in 0usize..4, at: prop::sample::Index, value: u8) {
-        let scene = sample();
-        let parts = scene.parts();
-        let mut header = *parts.header;
-        let (mut spheres, mut triangles) = (parts.spheres.to_vec(), parts.triangles.to_vec());
-        let mut nodes = parts.nodes.to_vec();
-        header.camera.width = 12;
-        header.camera.height = 12;
+        let mut scene = balls::scene(2).unwrap();
+        scene.set_resolution(12, 12).unwrap();
         let bytes = match slice {
-            0 => header.as_mut_bytes(),
-            1 => spheres.as_mut_bytes(),
-            2 => triangles.as_mut_bytes(),
-            _ => nodes.as_mut_bytes(),
+            0 => scene.header.as_mut_bytes(),
+            1 => scene.spheres.as_mut_bytes(),
+            2 => scene.triangles.as_mut_bytes(),
+            _ => scene.nodes.as_mut_bytes(),
         };
         let at = at.index(bytes.len());
         bytes[at] = value;
-        let corrupt = SceneParts {
-            header: &header,
-            spheres: &spheres,
-            triangles: &triangles,
-            nodes: &nodes,
-            ..parts
-        };
-        if let Ok(view) = SceneView::check(corrupt) {
-            let tile = Tile { x: 0, y: 0, width: 12, height: 12 };
+        if let Ok(view) = SceneView::check(scene.parts()) {
+            let tile = Tile::new(0, 0, 12, 12);
             let pixels = render_tile(&view, tile, RenderOptions::default()).unwrap();
             prop_assert!(pixels.len() <= tile.pixels());
         }
