@@ -3,6 +3,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
@@ -19,22 +20,14 @@ use crate::timing::{Latencies, Plan};
 /// Time that a server needs to reach a steady state before it is paused and after it is resumed.
 const SETTLE_TIME: Duration = Duration::from_millis(2);
 
-/// A Unix or TCP stream socket.
-trait Socket: Read + Write {
-    fn configure(&self, wait_mode: WaitMode) -> io::Result<()>;
-}
+/// A connected Unix or TCP stream socket.
+trait Socket: Read + Write + AsFd {}
 
-impl Socket for UnixStream {
-    fn configure(&self, wait_mode: WaitMode) -> io::Result<()> {
-        self.set_nonblocking(wait_mode == WaitMode::Spinning)
-    }
-}
+impl<S: Read + Write + AsFd> Socket for S {}
 
-impl Socket for TcpStream {
-    fn configure(&self, wait_mode: WaitMode) -> io::Result<()> {
-        self.set_nodelay(true)?;
-        self.set_nonblocking(wait_mode == WaitMode::Spinning)
-    }
+/// Disables Nagle's algorithm, which would delay small messages.
+fn without_delay(stream: TcpStream) -> io::Result<TcpStream> {
+    stream.set_nodelay(true).map(|()| stream)
 }
 
 /// A connection that exchanges requests and replies of fixed sizes.
@@ -46,7 +39,7 @@ pub(crate) struct EchoConnection {
 
 impl EchoConnection {
     fn new(socket: Box<dyn Socket>, sizes: MessageSizes, wait_mode: WaitMode) -> io::Result<Self> {
-        socket.configure(wait_mode)?;
+        rustix::io::ioctl_fionbio(socket.as_fd(), wait_mode == WaitMode::Spinning)?;
         Ok(Self {
             socket,
             sizes,
@@ -55,14 +48,10 @@ impl EchoConnection {
     }
 
     /// Connects to the server at `address`.
-    pub(crate) fn connect(
-        address: &Address,
-        sizes: MessageSizes,
-        wait_mode: WaitMode,
-    ) -> Result<Self> {
+    fn connect(address: &Address, sizes: MessageSizes, wait_mode: WaitMode) -> Result<Self> {
         let socket: Box<dyn Socket> = match address {
             Address::Unix(path) => Box::new(UnixStream::connect(path)?),
-            Address::Tcp(text) => Box::new(TcpStream::connect(text)?),
+            Address::Tcp(text) => Box::new(without_delay(TcpStream::connect(text)?)?),
             Address::Any(_) => bail!("the echo client needs a single address, not a list"),
         };
         Ok(Self::new(socket, sizes, wait_mode)?)
@@ -157,26 +146,27 @@ impl EchoBaseline {
         Ok(Self { process, client })
     }
 
+    /// Measures one round of raw round trips.
+    pub(crate) fn measure_raw(&mut self, plan: &Plan) -> io::Result<Latencies> {
+        let round_trip = || self.client.round_trip();
+        Latencies::measure(plan.warm_up(), plan.round_trips, round_trip)
+    }
+
     /// Measures one round of `operation`, which sends requests to `server`, and then one round of
     /// raw round trips. Each server is paused while the other is measured.
-    pub(crate) fn measure_round<E>(
+    pub(crate) fn measure_round(
         &mut self,
         server: &Process,
         plan: &Plan,
-        operation: impl FnMut() -> Result<(), E>,
-    ) -> Result<(Latencies, Latencies)>
-    where
-        anyhow::Error: From<E>,
-    {
+        operation: impl FnMut() -> plurix::Result<()>,
+    ) -> Result<(Latencies, Latencies)> {
         let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
-        // The server must be asleep when it is paused, and polling again before the next request
-        // arrives. Otherwise it mistakes the pause for CPU contention.
+        // Let the server fall asleep before pausing it, and let it start polling again before the
+        // next request. Otherwise the server mistakes the pause for CPU contention.
         std::thread::sleep(SETTLE_TIME);
         server.pause()?;
         self.process.resume()?;
-        let raw = Latencies::measure(plan.warm_up(), plan.round_trips, || {
-            self.client.round_trip()
-        })?;
+        let raw = self.measure_raw(plan)?;
         self.process.pause()?;
         server.resume()?;
         std::thread::sleep(SETTLE_TIME);
@@ -196,7 +186,7 @@ pub(crate) fn serve(listen: &Address, sizes: MessageSizes, wait_mode: WaitMode) 
         Address::Tcp(text) => {
             let listener = TcpListener::bind(text).context("cannot listen")?;
             println!("{}", listener.local_addr()?);
-            Box::new(listener.accept()?.0)
+            Box::new(without_delay(listener.accept()?.0)?)
         }
     };
     let mut echo = EchoConnection::new(socket, sizes, wait_mode)?;

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,8 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// Maximum number of queued chunks per connection and direction. A full queue applies backpressure
 /// to the sender.
 const MAX_CHUNKS_IN_FLIGHT: usize = 1024;
-/// Receive buffer size on a bandwidth-limited link. The kernel's default would absorb megabytes and
-/// hide the limit from the sender.
+/// Receive buffer size on a bandwidth-limited link. The kernel's default buffer would absorb
+/// megabytes and hide the limit from the sender.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Data in flight, with its delivery time.
@@ -51,10 +51,7 @@ impl Direction {
             return now + self.link.delay;
         };
         let sent_at = {
-            let mut busy_until = self
-                .busy_until
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut busy_until = self.busy_until.lock().expect("the lock is not poisoned");
             *busy_until = now.max(*busy_until) + Duration::from_secs_f64(bytes as f64 / rate);
             *busy_until
         };

@@ -26,18 +26,13 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn detect() -> Result<Self> {
-        let kernel = read_to_string("/proc/sys/kernel/osrelease");
+        let kernel = read_proc("/proc/sys/kernel/osrelease")?;
+        let memory = read_proc_field("/proc/meminfo", "MemTotal")?;
         Ok(Self {
             processor: read_proc_field("/proc/cpuinfo", "model name")?,
             processors: std::thread::available_parallelism()?.get(),
-            memory_gib: read_proc_field("/proc/meminfo", "MemTotal")?
-                .trim_end_matches(" kB")
-                .parse::<f64>()?
-                / f64::from(1 << 20),
-            kernel: kernel
-                .context("cannot read the kernel version")?
-                .trim()
-                .to_owned(),
+            memory_gib: memory.trim_end_matches(" kB").parse::<f64>()? / f64::from(1 << 20),
+            kernel: kernel.trim().to_owned(),
             busy: sample_cpu_load()?,
         })
     }
@@ -63,13 +58,14 @@ impl fmt::Display for Machine {
 
 /// Returns the value of the first `name: value` line in the file at `path`.
 fn read_proc_field(path: &str, name: &str) -> Result<String> {
-    let text = read_to_string(path).with_context(|| format!("cannot read {path}"))?;
+    let text = read_proc(path)?;
     let line = text.lines().find(|line| line.starts_with(name));
-    let value = line.and_then(|line| line.split_once(':'));
-    Ok(value.map_or_else(
-        || "unknown".to_owned(),
-        |(_, value)| value.trim().to_owned(),
-    ))
+    let value = line.and_then(|line| Some(line.split_once(':')?.1));
+    Ok(value.unwrap_or("unknown").trim().to_owned())
+}
+
+fn read_proc(path: &str) -> Result<String> {
+    read_to_string(path).with_context(|| format!("cannot read {path}"))
 }
 
 /// Sleeps for [`LOAD_SAMPLE_TIME`] and returns the CPU utilization during that time.
@@ -82,21 +78,17 @@ fn sample_cpu_load() -> Result<f64> {
 
 /// Returns the busy and total ticks, summed over all CPUs.
 fn cpu_ticks() -> Result<(u64, u64)> {
-    let text = read_to_string("/proc/stat").context("cannot read /proc/stat")?;
-    let first = text.lines().next().unwrap_or_default();
-    let ticks: Vec<u64> = first
-        .split_whitespace()
-        .skip(1)
-        .filter_map(|ticks| ticks.parse().ok())
-        .collect();
+    let text = read_proc("/proc/stat")?;
+    let columns = text.lines().next().unwrap_or_default().split_whitespace();
+    let ticks: Vec<u64> = columns.skip(1).flat_map(str::parse).collect();
     let total = ticks.iter().take(8).sum();
     // The `idle` and `iowait` columns.
     let idle: u64 = ticks.iter().skip(3).take(2).sum();
     Ok((total - idle, total))
 }
 
-/// Allocates, writes and frees `bytes` of memory. In a virtual machine, the first access to memory
-/// that was never used is ten times slower.
+/// Allocates, writes and frees `bytes` of memory, so that the benchmarks get memory that has been
+/// used before. In a virtual machine, the first access to unused memory is ten times slower.
 pub(crate) fn prefault_memory(bytes: usize) {
     black_box(vec![1u8; bytes]);
 }

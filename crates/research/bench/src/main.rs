@@ -25,6 +25,7 @@ mod process;
 mod redis;
 mod roles;
 mod server_events;
+mod threads;
 mod timing;
 
 use anyhow::Result;
@@ -159,7 +160,7 @@ impl MeasureArgs {
 fn print_summary(measurements: &[Measurement]) {
     let missed: Vec<&str> = measurements
         .iter()
-        .filter(|measurement| measurement.meets_target() == Some(false))
+        .filter(|measurement| measurement.target_met == Some(false))
         .map(|measurement| measurement.name.as_str())
         .collect();
     if missed.is_empty() {

@@ -26,6 +26,16 @@ impl Percentiles {
             p90: percentile(&samples, 90),
         }
     }
+
+    /// Formats the median and the 10th and 90th percentiles.
+    fn formatted(&self) -> [String; 3] {
+        [self.median, self.p10, self.p90].map(format_number)
+    }
+}
+
+/// Pairs each round's value with the baseline of the same round.
+pub(crate) fn pair_rounds(values: &[f64], baselines: &[f64]) -> Vec<(f64, f64)> {
+    std::iter::zip(values.to_vec(), baselines.to_vec()).collect()
 }
 
 /// Formats the median of `samples` for use in a note.
@@ -70,12 +80,6 @@ impl ConfidenceInterval {
             lower: samples[from],
             upper: samples[count - 1 - from],
         })
-    }
-}
-
-impl fmt::Display for ConfidenceInterval {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "95% CI {:.3}–{:.3}", self.lower, self.upper)
     }
 }
 
@@ -159,12 +163,8 @@ impl Measurement {
         baseline: impl Into<String>,
         rounds: &[(f64, f64)],
     ) -> Self {
-        let values = rounds.iter().map(|(value, _)| *value).collect();
-        let baselines = rounds.iter().map(|(_, baseline)| *baseline).collect();
-        let ratios: Vec<f64> = rounds
-            .iter()
-            .map(|(value, baseline)| value / baseline)
-            .collect();
+        let (values, baselines) = rounds.iter().copied().unzip();
+        let ratios: Vec<f64> = rounds.iter().map(|(value, base)| value / base).collect();
         let excess = rounds.iter().map(|(value, baseline)| value - baseline);
         Self {
             baseline: Some(Baseline {
@@ -208,13 +208,8 @@ impl Measurement {
     /// Formats the measurement as a row for the table that [`MARKDOWN_HEADER`] starts.
     pub(crate) fn markdown_row(&self) -> String {
         let format_range = |percentiles: &Percentiles| {
-            let Percentiles { median, p10, p90 } = *percentiles;
-            format!(
-                "{} ({}–{})",
-                format_number(median),
-                format_number(p10),
-                format_number(p90)
-            )
+            let [median, p10, p90] = percentiles.formatted();
+            format!("{median} ({p10}–{p90})")
         };
         let baseline = self.baseline.as_ref().map_or_else(String::new, |baseline| {
             let value = format_number(baseline.value.median);
@@ -254,12 +249,8 @@ impl fmt::Display for Measurement {
         };
         writeln!(f, "{}: {}", self.name, self.description)?;
         let row = |label: &str, percentiles: &Percentiles, unit: &str| {
-            format!(
-                "  {label:<9} {:>12} {unit:<10} ({} to {})",
-                format_number(percentiles.median),
-                format_number(percentiles.p10),
-                format_number(percentiles.p90)
-            )
+            let [median, p10, p90] = percentiles.formatted();
+            format!("  {label:<9} {median:>12} {unit:<10} ({p10} to {p90})")
         };
         writeln!(f, "{}", row("value", &self.value, self.unit))?;
         if let Some(baseline) = &self.baseline {
@@ -269,7 +260,7 @@ impl fmt::Display for Measurement {
         if let Some(ratio) = &self.ratio {
             write!(f, "{}", row("ratio", ratio, "×"))?;
             match self.ratio_interval {
-                Some(interval) => writeln!(f, "  median {interval}")?,
+                Some(it) => writeln!(f, "  median 95% CI {:.3}–{:.3}", it.lower, it.upper)?,
                 None => writeln!(f)?,
             }
         }
@@ -319,10 +310,8 @@ mod tests {
         let rounds = [(3.0, 2.0), (6.0, 4.0), (3.0, 2.0)];
         let measurement = Measurement::with_baseline("n", "w", "µs", "f", &rounds)
             .target(Target::RatioAtMost(1.5));
-        assert_eq!(
-            measurement.ratio.map(|ratio| (ratio.p10, ratio.p90)),
-            Some((1.5, 1.5))
-        );
+        let ratio = measurement.ratio.unwrap();
+        assert_eq!((ratio.p10, ratio.p90), (1.5, 1.5));
         assert_eq!(measurement.meets_target(), Some(true));
     }
 
@@ -356,11 +345,8 @@ mod tests {
 
     #[test]
     fn percentiles_use_nearest_rank() {
-        let percentiles = Percentiles::from_samples((0..=100).rev().map(f64::from).collect());
-        assert_eq!(
-            (percentiles.p10, percentiles.median, percentiles.p90),
-            (10.0, 50.0, 90.0)
-        );
+        let found = Percentiles::from_samples((0..=100).rev().map(f64::from).collect());
+        assert_eq!((found.p10, found.median, found.p90), (10.0, 50.0, 90.0));
         assert_eq!(Percentiles::from_samples(vec![7.0]).p90, 7.0);
     }
 }

@@ -13,8 +13,8 @@ use plurix_wire::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Sample commit and sequence number. Integers have a variable-length encoding, so it affects the
-/// sizes.
+/// The commit number and sequence number in the sample messages. The value affects the message
+/// sizes, because integers have a variable-length encoding.
 const TYPICAL_SEQUENCE: u64 = 10_000;
 
 /// Sizes of a request and its reply, in bytes.
@@ -50,10 +50,7 @@ pub(crate) fn commit(read: (PageNumber, u32), written: (PageNumber, u32)) -> Res
 
 /// Returns the sizes for a fetch of one page.
 pub(crate) fn miss(page: PageNumber) -> Result<MessageSizes> {
-    let range = PageRange {
-        first: page,
-        count: 1,
-    };
+    let range = PageRange::new(page, 1);
     let snapshot = CommitNumber(TYPICAL_SEQUENCE);
     let served = FetchedPage {
         page,
@@ -62,21 +59,16 @@ pub(crate) fn miss(page: PageNumber) -> Result<MessageSizes> {
         content: PageContent::Bytes(vec![1; PAGE_BYTES].into()),
         deltas: Vec::new(),
     };
-    encoded_sizes(
-        Request::Fetch {
-            range,
-            snapshot,
-            allow_follower_read: false,
-        },
-        StreamItem::Page(Box::new(served)),
-    )
+    let request = Request::Fetch {
+        range,
+        snapshot,
+        allow_follower_read: false,
+    };
+    encoded_sizes(request, StreamItem::Page(Box::new(served)))
 }
 
 fn encoded_sizes(request: Request, item: StreamItem) -> Result<MessageSizes> {
-    let request = ToLeader::Request(
-        IncarnationTag::new(Incarnation::of(Term(1), 1), Generation(0)),
-        request,
-    );
+    let tag = IncarnationTag::new(Incarnation::of(Term(1), 1), Generation(0));
     let reply = ToStation::Batch(Batch {
         term: Term(1),
         generation: Generation(0),
@@ -87,7 +79,7 @@ fn encoded_sizes(request: Request, item: StreamItem) -> Result<MessageSizes> {
         items: vec![item],
     });
     let (mut request_frame, mut reply_frame) = (Vec::new(), Vec::new());
-    frame::encode(&request, &mut request_frame)?;
+    frame::encode(&ToLeader::Request(tag, request), &mut request_frame)?;
     frame::encode(&reply, &mut reply_frame)?;
     Ok(MessageSizes {
         request: request_frame.len(),

@@ -14,7 +14,7 @@ use crate::machine::{Machine, prefault_memory};
 use crate::measurement::MARKDOWN_HEADER;
 use crate::timing::{Plan, Scale};
 
-/// Starts a line on stderr with which a benchmark reports that it left out a measurement.
+/// Prefix of the line that a benchmark prints to stderr when it skips a measurement.
 pub(crate) const SKIPPED: &str = "skipped: ";
 /// The exit code of `timeout` when the time limit has expired.
 const EXIT_TIMED_OUT: i32 = 124;
@@ -76,11 +76,8 @@ pub(crate) fn generate(options: &Options) -> Result<()> {
         let written = fs::write(&options.out, &page);
         written.with_context(|| format!("cannot write {}", options.out.display()))?;
     }
-    ensure!(
-        failed.is_empty(),
-        "failed benchmarks: {}",
-        failed.join(", ")
-    );
+    let names = failed.join(", ");
+    ensure!(failed.is_empty(), "failed benchmarks: {names}");
     Ok(())
 }
 

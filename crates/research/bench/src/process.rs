@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use plurix::Options;
+use anyhow::{Context, Result, bail, ensure};
 use plurix::net::Address;
+use plurix::{Options, Station};
 use plurix_wire::{CheckpointStrategy, Compression};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
@@ -29,8 +29,9 @@ pub(crate) struct Process {
 }
 
 /// CPU affinity of a child process. `Cpu` holds an index into the allowed CPUs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Affinity {
+    #[default]
     Any,
     Cpu(usize),
 }
@@ -55,6 +56,13 @@ impl Process {
         Self::spawn(role_command(role, affinity)?)
     }
 
+    /// Spawns this executable in `role`, and waits for the line with which it reports being ready.
+    pub(crate) fn spawn_ready(role: &Role) -> Result<Self> {
+        let mut process = Self::spawn_role(role, Affinity::Any)?;
+        process.read_line()?;
+        Ok(process)
+    }
+
     /// Spawns `command` with piped stdin and stdout.
     pub(crate) fn spawn(mut command: Command) -> Result<Self> {
         let mut child = command
@@ -63,14 +71,11 @@ impl Process {
             .spawn()
             .with_context(|| format!("cannot start {:?}", command.get_program()))?;
         let input = child.stdin.take();
-        let output = child
-            .stdout
-            .take()
-            .context("the child process has no stdout pipe")?;
+        let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
         Ok(Self {
             child,
             input,
-            output: BufReader::new(output),
+            output,
         })
     }
 
@@ -90,10 +95,7 @@ impl Process {
 
     /// Writes a line to the process's stdin.
     pub(crate) fn send_line(&mut self, line: &str) -> Result<()> {
-        let input = self
-            .input
-            .as_mut()
-            .context("the helper's stdin is already closed")?;
+        let input = self.input.as_mut().expect("only `shutdown` closes stdin");
         writeln!(input, "{line}").context("cannot write to a helper process")
     }
 
@@ -120,9 +122,7 @@ impl Process {
         self.input = None;
         let lines = (&mut self.output).lines().collect::<Result<_, _>>()?;
         let status = self.child.wait().context("cannot wait for a process")?;
-        if !status.success() {
-            bail!("a helper process failed: see its error above");
-        }
+        ensure!(status.success(), "a helper failed: see its error above");
         Ok(lines)
     }
 
@@ -146,9 +146,10 @@ fn parse_event<T: DeserializeOwned>(line: &str) -> Result<T> {
 }
 
 /// The transport between two processes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Transport {
     /// Shared memory with a Unix socket, the default between processes on one host.
+    #[default]
     Shared,
     /// A Unix socket only, the fallback if shared memory is unavailable.
     Unix,
@@ -175,21 +176,18 @@ impl Transport {
         }
     }
 
-    /// Returns the type of socket that the baseline uses for this transport.
-    fn socket_name(self) -> &'static str {
-        match self {
-            Self::Shared | Self::Unix => "Unix socket",
-            Self::Tcp => "TCP",
-        }
-    }
-
     /// Describes the raw round trip that is the baseline for this transport.
     pub(crate) fn describe_round_trip(self, sizes: MessageSizes) -> String {
-        let (socket, request, reply) = (self.socket_name(), sizes.request, sizes.reply);
+        let MessageSizes { request, reply } = sizes;
+        let socket = match self {
+            Self::Shared | Self::Unix => "Unix socket",
+            Self::Tcp => "TCP",
+        };
         format!("raw round trip, {socket}, {request} + {reply} bytes")
     }
 
-    /// Returns `target` for the transports that stations use by default, and no target otherwise.
+    /// Returns `target` for shared memory and TCP, which stations use by default. A plain Unix
+    /// socket is only a fallback and has no target.
     pub(crate) fn filter_target(self, target: Target) -> Target {
         match self {
             Self::Shared | Self::Tcp => target,
@@ -242,7 +240,7 @@ impl WaitMode {
 }
 
 /// Configuration of a benchmark's page server.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct ServerConfig {
     pub(crate) transport: Transport,
     /// How long the server busy-polls before sleeping. `None` uses the server's default.
@@ -256,20 +254,6 @@ pub(crate) struct ServerConfig {
     pub(crate) failure_timeout: Option<Duration>,
     /// Whether to load all pages into memory after startup.
     pub(crate) preload: bool,
-}
-
-impl Default for ServerConfig {
-    fn default() -> Self {
-        Self {
-            transport: Transport::Shared,
-            spin: None,
-            durable: false,
-            affinity: Affinity::Any,
-            checkpoints: None,
-            failure_timeout: None,
-            preload: false,
-        }
-    }
 }
 
 impl From<Transport> for ServerConfig {
@@ -304,7 +288,7 @@ pub(crate) struct CheckpointConfig {
 
 impl CheckpointConfig {
     /// Returns a configuration that takes a checkpoint only on shutdown.
-    pub(crate) fn on_shutdown(strategy: CheckpointStrategy) -> Self {
+    pub(crate) const fn on_shutdown(strategy: CheckpointStrategy) -> Self {
         Self {
             strategy,
             interval: None,
@@ -325,7 +309,7 @@ pub(crate) struct Server {
 impl Server {
     /// Starts a page server that stores its heap in `directory`, which no other server may use.
     pub(crate) fn start(directory: &Path, config: impl Into<ServerConfig>) -> Result<Self> {
-        let config = config.into();
+        let config: ServerConfig = config.into();
         let role = Role::PageServer {
             dir: directory.join("heap"),
             listen: config
@@ -345,6 +329,11 @@ impl Server {
             address,
             ready,
         })
+    }
+
+    /// Joins the server's cluster as a station with the default options.
+    pub(crate) fn join(&self) -> plurix::Result<Station> {
+        Station::join(&self.address, Options::default())
     }
 
     /// Waits for the server's next checkpoint to complete.

@@ -47,14 +47,8 @@ impl Server {
         let socket = directory.join(socket);
         let started = Command::new("redis-server")
             .args(options)
-            .args([
-                "--save",
-                "",
-                "--appendonly",
-                "no",
-                "--repl-diskless-sync-delay",
-                "0",
-            ])
+            .args(["--save", "", "--appendonly", "no"])
+            .args(["--repl-diskless-sync-delay", "0"])
             .arg("--unixsocket")
             .arg(&socket)
             .current_dir(directory)
@@ -72,10 +66,8 @@ impl Server {
         let start = Instant::now();
         while UnixStream::connect(&server.socket).is_err() {
             if start.elapsed() > START_TIMEOUT {
-                bail!(
-                    "timed out waiting for redis-server to listen on {}",
-                    server.socket.display()
-                );
+                let socket = server.socket.display();
+                bail!("timed out waiting for redis-server to listen on {socket}");
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -104,7 +96,7 @@ enum Reply {
 #[derive(Debug)]
 pub(crate) struct Client {
     stream: BufReader<UnixStream>,
-    output: Vec<u8>,
+    output: String,
 }
 
 impl Client {
@@ -119,7 +111,7 @@ impl Client {
     fn from_stream(stream: UnixStream) -> Self {
         Self {
             stream: BufReader::new(stream),
-            output: Vec::new(),
+            output: String::new(),
         }
     }
 
@@ -172,25 +164,21 @@ impl Client {
     }
 
     fn queue_command(&mut self, words: &[&str]) {
-        self.output
-            .extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
+        self.output += &format!("*{}\r\n", words.len());
         for word in words {
-            self.output
-                .extend_from_slice(format!("${}\r\n{word}\r\n", word.len()).as_bytes());
+            self.output += &format!("${}\r\n{word}\r\n", word.len());
         }
     }
 
     fn send(&mut self) -> Result<()> {
-        self.stream.get_mut().write_all(&self.output)?;
+        self.stream.get_mut().write_all(self.output.as_bytes())?;
         self.output.clear();
         Ok(())
     }
 
     fn read_reply(&mut self) -> Result<Reply> {
         let line = self.read_line()?;
-        let (kind, rest) = line
-            .split_at_checked(1)
-            .context("Redis sent an empty line")?;
+        let (kind, rest) = line.split_at_checked(1).context("empty Redis reply")?;
         let length = || rest.parse::<i64>().context("Redis sent a malformed length");
         Ok(match kind {
             "+" | ":" => Reply::Simple(rest.to_owned()),
@@ -207,11 +195,10 @@ impl Client {
             }),
             "*" => Reply::Array(match usize::try_from(length()?) {
                 Err(_) => None,
-                Ok(count) => Some(
-                    (0..count)
-                        .map(|_| self.read_reply())
-                        .collect::<Result<_>>()?,
-                ),
+                Ok(count) => {
+                    let items = (0..count).map(|_| self.read_reply());
+                    Some(items.collect::<Result<_>>()?)
+                }
             }),
             _ => bail!("malformed Redis reply '{line}'"),
         })
@@ -239,15 +226,16 @@ mod tests {
     #[test]
     fn parses_consecutive_replies() {
         let mut client = client(b"+OK\r\n$-1\r\n$3\r\nabc\r\n*2\r\n:7\r\n$0\r\n\r\n*-1\r\n");
-        assert_eq!(client.read_reply().unwrap(), Reply::Simple("OK".into()));
-        assert_eq!(client.read_reply().unwrap(), Reply::Bulk(None));
-        assert_eq!(
-            client.read_reply().unwrap(),
-            Reply::Bulk(Some(b"abc".into()))
-        );
         let two = vec![Reply::Simple("7".into()), Reply::Bulk(Some(Vec::new()))];
-        assert_eq!(client.read_reply().unwrap(), Reply::Array(Some(two)));
-        assert_eq!(client.read_reply().unwrap(), Reply::Array(None));
+        for expected in [
+            Reply::Simple("OK".into()),
+            Reply::Bulk(None),
+            Reply::Bulk(Some(b"abc".into())),
+            Reply::Array(Some(two)),
+            Reply::Array(None),
+        ] {
+            assert_eq!(client.read_reply().unwrap(), expected);
+        }
     }
 
     #[test]

@@ -38,10 +38,8 @@ pub(crate) enum Role {
         listen: String,
         config: ServerConfig,
         /// Addresses of all page servers in a replicated cluster. Empty for a standalone server.
-        #[serde(default)]
         peers: Vec<String>,
         /// The address at which the other page servers reach this one.
-        #[serde(default)]
         address: Option<String>,
     },
     /// An echo server for fixed-size messages. Prints its address.
@@ -162,25 +160,20 @@ fn serve(
     options.checkpoint = config.checkpoints.map(|checkpoints| {
         let mut options = CheckpointOptions::new(checkpoints.strategy);
         options.interval = checkpoints.interval.unwrap_or(NEVER);
-        let bytes = checkpoints
-            .changed_pages
-            .map(|pages| pages * PAGE_BYTES as u64);
-        options.changed_bytes = bytes.unwrap_or(u64::MAX);
+        let pages = checkpoints.changed_pages;
+        options.changed_bytes = pages.map_or(u64::MAX, |pages| pages * PAGE_BYTES as u64);
         options
     });
-    options.compression = config
-        .checkpoints
-        .map_or(Compression::None, |it| it.compression);
+    let compression = config.checkpoints.map(|it| it.compression);
+    options.compression = compression.unwrap_or(Compression::None);
     options.preload = config.preload;
     options.spin = config.spin.unwrap_or(options.spin);
     if config.durable {
         options.durability = Durability::Durable;
     }
     let mut server = PageServer::open(options)?;
-    let address = server
-        .addresses()
-        .pop()
-        .context("the page server has no listen address")?;
+    let address = server.addresses().pop();
+    let address = address.context("the page server has no listen address")?;
     let ready = ReadyEvent::new(address.to_string(), started_at_ns, server.startup_info());
     println!("{}", serde_json::to_string(&ready)?);
     server.on_event(|event| match event_line(&event) {
@@ -224,7 +217,7 @@ impl CounterClient {
                 Ok(station.transaction(body)?)
             }
         };
-        self.run_rounds(&mut station, increment, |station| Ok(station.flush()?))
+        Self::run_rounds(&mut station, increment, |station| Ok(station.flush()?))
     }
 
     fn run_redis_client(self) -> Result<()> {
@@ -237,13 +230,12 @@ impl CounterClient {
                 false => Ok(()),
             }
         };
-        self.run_rounds(&mut client, increment, |_| Ok(()))
+        Self::run_rounds(&mut client, increment, |_| Ok(()))
     }
 
     /// Runs one round per line on stdin: increments counters for the given number of milliseconds,
     /// then prints the number of increments.
     fn run_rounds<C>(
-        &self,
         client: &mut C,
         mut increment: impl FnMut(&mut C) -> Result<()>,
         mut finish: impl FnMut(&mut C) -> Result<()>,
@@ -274,10 +266,7 @@ impl FirstCommit {
         options.station = self.station;
         let mut station = Station::join(&self.join.parse()?, options)?;
         let joined = monotonic_ns();
-        station.transaction(|tx| {
-            *tx.get_mut(heap_layout::dense_word(0))? += 1;
-            Ok(())
-        })?;
+        heap_layout::increment(&mut station, heap_layout::dense_word(0))?;
         let committed = monotonic_ns();
         println!("{started} {joined} {committed}");
         std::io::stdout().flush()?;

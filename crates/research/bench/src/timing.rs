@@ -6,8 +6,8 @@ use plurix_wire::PAGE_BYTES;
 
 use crate::measurement::percentile;
 
-/// Time limit for one round of latency samples. Even on a loaded machine, a server that is paused
-/// during the round must not be declared failed.
+/// Time limit for one round of latency samples. The server that is not being measured is paused
+/// during the round, and must be resumed before it is declared failed, even on a loaded machine.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(500);
 
 /// Round counts and problem sizes for a benchmark run.
@@ -36,30 +36,12 @@ pub(crate) struct Plan {
     pub(crate) pairs: usize,
     /// Number of paired runs in whole-program benchmarks.
     pub(crate) program_pairs: usize,
-    pub(crate) programs: ProgramSizes,
-}
-
-/// Problem sizes of the team programs.
-#[derive(Debug, Clone)]
-pub(crate) struct ProgramSizes {
-    /// Side length of the Jacobi and SOR grids.
-    pub(crate) grid: u64,
-    /// Number of Jacobi and SOR iterations.
-    pub(crate) iterations: u64,
-    /// Dimension of the square matrices.
-    pub(crate) matrix: u64,
-    /// Number of keys to sort.
-    pub(crate) keys: u64,
-    /// Base-2 logarithm of the number of FFT points.
-    pub(crate) log_points: u64,
-    /// Number of bodies in the Barnes-Hut simulation.
-    pub(crate) bodies: u64,
-    pub(crate) molecules: u64,
-    pub(crate) steps: u64,
 }
 
 /// Preset for round counts and problem sizes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scale {
     /// Minimal sizes for a smoke test. The results are not meaningful.
@@ -96,16 +78,6 @@ impl Plan {
             heap_pages: (scale.choose(16, 128, 1024) << 20) / PAGE_BYTES as u64,
             pairs: scale.choose(2, 3, 21),
             program_pairs: scale.choose(1, 3, 21),
-            programs: ProgramSizes {
-                grid: scale.choose(256, 2048, 2048),
-                iterations: scale.choose(20, 200, 200),
-                matrix: scale.choose(256, 2048, 2048),
-                keys: scale.choose(1 << 17, 16 << 20, 16 << 20),
-                log_points: scale.choose(12, 22, 22),
-                bodies: scale.choose(1000, 16_384, 16_384),
-                molecules: scale.choose(100, 1000, 1000),
-                steps: scale.choose(2, 10, 10),
-            },
         }
     }
 

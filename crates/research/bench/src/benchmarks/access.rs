@@ -105,10 +105,9 @@ fn repeated_reads(station: &mut Station, plan: &Plan) -> Result<Measurement> {
         rounds.push((value, baseline));
     }
     let baseline = "the same reads from a Vec";
-    Ok(
-        Measurement::with_baseline("get", "tx.get of a cached object", "ns", baseline, &rounds)
-            .target(Target::ValueAtMost(10.0)),
-    )
+    let description = "tx.get of a cached object";
+    let result = Measurement::with_baseline("get", description, "ns", baseline, &rounds);
+    Ok(result.target(Target::ValueAtMost(10.0)))
 }
 
 fn repeated_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
@@ -132,10 +131,9 @@ fn repeated_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
         rounds.push((value, baseline));
     }
     let baseline = "the same increments in a Vec";
-    Ok(
-        Measurement::with_baseline("get_mut", "repeated tx.get_mut", "ns", baseline, &rounds)
-            .target(Target::ValueAtMost(10.0)),
-    )
+    let result =
+        Measurement::with_baseline("get_mut", "repeated tx.get_mut", "ns", baseline, &rounds);
+    Ok(result.target(Target::ValueAtMost(10.0)))
 }
 
 fn first_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
@@ -165,11 +163,9 @@ fn first_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
     }
     let description = "first tx.get_mut of a cache line in a cached page";
     let note = format!("{count} cache lines in {PAGES} pages, ascending, in one transaction");
-    Ok(
-        Measurement::with_baseline("first-get_mut", description, "ns", "64-byte copy", &rounds)
-            .target(Target::ValueAtMost(60.0))
-            .note(note),
-    )
+    let (name, baseline) = ("first-get_mut", "64-byte copy");
+    let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
+    Ok(result.target(Target::ValueAtMost(60.0)).note(note))
 }
 
 fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurement> {
@@ -204,13 +200,7 @@ fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurem
         rounds.push((value, baseline));
     }
     let description = "read-only transaction with 4 cached reads";
-    let baseline = "4 reads from a Vec under a mutex";
-    Ok(Measurement::with_baseline(
-        "read-only-transaction",
-        description,
-        "ns",
-        baseline,
-        &rounds,
-    )
-    .target(Target::ValueAtMost(200.0)))
+    let (name, baseline) = ("read-only-transaction", "4 reads from a Vec under a mutex");
+    let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
+    Ok(result.target(Target::ValueAtMost(200.0)))
 }

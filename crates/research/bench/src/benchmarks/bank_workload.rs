@@ -59,8 +59,6 @@ impl Bank {
 }
 
 fn account(index: u64) -> Ptr<u64> {
-    word_at(
-        index / ACCOUNTS_PER_PAGE * PAGE_STRIDE,
-        index % ACCOUNTS_PER_PAGE,
-    )
+    let page = index / ACCOUNTS_PER_PAGE * PAGE_STRIDE;
+    word_at(page, index % ACCOUNTS_PER_PAGE)
 }

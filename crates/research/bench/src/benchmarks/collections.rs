@@ -11,32 +11,23 @@ use plurix_apps::bank::SplitMix64;
 
 use super::ordered_collections::{READS_PER_TX, WRITES_PER_TX, key, measure_reads, measure_writes};
 use crate::measurement::{Measurement, Target, format_median};
-use crate::process::{Server, ServerConfig, Transport};
+use crate::process::{Server, ServerConfig};
+use crate::threads::on_each_station;
 use crate::timing::{Plan, Scale};
 
 type Map = HeapMap<u64, u64>;
 
-/// Number of entries in the map that stations update concurrently.
-const SHARED_MAP_ENTRIES: u64 = 1_000_000;
-
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let is_quick = plan.scale == Scale::Quick;
-    let mut measurements = Vec::new();
-    for size in [100_000, 1_000_000] {
-        if size == 100_000 || !is_quick {
-            measurements.push(gets(plan, size)?);
-        }
+    let mut measurements = vec![gets(plan, 100_000)?];
+    if plan.scale != Scale::Quick {
+        measurements.push(gets(plan, 1_000_000)?);
     }
     measurements.push(inserts_over_shm(plan)?);
     measurements.push(inserts_in_process(plan)?);
     measurements.push(counter_adds(plan)?);
-    let shared = if is_quick {
-        100_000
-    } else {
-        SHARED_MAP_ENTRIES
-    };
+    let entries = plan.scale.choose(100_000, 1_000_000, 1_000_000);
     for stations in [2, 4] {
-        measurements.push(conflicts(plan, stations, shared)?);
+        measurements.push(conflicts(plan, stations, entries)?);
     }
     Ok(measurements)
 }
@@ -65,18 +56,16 @@ fn gets(plan: &Plan, size: u64) -> Result<Measurement> {
     let name = format!("map-get-{}k", size / 1000);
     let description =
         format!("HeapMap::get, {size} cached two-word entries, {READS_PER_TX} per transaction");
-    Ok(
-        Measurement::with_baseline(name, description, "ns", "HashMap::get, same size", &rounds)
-            .target(Target::RatioAtMost(5.0)),
-    )
+    let baseline = "HashMap::get, same size";
+    let result = Measurement::with_baseline(name, description, "ns", baseline, &rounds);
+    Ok(result.target(Target::RatioAtMost(5.0)))
 }
 
 fn inserts_over_shm(plan: &Plan) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), ServerConfig::default())?;
-    let mut station = Station::join(&server.address, Transport::Shared.station_options())?;
     let setup = "page server in a separate process";
-    inserts(plan, &mut station, "map-insert", setup)
+    inserts(plan, &mut server.join()?, "map-insert", setup)
 }
 
 fn inserts_in_process(plan: &Plan) -> Result<Measurement> {
@@ -98,10 +87,9 @@ fn inserts(plan: &Plan, station: &mut Station, name: &str, setup: &str) -> Resul
     let description = format!(
         "HeapMap::insert of new keys, {WRITES_PER_TX} per transaction, one station, {setup}"
     );
-    Ok(
-        Measurement::with_baseline(name, description, "1000/s", "HashMap::insert", &rounds)
-            .target(Target::ValueAtLeast(300.0)),
-    )
+    let result =
+        Measurement::with_baseline(name, description, "1000/s", "HashMap::insert", &rounds);
+    Ok(result.target(Target::ValueAtLeast(300.0)))
 }
 
 /// Totals over stations that ran concurrently.
@@ -112,6 +100,7 @@ struct RunStats {
 }
 
 /// Calls `work` `transactions_per_station` times on each station, with one thread per station.
+/// `work` receives the index of the station and of the call.
 fn run_concurrently(
     stations: &mut [Station],
     transactions_per_station: u64,
@@ -125,16 +114,8 @@ fn run_concurrently(
     };
     let before = count(stations);
     let started = Instant::now();
-    std::thread::scope(|scope| {
-        let work = &work;
-        let threads = stations.iter_mut().zip(0..).map(|(station, number)| {
-            scope.spawn(move || {
-                (0..transactions_per_station).try_for_each(|step| work(station, number, step))
-            })
-        });
-        let threads: Vec<_> = threads.collect();
-        let mut results = threads.into_iter().map(|thread| thread.join());
-        results.try_for_each(|results| results.expect("station thread panicked"))
+    on_each_station(stations, |station, number| {
+        (0..transactions_per_station).try_for_each(|step| work(station, number, step))
     })?;
     let after = count(stations);
     Ok(RunStats {
@@ -194,12 +175,8 @@ fn conflicts(plan: &Plan, count: u64, size: u64) -> Result<Measurement> {
         "restarts per 100 commits of {KEYS_PER_TX} inserts and {KEYS_PER_TX} updates, \
          disjoint keys, {size} entries, {count} stations"
     );
-    Ok(Measurement::new(
-        format!("map-conflicts-{count}"),
-        description,
-        "%",
-        restart_rates,
-    )
-    .target(Target::ValueAtMost(2.0))
-    .note(format!("{} commits/s", format_median(rates))))
+    let name = format!("map-conflicts-{count}");
+    let note = format!("{} commits/s", format_median(rates));
+    let result = Measurement::new(name, description, "%", restart_rates);
+    Ok(result.target(Target::ValueAtMost(2.0)).note(note))
 }

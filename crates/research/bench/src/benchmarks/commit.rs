@@ -1,6 +1,8 @@
 //! Latency of a transaction with one read and one write, with the leader in another process. The
 //! baseline is a raw round trip of the same size between the same two CPUs.
 
+use std::path::Path;
+
 use anyhow::Result;
 use plurix::Station;
 use plurix_apps::bank::SplitMix64;
@@ -27,12 +29,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         }
     }
     for transport in [Transport::Shared, Transport::Unix] {
-        measurements.push(measure(
-            plan,
-            transport,
-            WaitMode::Blocking,
-            Affinity::Cpu(0),
-        )?);
+        let same_cpu = Affinity::Cpu(0);
+        measurements.push(measure(plan, transport, WaitMode::Blocking, same_cpu)?);
     }
     Ok(measurements)
 }
@@ -45,6 +43,22 @@ pub(super) fn message_sizes() -> Result<MessageSizes> {
     )
 }
 
+/// Starts a page server, and a paused echo server with the same settings as its baseline.
+pub(super) fn start_servers(
+    directory: &Path,
+    transport: Transport,
+    wait_mode: WaitMode,
+    sizes: MessageSizes,
+    affinity: Affinity,
+) -> Result<(Server, EchoBaseline)> {
+    let mut config = ServerConfig::from(transport);
+    (config.spin, config.affinity) = (Some(wait_mode.spin_duration()), affinity);
+    let server = Server::start(directory, config)?;
+    let baseline = EchoBaseline::start(directory, transport, wait_mode, sizes, affinity)?;
+    baseline.process.pause()?;
+    Ok((server, baseline))
+}
+
 fn measure(
     plan: &Plan,
     transport: Transport,
@@ -53,17 +67,9 @@ fn measure(
 ) -> Result<Measurement> {
     let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
-    let config = ServerConfig {
-        transport,
-        spin: Some(wait_mode.spin_duration()),
-        affinity,
-        ..ServerConfig::default()
-    };
     let sizes = message_sizes()?;
-    let server = Server::start(directory.path(), config)?;
-    let mut baseline =
-        EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
-    baseline.process.pause()?;
+    let (server, mut baseline) =
+        start_servers(directory.path(), transport, wait_mode, sizes, affinity)?;
     let mut options = transport.station_options();
     options.spin = wait_mode.spin_duration();
     let mut station = Station::join(&server.address, options)?;
@@ -90,12 +96,9 @@ fn measure(
     let (transport_name, wait_name) = (transport.description(), wait_mode.name());
     let description =
         format!("1 read + 1 write, {transport_name}, both {wait_name}{cpu_note}, p50");
-    let (p99s, raw_p99s): (Vec<_>, Vec<_>) = p99s.into_iter().unzip();
-    let note = format!(
-        "p99 {} µs, baseline p99 {} µs",
-        format_median(p99s),
-        format_median(raw_p99s)
-    );
+    let p99 = format_median(p99s.iter().map(|(measured, _)| *measured));
+    let raw_p99 = format_median(p99s.iter().map(|(_, raw)| *raw));
+    let note = format!("p99 {p99} µs, baseline p99 {raw_p99} µs");
     let baseline = transport.describe_round_trip(sizes);
     let measurement = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
     Ok(measurement.target(target).note(note))

@@ -4,15 +4,16 @@
 
 use anyhow::Result;
 
-use crate::measurement::{Measurement, Target, format_number};
-use crate::process::{Affinity, Process, Server, Transport};
+use crate::measurement::{Measurement, Target, format_number, pair_rounds};
+use crate::process::{Process, Server, Transport};
 use crate::redis;
 use crate::roles::{CounterClient, Role};
 use crate::timing::Plan;
 
-const COUNTERS: u64 = 10_000;
-const CLIENTS: usize = 2;
+pub(super) const COUNTERS: u64 = 10_000;
+const CLIENTS: u64 = 2;
 const DESCRIPTION: &str = "increments of 10 000 random counters, 2 station processes";
+const ASYNC_DESCRIPTION: &str = "asynchronous counter increments, 2 station processes";
 /// Transport, whether transactions are submitted asynchronously, and the minimum throughput
 /// relative to Redis.
 const VARIANTS: [(Transport, bool, f64); 4] = [
@@ -37,7 +38,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             submit,
             ..CounterClient::default()
         };
-        groups.push(spawn_clients(Role::CounterStation, &client_config)?);
+        groups.push(spawn_clients(Role::CounterStation, CLIENTS, client_config)?);
         servers.push(server);
     }
     let redis = redis::Server::start(directory.path())?;
@@ -48,7 +49,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
                 pipelined,
                 ..CounterClient::default()
             };
-            groups.push(spawn_clients(Role::RedisClient, &client_config)?);
+            groups.push(spawn_clients(Role::RedisClient, CLIENTS, client_config)?);
         }
     }
     let rates = measure_groups(&mut groups, plan)?;
@@ -60,26 +61,16 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 /// increment, and is empty if Redis is not installed.
 fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Measurement> {
     let compare = |name, description, plurix_rates: &[f64], redis_rates: &[f64], baseline: &str| {
-        let rounds: Vec<_> = plurix_rates
-            .iter()
-            .copied()
-            .zip(redis_rates.iter().copied())
-            .collect();
+        let rounds = pair_rounds(plurix_rates, redis_rates);
         let measurement =
             Measurement::with_baseline(name, description, "commits/s", baseline, &rounds);
-        let latency_us = CLIENTS as f64 * 1e6 / measurement.value.median;
-        measurement.note(format!(
-            "{} µs per increment on each station",
-            format_number(latency_us)
-        ))
+        let latency_us = format_number(CLIENTS as f64 * 1e6 / measurement.value.median);
+        measurement.note(format!("{latency_us} µs per increment on each station"))
     };
     let mut measurements = Vec::new();
     for ((transport, submit, min_ratio), plurix_rates) in VARIANTS.into_iter().zip(plurix_rates) {
         let (suffix, workload) = match submit {
-            true => (
-                "-async",
-                "asynchronous counter increments, 2 station processes",
-            ),
+            true => ("-async", ASYNC_DESCRIPTION),
             false => ("", DESCRIPTION),
         };
         let name = format!("counters{suffix}-{}", transport.name());
@@ -95,19 +86,14 @@ fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Meas
         let name = "counters-pipelined".to_owned();
         let description = format!("{DESCRIPTION}, {}", Transport::Shared.description());
         let baseline = "Redis: WATCH+GET, then MULTI+SET+EXEC, 2 processes";
-        measurements.push(compare(
-            name,
-            description,
-            &plurix_rates[0],
-            redis_rates,
-            baseline,
-        ));
+        let result = compare(name, description, &plurix_rates[0], redis_rates, baseline);
+        measurements.push(result);
     }
     measurements
 }
 
 /// Returns the increments per second of each client group in each round, after one warm-up round.
-fn measure_groups(groups: &mut [Vec<Process>], plan: &Plan) -> Result<Vec<Vec<f64>>> {
+pub(super) fn measure_groups(groups: &mut [Vec<Process>], plan: &Plan) -> Result<Vec<Vec<f64>>> {
     let mut rates = vec![Vec::new(); groups.len()];
     for round in 0..=plan.throughput_rounds {
         for (rates, group) in rates.iter_mut().zip(&mut *groups) {
@@ -120,26 +106,21 @@ fn measure_groups(groups: &mut [Vec<Process>], plan: &Plan) -> Result<Vec<Vec<f6
     Ok(rates)
 }
 
-fn spawn_clients(
+/// Spawns `count` clients that differ only in their random seed.
+pub(super) fn spawn_clients(
     role: fn(CounterClient) -> Role,
-    client_config: &CounterClient,
+    count: u64,
+    mut config: CounterClient,
 ) -> Result<Vec<Process>> {
-    (1..=CLIENTS as u64)
-        .map(|seed| {
-            let client_config = CounterClient {
-                seed,
-                counters: COUNTERS,
-                ..client_config.clone()
-            };
-            let mut process = Process::spawn_role(&role(client_config), Affinity::Any)?;
-            process.read_line()?;
-            Ok(process)
-        })
-        .collect()
+    let spawn = |seed| {
+        (config.seed, config.counters) = (seed, COUNTERS);
+        Process::spawn_ready(&role(config.clone()))
+    };
+    (1..=count).map(spawn).collect()
 }
 
 /// Runs one round on all clients concurrently and returns their total increments per second.
-pub(super) fn measure_rate(clients: &mut [Process], plan: &Plan) -> Result<f64> {
+fn measure_rate(clients: &mut [Process], plan: &Plan) -> Result<f64> {
     let round = plan.throughput_round;
     for client in &mut *clients {
         client.send_line(&round.as_millis().to_string())?;

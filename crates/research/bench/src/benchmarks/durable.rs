@@ -16,15 +16,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use plurix::{Options, Station};
+use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 
 use super::postgres::Postgres;
 use super::{commit, heap_layout};
 use crate::echo::EchoBaseline;
 use crate::machine::PinGuard;
-use crate::measurement::{Measurement, Target, format_median};
+use crate::measurement::{Measurement, Target, format_median, pair_rounds};
 use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
+use crate::threads::on_each_station;
 use crate::timing::{Latencies, Plan};
 
 const STATIONS: u64 = 16;
@@ -51,7 +52,7 @@ fn single_station_latency(plan: &Plan) -> Result<Measurement> {
     let wait_mode = WaitMode::Spinning;
     let mut echo = EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
     echo.process.pause()?;
-    let mut station = Station::join(&server.address, Options::default())?;
+    let mut station = server.join()?;
     heap_layout::read_all(&mut station, 0, COUNTERS)?;
     let mut random = SplitMix64::new(1);
     let (mut rounds, mut breakdown) = (Vec::new(), (Vec::new(), Vec::new()));
@@ -84,7 +85,7 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
     let server = Server::start(directory.path(), config)?;
     let mut stations = Vec::new();
     for _ in 0..STATIONS {
-        let mut station = Station::join(&server.address, Options::default())?;
+        let mut station = server.join()?;
         heap_layout::read_all(&mut station, 0, COUNTERS)?;
         stations.push(station);
     }
@@ -107,7 +108,7 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
     let measurement = if postgres.is_none() {
         Measurement::new(name, description, "commits/s", measured)
     } else {
-        let rounds: Vec<(f64, f64)> = measured.into_iter().zip(baseline_rates).collect();
+        let rounds = pair_rounds(&measured, &baseline_rates);
         let baseline = "PostgreSQL, serializable, synchronous_commit, pgbench prepared, 16 clients";
         Measurement::with_baseline(name, description, "commits/s", baseline, &rounds)
     };
@@ -118,52 +119,26 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
 fn measure_rate(stations: &mut [Station], round: Duration) -> Result<f64> {
     let stop = AtomicBool::new(false);
     let started = Instant::now();
-    let counted: Vec<Result<u64>> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..)
-            .zip(stations)
-            .map(|(seed, station)| {
-                let stop = &stop;
-                scope.spawn(move || increment_until_stopped(station, SplitMix64::new(seed), stop))
-            })
-            .collect();
-        thread::sleep(round);
-        stop.store(true, Ordering::Relaxed);
-        workers
-            .into_iter()
-            .map(|worker| {
-                worker
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            })
-            .collect()
-    });
-    let elapsed = started.elapsed();
-    let mut commits = 0;
-    for count in counted {
-        commits += count?;
-    }
-    Ok(commits as f64 / elapsed.as_secs_f64())
-}
-
-fn increment_until_stopped(
-    station: &mut Station,
-    mut random: SplitMix64,
-    stop: &AtomicBool,
-) -> Result<u64> {
-    let mut done = 0;
-    while !stop.load(Ordering::Relaxed) {
-        increment(station, &mut random)?;
-        done += 1;
-    }
-    Ok(done)
+    let commits = thread::scope(|scope| {
+        scope.spawn(|| {
+            thread::sleep(round);
+            stop.store(true, Ordering::Relaxed);
+        });
+        on_each_station(stations, |station, seed| {
+            let (mut random, mut commits) = (SplitMix64::new(seed), 0);
+            while !stop.load(Ordering::Relaxed) {
+                increment(station, &mut random)?;
+                commits += 1;
+            }
+            Ok(commits)
+        })
+    })?;
+    Ok(commits.iter().sum::<u64>() as f64 / started.elapsed().as_secs_f64())
 }
 
 fn increment(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<()> {
     let counter = heap_layout::dense_word(random.next_below(COUNTERS));
-    station.transaction(|tx| {
-        *tx.get_mut(counter)? += 1;
-        Ok(())
-    })
+    heap_layout::increment(station, counter)
 }
 
 /// Returns the median latency of a 4 KiB overwrite plus `fdatasync`, in microseconds.

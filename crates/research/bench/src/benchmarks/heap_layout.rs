@@ -29,6 +29,11 @@ pub(crate) fn page_slice(first: u64, pages: u64) -> Ptr<[u64]> {
     Ptr::slice_at(word_at(first, 0).offset(), pages * PAGE_BYTES as u64 / 8)
 }
 
+/// Commits a transaction that increments `word`.
+pub(crate) fn increment(station: &mut Station, word: Ptr<u64>) -> plurix::Result<()> {
+    station.transaction(|tx| tx.get_mut(word).map(|word| *word += 1))
+}
+
 /// Fills the first `pages` pages with words from `next_word`.
 pub(crate) fn fill(
     station: &mut Station,

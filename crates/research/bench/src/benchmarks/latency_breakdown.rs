@@ -56,25 +56,14 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     for _ in 0..plan.round_trips * 10 {
         harness.commit(&mut random)?;
     }
-    let commit = measure_stages(
-        "commit-breakdown",
-        "1 read + 1 write, station and server time excluding sockets",
-        COMMIT_STAGES,
-        plan,
-        || harness.commit(&mut random),
-    )?;
+    let commit = || harness.commit(&mut random);
+    let commit = measure_stages("commit", "1 read + 1 write", COMMIT_STAGES, plan, commit)?;
     harness.write_uncached_pages((plan.rounds * plan.round_trips) as u64)?;
-    let mut page = 0;
-    let miss = measure_stages(
-        "miss-breakdown",
-        "page miss, station and server time excluding sockets",
-        MISS_STAGES,
-        plan,
-        || {
-            page += 1;
-            harness.miss(page_of(word_at(FIRST_MISS_PAGE + page - 1, 0)))
-        },
-    )?;
+    let mut page = FIRST_MISS_PAGE;
+    let miss = measure_stages("miss", "page miss", MISS_STAGES, plan, || {
+        page += 1;
+        harness.miss(page_of(word_at(page - 1, 0)))
+    })?;
     Ok(vec![commit, miss])
 }
 
@@ -102,6 +91,8 @@ fn measure_stages(
             stage.push(median);
         }
     }
+    let name = format!("{name}-breakdown");
+    let description = format!("{description}, station and server time excluding sockets");
     let mut measurement = Measurement::new(name, description, "ns", sums);
     for (name, stage) in names.iter().zip(stages) {
         measurement = measurement.note(format!("{:>6} ns  {name}", format_median(stage)));
@@ -235,20 +226,20 @@ impl Harness {
         self.now.0 += 10_000;
         let mut times = [monotonic_ns(); 8];
         self.station.begin(&mut self.pages).context("not joined")?;
-        let first_result = self.station.miss(page, &self.pages);
+        let result = self.station.miss(page, &self.pages);
         ensure!(
-            first_result == Miss::Pending,
-            "expected a miss on page {page}, got {first_result:?}"
+            result == Miss::Pending,
+            "expected a miss on page {page}, got {result:?}"
         );
         self.send_request(&mut times)?;
         self.encode_replies()?;
         times[5] = monotonic_ns();
         self.receive_replies()?;
         times[6] = monotonic_ns();
-        let second_result = self.station.miss(page, &self.pages);
+        let result = self.station.miss(page, &self.pages);
         ensure!(
-            second_result == Miss::Installed,
-            "expected page {page} to be installed, got {second_result:?}"
+            result == Miss::Installed,
+            "expected page {page} to be installed, got {result:?}"
         );
         black_box(self.pages.read::<u64>(page.offset())?);
         self.station.abort(&mut self.pages);

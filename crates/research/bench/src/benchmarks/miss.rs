@@ -3,16 +3,16 @@
 
 use std::hint::black_box;
 
-use anyhow::Result;
-use plurix::{Options, Station};
+use anyhow::{Result, ensure};
+use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 
+use super::commit::start_servers;
 use super::heap_layout::{fill, page_of, word_at};
-use crate::echo::EchoBaseline;
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target, format_median};
 use crate::message_sizes::{self, MessageSizes};
-use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
+use crate::process::{Affinity, Transport, WaitMode};
 use crate::timing::Plan;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -33,24 +33,13 @@ pub(super) fn message_sizes() -> Result<MessageSizes> {
 fn measure(plan: &Plan, transport: Transport, wait_mode: WaitMode) -> Result<Measurement> {
     let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
-    let affinity = Affinity::Cpu(1);
-    let config = ServerConfig {
-        transport,
-        spin: Some(wait_mode.spin_duration()),
-        affinity,
-        ..ServerConfig::default()
-    };
-    let sizes = message_sizes()?;
-    let server = Server::start(directory.path(), config)?;
-    let mut baseline =
-        EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
-    baseline.process.pause()?;
+    let (sizes, affinity) = (message_sizes()?, Affinity::Cpu(1));
+    let (server, mut baseline) =
+        start_servers(directory.path(), transport, wait_mode, sizes, affinity)?;
     let pages_per_round = (plan.warm_up() + plan.round_trips) as u64;
-    let mut writer = Station::join(&server.address, Options::default())?;
     let mut random = SplitMix64::new(7);
     let pages = plan.rounds as u64 * pages_per_round;
-    fill(&mut writer, pages, || random.next_u64())?;
-    drop(writer);
+    fill(&mut server.join()?, pages, || random.next_u64())?;
 
     let mut options = transport.station_options();
     options.spin = wait_mode.spin_duration();
@@ -62,13 +51,13 @@ fn measure(plan: &Plan, transport: Transport, wait_mode: WaitMode) -> Result<Mea
         let (measured, raw) = baseline.measure_round(&server.process, plan, || {
             page += 1;
             black_box(station.transaction(|tx| Ok(*tx.get(word_at(page - 1, 0))?))?);
-            Ok::<_, plurix::Error>(())
+            Ok(())
         })?;
         rounds.push((measured.p50(), raw.p50()));
         p99s.push(measured.p99());
     }
     let misses = station.statistics().misses;
-    anyhow::ensure!(
+    ensure!(
         misses >= page,
         "only {misses} misses in {page} transactions"
     );
@@ -76,13 +65,8 @@ fn measure(plan: &Plan, transport: Transport, wait_mode: WaitMode) -> Result<Mea
     let (transport_name, wait_name) = (transport.description(), wait_mode.name());
     let description =
         format!("transaction with one page miss, {transport_name}, both {wait_name}, p50");
-    let measurement = Measurement::with_baseline(
-        name,
-        description,
-        "µs",
-        transport.describe_round_trip(sizes),
-        &rounds,
-    );
+    let baseline = transport.describe_round_trip(sizes);
+    let measurement = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
     let measurement = measurement.target(transport.filter_target(Target::RatioAtMost(1.3)));
     Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
 }

@@ -11,16 +11,13 @@ use plurix::{Cluster, Station, Transaction};
 use plurix_apps::bank::SplitMix64;
 
 use crate::measurement::Measurement;
-use crate::timing::{Plan, Scale, cpu_ns_per_op, try_cpu_ns_per_op};
+use crate::timing::{Plan, cpu_ns_per_op, try_cpu_ns_per_op};
 
 pub(super) const READS_PER_TX: u64 = 1000;
 pub(super) const WRITES_PER_TX: u64 = 100;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let size = match plan.scale {
-        Scale::Quick => 100_000,
-        Scale::Short | Scale::Full => 1_000_000,
-    };
+    let size = plan.scale.choose(100_000, 1_000_000, 1_000_000);
     let mut cluster = Cluster::local(1)?;
     let station = &mut cluster.stations()[0];
     Ok(vec![
@@ -31,6 +28,28 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         tree_inserts(plan, station)?,
         queue(plan, station)?,
     ])
+}
+
+/// Builds the result for the rounds of [`measure_reads`].
+fn read_result(
+    name: &str,
+    description: &str,
+    baseline: &str,
+    rounds: &[(f64, f64)],
+) -> Measurement {
+    let description = format!("{description}, {READS_PER_TX} per transaction");
+    Measurement::with_baseline(name, description, "ns", baseline, rounds)
+}
+
+/// Builds the result for the rounds of [`measure_writes`].
+fn write_result(
+    name: &str,
+    description: &str,
+    baseline: &str,
+    rounds: &[(f64, f64)],
+) -> Measurement {
+    let description = format!("{description}, {WRITES_PER_TX} per transaction");
+    Measurement::with_baseline(name, description, "1000/s", baseline, rounds)
 }
 
 /// Returns a deterministic pseudo-random key for `index`.
@@ -107,21 +126,11 @@ fn vector_gets(plan: &Plan, station: &mut Station, size: u64) -> Result<Measurem
     let rounds = measure_reads(
         plan,
         station,
-        |tx, number| {
-            Ok(*vector
-                .get(tx, random_index(number))?
-                .expect("index is in bounds"))
-        },
+        |tx, number| Ok(*vector.get(tx, random_index(number))?.expect("in bounds")),
         |number| model[random_index(number) as usize],
     )?;
-    let description = format!("HeapVec::get, {size} cached words, {READS_PER_TX} per transaction");
-    Ok(Measurement::with_baseline(
-        "vector-get",
-        description,
-        "ns",
-        "Vec",
-        &rounds,
-    ))
+    let description = format!("HeapVec::get, {size} cached words");
+    Ok(read_result("vector-get", &description, "Vec", &rounds))
 }
 
 fn vector_pushes(plan: &Plan, station: &mut Station) -> Result<Measurement> {
@@ -133,14 +142,8 @@ fn vector_pushes(plan: &Plan, station: &mut Station) -> Result<Measurement> {
         |tx, step| vector.push(tx, step).map(drop),
         |step| model.push(step),
     )?;
-    let description = format!("HeapVec::push, {WRITES_PER_TX} per transaction");
-    Ok(Measurement::with_baseline(
-        "vector-push",
-        description,
-        "1000/s",
-        "Vec::push",
-        &rounds,
-    ))
+    let (description, baseline) = ("HeapVec::push", "Vec::push");
+    Ok(write_result("vector-push", description, baseline, &rounds))
 }
 
 type Tree = HeapBTreeMap<u64, u64>;
@@ -166,17 +169,9 @@ fn tree_gets(plan: &Plan, station: &mut Station, size: u64) -> Result<Measuremen
         |tx, number| Ok(*tree.get(tx, random_key(number))?.expect("key was inserted")),
         |number| model[&random_key(number)],
     )?;
-    let description = format!(
-        "HeapBTreeMap::get, {size} cached two-word entries, \
-         {READS_PER_TX} per transaction"
-    );
-    Ok(Measurement::with_baseline(
-        "tree-get",
-        description,
-        "ns",
-        "BTreeMap::get",
-        &rounds,
-    ))
+    let description = format!("HeapBTreeMap::get, {size} cached two-word entries");
+    let baseline = "BTreeMap::get";
+    Ok(read_result("tree-get", &description, baseline, &rounds))
 }
 
 fn tree_iteration(plan: &Plan, station: &mut Station, size: u64) -> Result<Measurement> {
@@ -184,11 +179,7 @@ fn tree_iteration(plan: &Plan, station: &mut Station, size: u64) -> Result<Measu
     let mut rounds = Vec::new();
     for _ in 0..plan.rounds {
         let baseline = cpu_ns_per_op(size, || {
-            black_box(
-                model
-                    .values()
-                    .fold(0u64, |sum, value| sum.wrapping_add(*value)),
-            );
+            black_box(model.values().copied().fold(0, u64::wrapping_add));
         });
         let value = try_cpu_ns_per_op(size, || {
             let sum = station.transaction(|tx| {
@@ -200,13 +191,8 @@ fn tree_iteration(plan: &Plan, station: &mut Station, size: u64) -> Result<Measu
         rounds.push((value, baseline));
     }
     let description = format!("HeapBTreeMap iteration over {size} entries, per entry");
-    Ok(Measurement::with_baseline(
-        "tree-iterate",
-        description,
-        "ns",
-        "BTreeMap",
-        &rounds,
-    ))
+    let result = Measurement::with_baseline("tree-iterate", description, "ns", "BTreeMap", &rounds);
+    Ok(result)
 }
 
 fn tree_inserts(plan: &Plan, station: &mut Station) -> Result<Measurement> {
@@ -218,16 +204,8 @@ fn tree_inserts(plan: &Plan, station: &mut Station) -> Result<Measurement> {
         |tx, step| tree.insert(tx, key(step), step).map(drop),
         |step| model.extend([(key(step), step)]),
     )?;
-    let description =
-        format!("HeapBTreeMap::insert of random keys, {WRITES_PER_TX} per transaction");
-    let baseline = "BTreeMap::insert";
-    Ok(Measurement::with_baseline(
-        "tree-insert",
-        description,
-        "1000/s",
-        baseline,
-        &rounds,
-    ))
+    let (description, baseline) = ("HeapBTreeMap::insert of random keys", "BTreeMap::insert");
+    Ok(write_result("tree-insert", description, baseline, &rounds))
 }
 
 fn queue(plan: &Plan, station: &mut Station) -> Result<Measurement> {
@@ -254,11 +232,6 @@ fn queue(plan: &Plan, station: &mut Station) -> Result<Measurement> {
         },
     )?;
     let description = format!("HeapQueue push and pop, {WRITES_PER_TX} entries per transaction");
-    Ok(Measurement::with_baseline(
-        "queue",
-        description,
-        "1000/s",
-        "VecDeque",
-        &rounds,
-    ))
+    let result = Measurement::with_baseline("queue", description, "1000/s", "VecDeque", &rounds);
+    Ok(result)
 }

@@ -46,39 +46,43 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 struct FaultKind {
     name: &'static str,
     description: &'static str,
-    /// Page protection before the fault.
-    initial_access: Access,
-    /// Whether a store causes the fault, rather than a load.
+    /// Whether a store to a read-only page causes the fault, rather than a load from an absent one.
     is_store: bool,
     block_pages: u32,
+}
+
+impl FaultKind {
+    /// Returns the page protection before and after the fault.
+    fn transition(&self) -> (Access, Access) {
+        match self.is_store {
+            true => (Access::Read, Access::Write),
+            false => (Access::None, Access::Read),
+        }
+    }
 }
 
 const FAULT_KINDS: [FaultKind; 4] = [
     FaultKind {
         name: "read",
         description: "read fault that fills and maps an absent page",
-        initial_access: Access::None,
         is_store: false,
         block_pages: 1,
     },
     FaultKind {
         name: "write",
         description: "write fault on a read-only page",
-        initial_access: Access::Read,
         is_store: true,
         block_pages: 1,
     },
     FaultKind {
         name: "read-block",
         description: "read fault on a block of 16 pages, per page",
-        initial_access: Access::None,
         is_store: false,
         block_pages: BLOCK_PAGES,
     },
     FaultKind {
         name: "write-block",
         description: "write fault on a block of 16 pages, per page",
-        initial_access: Access::Read,
         is_store: true,
         block_pages: BLOCK_PAGES,
     },
@@ -104,15 +108,10 @@ fn measure(plan: &Plan, view: View) -> Result<Vec<Measurement>> {
             let baseline = "trap on a protected page with an empty handler";
             Measurement::with_baseline(name, description, "µs", baseline, rounds)
         };
-        measurements.push(measurement(
-            "",
-            format!("{}, {name}", kind.description),
-            &faults,
-        ));
-        let description = format!(
-            "protection change only, {} pages per call, per page",
-            kind.block_pages
-        );
+        let description = format!("{}, {name}", kind.description);
+        measurements.push(measurement("", description, &faults));
+        let pages = kind.block_pages;
+        let description = format!("protection change only, {pages} pages per call, per page");
         measurements.push(measurement("-protect", description, &changes));
     }
     Ok(measurements)
@@ -129,9 +128,7 @@ fn trap_us(plan: &Plan) -> Result<f64> {
 }
 
 /// A view with a minimal fault handler.
-struct Bench {
-    state: Mutex<State>,
-}
+struct Bench(Mutex<State>);
 
 struct State {
     view: View,
@@ -145,20 +142,16 @@ impl FaultHandler for Handler {
     fn fault(&self, page: PageNumber, access: Access) {
         let bench = self.0.upgrade().expect("bench outlives its faults");
         bench.with(|state| {
-            let block = PageRange::new(
-                PageNumber(page.0 / state.block_pages * state.block_pages),
-                state.block_pages,
-            );
+            let first = PageNumber(page.0 / state.block_pages * state.block_pages);
+            let block = PageRange::new(first, state.block_pages);
             state.faults += 1;
             if state.view.access(page) == Access::None {
-                block
-                    .pages()
-                    .for_each(|page| state.view.fill(page, Some(&PAGE_CONTENT)));
+                for page in block.pages() {
+                    state.view.fill(page, Some(&PAGE_CONTENT));
+                }
             }
-            state
-                .view
-                .set_access(block, access)
-                .expect("cannot change access");
+            let changed = state.view.set_access(block, access);
+            changed.expect("cannot change access");
         });
     }
 }
@@ -170,16 +163,14 @@ impl Bench {
             block_pages: 1,
             faults: 0,
         };
-        let bench = Arc::new(Self {
-            state: Mutex::new(state),
-        });
+        let bench = Arc::new(Self(Mutex::new(state)));
         let handler = Arc::new(Handler(Arc::downgrade(&bench)));
         bench.with(|state| state.view.set_fault_handler(handler))?;
         Ok(bench)
     }
 
     fn with<R>(&self, f: impl FnOnce(&mut State) -> R) -> R {
-        f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the cost of faults of this kind, in microseconds per page.
@@ -192,7 +183,7 @@ impl Bench {
         let mut pages = handle.slice_mut::<u64>(0, page_slice(0, PAGES.into()).len())?;
         let mut nanoseconds = 0.0;
         for _ in 0..passes {
-            self.with(|state| state.view.set_access(ALL_PAGES, kind.initial_access))?;
+            self.with(|state| state.view.set_access(ALL_PAGES, kind.transition().0))?;
             nanoseconds += cpu_ns_per_op(u64::from(PAGES), || {
                 for word in pages.iter_mut().step_by(PAGE_BYTES / 8) {
                     if kind.is_store {
@@ -200,19 +191,16 @@ impl Bench {
                     } else {
                         black_box(*word);
                     }
-                    // Without a pause, the CPU speculatively caches the protection of later pages,
-                    // and each of them then traps an extra time. A program that does real work on
-                    // each page does not run that far ahead.
+                    // Without a pause instruction, the CPU speculatively caches the protection of
+                    // later pages, and each of them then traps an extra time. In a program that
+                    // does real work on each page, speculation does not reach that far ahead.
                     spin_loop();
                 }
             });
         }
         let faults = self.with(|state| state.faults);
         let expected = passes * u64::from(PAGES / kind.block_pages);
-        ensure!(
-            faults == expected,
-            "expected {expected} faults, got {faults}"
-        );
+        ensure!(faults == expected, "{faults} faults, expected {expected}");
         Ok(nanoseconds / passes as f64 / 1e3)
     }
 
@@ -220,15 +208,11 @@ impl Bench {
     /// page.
     fn time_protection_changes(&self, plan: &Plan, kind: &FaultKind) -> Result<f64> {
         let passes = (plan.round_trips as u64).div_ceil(u64::from(PAGES));
-        let to = if kind.is_store {
-            Access::Write
-        } else {
-            Access::Read
-        };
+        let (from, to) = kind.transition();
         self.with(|state| {
             let mut nanoseconds = 0.0;
             for _ in 0..passes {
-                state.view.set_access(ALL_PAGES, kind.initial_access)?;
+                state.view.set_access(ALL_PAGES, from)?;
                 nanoseconds += try_cpu_ns_per_op(u64::from(PAGES), || {
                     let mut firsts = (0..PAGES).step_by(kind.block_pages as usize);
                     firsts.try_for_each(|first| {
@@ -267,8 +251,6 @@ fn borrow_slice(plan: &Plan) -> Result<Measurement> {
     let description =
         format!("borrow and release a slice, with {OTHER_BORROWS} other borrows active");
     let baseline = "lock and unlock a mutex";
-    Ok(
-        Measurement::with_baseline("borrow-slice", description, "ns", baseline, &rounds)
-            .target(Target::ValueAtMost(1_000.0)),
-    )
+    let result = Measurement::with_baseline("borrow-slice", description, "ns", baseline, &rounds);
+    Ok(result.target(Target::ValueAtMost(1_000.0)))
 }

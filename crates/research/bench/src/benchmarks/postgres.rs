@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
 use crate::page::SKIPPED;
@@ -131,12 +131,8 @@ impl Postgres {
             .current_dir(self.directory.path())
             .output()
             .with_context(|| format!("cannot run {program}"))?;
-        if !output.status.success() {
-            bail!(
-                "{program} failed: {}",
-                String::from_utf8_lossy(&output.stderr)
-            );
-        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{program} failed: {errors}");
         Ok(output)
     }
 }
@@ -144,41 +140,33 @@ impl Postgres {
 impl Drop for Postgres {
     fn drop(&mut self) {
         // Ignore errors: the server may not be running, and the directory is deleted in any case.
-        let _ = self.run_tool(
-            "pg_ctl",
-            &format!("-D {} -m immediate stop", self.data_dir()),
-            &[],
-        );
+        let stop = format!("-D {} -m immediate stop", self.data_dir());
+        let _ = self.run_tool("pg_ctl", &stop, &[]);
     }
 }
 
-/// Returns the `bin` directory of the newest installed version that has the server and pgbench.
+/// Returns the `bin` directory of the latest installed version that has the server and pgbench.
 fn find_bin_dir() -> Option<PathBuf> {
-    let versions = fs::read_dir(DEBIAN_INSTALL_DIR)
-        .ok()?
-        .filter_map(Result::ok);
-    let installed = versions
-        .map(|version| version.path().join("bin"))
-        .filter(|bin| {
-            ["initdb", "pg_ctl", "pgbench"]
-                .iter()
-                .all(|name| bin.join(name).exists())
-        });
-    installed.max_by_key(|bin| version_of(bin))
+    let versions = fs::read_dir(DEBIAN_INSTALL_DIR).ok()?.flatten();
+    let has_tools = |bin: &PathBuf| {
+        let tools = ["initdb", "pg_ctl", "pgbench"];
+        tools.iter().all(|name| bin.join(name).exists())
+    };
+    let installed = versions.map(|version| version.path().join("bin"));
+    installed
+        .filter(has_tools)
+        .max_by_key(|bin| version_of(bin).unwrap_or(0))
 }
 
-fn version_of(bin: &Path) -> u32 {
-    let version = bin.parent().and_then(Path::file_name);
-    let text = version.map(|name| name.to_string_lossy().into_owned());
-    text.and_then(|text| text.parse().ok()).unwrap_or(0)
+fn version_of(bin: &Path) -> Option<u32> {
+    bin.parent()?.file_name()?.to_str()?.parse().ok()
 }
 
 /// Returns the user and group id of [`ACCOUNT`], taken from the owner of its home directory.
 fn account_ids() -> Result<(u32, u32)> {
     let passwords = fs::read_to_string("/etc/passwd")?;
-    let line = passwords
-        .lines()
-        .find(|line| line.split(':').next() == Some(ACCOUNT));
+    let prefix = format!("{ACCOUNT}:");
+    let line = passwords.lines().find(|line| line.starts_with(&prefix));
     let home = line
         .and_then(|line| line.split(':').nth(5))
         .with_context(|| format!("account '{ACCOUNT}' not found in /etc/passwd"))?;

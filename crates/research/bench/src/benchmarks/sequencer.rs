@@ -25,8 +25,8 @@ use crate::timing::{CpuTimer, Plan};
 const STATIONS: u64 = 16;
 const PAGES_PER_STATION: u64 = 16;
 const CACHE_LINES: u64 = 64;
-/// Number of commits per station whose messages are built in advance. It is small enough that they
-/// are still in the CPU cache when handled, like messages that a server has just decoded.
+/// Number of commits per station whose messages are built in advance. The number is small, so that
+/// the messages are still in the CPU cache when handled, as if a server had just decoded them.
 const COMMITS_PER_CHUNK: u64 = 32;
 /// Each round handles [`Plan::operations`] divided by this many commits.
 const OPERATIONS_PER_COMMIT: u64 = 4;
@@ -59,20 +59,13 @@ fn measure(plan: &Plan, holders: u64, name: &str, sharing: &str) -> Result<Measu
             baseline_time += baseline.run(STATIONS * COMMITS_PER_CHUNK);
         }
         let commits = (chunks * STATIONS * COMMITS_PER_CHUNK) as f64;
-        rounds.push((
-            commits / measured.as_secs_f64(),
-            commits / baseline_time.as_secs_f64(),
-        ));
+        let rate = |time: Duration| commits / time.as_secs_f64();
+        rounds.push((rate(measured), rate(baseline_time)));
     }
     let description = format!("2 cache lines read + 2 written, {sharing}, {STATIONS} stations");
     let baseline = "compare 4 versions, copy the data, store 2 versions";
-    Ok(Measurement::with_baseline(
-        name,
-        description,
-        "commits/s",
-        baseline,
-        &rounds,
-    ))
+    let result = Measurement::with_baseline(name, description, "commits/s", baseline, &rounds);
+    Ok(result)
 }
 
 /// A leader and the session state of its simulated stations.
@@ -104,19 +97,12 @@ impl Sequencer {
         for station in 0..STATIONS {
             for other in 0..holders {
                 let first = (station + other) % STATIONS * PAGES_PER_STATION;
-                let range = PageRange {
-                    first: PageNumber(first as u32),
-                    count: PAGES_PER_STATION as u32,
+                let fetch = Request::Fetch {
+                    range: PageRange::new(PageNumber(first as u32), PAGES_PER_STATION as u32),
+                    snapshot: sequencer.leader.last_commit(),
+                    allow_follower_read: false,
                 };
-                let snapshot = sequencer.leader.last_commit();
-                sequencer.send_request(
-                    station,
-                    Request::Fetch {
-                        range,
-                        snapshot,
-                        allow_follower_read: false,
-                    },
-                );
+                sequencer.handle(station, sequencer.message(station, fetch));
             }
         }
         sequencer.take_batches();
@@ -124,9 +110,7 @@ impl Sequencer {
     }
 
     fn join(&mut self, station: u64) -> Result<()> {
-        let connection = ConnectionId(station);
-        let message = ToLeader::Join(Join::default());
-        self.handle(connection, message);
+        self.handle(station, ToLeader::Join(Join::default()));
         let mut welcome = None;
         while let Some(command) = self.leader.poll() {
             if let Command::Send(_, ToStation::Welcome(sent)) = command {
@@ -138,21 +122,14 @@ impl Sequencer {
         Ok(())
     }
 
-    fn send_request(&mut self, station: u64, request: Request) {
-        let message = self.message(station, request);
-        self.handle(ConnectionId(station), message);
-    }
-
     fn message(&self, station: u64, request: Request) -> ToLeader {
         let member = &self.members[station as usize];
-        ToLeader::Request(
-            IncarnationTag::new(member.incarnation, member.generation),
-            request,
-        )
+        let tag = IncarnationTag::new(member.incarnation, member.generation);
+        ToLeader::Request(tag, request)
     }
 
-    fn handle(&mut self, connection: ConnectionId, message: ToLeader) {
-        let event = Event::Message(connection, message);
+    fn handle(&mut self, station: u64, message: ToLeader) {
+        let event = Event::Message(ConnectionId(station), message);
         self.leader.handle(self.now, event);
     }
 
@@ -166,7 +143,7 @@ impl Sequencer {
         let started = CpuTimer::start();
         for batch in batches.drain(..) {
             for (station, message) in (0..).zip(batch) {
-                self.handle(ConnectionId(station), message);
+                self.handle(station, message);
                 self.drain();
             }
             self.take_batches();
@@ -220,12 +197,8 @@ impl Sequencer {
             let Some(ToStation::Batch(batch)) = self.leader.batch(self.now, connection) else {
                 continue;
             };
-            debug_assert!(
-                batch
-                    .items
-                    .iter()
-                    .all(|item| !matches!(item, StreamItem::Rejected { .. }))
-            );
+            let is_rejection = |item: &StreamItem| matches!(item, StreamItem::Rejected { .. });
+            debug_assert!(!batch.items.iter().any(is_rejection));
             black_box(batch);
         }
     }
@@ -238,9 +211,8 @@ fn transaction(random: &mut SplitMix64, station: u64) -> (Vec<PageCacheLines>, W
     let mut builder = WriteSetBuilder::new();
     let reads = (0..4)
         .map(|index| {
-            let page = PageNumber(
-                (station * PAGES_PER_STATION + first + index * PAGES_PER_STATION / 4) as u32,
-            );
+            let page = station * PAGES_PER_STATION + first + index * PAGES_PER_STATION / 4;
+            let page = PageNumber(page as u32);
             let line = random.next_below(CACHE_LINES);
             if index % 2 == 1 {
                 builder.push(page, line as usize * 64, &random.next_u64().to_le_bytes());
@@ -286,8 +258,8 @@ impl MinimalSequencer {
         let started = CpuTimer::start();
         for lines in &chosen {
             self.number += 1;
-            let newest = lines.iter().map(|line| self.writers[line.0 as usize]).max();
-            assert!(newest < Some(self.number));
+            let latest = lines.iter().map(|line| self.writers[line.0 as usize]).max();
+            assert!(latest < Some(self.number));
             for line in &lines[..2] {
                 let word = line.0 as usize * 8;
                 self.undo.push(self.pages[word]);

@@ -50,10 +50,9 @@ fn measure(plan: &Plan, name: &str, sizes: MessageSizes) -> Result<Measurement> 
         done.store(true, Ordering::Release);
         server.join().expect("echo thread panicked")
     })?;
-    let description = format!(
-        "raw round trip, shared memory, {} + {} bytes, both spinning, p50",
-        sizes.request, sizes.reply
-    );
+    let MessageSizes { request, reply } = sizes;
+    let description =
+        format!("raw round trip, shared memory, {request} + {reply} bytes, both spinning, p50");
     let measurement = Measurement::new(name, description, "µs", rounds);
     Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
 }

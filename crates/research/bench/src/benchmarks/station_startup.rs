@@ -1,7 +1,7 @@
 //! Time from spawning a station process to its first commit, which is the cost of starting a
 //! replacement for a failed station.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use plurix_memory::HeapMemory;
 
 use crate::measurement::{Measurement, Target, format_median};
@@ -40,16 +40,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         format_median(commit),
         format_median(heap_reservation_ms(plan)?),
     );
-    let measurement = Measurement::with_baseline(
-        "station-startup",
-        description,
-        "ms",
-        PROCESS_START_BASELINE,
-        &rounds,
-    );
-    Ok(vec![
-        measurement.target(Target::ValueAtMost(5.0)).note(note),
-    ])
+    let (name, baseline) = ("station-startup", PROCESS_START_BASELINE);
+    let result = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
+    Ok(vec![result.target(Target::ValueAtMost(5.0)).note(note)])
 }
 
 /// Returns the time from spawning this executable until its `main` runs, in milliseconds.
@@ -66,9 +59,7 @@ fn run_for_timestamps(role: &Role) -> Result<(u64, Vec<u64>)> {
     let mut command = process::role_command(role, Affinity::Any)?;
     let spawned = monotonic_ns();
     let output = command.output().context("cannot start a process")?;
-    if !output.status.success() {
-        bail!("helper process failed: {role:?}");
-    }
+    ensure!(output.status.success(), "helper process failed: {role:?}");
     let text = String::from_utf8(output.stdout)?;
     let times: Result<Vec<u64>, _> = text.split_whitespace().map(str::parse).collect();
     Ok((spawned, times?))
@@ -76,13 +67,10 @@ fn run_for_timestamps(role: &Role) -> Result<(u64, Vec<u64>)> {
 
 /// Returns samples of the time to reserve address space for a 1 TiB heap, in milliseconds.
 fn heap_reservation_ms(plan: &Plan) -> Result<Vec<f64>> {
-    (0..plan.process_starts)
-        .map(|_| {
-            let before = monotonic_ns();
-            let heap = HeapMemory::reserve(1 << 40)?;
-            let after = monotonic_ns();
-            drop(heap);
-            Ok(ms_between(before, after))
-        })
-        .collect()
+    let reserve = |_| {
+        let before = monotonic_ns();
+        let _heap = HeapMemory::reserve(1 << 40)?;
+        Ok(ms_between(before, monotonic_ns()))
+    };
+    (0..plan.process_starts).map(reserve).collect()
 }

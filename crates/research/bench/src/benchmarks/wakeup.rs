@@ -59,17 +59,11 @@ fn measure(plan: &Plan, transport: Transport) -> Result<Measurement> {
         rounds.push((handoff, commit));
     }
     let name = format!("wakeup-{}", transport.name());
-    let description = format!(
-        "from a commit to the retry of a waiting transaction on another station, {}",
-        transport.description()
-    );
-    Ok(Measurement::with_baseline(
-        name,
-        description,
-        "µs",
-        "commit without a waiter",
-        &rounds,
-    ))
+    let event = "from a commit to the retry of a waiting transaction on another station";
+    let description = format!("{event}, {}", transport.description());
+    let baseline = "commit without a waiter";
+    let result = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
+    Ok(result)
 }
 
 fn put(station: &mut Station, word: Ptr<u64>, number: u64) -> plurix::Result<()> {

@@ -60,20 +60,15 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let description = format!("append a commit of {record_bytes} bytes with memory durability");
     let append = Measurement::new("wal-append", description, "ns", vec![append]);
     let description = "append and sync a commit, p50";
-    let (sync_description, syncs) = (
-        "one 4 KiB overwrite + fdatasync",
-        measure_syncs(directory.path(), plan)?,
-    );
-    let store_description = "replay by the store into a flat buffer";
+    let sync_description = "one 4 KiB overwrite + fdatasync";
+    let syncs = measure_syncs(directory.path(), plan)?;
+    let by_store = "replay by the store into a flat buffer";
+    let by_leader = "replay by the store and the leader";
     Ok(vec![
         append,
         Measurement::with_baseline("wal-sync", description, "µs", sync_description, &syncs),
-        measurement("wal-replay-store", store_description, &store_rounds),
-        measurement(
-            "wal-replay-leader",
-            "replay by the store and the leader",
-            &leader_rounds,
-        ),
+        measurement("wal-replay-store", by_store, &store_rounds),
+        measurement("wal-replay-leader", by_leader, &leader_rounds),
     ])
 }
 
@@ -197,9 +192,8 @@ fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
             for extent in section.extents() {
                 let at = page + usize::from(extent.offset);
                 let target = heap.get_mut(at..at + extent.bytes.len());
-                target
-                    .ok_or("write outside the heap")?
-                    .copy_from_slice(extent.bytes);
+                let target = target.ok_or("write outside the heap")?;
+                target.copy_from_slice(extent.bytes);
             }
         }
         Ok::<_, &str>(())
@@ -214,8 +208,7 @@ fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
 }
 
 fn replay_into_leader(path: &Path, count: u64) -> Result<Duration> {
-    let durability = Durability::Memory;
-    let mut leader = Leader::new(Settings::new(HEAP_BYTES, durability));
+    let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
     let mut store = open(path, Durability::Memory)?;
     let started = CpuTimer::start();
     store.replay(|record| leader.replay(record))?;

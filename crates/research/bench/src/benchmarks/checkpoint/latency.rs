@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use plurix::{Options, Station};
+use anyhow::{Context, Result, ensure};
 use plurix_wire::CheckpointStrategy;
 
 use super::create_checkpointed_heap;
@@ -28,12 +27,10 @@ const WARM_UP_CHECKPOINTS: usize = 2;
 const MAX_RATE: usize = 600_000;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    use CheckpointStrategy::{Blocking, Log, NonBlocking};
+
     let mut measurements = Vec::new();
-    for strategy in [
-        CheckpointStrategy::NonBlocking,
-        CheckpointStrategy::Log,
-        CheckpointStrategy::Blocking,
-    ] {
+    for strategy in [NonBlocking, Log, Blocking] {
         measurements.extend(measure(plan, strategy)?);
     }
     Ok(measurements)
@@ -52,20 +49,14 @@ fn measure(plan: &Plan, strategy: CheckpointStrategy) -> Result<Vec<Measurement>
     };
     create_checkpointed_heap(directory.path(), plan, config)?;
     let mut server = Server::start(directory.path(), config)?;
-    let station = Station::join(&server.address, Options::default())?;
-    let bank = Bank::new(plan.heap_pages, 1);
-    let (samples, checkpoints) = run_workload(plan, &mut server, station, bank)?;
+    let (samples, checkpoints) = run_workload(plan, &mut server)?;
     let rounds = split_windows(&samples, &checkpoints)?;
     Ok(measurements(plan, strategy, &rounds, &checkpoints))
 }
 
 /// Runs the bank workload until enough checkpoints have completed.
-fn run_workload(
-    plan: &Plan,
-    server: &mut Server,
-    mut station: Station,
-    mut bank: Bank,
-) -> Result<(Vec<Sample>, Vec<CheckpointEvent>)> {
+fn run_workload(plan: &Plan, server: &mut Server) -> Result<(Vec<Sample>, Vec<CheckpointEvent>)> {
+    let (mut station, mut bank) = (server.join()?, Bank::new(plan.heap_pages, 1));
     bank.warm_cache(&mut station)?;
     let checkpoints = WARM_UP_CHECKPOINTS + plan.pairs + 1;
     let seconds = checkpoint_interval(plan).as_secs() as usize + 1;
@@ -91,9 +82,7 @@ fn run_workload(
         let completed: Result<Vec<CheckpointEvent>> =
             (0..checkpoints).map(|_| server.next_checkpoint()).collect();
         stop.store(true, Ordering::Relaxed);
-        let samples = worker
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let samples = worker.join().expect("station thread panicked")?;
         Ok((samples, completed?.split_off(WARM_UP_CHECKPOINTS)))
     })
 }
@@ -143,20 +132,20 @@ fn split_windows(
     samples: &[Sample],
     checkpoints: &[CheckpointEvent],
 ) -> Result<Vec<(WindowStats, WindowStats)>> {
-    let pairs = checkpoints.windows(2);
-    let rounds = pairs.map(|pair| {
+    let mut rounds = Vec::new();
+    for pair in checkpoints.windows(2) {
         let end = pair[0].completed_at_ns + CLEANUP_DELAY.as_nanos() as u64;
-        if end >= pair[1].started_at_ns {
-            return Ok(None);
+        if end < pair[1].started_at_ns {
+            let during = WindowStats::from_samples(samples, pair[0].started_at_ns, end)?;
+            let between = WindowStats::from_samples(samples, end, pair[1].started_at_ns)?;
+            rounds.push((during, between));
         }
-        let during = WindowStats::from_samples(samples, pair[0].started_at_ns, end)?;
-        let between = WindowStats::from_samples(samples, end, pair[1].started_at_ns)?;
-        Ok(Some((during, between)))
-    });
-    let rounds: Result<Vec<_>> = rounds.filter_map(Result::transpose).collect();
-    let rounds = rounds?;
-    let non_empty = (!rounds.is_empty()).then_some(rounds);
-    non_empty.context("no baseline: every checkpoint lasted until the next one was due")
+    }
+    ensure!(
+        !rounds.is_empty(),
+        "no baseline: every checkpoint lasted until the next one was due"
+    );
+    Ok(rounds)
 }
 
 fn measurements(
@@ -166,17 +155,10 @@ fn measurements(
     checkpoints: &[CheckpointEvent],
 ) -> Vec<Measurement> {
     let measurement = |name: &str, description: String, unit, value: fn(&WindowStats) -> f64| {
-        let pairs = rounds.iter();
-        let pairs = pairs.map(|(during, between)| (value(during), value(between)));
+        let pair = |(during, between): &(_, _)| (value(during), value(between));
+        let pairs: Vec<_> = rounds.iter().map(pair).collect();
         let name = format!("checkpoint-{strategy}-{name}");
-        let baseline = "between checkpoints";
-        Measurement::with_baseline(
-            name,
-            description,
-            unit,
-            baseline,
-            &pairs.collect::<Vec<_>>(),
-        )
+        Measurement::with_baseline(name, description, unit, "between checkpoints", &pairs)
     };
     let median_of =
         |value: fn(&CheckpointEvent) -> f64| format_median(checkpoints.iter().map(value));

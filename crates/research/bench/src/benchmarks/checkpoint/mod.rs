@@ -8,7 +8,6 @@ pub(super) mod write_amplification;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use plurix::{Options, Station};
 
 use super::bank_workload;
 use crate::process::{CheckpointConfig, Server};
@@ -27,13 +26,8 @@ pub(in crate::benchmarks) fn create_checkpointed_heap(
         ..config
     };
     let server = Server::start(directory, checkpoints)?;
-    let mut station = Station::join(&server.address, Options::default())?;
-    bank_workload::fill(&mut station, plan.heap_pages, 1)?;
-    drop(station);
+    bank_workload::fill(&mut server.join()?, plan.heap_pages, 1)?;
     let completed = server.shutdown()?;
-    ensure!(
-        completed.len() == 1,
-        "expected exactly one checkpoint on shutdown"
-    );
+    ensure!(completed.len() == 1, "expected one checkpoint on shutdown");
     Ok(completed[0])
 }

@@ -45,10 +45,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let rounds = plurix_cli::compare_strategies(plan.program_pairs, strategies, measure)?;
         for ((strategy, target), rounds) in STRATEGIES.into_iter().zip(rounds) {
             let name = format!("checkpoint-overhead-{}-{strategy}", workload.name);
-            let description = format!(
-                "{}, one {strategy} checkpoint per second",
-                workload.description
-            );
+            let program = workload.description;
+            let description = format!("{program}, one {strategy} checkpoint per second");
             let baseline = "no checkpoints";
             let measurement = Measurement::with_baseline(name, description, "s", baseline, &rounds);
             measurements.push(measurement.target(Target::RatioAtMost(target)));

@@ -5,7 +5,6 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::Result;
-use plurix::{Options, Station};
 use plurix_wire::CheckpointStrategy;
 
 use crate::benchmarks::bank_workload;
@@ -22,7 +21,7 @@ const CLEANUP_DELAY: Duration = Duration::from_millis(500);
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
     let config = ServerConfig {
-        // The WAL is then already synced when the checkpoint starts.
+        // Sync the WAL at each commit, so that the checkpoint's time does not include syncing it.
         durable: true,
         checkpoints: Some(CheckpointConfig {
             changed_pages: Some(plan.heap_pages),
@@ -31,7 +30,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         ..ServerConfig::default()
     };
     let mut server = Server::start(directory.path(), config)?;
-    let mut station = Station::join(&server.address, Options::default())?;
+    let mut station = server.join()?;
     let mut rounds = Vec::new();
     for round in 0..plan.pairs.min(MAX_ROUNDS) {
         bank_workload::fill(&mut station, plan.heap_pages, round as u64)?;
@@ -41,17 +40,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let raw = disk::time_direct_write(directory.path(), checkpoint.bytes)?;
         rounds.push((rate(checkpoint.seconds()), rate(raw)));
     }
-    let description = format!(
-        "full checkpoint of {}, idle cluster",
-        plan.heap_size_label()
-    );
+    let (name, heap) = ("checkpoint-throughput", plan.heap_size_label());
+    let description = format!("full checkpoint of {heap}, idle cluster");
     let baseline = "O_DIRECT writes of 1 MiB + fdatasync, same size";
-    let measurement = Measurement::with_baseline(
-        "checkpoint-throughput",
-        description,
-        "MB/s",
-        baseline,
-        &rounds,
-    );
+    let measurement = Measurement::with_baseline(name, description, "MB/s", baseline, &rounds);
     Ok(vec![measurement.target(Target::RatioAtLeast(0.7))])
 }

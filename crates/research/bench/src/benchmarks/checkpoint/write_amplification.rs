@@ -2,7 +2,7 @@
 //! random 5% of the heap, so older checkpoint files need compaction.
 
 use anyhow::Result;
-use plurix::{Options, Station};
+use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 use plurix_wire::{CheckpointStrategy, Compression, PAGE_BYTES};
 
@@ -14,10 +14,8 @@ use crate::server_events::CheckpointEvent;
 use crate::timing::Plan;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    Compression::ALL
-        .iter()
-        .map(|compression| measure(plan, *compression))
-        .collect()
+    let measure = |compression: &Compression| measure(plan, *compression);
+    Compression::ALL.iter().map(measure).collect()
 }
 
 fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
@@ -31,7 +29,7 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
     };
     let first = create_checkpointed_heap(directory.path(), plan, config)?;
     let mut server = Server::start(directory.path(), config)?;
-    let mut station = Station::join(&server.address, Options::default())?;
+    let mut station = server.join()?;
     let mut random = SplitMix64::new(7);
     let mut checkpoints = Vec::new();
     for _ in 0..plan.pairs {
@@ -39,24 +37,12 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
         checkpoints.push(server.next_checkpoint()?);
     }
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-    let rounds: Vec<(f64, f64)> = checkpoints
-        .iter()
-        .map(|checkpoint| {
-            (
-                mib(checkpoint.bytes),
-                mib(checkpoint.changed * PAGE_BYTES as u64),
-            )
-        })
-        .collect();
-    let name = compression.name();
-    let compacted = |checkpoint: &CheckpointEvent| {
-        checkpoint.compacted as f64 / checkpoint.changed as f64 * 100.0
-    };
+    let sizes = |it: &CheckpointEvent| (mib(it.bytes), mib(it.changed * PAGE_BYTES as u64));
+    let rounds: Vec<_> = checkpoints.iter().map(sizes).collect();
+    let compacted = |it: &CheckpointEvent| it.compacted as f64 / it.changed as f64 * 100.0;
     let compacted = Percentiles::from_samples(checkpoints.iter().map(compacted).collect());
-    let description = format!(
-        "bytes written for 5% of {}, compression {name}",
-        plan.heap_size_label()
-    );
+    let (name, heap) = (compression.name(), plan.heap_size_label());
+    let description = format!("bytes written for 5% of {heap}, compression {name}");
     let note = format!(
         "compaction copied another {}% (p90 {}%) of the changed pages from older \
          checkpoint files; the full checkpoint was {} MiB",
@@ -64,10 +50,8 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
         format_number(compacted.p90),
         format_number(mib(first.bytes)),
     );
-    let (name, baseline) = (
-        format!("checkpoint-write-amplification-{name}"),
-        "size of the changed pages",
-    );
+    let name = format!("checkpoint-write-amplification-{name}");
+    let baseline = "size of the changed pages";
     let measurement = Measurement::with_baseline(name, description, "MiB", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtMost(1.03)).note(note))
 }

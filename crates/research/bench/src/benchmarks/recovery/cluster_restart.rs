@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use plurix::{Options, Station};
+use plurix::Station;
 use plurix_store::{RealDisk, Store, boot_id};
-use plurix_wire::{CheckpointStrategy, ClusterId, Compression, Durability, PAGE_BYTES};
+use plurix_wire::{CheckpointStrategy, ClusterId, Durability, PAGE_BYTES};
 
 use crate::benchmarks::checkpoint;
-use crate::benchmarks::heap_layout::{CHUNK_PAGES, page_slice, word_at};
+use crate::benchmarks::heap_layout::{CHUNK_PAGES, increment, page_slice, word_at};
 use crate::benchmarks::station_startup::{PROCESS_START_BASELINE, process_start_ms};
 use crate::disk;
 use crate::measurement::{Measurement, Target, format_median};
@@ -24,12 +24,8 @@ const MAX_ROUNDS: usize = 11;
 /// Number of chunks in flight, including the one being read.
 const PREFETCH_CHUNKS: u64 = 4;
 
-const CHECKPOINT_CONFIG: CheckpointConfig = CheckpointConfig {
-    strategy: CheckpointStrategy::NonBlocking,
-    interval: None,
-    changed_pages: None,
-    compression: Compression::None,
-};
+const CHECKPOINT_CONFIG: CheckpointConfig =
+    CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking);
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
@@ -63,6 +59,7 @@ impl Rounds {
             files.iter().map(|path| disk::read_direct(path)).sum()
         })?;
         let bytes = plan.heap_pages * PAGE_BYTES as u64;
+        let rate = |elapsed_ns: u64| bytes as f64 * 1e3 / elapsed_ns as f64;
         evict_directory(heap)?;
         let mut booted = Booted::boot(directory, false)?;
         self.cold.push((booted.first_commit_ms(), baseline));
@@ -71,15 +68,13 @@ impl Rounds {
         }
         scan(&mut booted.station, plan.heap_pages)?;
         let elapsed_ns = monotonic_ns() - booted.spawned_at_ns;
-        self.read
-            .push((bytes as f64 * 1e3 / elapsed_ns as f64, disk));
+        self.read.push((rate(elapsed_ns), disk));
         let heap_bytes = booted.server.ready.heap_bytes;
         booted.kill()?;
         evict_directory(heap)?;
         let mut booted = Booted::boot(directory, true)?;
         let elapsed_ns = booted.server.wait_preloaded()? - booted.spawned_at_ns;
-        self.loaded
-            .push((bytes as f64 * 1e3 / elapsed_ns as f64, disk));
+        self.loaded.push((rate(elapsed_ns), disk));
         booted.kill()?;
         evict_directory(heap)?;
         let store = measure_rate(|| read_by_store(heap, heap_bytes, plan.heap_pages))?;
@@ -115,16 +110,13 @@ impl Rounds {
         );
         let loaded = "from spawning the page server with --preload until all pages are in memory";
         let read = "from spawning the page server until a station has fetched all pages";
+        let store = "store reads all pages directly";
         vec![
             boot("restart-cold", cold, &self.cold).note(note),
             boot("restart-warm", "warm page cache", &self.warm),
             load("restart-preload", loaded, &self.loaded).target(Target::RatioAtLeast(0.7)),
             load("restart-read", read, &self.read),
-            load(
-                "restart-store",
-                "store reads all pages directly",
-                &self.store,
-            ),
+            load("restart-store", store, &self.store),
         ]
     }
 }
@@ -146,11 +138,8 @@ impl Booted {
             ..ServerConfig::default()
         };
         let server = Server::start(directory, config)?;
-        let mut station = Station::join(&server.address, Options::default())?;
-        station.transaction(|tx| {
-            *tx.get_mut(word_at(0, 0))? += 1;
-            Ok(())
-        })?;
+        let mut station = server.join()?;
+        increment(&mut station, word_at(0, 0))?;
         Ok(Self {
             spawned_at_ns,
             committed_at_ns: monotonic_ns(),
@@ -223,7 +212,8 @@ fn checkpoint_files(heap: &Path) -> Result<Vec<PathBuf>> {
 
 /// Evicts all files in the heap's directory from the kernel's page cache.
 fn evict_directory(heap: &Path) -> Result<()> {
-    disk::list_files(heap)?
+    let files = disk::list_files(heap)?;
+    files
         .iter()
         .try_for_each(|path| disk::drop_from_page_cache(path))
 }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use anyhow::{Context, Result};
-use plurix::{Options, Station};
+use plurix::Station;
 use plurix_wire::CheckpointStrategy;
 
 use crate::benchmarks::bank_workload::Bank;
@@ -25,14 +25,15 @@ const COMMITS_PER_PAGE: u64 = 4;
 /// Value of the crash counter that stops the workers.
 const STOP: u64 = u64::MAX;
 
+const CONFIG: CheckpointConfig = CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking);
+
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
-    let config = CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking);
-    checkpoint::create_checkpointed_heap(directory.path(), plan, config)?;
-    let server = Server::start(directory.path(), config)?;
+    checkpoint::create_checkpointed_heap(directory.path(), plan, CONFIG)?;
+    let server = Server::start(directory.path(), CONFIG)?;
     let mut stations = Vec::new();
     for _ in 0..STATIONS {
-        stations.push(Station::join(&server.address, Options::default())?);
+        stations.push(server.join()?);
     }
     let (started, crashes) = (AtomicU64::new(0), AtomicU64::new(0));
     let failovers = thread::scope(|scope| {
@@ -50,14 +51,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             };
             scope.spawn(move || worker.run(station));
         }
-        let failovers = crash_and_restart(
-            directory.path(),
-            config,
-            server,
-            &crashes,
-            &first_commits,
-            plan,
-        );
+        let failovers = crash_and_restart(directory.path(), server, &crashes, &first_commits, plan);
         // Stop the workers after an error too.
         crashes.store(STOP, Ordering::Relaxed);
         failovers
@@ -113,7 +107,6 @@ struct Failover {
 /// Repeatedly kills and restarts the page server.
 fn crash_and_restart(
     directory: &Path,
-    config: CheckpointConfig,
     mut server: Server,
     crashes: &AtomicU64,
     first_commits: &[Receiver<u64>],
@@ -133,7 +126,7 @@ fn crash_and_restart(
         server.process.kill()?;
         let exited_at_ns = monotonic_ns();
         crashes.fetch_add(1, Ordering::Relaxed);
-        server = Server::start(directory, config)?;
+        server = Server::start(directory, CONFIG)?;
         failovers.push(Failover {
             killed_at_ns,
             exited_at_ns,
@@ -143,9 +136,7 @@ fn crash_and_restart(
     }
     // Stop the workers before the server, or they would block in a commit and miss the stop signal.
     crashes.store(STOP, Ordering::Relaxed);
-    first_commits
-        .iter()
-        .for_each(|receiver| while receiver.recv().is_ok() {});
+    first_commits.iter().flatten().for_each(drop);
     Ok(failovers)
 }
 

@@ -21,59 +21,39 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), ServerConfig::default())?;
     let address = server.address.to_string();
-    let (mut spawn_rounds, mut standby_rounds) = (Vec::new(), Vec::new());
+    let (mut spawned, mut standby) = (Vec::new(), Vec::new());
     for _ in 0..plan.process_starts {
         let baseline = process_start_ms()?;
-        spawn_rounds.push((replace_station(&address, false)?, baseline));
-        standby_rounds.push((replace_station(&address, true)?, baseline));
+        spawned.push((replace_station(&address, false)?, baseline));
+        standby.push((replace_station(&address, true)?, baseline));
     }
-    let description = "from killing a station to the first commit of a new process, p50";
-    let crash = Measurement::with_baseline(
-        "station-crash",
-        description,
-        "ms",
-        PROCESS_START_BASELINE,
-        &spawn_rounds,
-    );
-    let description = "from killing a station to the first commit of a standby process";
-    Ok(vec![
-        crash.target(Target::ValueAtMost(10.0)),
-        Measurement::with_baseline(
-            "station-crash-standby",
-            description,
-            "ms",
-            PROCESS_START_BASELINE,
-            &standby_rounds,
-        ),
-    ])
+    let measurement = |name, replacement, rounds: &[(f64, f64)]| {
+        let description = format!("from killing a station to the first commit of {replacement}");
+        Measurement::with_baseline(name, description, "ms", PROCESS_START_BASELINE, rounds)
+    };
+    let crash = measurement("station-crash", "a new process, p50", &spawned);
+    let standby = measurement("station-crash-standby", "a standby process", &standby);
+    Ok(vec![crash.target(Target::ValueAtMost(10.0)), standby])
 }
 
 /// Kills a busy station and returns the milliseconds until its replacement's first commit.
 fn replace_station(address: &str, use_standby: bool) -> Result<f64> {
     let station = Some(VICTIM_STATION);
-    let mut victim = Process::spawn_role(
-        &Role::CounterStation(CounterClient {
-            join: address.to_owned(),
-            counters: 1000,
-            seed: 1,
-            station,
-            ..CounterClient::default()
-        }),
-        Affinity::Any,
-    )?;
-    victim.read_line()?;
+    let mut victim = Process::spawn_ready(&Role::CounterStation(CounterClient {
+        join: address.to_owned(),
+        counters: 1000,
+        seed: 1,
+        station,
+        ..CounterClient::default()
+    }))?;
     victim.send_line(WORK_MS)?;
     let replacement = Role::FirstCommit(FirstCommit {
         join: address.to_owned(),
         station,
         standby: use_standby,
     });
-    let mut standby = None;
-    if use_standby {
-        let mut process = Process::spawn_role(&replacement, Affinity::Any)?;
-        process.read_line()?;
-        standby = Some(process);
-    }
+    let standby = use_standby.then(|| Process::spawn_ready(&replacement));
+    let standby = standby.transpose()?;
     std::thread::sleep(KILL_AFTER);
     let killed = monotonic_ns();
     victim.kill()?;
@@ -86,9 +66,7 @@ fn replace_station(address: &str, use_standby: bool) -> Result<f64> {
     };
     let output = process.read_line()?;
     let committed = output.split_whitespace().last();
-    let committed: u64 = committed
-        .context("the station printed no timestamps")?
-        .parse()?;
+    let committed = committed.context("the station printed no timestamps")?;
     process.shutdown()?;
-    Ok(ms_between(killed, committed))
+    Ok(ms_between(killed, committed.parse()?))
 }

@@ -54,25 +54,18 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         ..ServerConfig::default()
     };
     let server = Server::start(directory.path(), config)?;
-    let mut station = Station::join(&server.address, Options::default())?;
+    let mut station = server.join()?;
     station.register::<BlockOnVictim>();
     let (mut hung, mut crashed) = (Vec::new(), Vec::new());
     let timeout_ms = FAILURE_TIMEOUT.as_secs_f64() * 1e3;
     for _ in 0..plan.rounds.min(MAX_ROUNDS) {
-        hung.push((
-            takeover_ms(&server, &mut station, Failure::Hang)?,
-            timeout_ms,
-        ));
+        let hang_ms = takeover_ms(&server, &mut station, Failure::Hang)?;
+        hung.push((hang_ms, timeout_ms));
         crashed.push(takeover_ms(&server, &mut station, Failure::Crash)?);
     }
     let description = "from SIGSTOP of a station until its task restarts on another";
-    let hang = Measurement::with_baseline(
-        "task-takeover-hang",
-        description,
-        "ms",
-        "failure timeout",
-        &hung,
-    );
+    let (name, baseline) = ("task-takeover-hang", "failure timeout");
+    let hang = Measurement::with_baseline(name, description, "ms", baseline, &hung);
     let description = "from SIGKILL of a station until its task restarts on another";
     Ok(vec![
         hang.target(Target::ExcessAtMost(20.0)),
@@ -96,16 +89,11 @@ fn takeover_ms(server: &Server, station: &mut Station, failure: Failure) -> Resu
     let spawned = station.transaction(|tx| tx.spawn::<BlockOnVictim>(number))?;
     victim.read_line()?;
     let failed = monotonic_ns();
-    let mut stopped = None;
     match failure {
-        Failure::Hang => {
-            victim.pause()?;
-            stopped = Some(victim);
-        }
+        Failure::Hang => victim.pause()?,
         Failure::Crash => victim.kill()?,
     }
     station.wait_all()?;
-    drop(stopped);
     let ran = station.transaction(|tx| tx.take_result(spawned))?;
     let ran = ran.context("the completed task has no result")?;
     Ok(ms_between(failed, ran))

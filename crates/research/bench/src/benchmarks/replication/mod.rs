@@ -20,11 +20,11 @@ use plurix_apps::bank::SplitMix64;
 use plurix_wire::CheckpointStrategy;
 
 use super::commit::message_sizes;
-use super::counters::measure_rate;
+use super::counters::{COUNTERS, measure_groups, spawn_clients};
 use super::heap_layout::word_at;
 use crate::echo::EchoBaseline;
 use crate::link_emulator::{self, LinkConfig};
-use crate::measurement::{Measurement, Target};
+use crate::measurement::{Measurement, Target, pair_rounds};
 use crate::process::{
     Affinity, CheckpointConfig, Process, Server, ServerConfig, Transport, WaitMode,
 };
@@ -41,7 +41,6 @@ const WAN_LINK: LinkConfig = LinkConfig {
 const STATIONS: u64 = 2;
 /// Number of client processes in the throughput benchmark.
 const CLIENTS: u64 = 16;
-const COUNTERS: u64 = 10_000;
 /// Number of pages that each station writes to.
 const PAGES: u64 = 64;
 /// Limit on the number of failover rounds, because each one is slow.
@@ -69,10 +68,7 @@ fn server_config() -> ServerConfig {
         interval: Some(Duration::from_secs(1)),
         ..CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking)
     };
-    ServerConfig {
-        checkpoints: Some(checkpoints),
-        ..ServerConfig::default()
-    }
+    checkpoints.into()
 }
 
 /// The processes of one or more page servers.
@@ -95,20 +91,15 @@ impl Cluster {
                 return Ok((address.clone(), address));
             };
             let listen = link_emulator::free_address()?;
-            Ok((
-                listen.to_string(),
-                link_emulator::start(listen, link)?.to_string(),
-            ))
+            let proxy = link_emulator::start(listen, link)?;
+            Ok((listen.to_string(), proxy.to_string()))
         };
         let endpoints: Vec<_> = (0..count).map(endpoints).collect::<Result<_>>()?;
-        let addresses: Vec<_> = endpoints
-            .iter()
-            .map(|(_, address)| address.clone())
-            .collect();
+        let (listen, addresses): (Vec<_>, Vec<_>) = endpoints.into_iter().unzip();
         let config = server_config();
         let role = |index: usize| Role::PageServer {
             dir: directory.join(name(index)),
-            listen: endpoints[index].0.clone(),
+            listen: listen[index].clone(),
             config,
             peers: match count {
                 1 => Vec::new(),
@@ -134,6 +125,10 @@ impl Cluster {
         Ok(self.addresses.join(",").parse()?)
     }
 
+    fn join(&self) -> Result<Station> {
+        Ok(Station::join(&self.address()?, Options::default())?)
+    }
+
     /// Returns the index of the current leader.
     fn leader(&self) -> Result<usize> {
         let status = plurix::status(&self.address()?, None)?;
@@ -147,10 +142,7 @@ impl Cluster {
 fn write(station: &mut Station, random: &mut SplitMix64, base: u64) -> plurix::Result<()> {
     let page = base + random.next_below(PAGES);
     let value = random.next_u64();
-    station.transaction(|tx| {
-        *tx.get_mut(word_at(page, 0))? = value;
-        Ok(())
-    })
+    station.transaction(|tx| tx.get_mut(word_at(page, 0)).map(|word| *word = value))
 }
 
 /// Measures the commit latency of one station against two raw round trips of the same size.
@@ -160,7 +152,7 @@ fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measureme
     let mut baseline =
         EchoBaseline::start(directory, Transport::Unix, wait_mode, sizes, Affinity::Any)?;
     baseline.process.pause()?;
-    let mut station = Station::join(&cluster.address()?, Options::default())?;
+    let mut station = cluster.join()?;
     let mut random = SplitMix64::new(1);
     let leader = cluster.servers[cluster.leader()?].as_ref();
     let leader = leader.context("the leader's process is not running")?;
@@ -181,29 +173,20 @@ fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measureme
 fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     let sizes = message_sizes()?;
     let mut baseline = EchoBaseline::start_remote(sizes, WAN_LINK)?;
-    let mut station = Station::join(&cluster.address()?, Options::default())?;
+    let mut station = cluster.join()?;
     let mut random = SplitMix64::new(2);
     let mut rounds = Vec::new();
     for _ in 0..plan.rounds {
         // The servers do not compete for CPUs here, so neither needs to be paused.
         let operation = || write(&mut station, &mut random, 0);
         let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
-        let raw = || baseline.client.round_trip();
-        let raw = Latencies::measure(plan.warm_up(), plan.round_trips, raw)?;
+        let raw = baseline.measure_raw(plan)?;
         rounds.push((measured.p50() / 1e3, 2.0 * raw.p50() / 1e3));
     }
     let description = "commit on 2 of 3 page servers, 2 ms round-trip time, p50";
-    let baseline = format!(
-        "2 × raw round trip, TCP, {} + {} bytes",
-        sizes.request, sizes.reply
-    );
-    let measurement = Measurement::with_baseline(
-        "replicated-commit-wan",
-        description,
-        "ms",
-        baseline,
-        &rounds,
-    );
+    let baseline = format!("2 × {}", Transport::Tcp.describe_round_trip(sizes));
+    let name = "replicated-commit-wan";
+    let measurement = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtMost(1.3)))
 }
 
@@ -214,90 +197,60 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
     std::fs::create_dir(&single)?;
     let standalone = Server::start(&single, server_config())?;
     let redis = redis::Server::start_replicated(directory)?;
-    let (three, one) = (
-        cluster.address()?.to_string(),
-        standalone.address.to_string(),
-    );
-    let mut measured = spawn_clients(Role::CounterStation, &three, false)?;
-    let mut submitted = spawn_clients(Role::CounterStation, &three, true)?;
-    let mut standalone_clients = spawn_clients(Role::CounterStation, &one, false)?;
-    let mut redis_clients = match &redis {
-        Some([first, _]) => {
-            let address = Address::Unix(first.socket.clone()).to_string();
-            spawn_clients(Role::RedisClient, &address, false)?
-        }
-        None => Vec::new(),
-    };
-    let description =
-        "increments of 10 000 random counters, 16 station processes, three page servers";
-    let submitted_description =
-        "asynchronous counter increments, 16 station processes, three page servers";
-    let redis_description = "Redis with a replica: WATCH, GET, MULTI+SET+EXEC, then WAIT 1";
-    // Name, description, baseline and target of each comparison.
-    let mut comparisons = [
-        (
-            "replicated-counters",
-            description,
-            "standalone page server",
-            Target::RatioAtLeast(0.5),
-        ),
-        // No target, because Redis has no quorum: each reply waits for its only replica.
-        (
-            "replicated-redis",
-            description,
-            redis_description,
-            Target::None,
-        ),
-        (
-            "replicated-redis-async",
-            submitted_description,
-            redis_description,
-            Target::None,
-        ),
-    ]
-    .map(|it| (it, Vec::new()));
-    for round in 0..=plan.throughput_rounds {
-        let measured = measure_rate(&mut measured, plan)?;
-        let submitted = measure_rate(&mut submitted, plan)?;
-        let one = measure_rate(&mut standalone_clients, plan)?;
-        let redis = measure_rate(&mut redis_clients, plan)?;
-        let pairs = [(measured, one), (measured, redis), (submitted, redis)];
-        for ((_, rounds), (measured, baseline_rate)) in comparisons.iter_mut().zip(pairs) {
-            // Skip the warm-up round, and systems that are not installed (rate 0).
-            if round > 0 && baseline_rate > 0.0 {
-                rounds.push((measured, baseline_rate));
-            }
-        }
-    }
-    let available = comparisons.iter().filter(|(_, rounds)| !rounds.is_empty());
-    let measurements = available.map(|((name, description, baseline, target), rounds)| {
-        Measurement::with_baseline(*name, *description, "commits/s", *baseline, rounds)
-            .target(*target)
-    });
-    Ok(measurements.collect())
-}
-
-/// Spawns the counter clients, which connect to the address `join`.
-fn spawn_clients(
-    role: fn(CounterClient) -> Role,
-    join: &str,
-    submit: bool,
-) -> Result<Vec<Process>> {
-    let client = |seed| {
-        let client_config = CounterClient {
-            join: join.to_owned(),
-            counters: COUNTERS,
+    let clients = |role, address: &Address, submit| {
+        let config = CounterClient {
+            join: address.to_string(),
             first: if submit { 2 * COUNTERS } else { 0 },
-            seed,
             replicated: true,
             submit,
             ..CounterClient::default()
         };
-        let mut process = Process::spawn_role(&role(client_config), Affinity::Any)?;
-        process.read_line()?;
-        Ok(process)
+        spawn_clients(role, CLIENTS, config)
     };
-    (1..=CLIENTS).map(client).collect()
+    let station: fn(CounterClient) -> Role = Role::CounterStation;
+    let mut groups = vec![
+        clients(station, &cluster.address()?, false)?,
+        clients(station, &cluster.address()?, true)?,
+        clients(station, &standalone.address, false)?,
+    ];
+    if let Some([primary, _]) = &redis {
+        let address = Address::Unix(primary.socket.clone());
+        groups.push(clients(Role::RedisClient, &address, false)?);
+    }
+    let rates = measure_groups(&mut groups, plan)?;
+    let (waiting, submitting, standalone) = (&rates[0], &rates[1], &rates[2]);
+    let compare = |name, workload, rates: &[f64], baseline, baseline_rates: &[f64]| {
+        let description = format!("{workload}, 16 station processes, three page servers");
+        let rounds = pair_rounds(rates, baseline_rates);
+        Measurement::with_baseline(name, description, "commits/s", baseline, &rounds)
+    };
+    let (workload, baseline) = (
+        "increments of 10 000 random counters",
+        "standalone page server",
+    );
+    let first = compare(
+        "replicated-counters",
+        workload,
+        waiting,
+        baseline,
+        standalone,
+    );
+    let mut measurements = vec![first.target(Target::RatioAtLeast(0.5))];
+    if let Some(redis) = rates.get(3) {
+        // These have no target, because Redis has no quorum: each reply waits for its only replica.
+        let baseline = "Redis with a replica: WATCH, GET, MULTI+SET+EXEC, then WAIT 1";
+        for (name, workload, rates) in [
+            ("replicated-redis", workload, waiting),
+            (
+                "replicated-redis-async",
+                "asynchronous counter increments",
+                submitting,
+            ),
+        ] {
+            measurements.push(compare(name, workload, rates, baseline, redis));
+        }
+    }
+    Ok(measurements)
 }
 
 /// How the leader fails.
@@ -365,9 +318,8 @@ fn measure_failover(
         // Let all followers catch up.
         thread::sleep(Duration::from_millis(1500));
         let index = cluster.leader()?;
-        let leader = cluster.servers[index]
-            .take()
-            .context("the leader is not running")?;
+        let leader = cluster.servers[index].take();
+        let leader = leader.context("the leader is not running")?;
         let failure_time = monotonic_ns();
         match failure {
             LeaderFailure::Killed => leader.kill()?,
@@ -384,11 +336,7 @@ fn measure_failover(
         times.push(ms_between(failure_time, recovered_at));
         match &cluster.servers[index] {
             Some(stopped) => stopped.resume()?,
-            None => {
-                let mut server = Process::spawn_role(&cluster.roles[index], Affinity::Any)?;
-                server.read_line()?;
-                cluster.servers[index] = Some(server);
-            }
+            None => cluster.servers[index] = Some(Process::spawn_ready(&cluster.roles[index])?),
         }
     }
     let (name, how, max_ms) = match failure {

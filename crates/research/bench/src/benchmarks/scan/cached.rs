@@ -4,7 +4,6 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use anyhow::Result;
-use plurix::Station;
 use plurix_wire::PAGE_BYTES;
 
 use super::{CHUNK_PAGES, gb_per_second, scan, start_filled_server};
@@ -19,7 +18,7 @@ pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let pages = plan.heap_pages;
     let bytes = pages * PAGE_BYTES as u64;
     let server = start_filled_server(directory.path(), Transport::Shared, pages)?;
-    let mut station = Station::join(&server.address, Transport::Shared.station_options())?;
+    let mut station = server.join()?;
     scan(&mut station, pages, CHUNK_PAGES)?;
     server.process.pause()?;
     let (from, mut to) = (vec![1u8; bytes as usize], vec![2u8; bytes as usize]);

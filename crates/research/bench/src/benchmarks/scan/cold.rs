@@ -44,11 +44,9 @@ pub(super) fn run(plan: &Plan, transport: Transport) -> Result<Measurement> {
         adjusted_ratios.push(scanned * (1.0 / baseline + 1.0 / installed));
         misses.push(station.statistics().misses as f64 / pages as f64 * 100.0);
     }
-    let (name, transport_name) = (transport.name(), transport.description());
-    let description = format!(
-        "sequential read of {} uncached, {transport_name}",
-        plan.heap_size_label()
-    );
+    let name = format!("scan-cold-{}", transport.name());
+    let (heap, transport_name) = (plan.heap_size_label(), transport.description());
+    let description = format!("sequential read of {heap} uncached, {transport_name}");
     let baseline = format!("raw stream of 64 KiB frames, {transport_name}");
     let note = format!(
         "{} × the rate of a stream that also installs its pages; {}% of the pages missed, the \
@@ -56,13 +54,7 @@ pub(super) fn run(plan: &Plan, transport: Transport) -> Result<Measurement> {
         format_median(adjusted_ratios),
         format_median(misses)
     );
-    let measurement = Measurement::with_baseline(
-        format!("scan-cold-{name}"),
-        description,
-        "GB/s",
-        baseline,
-        &rounds,
-    );
+    let measurement = Measurement::with_baseline(name, description, "GB/s", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtLeast(0.6)).note(note))
 }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use plurix::{Options, Station};
+use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 
 use super::heap_layout::{CHUNK_PAGES, fill, page_slice};
@@ -35,9 +35,8 @@ fn start_filled_server(directory: &Path, transport: Transport, pages: u64) -> Re
         ..ServerConfig::default()
     };
     let server = Server::start(directory, config)?;
-    let mut station = Station::join(&server.address, Options::default())?;
     let mut random = SplitMix64::new(7);
-    fill(&mut station, pages, || random.next_u64())?;
+    fill(&mut server.join()?, pages, || random.next_u64())?;
     Ok(server)
 }
 

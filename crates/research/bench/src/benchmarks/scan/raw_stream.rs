@@ -42,13 +42,8 @@ impl RawStream {
             reply: frame,
         };
         let directory = tempfile::tempdir_in(directory)?;
-        let baseline = EchoBaseline::start(
-            directory.path(),
-            transport,
-            WaitMode::Blocking,
-            sizes,
-            Affinity::Cpu(1),
-        )?;
+        let (wait_mode, cpu) = (WaitMode::Blocking, Affinity::Cpu(1));
+        let baseline = EchoBaseline::start(directory.path(), transport, wait_mode, sizes, cpu)?;
         let baseline = Box::new(baseline);
         Ok(Self::Socket { baseline, frame })
     }
@@ -82,9 +77,8 @@ impl RawStream {
         match self {
             Self::Socket { baseline, frame } => {
                 let frames = bytes.div_ceil(*frame as u64);
-                baseline
-                    .client
-                    .stream(frames, FRAMES_IN_FLIGHT.min(frames))?;
+                let window = FRAMES_IN_FLIGHT.min(frames);
+                baseline.client.stream(frames, window)?;
             }
             Self::Shared { rings, buffer, .. } => {
                 let mut received = 0;

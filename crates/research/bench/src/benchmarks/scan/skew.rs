@@ -46,10 +46,8 @@ pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let baseline = "whole heap cached";
     let measurement =
         Measurement::with_baseline("skewed-access", description, "1/s", baseline, &rounds);
-    Ok(vec![measurement.note(format!(
-        "{} misses per transaction",
-        format_median(misses)
-    ))])
+    let note = format!("{} misses per transaction", format_median(misses));
+    Ok(vec![measurement.note(note)])
 }
 
 /// Runs one round. Returns the transactions per second and the misses per transaction.
@@ -75,10 +73,8 @@ fn run_round(
     let elapsed = started.elapsed().as_secs_f64();
     let now = station.statistics();
     let commits = (now.commits - before.commits) as f64;
-    Ok((
-        commits / elapsed,
-        (now.misses - before.misses) as f64 / commits,
-    ))
+    let misses = (now.misses - before.misses) as f64;
+    Ok((commits / elapsed, misses / commits))
 }
 
 /// Returns a random page. Nine of ten calls choose from the hot set, which is every tenth page.

@@ -4,6 +4,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
+use plurix::Result;
 use plurix::team::{Consistency, Phase, Program, Region, RegionOptions, Setup, Worker};
 use plurix_wire::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,7 @@ pub(crate) enum Kind {
 }
 
 /// A team program that times one kind of operation.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Microbenchmark {
     pub(crate) kind: Kind,
     /// Number of repetitions.
@@ -67,7 +69,7 @@ impl Program for Microbenchmark {
     type Data = Region<u8>;
     type Output = Times;
 
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Region<u8>> {
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u8>> {
         let model = match self.kind {
             Kind::SequentialLoad | Kind::SequentialStore => Consistency::Sequential,
             _ => Consistency::Weak,
@@ -81,10 +83,10 @@ impl Program for Microbenchmark {
         worker: &mut Worker<'_>,
         region: &Region<u8>,
         phase: u64,
-    ) -> plurix::Result<Phase<Times>> {
+    ) -> Result<Phase<Times>> {
         // The first three phases touch the memory on both stations, so that kernel page allocation
-        // is not measured. Afterwards one station has all pages. The other has none or, for
-        // `SequentialStore`, cached copies that must be invalidated.
+        // is not measured. Afterwards, one station owns all pages. The other station caches none of
+        // them, except for `SequentialStore`, where the measured stores must invalidate its copies.
         if phase < 3 {
             let all = 0..self.pages() * PAGE_BYTES;
             let leaves_copies = self.kind == Kind::SequentialStore;
@@ -93,16 +95,12 @@ impl Program for Microbenchmark {
                 worker.write(*region, all)?.fill(phase as u8 + 1);
             } else if !writes && phase == 1 {
                 let bytes = worker.read(*region, all)?;
-                black_box(
-                    bytes
-                        .iter()
-                        .step_by(PAGE_BYTES)
-                        .fold(0, |sum, byte| sum ^ byte),
-                );
+                let first_bytes = bytes.iter().step_by(PAGE_BYTES);
+                black_box(first_bytes.fold(0, |sum, byte| sum ^ byte));
             }
             return Ok(Phase::Continue);
         }
-        let times = match self.kind {
+        let mut times = match self.kind {
             Kind::ReadFault | Kind::ReadFaultBusy | Kind::SequentialLoad => {
                 self.fault(worker, *region)?
             }
@@ -113,19 +111,15 @@ impl Program for Microbenchmark {
             Kind::RemoteLock => self.lock_remote(worker, *region)?,
         };
         worker.barrier()?;
-        Ok(Phase::Done(if self.is_measuring {
-            times
-        } else {
-            Times::new()
-        }))
+        if !self.is_measuring {
+            times.clear();
+        }
+        Ok(Phase::Done(times))
     }
 }
 
 impl Microbenchmark {
-    fn time_each(
-        &self,
-        mut operation: impl FnMut() -> plurix::Result<()>,
-    ) -> plurix::Result<Times> {
+    fn time_each(&self, mut operation: impl FnMut() -> Result<()>) -> Result<Times> {
         let time = |_| {
             let begin = Instant::now();
             operation()?;
@@ -134,7 +128,7 @@ impl Microbenchmark {
         (0..self.count).map(time).collect()
     }
 
-    fn fault(&self, worker: &Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
+    fn fault(&self, worker: &Worker<'_>, region: Region<u8>) -> Result<Times> {
         if !self.is_measuring {
             if self.kind == Kind::ReadFaultBusy {
                 // Stay busy for as long as the measuring station may need.
@@ -156,7 +150,7 @@ impl Microbenchmark {
         })
     }
 
-    fn store(&self, worker: &Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
+    fn store(&self, worker: &Worker<'_>, region: Region<u8>) -> Result<Times> {
         if !self.is_measuring {
             return Ok(Times::new());
         }
@@ -179,11 +173,7 @@ impl Microbenchmark {
         pages.map(move |page| page.min(count - 1) * STRIDE * PAGE_BYTES)
     }
 
-    fn barrier_after_writes(
-        &self,
-        worker: &mut Worker<'_>,
-        region: Region<u8>,
-    ) -> plurix::Result<Times> {
+    fn barrier_after_writes(&self, worker: &mut Worker<'_>, region: Region<u8>) -> Result<Times> {
         let mut times = Times::new();
         let shift = usize::from(!self.is_measuring);
         for round in 0..self.count {
@@ -208,7 +198,7 @@ impl Microbenchmark {
         Ok(times)
     }
 
-    fn lock_local(&self, worker: &mut Worker<'_>) -> plurix::Result<Times> {
+    fn lock_local(&self, worker: &mut Worker<'_>) -> Result<Times> {
         let (mut times, batch) = (Times::new(), 1000);
         if self.is_measuring {
             drop(worker.lock(1)?);
@@ -223,7 +213,7 @@ impl Microbenchmark {
         Ok(times)
     }
 
-    fn lock_remote(&self, worker: &mut Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
+    fn lock_remote(&self, worker: &mut Worker<'_>, region: Region<u8>) -> Result<Times> {
         let mut times = Times::new();
         for round in 0..self.count {
             if !self.is_measuring {

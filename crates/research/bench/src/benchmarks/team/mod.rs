@@ -18,7 +18,7 @@ use crate::measurement::{Measurement, Target, format_median, percentile};
 use crate::message_sizes::MessageSizes;
 use crate::process::{Affinity, Process, Server, Transport, WaitMode};
 use crate::roles::Role;
-use crate::timing::{Latencies, Plan};
+use crate::timing::Plan;
 use microbenchmark::{Kind, Microbenchmark};
 
 /// Size of a message without page data.
@@ -30,21 +30,15 @@ const SPIN: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Responder {
     join: String,
-    kind: Kind,
-    count: usize,
+    program: Microbenchmark,
     team: String,
     transport: Transport,
 }
 
 impl Responder {
     pub(crate) fn run(self) -> Result<()> {
-        let micro = Microbenchmark {
-            kind: self.kind,
-            count: self.count,
-            is_measuring: false,
-        };
-        let options = team_options(&self.team, self.transport);
-        plurix::team::run(&self.join.parse()?, Options::default(), &options, &micro)?;
+        let (address, team) = (self.join.parse()?, team_options(&self.team, self.transport));
+        plurix::team::run(&address, Options::default(), &team, &self.program)?;
         Ok(())
     }
 }
@@ -102,8 +96,8 @@ impl Kind {
             Self::DenseDiff => Target::ValueAtMost(8.0),
             Self::LocalLock => Target::ValueAtMost(0.2),
             Self::RemoteLock => Target::RatioAtMost(2.0),
-            // Allow for the trap in addition to the round trip. The `page-fault` benchmark measures
-            // its cost.
+            // Allow for the page fault trap in addition to the round trip. The `page-fault`
+            // benchmark measures the cost of the trap.
             Self::ReadFault | Self::SequentialLoad | Self::SequentialStore => {
                 Target::RatioAtMost(1.2)
             }
@@ -148,22 +142,15 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
         let mut times = report.outputs.into_iter().flatten().collect::<Vec<_>>();
         times.sort_by(f64::total_cmp);
         baseline.process.resume()?;
-        let raw = Latencies::measure(plan.warm_up(), plan.round_trips, || {
-            baseline.client.round_trip()
-        })?;
+        let raw = baseline.measure_raw(plan)?;
         rounds.push((percentile(&times, 50), raw.p50()));
         p99s.push(percentile(&times, 99));
     }
     let name = String::deserialize(serde_json::to_value(kind)?)?;
     let name = format!("team-{name}-{}", transport.name());
     let description = format!("{}, {}, p50", kind.description(), transport.description());
-    let measurement = Measurement::with_baseline(
-        name,
-        description,
-        "µs",
-        transport.describe_round_trip(sizes),
-        &rounds,
-    );
+    let baseline = transport.describe_round_trip(sizes);
+    let measurement = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
     let measurement = measurement.target(transport.filter_target(kind.target()));
     Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
 }
@@ -177,26 +164,20 @@ fn run_team(
     name: &str,
     affinity: Affinity,
 ) -> Result<Report<Vec<f64>>> {
-    let responder = Role::TeamResponder(Responder {
-        join: server.address.to_string(),
+    let program = |is_measuring| Microbenchmark {
         kind,
         count,
+        is_measuring,
+    };
+    let responder = Role::TeamResponder(Responder {
+        join: server.address.to_string(),
+        program: program(false),
         team: name.to_owned(),
         transport,
     });
     let other = Process::spawn_role(&responder, affinity)?;
-    let micro = Microbenchmark {
-        kind,
-        count,
-        is_measuring: true,
-    };
-    let options = team_options(name, transport);
-    let report = plurix::team::run(
-        &server.address,
-        transport.station_options(),
-        &options,
-        &micro,
-    )?;
+    let (options, team) = (transport.station_options(), team_options(name, transport));
+    let report = plurix::team::run(&server.address, options, &team, &program(true))?;
     other.shutdown()?;
     Ok(report)
 }

@@ -93,6 +93,6 @@ impl Workload {
                 .as_f64()
                 .with_context(|| format!("the run summary has no '{name}'"))
         };
-        Ok([fact("team seconds")?, fact("checkpoints")?])
+        Ok([fact("team_seconds")?, fact("checkpoints")?])
     }
 }

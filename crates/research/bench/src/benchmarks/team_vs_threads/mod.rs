@@ -13,16 +13,18 @@
 
 mod program;
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use plurix_apps::sort;
 use serde::{Deserialize, Serialize};
 
 use crate::measurement::{Measurement, Target};
 use crate::process::{Affinity, Process, Server, ServerConfig};
 use crate::roles::Role;
-use crate::timing::Plan;
-use program::{Problem, Program, Run};
+use crate::timing::{Plan, Scale};
+use program::{Problem, Program, Run, key_count, problems};
 
 /// Number of workers in both the team and the baseline.
 const WORKERS: u16 = 2;
@@ -31,13 +33,17 @@ const WORKERS: u16 = 2;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Member {
     join: String,
-    size: Problem,
+    scale: Scale,
+    /// The input file of the sample sort.
+    keys: PathBuf,
+    /// Index of the problem to run, in the result of [`problems`].
+    problem: usize,
 }
 
 impl Member {
     pub(crate) fn run(self) -> Result<()> {
-        let program = self.size.program()?;
-        let run = program.run_station(&self.join.parse()?, WORKERS)?;
+        let problem = &problems(self.scale, &self.keys)?[self.problem];
+        let run = problem.program.run_station(&self.join.parse()?)?;
         println!("{}", run.time.as_nanos());
         Ok(())
     }
@@ -45,23 +51,28 @@ impl Member {
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
-    let sizes = program::sizes(&plan.programs, &directory.path().join("keys"))?;
-    let measured = sizes
-        .iter()
-        .map(|(size, target)| measure(plan, size, *target));
-    measured.collect()
+    let keys = directory.path().join("keys");
+    sort::generate(&keys, key_count(plan.scale), 1)?;
+    let problems = problems(plan.scale, &keys)?.into_iter().enumerate();
+    problems
+        .map(|(index, problem)| measure(plan, &keys, index, &problem))
+        .collect()
 }
 
-fn measure(plan: &Plan, size: &Problem, target: f64) -> Result<Measurement> {
-    let program = size.program()?;
+fn measure(plan: &Plan, keys: &Path, index: usize, problem: &Problem) -> Result<Measurement> {
     let mut rounds = Vec::new();
     for _ in 0..plan.program_pairs {
-        let threads = program.run_threads(WORKERS)?;
-        let team = run_team(&*program, size)?;
+        let threads = problem.program.run_threads()?;
+        let team = run_team(&*problem.program, |join| Member {
+            join,
+            scale: plan.scale,
+            keys: keys.to_owned(),
+            problem: index,
+        })?;
         ensure!(
             team.output == threads.output,
             "{}: team result {:x?} differs from thread result {:x?}",
-            size.description(),
+            problem.description,
             team.output,
             threads.output
         );
@@ -69,29 +80,23 @@ fn measure(plan: &Plan, size: &Problem, target: f64) -> Result<Measurement> {
         let rate = |run: &Run| 1.0 / run.time.as_secs_f64();
         rounds.push((rate(&team), rate(&threads)));
     }
-    let name = format!("program-{}", size.name());
-    let description = format!("{}, 2 stations with 1 worker each", size.description());
+    let name = format!("program-{}", problem.name);
+    let description = format!("{}, 2 stations with 1 worker each", problem.description);
     let baseline = "2 threads in one process";
-    Ok(
-        Measurement::with_baseline(name, description, "runs/s", baseline, &rounds)
-            .target(Target::RatioAtLeast(target)),
-    )
+    let result = Measurement::with_baseline(name, description, "runs/s", baseline, &rounds);
+    Ok(result.target(Target::RatioAtLeast(problem.min_speed)))
 }
 
 /// Runs the program once on a new page server, with this process and a helper as the stations.
-fn run_team(program: &dyn Program, size: &Problem) -> Result<Run> {
+/// `member` builds the helper's role from the server's address.
+fn run_team(program: &dyn Program, member: impl FnOnce(String) -> Member) -> Result<Run> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), ServerConfig::default())?;
-    let member = Role::ProgramMember(Member {
-        join: server.address.to_string(),
-        size: size.clone(),
-    });
+    let member = Role::ProgramMember(member(server.address.to_string()));
     let mut other = Process::spawn_role(&member, Affinity::Any)?;
-    let mut run = program.run_station(&server.address, WORKERS)?;
-    let ns = other
-        .read_line()?
-        .parse()
-        .context("invalid run time from the helper")?;
+    let mut run = program.run_station(&server.address)?;
+    let line = other.read_line()?;
+    let ns = line.parse().context("invalid run time from the helper")?;
     run.time = run.time.max(Duration::from_nanos(ns));
     other.shutdown()?;
     Ok(run)

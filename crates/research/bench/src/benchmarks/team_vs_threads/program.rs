@@ -1,13 +1,12 @@
 //! The measured programs, with adapters that run them on threads or on a team.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use plurix::Options;
+use anyhow::Result;
 use plurix::net::Address;
-use plurix::team::{Report, TeamOptions};
-use plurix::zerocopy::IntoBytes;
+use plurix::team::{TeamOptions, run_on_threads};
+use plurix::{Options, Plain};
 use plurix_apps::barnes::{Barnes, BarnesOptions};
 use plurix_apps::fft::{Fft, FftOptions};
 use plurix_apps::jacobi::{Jacobi, JacobiOptions};
@@ -15,209 +14,126 @@ use plurix_apps::lu::{Lu, LuOptions};
 use plurix_apps::matmul::{Matmul, MatmulOptions};
 use plurix_apps::radix::{Radix, RadixOptions};
 use plurix_apps::sor::{Sor, SorOptions};
-use plurix_apps::sort::{self, Sort, TeamSort};
-use plurix_apps::team::SyntheticProgram;
+use plurix_apps::sort::TeamSort;
 use plurix_apps::water::{Water, WaterOptions};
-use serde::{Deserialize, Serialize};
 
-use crate::timing::ProgramSizes;
+use super::WORKERS;
+use crate::timing::Scale;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Kind {
-    Jacobi,
-    Sor,
-    Matmul,
-    Sort,
-    Lu,
-    Fft,
-    Radix,
-    Barnes,
-    Water,
-}
-
-/// A program and its problem size, as passed to the helper process.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A program with its problem size.
 pub(super) struct Problem {
-    program: Kind,
-    /// Side length, or number of keys, bodies or molecules. For the FFT, the base-2 logarithm of
-    /// the number of points.
-    side: u64,
-    /// Number of iterations or time steps.
-    iterations: u64,
-    /// Input file, for `Sort` only.
-    keys: Option<PathBuf>,
+    pub(super) name: &'static str,
+    pub(super) description: String,
+    /// Target for the speed of the team, relative to threads.
+    pub(super) min_speed: f64,
+    pub(super) program: Box<dyn Program>,
 }
 
 /// Run time and raw result bytes of one run.
-#[derive(Debug)]
 pub(super) struct Run {
     pub(super) time: Duration,
     pub(super) output: Vec<u8>,
 }
 
-/// A program with validated options.
+/// A team program of any type.
 pub(super) trait Program {
-    /// Runs the program on `workers` threads of this process.
-    fn run_threads(&self, workers: u16) -> Result<Run>;
+    /// Runs the program on threads of this process.
+    fn run_threads(&self) -> Result<Run>;
 
-    /// Runs the program as one of `stations` stations, each with one worker.
-    fn run_station(&self, join: &Address, stations: u16) -> Result<Run>;
+    /// Runs the program as one station of a team that has one worker per station.
+    fn run_station(&self, join: &Address) -> Result<Run>;
 }
 
-/// Returns each problem with its minimum speed relative to threads. Generates the sort input at
-/// `keys`.
-pub(super) fn sizes(sizes: &ProgramSizes, keys: &Path) -> Result<[(Problem, f64); 9]> {
-    sort::generate(keys, sizes.keys, 1)?;
-    let size = |program, side, iterations| Problem {
-        program,
+/// Returns the number of keys that the sort programs sort.
+pub(super) fn key_count(scale: Scale) -> u64 {
+    scale.choose(1 << 17, 16 << 20, 16 << 20)
+}
+
+/// Returns all problems at `scale`. `keys` is the input file of the sample sort.
+pub(super) fn problems(scale: Scale, keys: &Path) -> Result<Vec<Problem>> {
+    let size = |quick, normal| scale.choose(quick, normal, normal);
+    let (side, iterations, steps) = (size(256, 2048), size(20, 200), size(2, 10));
+    let (bodies, molecules) = (size(1000, 16_384), size(100, 1000));
+    let (log_points, count, seed) = (size(12, 22), key_count(scale), 1);
+    let mut problems = Vec::new();
+    let mut add = |name, description, min_speed, program: Box<dyn Program>| {
+        problems.push(Problem {
+            name,
+            description,
+            min_speed,
+            program,
+        });
+    };
+
+    let jacobi = Jacobi::new(JacobiOptions { side, iterations })?;
+    let grid = format!("{side}² points, {iterations} iterations");
+    add("jacobi", format!("Jacobi, {grid}"), 0.85, Box::new(jacobi));
+
+    let sor = Sor::new(SorOptions {
         side,
         iterations,
-        keys: None,
-    };
-    let to_sort = Problem {
-        keys: Some(keys.to_owned()),
-        ..size(Kind::Sort, sizes.keys, 0)
-    };
-    Ok([
-        (size(Kind::Jacobi, sizes.grid, sizes.iterations), 0.85),
-        (size(Kind::Sor, sizes.grid, sizes.iterations), 0.8),
-        (size(Kind::Matmul, sizes.matrix, 0), 0.9),
-        (to_sort, 0.6),
-        (size(Kind::Lu, sizes.matrix, 0), 0.8),
-        (size(Kind::Fft, sizes.log_points, 0), 0.5),
-        (size(Kind::Radix, sizes.keys, 0), 0.5),
-        (size(Kind::Barnes, sizes.bodies, sizes.steps), 0.8),
-        (size(Kind::Water, sizes.molecules, sizes.steps), 0.8),
-    ])
+        ..SorOptions::default()
+    })?;
+    add("sor", format!("SOR, {grid}"), 0.8, Box::new(sor));
+
+    let matmul = Matmul::new(MatmulOptions { side, seed })?;
+    let description = format!("matrix multiplication, {side}² elements");
+    add("matmul", description, 0.9, Box::new(matmul));
+
+    let sort = TeamSort::new(keys, WORKERS.into())?;
+    add("sort", format!("sort, {count} keys"), 0.6, Box::new(sort));
+
+    let block = 32;
+    let lu = Lu::new(LuOptions { side, block, seed })?;
+    let description = format!("LU factorization, {side}² elements");
+    add("lu", description, 0.8, Box::new(lu));
+
+    let fft = Fft::new(FftOptions { log_points, seed })?;
+    let description = format!("FFT, 2^{log_points} points");
+    add("fft", description, 0.5, Box::new(fft));
+
+    let radix = Radix::new(RadixOptions {
+        count,
+        ..RadixOptions::default()
+    })?;
+    let description = format!("radix sort, {count} keys");
+    add("radix", description, 0.5, Box::new(radix));
+
+    let barnes = Barnes::new(BarnesOptions {
+        bodies,
+        steps,
+        seed,
+    })?;
+    let description = format!("Barnes-Hut, {bodies} bodies, {steps} steps");
+    add("barnes", description, 0.8, Box::new(barnes));
+
+    let water = Water::new(WaterOptions {
+        molecules,
+        steps,
+        seed,
+    })?;
+    let description = format!("Water, {molecules} molecules, {steps} steps");
+    add("water", description, 0.8, Box::new(water));
+    Ok(problems)
 }
 
-impl Problem {
-    pub(super) fn program(&self) -> Result<Box<dyn Program>> {
-        let Problem {
-            side, iterations, ..
-        } = *self;
-        Ok(match self.program {
-            Kind::Jacobi => Box::new(Jacobi::new(JacobiOptions { side, iterations })?),
-            Kind::Sor => Box::new(Sor::new(SorOptions {
-                side,
-                iterations,
-                ..SorOptions::default()
-            })?),
-            Kind::Matmul => Box::new(Matmul::new(MatmulOptions {
-                side,
-                ..MatmulOptions::default()
-            })?),
-            Kind::Sort => {
-                let keys = self.keys.as_deref();
-                Box::new(FileSort(Sort::new(
-                    keys.context("the sort benchmark needs a key file")?,
-                )?))
-            }
-            Kind::Lu => Box::new(Lu::new(LuOptions {
-                side,
-                block: 32,
-                ..LuOptions::default()
-            })?),
-            Kind::Fft => Box::new(Fft::new(FftOptions {
-                log_points: side,
-                ..FftOptions::default()
-            })?),
-            Kind::Radix => Box::new(Radix::new(RadixOptions {
-                count: side,
-                ..RadixOptions::default()
-            })?),
-            Kind::Barnes => Box::new(Barnes::new(BarnesOptions {
-                bodies: side,
-                steps: iterations,
-                ..BarnesOptions::default()
-            })?),
-            Kind::Water => Box::new(Water::new(WaterOptions {
-                molecules: side,
-                steps: iterations,
-                ..WaterOptions::default()
-            })?),
-        })
-    }
-
-    pub(super) fn name(&self) -> String {
-        format!("{:?}", self.program).to_lowercase()
-    }
-
-    /// Describes the problem for reports.
-    pub(super) fn description(&self) -> String {
-        let (side, iterations) = (self.side, self.iterations);
-        match self.program {
-            Kind::Jacobi => format!("Jacobi, {side}² points, {iterations} iterations"),
-            Kind::Sor => format!("SOR, {side}² points, {iterations} iterations"),
-            Kind::Matmul => format!("matrix multiplication, {side}² elements"),
-            Kind::Sort => format!("sort, {side} keys"),
-            Kind::Lu => format!("LU factorization, {side}² elements"),
-            Kind::Fft => format!("FFT, 2^{side} points"),
-            Kind::Radix => format!("radix sort, {side} keys"),
-            Kind::Barnes => format!("Barnes-Hut, {side} bodies, {iterations} steps"),
-            Kind::Water => format!("Water, {side} molecules, {iterations} steps"),
-        }
-    }
-}
-
-impl<P: SyntheticProgram> Program for P {
-    fn run_threads(&self, workers: u16) -> Result<Run> {
+impl<P: plurix::team::Program<Output: Plain>> Program for P {
+    fn run_threads(&self) -> Result<Run> {
         let begin = Instant::now();
-        let output = SyntheticProgram::run_on_threads(self, workers);
-        Ok(Run {
-            time: begin.elapsed(),
-            output: output.as_bytes().to_vec(),
-        })
+        let outputs = run_on_threads(WORKERS, self)?;
+        Ok(Run::new(begin.elapsed(), &outputs[0]))
     }
 
-    fn run_station(&self, join: &Address, stations: u16) -> Result<Run> {
-        join_and_run(join, stations, self)
-    }
-}
-
-/// The sort program, which reads its input from a file.
-struct FileSort(Sort);
-
-impl Program for FileSort {
-    fn run_threads(&self, workers: u16) -> Result<Run> {
-        let begin = Instant::now();
-        let output = self.0.run_on_threads(workers)?;
-        Ok(Run {
-            time: begin.elapsed(),
-            output: output.as_bytes().to_vec(),
-        })
-    }
-
-    fn run_station(&self, join: &Address, stations: u16) -> Result<Run> {
-        join_and_run(
-            join,
-            stations,
-            &TeamSort::new(self.0.input(), stations.into())?,
-        )
+    fn run_station(&self, join: &Address) -> Result<Run> {
+        let team = TeamOptions::new("program").stations(WORKERS);
+        let report = plurix::team::run(join, Options::default(), &team, self)?;
+        Ok(Run::new(report.elapsed, &report.outputs[0]))
     }
 }
 
-fn join_and_run<P>(join: &Address, stations: u16, program: &P) -> Result<Run>
-where
-    P: plurix::team::Program<Output: IntoBytes + plurix::zerocopy::Immutable>,
-{
-    let team = TeamOptions::new("program").stations(stations);
-    let Report {
-        outputs, elapsed, ..
-    } = plurix::team::run(join, Options::default(), &team, program)?;
-    let output: Vec<_> = outputs
-        .iter()
-        .map(|output| output.as_bytes().to_vec())
-        .collect();
-    ensure!(
-        output.windows(2).all(|pair| pair[0] == pair[1]),
-        "workers returned different results: {output:x?}"
-    );
-    Ok(Run {
-        time: elapsed,
-        output: output
-            .into_iter()
-            .next()
-            .context("the station has no workers")?,
-    })
+impl Run {
+    fn new(time: Duration, output: &impl Plain) -> Self {
+        let output = output.as_bytes().to_vec();
+        Self { time, output }
+    }
 }
