@@ -153,7 +153,7 @@ fn run(plurix: &Path, command_line: &str) -> Result<Run> {
         time: Duration::from_secs_f64(run["work_s"].as_f64().context("work_s is missing")?),
         checksum: checksums.into_iter().flatten().collect(),
         bytes: fact("bytes"),
-        rollbacks: fact("team restarts"),
+        rollbacks: fact("team_restarts"),
         restarts: fact("retries"),
         failures: run["failures"].as_array().map_or(0, Vec::len),
     })

@@ -201,7 +201,7 @@ fn time_on_stations(
     if let Some((_, seconds)) = printed.split_once("seconds ") {
         return Ok(seconds.trim().parse()?);
     }
-    let seconds = facts["program seconds"].as_f64();
+    let seconds = facts["program_seconds"].as_f64();
     seconds.context("the summary has no time")
 }
 

@@ -82,6 +82,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     save_or_check_plan(out, &text)?;
     let mut journal = Journal::open(&out.join("runs.jsonl"))?;
+    let machine = measuring_machine(out, &plan, &journal)?;
     let runner = Runner::start()?;
     let is_complete = with_progress("comparing", |progress| {
         runner.run_all(&plan, &mut journal, progress)
@@ -94,7 +95,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     };
     let is_complete = is_complete && !runner.is_stopped.load(Ordering::Acquire);
     let page = out.join("report.html");
-    let report = render_report(&plan, journal.outcomes(), &estimated, &describe_machine());
+    let report = render_report(&plan, journal.outcomes(), &estimated, machine.as_ref());
     fs::write(&page, report)?;
     journal.write_csv(&out.join("runs.csv"))?;
     #[cfg(feature = "parquet")]
@@ -185,6 +186,34 @@ fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the machine that takes the measurements in `out`, which is saved when the comparison
+/// starts. Returns `None` if no machine was saved, or if the comparison has been resumed with other
+/// hardware or another build.
+fn measuring_machine(
+    out: &Path,
+    plan: &Plan,
+    journal: &Journal,
+) -> anyhow::Result<Option<Machine>> {
+    let (file, current) = (out.join("machine.json"), describe_machine());
+    if journal.outcomes().is_empty() {
+        fs::write(&file, serde_json::to_vec_pretty(&current)?)?;
+    }
+    let bytes = fs::read(&file).unwrap_or_default();
+    let Ok(saved) = serde_json::from_slice::<Machine>(&bytes) else {
+        return Ok(None);
+    };
+    let is_pending = |round| {
+        let configs = plan.round(round);
+        configs.iter().any(|it| journal.find(round, it).is_none())
+    };
+    let is_same = saved.hardware == current.hardware && saved.version == current.version;
+    if !is_same && (0..plan.repetitions).any(is_pending) {
+        fs::remove_file(&file)?;
+        return Ok(None);
+    }
+    Ok(Some(saved))
 }
 
 fn describe_machine() -> Machine {

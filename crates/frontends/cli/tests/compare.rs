@@ -43,6 +43,7 @@ fn interrupted_comparison_resumes_and_writes_report() {
     let page = fs::read_to_string(out.join("report.html")).unwrap();
     for part in [
         "A small plan",
+        "Machine: ",
         "<svg",
         "Cost of a station failure",
         "Alternative checkpoint strategies",
@@ -60,6 +61,12 @@ fn interrupted_comparison_resumes_and_writes_report() {
             "{run}"
         );
     }
+
+    // Rendering old measurements again must not attribute them to the current machine.
+    fs::remove_file(out.join("machine.json")).unwrap();
+    json(&format!("{line} --json"));
+    let page = fs::read_to_string(out.join("report.html")).unwrap();
+    assert!(page.contains("measurements is unknown"), "{page}");
 
     let other = output(&format!("compare quick --out {}", out.display()));
     assert_fails(&other, 1, &["a different plan"]);

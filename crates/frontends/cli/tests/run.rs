@@ -43,7 +43,7 @@ fn message_logging_spares_survivors_from_recomputing() {
              --checkpoint-interval 300ms --json --timeout 60s --kill 2@600ms"
         ));
         assert_eq!(summary["verified"], true, "{summary}");
-        let kept = summary["facts"]["phases not repeated"].as_u64();
+        let kept = summary["facts"]["phases_not_repeated"].as_u64();
         assert!(failure_count(&summary) == 0 || kept > Some(0), "{summary}");
     }
 }

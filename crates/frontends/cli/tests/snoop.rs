@@ -33,7 +33,7 @@ fn snooped_pages_are_not_uploaded_for_checkpoints() {
             facts["checksum"], expected["facts"]["checksum"],
             "{extra_args}"
         );
-        let [snooped, all] = ["snooped pages", "checkpoint pages"].map(|fact| facts[fact].as_u64());
+        let [snooped, all] = ["snooped_pages", "checkpoint_pages"].map(|fact| facts[fact].as_u64());
         assert!(snooped <= all, "{extra_args}: {run}");
         assert!(snooped > Some(0) || !extra_args.is_empty(), "{run}");
     }

@@ -22,7 +22,7 @@ fn jacobi_result_is_unchanged_by_station_failures() {
         assert_eq!(found, expected, "{extra_args}: {run}");
         let failures = run["failures"].as_array().map_or(0, Vec::len);
         assert!(failures >= 1, "{extra_args}: {run}");
-        restarts += run["facts"]["team restarts"].as_u64().unwrap_or(0);
+        restarts += run["facts"]["team_restarts"].as_u64().unwrap_or(0);
     }
     assert!(restarts >= 1, "no kill hit a running team");
 }
@@ -51,7 +51,7 @@ fn jacobi_resumes_from_last_checkpoint() {
             !shrinks || failures.iter().all(is_not_restarted),
             "{extra_args}: {run}"
         );
-        resumed += u64::from(run["facts"]["first phase"].as_u64() > Some(0));
+        resumed += u64::from(run["facts"]["first_phase"].as_u64() > Some(0));
     }
     assert!(resumed >= 1, "no team lost a station after a checkpoint");
 }
@@ -72,7 +72,7 @@ fn timed_out_run_resumes_from_last_checkpoint() {
         }
         let (run, expected) = (json(&persistent), json(&line));
         assert_eq!(run["facts"]["checksum"], expected["facts"]["checksum"]);
-        if run["facts"]["first phase"].as_u64() > Some(0) {
+        if run["facts"]["first_phase"].as_u64() > Some(0) {
             return;
         }
     }

@@ -110,10 +110,7 @@ impl<'o> Runs<'_, 'o> {
     /// Selects the runs with the shortest checkpoint interval, where the overhead is highest, and
     /// also returns that interval.
     pub(crate) fn most_frequent(&self) -> (Self, &'o str) {
-        let interval = self
-            .intervals()
-            .first()
-            .map_or("", |(interval, _)| interval);
+        let interval = self.intervals().first().map_or("", |it| it.0);
         (self.interval(interval), interval)
     }
 
@@ -133,13 +130,8 @@ impl<'o> Runs<'_, 'o> {
     /// variants.
     pub(crate) fn models(&self) -> Vec<&'o str> {
         const ORDER: [&str; 4] = ["weak", "tso", "sequential", "transactional"];
-        let position = |model: &str| ORDER.iter().position(|it| *it == model);
-        let models = self.values(|it| {
-            (
-                position(&it.model).unwrap_or(ORDER.len()),
-                it.model.as_str(),
-            )
-        });
+        let position = |model| ORDER.iter().take_while(|it| **it != model).count();
+        let models = self.values(|it| (position(it.model.as_str()), it.model.as_str()));
         models.into_iter().map(|(_, model)| model).collect()
     }
 
@@ -154,12 +146,9 @@ impl<'o> Runs<'_, 'o> {
     pub(crate) fn intervals(&self) -> Vec<(&'o str, f64)> {
         // Non-negative floats sort in the same order as their bit patterns.
         let intervals = self.values(|it| (it.interval_s.to_bits(), it.interval.as_str()));
-        let intervals = intervals
-            .into_iter()
-            .filter(|(_, interval)| !interval.is_empty());
-        intervals
-            .map(|(bits, interval)| (interval, f64::from_bits(bits)))
-            .collect()
+        let decode = |(bits, interval)| (interval, f64::from_bits(bits));
+        let intervals = intervals.into_iter().map(decode);
+        intervals.filter(|it| !it.0.is_empty()).collect()
     }
 
     /// Estimates the median of `metric`. Several runs in one round are averaged first.
@@ -186,9 +175,16 @@ impl<'o> Runs<'_, 'o> {
         })
     }
 
-    /// Pairs each run with its counterpart without failures.
-    pub(crate) fn paired_with_failure_free(&self) -> Pairs<'o> {
-        self.paired_with(|it| it.failure_period_s = None)
+    /// Estimates the running time relative to the runs that differ only in the settings that
+    /// `change` modifies.
+    pub(crate) fn time_relative_to(&self, change: impl Fn(&mut RunKey<'o>)) -> Option<Estimate> {
+        self.paired_with(change).ratio(TIME)
+    }
+
+    /// Ranks the checkpoint strategies by ascending overhead.
+    pub(crate) fn ranked_strategies(&self) -> Vec<(&'o str, Estimate)> {
+        let overhead = |strategy| (strategy, self.strategy(strategy).overhead());
+        ranked(self.strategies().into_iter().map(overhead))
     }
 
     /// Estimates the running time relative to the runs without checkpoints or failures.
@@ -212,7 +208,7 @@ impl<'o> Runs<'_, 'o> {
     /// Estimates the work lost to a failure in seconds: the extra running time, minus the time
     /// until the replacement has joined.
     pub(crate) fn work_lost(&self) -> Option<Estimate> {
-        let pairs = self.paired_with_failure_free();
+        let pairs = self.paired_with(|it| it.failure_period_s = None);
         pairs.difference(|it| it.work_s - it.recovery_ms / 1e3)
     }
 }
@@ -250,10 +246,8 @@ impl Pairs<'_> {
     /// Estimates the ratio of `metric` between the runs and their references. Several pairs in one
     /// round are combined by their geometric mean.
     pub(crate) fn ratio(&self, metric: Metric) -> Option<Estimate> {
-        let pairs = self
-            .0
-            .iter()
-            .filter(|pair| pair.iter().all(|it| metric(it) > 0.0));
+        let is_positive = |pair: &&[&Outcome; 2]| pair.iter().all(|it| metric(it) > 0.0);
+        let pairs = self.0.iter().filter(is_positive);
         let ratios = pairs.map(|[one, other]| (one.round, metric(one) / metric(other)));
         by_round(ratios, geometric_mean)
     }
@@ -262,10 +256,8 @@ impl Pairs<'_> {
     /// one round are averaged.
     pub(crate) fn difference(&self, metric: Metric) -> Option<Estimate> {
         let pairs = self.0.iter();
-        by_round(
-            pairs.map(|[one, other]| (one.round, metric(one) - metric(other))),
-            mean,
-        )
+        let differences = pairs.map(|[one, other]| (one.round, metric(one) - metric(other)));
+        by_round(differences, mean)
     }
 }
 
@@ -345,9 +337,7 @@ mod tests {
         assert!(is_exactly(logs.overhead(), 1.1));
         assert!(logs.strategy("blocking").overhead().is_none());
         // In the fastest round, four checkpoints add 0.6 s.
-        let cost = logs
-            .checkpoint_cost()
-            .expect("there are runs with checkpoints");
+        let cost = logs.checkpoint_cost().unwrap();
         assert!((cost.low - 0.15).abs() < 1e-9);
         assert!(is_exactly(study.with_single_failure().work_lost(), 1.5));
     }

@@ -127,10 +127,9 @@ impl Configuration {
             arguments.push(format!("--model={}", self.model));
         }
         arguments.push(format!("--stations={}", self.stations));
-        arguments.extend(
-            self.block_size_kib
-                .map(|kib| format!("--block-size={kib}KiB")),
-        );
+        if let Some(kib) = self.block_size_kib {
+            arguments.push(format!("--block-size={kib}KiB"));
+        }
         match &self.checkpoints {
             // Invalidate mode requires checkpoints, so choose an interval that is never reached.
             None if station_checkpoints.is_some() => {
@@ -158,10 +157,8 @@ impl Configuration {
             Faults::Single => vec![FAILURE_AT * failure_free_s],
             Faults::Periodic(period) => {
                 let count = (FAILURES_DURATION_FACTOR * failure_free_s / period).ceil() as usize;
-                let periods = 0..count.clamp(1, FAILURES_MAX);
-                periods
-                    .map(|index| (index as f64 + random.fraction()) * period)
-                    .collect()
+                let time = |index| (index as f64 + random.fraction()) * period;
+                (0..count.clamp(1, FAILURES_MAX)).map(time).collect()
             }
         }
     }

@@ -108,6 +108,7 @@ impl Outcome {
         arguments: &[String],
     ) -> Self {
         let checkpoints = configuration.checkpoints.as_ref();
+        let strategy = checkpoints.map_or(NO_CHECKPOINTS, |it| &it.strategy);
         Self {
             study: configuration.study.clone(),
             round,
@@ -117,9 +118,7 @@ impl Outcome {
             model: configuration.model.clone(),
             stations: configuration.stations,
             block_size_kib: configuration.block_size_kib.unwrap_or(0),
-            strategy: checkpoints
-                .map_or(NO_CHECKPOINTS, |it| &it.strategy)
-                .to_owned(),
+            strategy: strategy.to_owned(),
             interval: checkpoints.map_or("", |it| &it.interval).to_owned(),
             interval_s,
             has_failures: configuration.faults != Faults::None,
@@ -154,17 +153,14 @@ impl Outcome {
         };
         self.checkpoint_bytes = number("checkpoints", "bytes_written");
         (self.checkpoint_pages, self.snooped_pages) =
-            (fact("checkpoint pages"), fact("snooped pages"));
+            (fact("checkpoint_pages"), fact("snooped_pages"));
         self.station_memory_bytes = number("memory", "station_bytes");
         self.server_memory_bytes = number("memory", "server_bytes");
         self.recovery_ms = result["recovery"]["p50_ms"].as_f64().unwrap_or(0.0);
-        self.retries = fact("team restarts") + fact("retries");
-        self.checksum = result["facts"]["checksum"]
-            .as_str()
-            .unwrap_or("")
-            .to_owned();
+        self.retries = fact("team_restarts") + fact("retries");
+        self.checksum = result["facts"]["checksum"].as_str().unwrap_or("").into();
         let is_correct = match expected {
-            // The run skipped its own verification.
+            // With a known checksum, the run skips its own verification, so `verified` may be null.
             Some(checksum) => result["verified"] != false && checksum == self.checksum,
             None => result["verified"] == true,
         };

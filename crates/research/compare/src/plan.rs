@@ -166,16 +166,11 @@ impl Study {
     }
 
     fn validate(&self) -> Result<(), PlanError> {
-        let lacks_interval = self.intervals.is_empty() && !self.checkpoints.is_empty();
-        let lists = [
-            ("program", self.programs.is_empty()),
-            ("model", self.models.is_empty()),
-            ("number of stations", self.stations.is_empty()),
-            ("checkpoint interval", lacks_interval),
-        ];
-        if let Some((what, _)) = lists.into_iter().find(|(_, is_empty)| *is_empty) {
-            return Err(PlanError::Missing(what));
-        }
+        require(!self.programs.is_empty(), "program")?;
+        require(!self.models.is_empty(), "model")?;
+        require(!self.stations.is_empty(), "number of stations")?;
+        let has_interval = self.checkpoints.is_empty() || !self.intervals.is_empty();
+        require(has_interval, "checkpoint interval")?;
         match self.failure_period_s {
             Some(seconds) if !(0.01..=86_400.0).contains(&seconds) => {
                 Err(PlanError::FailurePeriod(seconds))
@@ -183,6 +178,11 @@ impl Study {
             _ => Ok(()),
         }
     }
+}
+
+/// Fails with [`PlanError::Missing`] unless `what` is present.
+fn require(is_present: bool, what: &'static str) -> Result<(), PlanError> {
+    is_present.then_some(()).ok_or(PlanError::Missing(what))
 }
 
 impl FromStr for Plan {
@@ -198,14 +198,8 @@ impl FromStr for Plan {
             top.insert("study".to_owned(), vec![study].into());
         }
         let plan: Self = top.try_into()?;
-        if plan.repetitions == 0 || plan.studies.is_empty() {
-            let what = if plan.repetitions == 0 {
-                "repetition"
-            } else {
-                "study"
-            };
-            return Err(PlanError::Missing(what));
-        }
+        require(plan.repetitions > 0, "repetition")?;
+        require(!plan.studies.is_empty(), "study")?;
         plan.studies.iter().try_for_each(Study::validate)?;
         Ok(plan)
     }
@@ -234,10 +228,8 @@ mod tests {
         assert_eq!(sorted(&first), sorted(&second));
         assert_eq!(sorted(&first).len(), first.len(), "names must be unique");
         for (index, configuration) in first.iter().enumerate() {
-            assert!(
-                first[..=index].contains(&configuration.without_failures()),
-                "{configuration:?}"
-            );
+            let reference = configuration.without_failures();
+            assert!(first[..=index].contains(&reference), "{configuration:?}");
         }
     }
 

@@ -131,10 +131,8 @@ mod tests {
             assert_eq!(confidence_rank(count).0, expected, "{count} values");
         }
         for (count, confidence) in [(5, 0.9375), (6, 0.96875), (10, 0.978_515_625)] {
-            assert!(
-                (confidence_rank(count).1 - confidence).abs() < 1e-12,
-                "{count} values"
-            );
+            let error = confidence_rank(count).1 - confidence;
+            assert!(error.abs() < 1e-12, "{count} values");
         }
     }
 

@@ -289,10 +289,10 @@ impl App for JobApp {
             let _ = writeln!(io::stderr().lock(), "{failure}");
         }
         let mut report = Report::default()
-            .with("exit code", job.exit_code)
+            .with("exit_code", job.exit_code)
             .with("state", job.state.name())
             .with("workers", job.workers)
-            .with("program seconds", job.elapsed.as_secs_f64());
+            .with("program_seconds", job.elapsed.as_secs_f64());
         // For a Rust job, the counter is a sample of its phase number, not a checkpoint count.
         if job.language == Language::C {
             report = report.with("checkpoints", job.progress_count);

@@ -16,7 +16,7 @@ use crate::units::{format_count, format_duration};
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
     pub(super) app: &'static str,
-    /// Named results reported by the program.
+    /// Named results reported by the program, with keys in snake case.
     pub(super) facts: BTreeMap<String, Value>,
     /// The keys of `facts`, in display order.
     #[serde(skip)]
@@ -99,7 +99,7 @@ impl fmt::Display for Summary {
                 Value::String(text) => text.clone(),
                 other => other.to_string(),
             };
-            (name.clone(), value)
+            (name.replace('_', " "), value)
         }));
         if let Some(verified) = self.verified {
             let verified = if verified { "yes" } else { "NO" };

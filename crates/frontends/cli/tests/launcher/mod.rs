@@ -95,7 +95,7 @@ impl Drop for Launcher {
 /// The number of iterations that take about `time`, judging by the summary of a `sample` run.
 fn iterations_for(time: Duration, sample: &Value) -> u64 {
     let fact = |name: &str| sample["facts"][name].as_f64().unwrap();
-    (fact("phases") * time.as_secs_f64() / fact("team seconds")) as u64 + 1
+    (fact("phases") * time.as_secs_f64() / fact("team_seconds")) as u64 + 1
 }
 
 /// Returns a launcher whose job is in its first third, and the job's arguments. How many

@@ -69,11 +69,7 @@ fn run_team(
 }
 
 fn restarts(report: &Report) -> u64 {
-    let fact = report
-        .facts
-        .iter()
-        .find(|(name, _)| name == "team restarts");
-    fact.unwrap().1.as_u64().unwrap()
+    report.fact("team_restarts").as_u64().unwrap()
 }
 
 fn host_returns_after(outage: Outage) {
@@ -140,7 +136,7 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
     let summary: Value = serde_json::from_str(&run.wait_with_output().0).unwrap();
     assert_eq!(summary["verified"], true, "{summary}");
     let is_replaced = summary["failures"][0]["member"] == "station 2";
-    is_replaced && summary["facts"]["team restarts"].as_u64() > Some(0)
+    is_replaced && summary["facts"]["team_restarts"].as_u64() > Some(0)
 }
 
 #[test]

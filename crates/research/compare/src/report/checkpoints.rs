@@ -27,32 +27,34 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     let mut header = vec!["model", "checkpoints"];
     header.extend(intervals.iter().map(|(interval, _)| interval));
     header.push("cost per checkpoint");
-    page.table(
-        &header,
-        rows(&runs, |runs| {
-            let overheads = intervals
-                .iter()
-                .map(|(interval, _)| runs.interval(interval).overhead());
-            let overheads = overheads.map(|it| cell(it, percent));
-            overheads
-                .chain([cell(runs.checkpoint_cost(), ms)])
-                .collect()
-        }),
-    );
+    let cells = |runs: &Runs<'_, '_>| {
+        let mut cells = overhead_cells(runs, &intervals);
+        cells.push(cell(runs.checkpoint_cost(), ms));
+        cells
+    };
+    page.table(&header, rows(&runs, cells));
     let (frequent, interval) = runs.most_frequent();
     page.paragraph(&format!(
         "Overhead by program, with a checkpoint every {interval}:"
     ));
-    let programs = frequent.programs();
-    page.table(
-        &[&["model", "checkpoints"], &programs[..]].concat(),
-        rows(&frequent, |runs| {
-            let overheads = programs.iter().map(|it| runs.program(it).overhead());
-            overheads.map(|it| cell(it, percent)).collect()
-        }),
-    );
+    write_by_program(page, &frequent, |runs| cell(runs.overhead(), percent));
     write_snooping(page, &runs);
     write_memory_usage(page, &frequent, interval);
+}
+
+/// Returns one table cell for each of `intervals`, with the overhead of the runs at that interval.
+pub(super) fn overhead_cells(runs: &Runs<'_, '_>, intervals: &[(&str, f64)]) -> Vec<String> {
+    let overheads = intervals.iter().map(|it| runs.interval(it.0).overhead());
+    overheads.map(|it| cell(it, percent)).collect()
+}
+
+/// Writes a table with one row for each model and strategy, and one column for each program.
+fn write_by_program(page: &mut Page, runs: &Runs<'_, '_>, cell: impl Fn(&Runs<'_, '_>) -> String) {
+    let programs = runs.programs();
+    let rows = rows(runs, |runs| {
+        programs.iter().map(|it| cell(&runs.program(it))).collect()
+    });
+    page.table(&[&["model", "checkpoints"], &programs[..]].concat(), rows);
 }
 
 /// Returns one table row for each combination of model and strategy in `runs`.
@@ -86,10 +88,7 @@ pub(super) fn groups(
 /// Returns the overhead as a function of the checkpoint interval in milliseconds. Skips intervals
 /// that are given as sizes.
 pub(super) fn curve(runs: &Runs<'_, '_>) -> Curve {
-    let intervals = runs
-        .intervals()
-        .into_iter()
-        .filter(|(_, seconds)| *seconds > 0.0);
+    let intervals = runs.intervals().into_iter().filter(|it| it.1 > 0.0);
     let point = |(interval, seconds): (&str, f64)| {
         Some((1e3 * seconds, runs.interval(interval).overhead()?))
     };
@@ -98,12 +97,7 @@ pub(super) fn curve(runs: &Runs<'_, '_>) -> Curve {
 
 fn plot_overheads(page: &mut Page, runs: &Runs<'_, '_>) {
     let strategies = runs.strategies();
-    let plot = |title| Plot {
-        title,
-        axis: "relative running time",
-        is_logarithmic: true,
-        series: &strategies,
-    };
+    let plot = |title| Plot::logarithmic(title, "relative running time", &strategies);
     if curve(runs).len() < 2 {
         let (runs, interval) = runs.most_frequent();
         let title = format!("checkpoint every {interval}");
@@ -111,21 +105,13 @@ fn plot_overheads(page: &mut Page, runs: &Runs<'_, '_>) {
     }
     let curves = |model: &&str| -> Vec<Curve> {
         let runs = runs.model(model);
-        strategies
-            .iter()
-            .map(|it| curve(&runs.strategy(it)))
-            .collect()
+        let curves = strategies.iter().map(|it| curve(&runs.strategy(it)));
+        curves.collect()
     };
     let models = runs.models();
     let curves: Vec<_> = models.iter().map(curves).collect();
-    let all: Vec<Estimate> = curves
-        .iter()
-        .flatten()
-        .flatten()
-        .map(|(_, it)| *it)
-        .collect();
     let plots = models.iter().zip(&curves);
-    page.figure(plots.map(|(model, curves)| plot(model).curves("interval, ms", curves, &all)));
+    page.figure(plots.map(|(model, own)| plot(model).curves("interval, ms", own, &curves)));
 }
 
 fn write_snooping(page: &mut Page, runs: &Runs<'_, '_>) {
@@ -140,14 +126,7 @@ fn write_snooping(page: &mut Page, runs: &Runs<'_, '_>) {
          to request. It can only snoop pages that another station reads.",
     );
     let share: Metric = |it| 100.0 * it.snooped_pages as f64 / it.checkpoint_pages as f64;
-    let programs = runs.programs();
-    page.table(
-        &[&["model", "checkpoints"], &programs[..]].concat(),
-        rows(&runs, |runs| {
-            let shares = programs.iter().map(|it| runs.program(it).metric(share));
-            shares.map(|it| cell(it, number)).collect()
-        }),
-    );
+    write_by_program(page, &runs, |runs| cell(runs.metric(share), number));
 }
 
 fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
@@ -162,17 +141,11 @@ fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
     let server: Metric = |it| it.server_memory_bytes as f64 / 1e6;
     let increase = |runs: &Runs<'_, '_>, metric| runs.paired_with_baseline().difference(metric);
     let strategies = runs.strategies();
-    page.figure(
-        [("station", station), ("page server", server)].map(|(title, metric)| {
-            let plot = Plot {
-                title,
-                axis: "additional MB",
-                is_logarithmic: false,
-                series: &strategies,
-            };
-            plot.dots(&groups(runs, |runs| increase(runs, metric)))
-        }),
-    );
+    let plot = |title, metric| {
+        let groups = groups(runs, |runs| increase(runs, metric));
+        Plot::linear(title, "additional MB", &strategies).dots(&groups)
+    };
+    page.figure([plot("station", station), plot("page server", server)]);
     page.table(
         &["model", "checkpoints", "station", "page server", "written"],
         rows(runs, |runs| {

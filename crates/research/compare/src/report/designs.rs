@@ -4,6 +4,7 @@
 use super::html::{Page, cell, list, number, percent, row};
 use super::plot::{Group, Plot};
 use crate::analysis::{Metric, Runs, Study, TIME, ranked};
+use crate::journal::Outcome;
 use crate::statistics::Estimate;
 
 /// Computes an estimate from the runs of one program under one model.
@@ -80,17 +81,13 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
 
 /// Estimates the running time of `runs` relative to the block size `smallest`.
 pub(super) fn block_size_slowdown(runs: &Runs<'_, '_>, smallest: u32) -> Option<Estimate> {
-    runs.paired_with(|it| it.block_size_kib = smallest)
-        .ratio(TIME)
+    runs.time_relative_to(|it| it.block_size_kib = smallest)
 }
 
 /// Selects the runs of a study that set a block size explicitly.
 pub(super) fn with_block_sizes<'s, 'o>(study: &'s Study<'o>) -> Runs<'s, 'o> {
-    study
-        .failure_free()
-        .filter(|it| it.block_size_kib > 0 && it.interval.is_empty())
-        .largest()
-        .0
+    let is_selected = |it: &Outcome| it.block_size_kib > 0 && it.interval.is_empty();
+    study.failure_free().filter(is_selected).largest().0
 }
 
 pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
@@ -107,22 +104,13 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
     let names: Vec<String> = larger.iter().map(|kib| format!("{kib} KiB")).collect();
     let series: Vec<&str> = names.iter().map(String::as_str).collect();
     let estimates = |runs: Runs<'_, '_>| -> Vec<Option<Estimate>> {
-        larger
-            .iter()
-            .map(|kib| block_size_slowdown(&runs.block_size(*kib), smallest))
-            .collect()
+        let slowdown = |kib: &u32| block_size_slowdown(&runs.block_size(*kib), smallest);
+        larger.iter().map(slowdown).collect()
     };
     page.figure(runs.models().into_iter().map(|title| {
         let group = |it: &str| (it.to_owned(), estimates(runs.model(title).program(it)));
         let groups: Vec<Group> = runs.programs().into_iter().map(group).collect();
-        let (axis, series) = ("relative running time", &series);
-        Plot {
-            title,
-            axis,
-            is_logarithmic: true,
-            series,
-        }
-        .dots(&groups)
+        Plot::logarithmic(title, "relative running time", &series).dots(&groups)
     }));
     let cases = runs.values(|it| (it.program.as_str(), it.model.as_str()));
     let rows = cases.into_iter().map(|(program, model)| {
@@ -140,11 +128,7 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
 pub(super) fn ranking<'o>(runs: &Runs<'_, 'o>) -> Option<(&'o str, Vec<(&'o str, Estimate)>)> {
     let models = runs.models();
     let (best, _) = *ranked(models.iter().map(|it| (*it, runs.model(it).metric(TIME)))).first()?;
-    let slowdown = |model| {
-        runs.model(model)
-            .paired_with(|it| it.model = best)
-            .ratio(TIME)
-    };
+    let slowdown = |model| runs.model(model).time_relative_to(|it| it.model = best);
     let others = models.into_iter().filter(|model| *model != best);
     Some((best, ranked(others.map(|model| (model, slowdown(model))))))
 }
@@ -181,32 +165,16 @@ pub(super) fn write_recommendations(
             number(sent.median / time.median)
         });
         let cheapest = checkpoints.and_then(|study| {
-            let (runs, interval) = study
-                .checkpointed()
-                .program(program)
-                .model(best)
-                .most_frequent();
-            let strategies = runs.strategies().into_iter();
-            let (strategy, cost) =
-                *ranked(strategies.map(|it| (it, runs.strategy(it).overhead()))).first()?;
-            Some(format!(
-                "{strategy}\n{} every {interval}",
-                percent(cost.median)
-            ))
+            let runs = study.checkpointed().program(program).model(best);
+            let (runs, interval) = runs.most_frequent();
+            let (strategy, cost) = *runs.ranked_strategies().first()?;
+            let cost = percent(cost.median);
+            Some(format!("{strategy}\n{cost} every {interval}"))
         });
         let cheapest = cheapest.unwrap_or("–".to_owned());
         let slower = slower.collect::<Vec<_>>().join(", ");
-        Some(row(
-            &[
-                program,
-                &write_rate,
-                best,
-                &list(&comparable),
-                &slower,
-                &cheapest,
-            ],
-            [],
-        ))
+        let cells = [list(&comparable), slower, cheapest];
+        Some(row(&[program, &write_rate, best], cells))
     });
     let header = [
         "program",

@@ -1,7 +1,7 @@
 //! The cost of a single failure, and the optimal checkpoint interval under periodic failures.
 
-use super::checkpoints::{curve, groups, rows};
-use super::html::{Page, cell, inline_estimate, ms, number, percent, row};
+use super::checkpoints::{curve, groups, overhead_cells, rows};
+use super::html::{Page, cell, inline_estimate, ms, number, row};
 use super::plot::Plot;
 use crate::analysis::{Runs, Study, ranked};
 use crate::statistics::{Estimate, daly, young};
@@ -32,15 +32,8 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
     );
     let strategies = runs.strategies();
     let plot = |title, estimate: fn(&Runs<'_, '_>) -> Option<Estimate>| {
-        let plot = Plot {
-            title,
-            axis: "ms",
-            is_logarithmic: false,
-            series: &strategies,
-        };
-        plot.dots(&groups(&runs, |runs| {
-            Some(estimate(runs)?.map(|it| 1e3 * it))
-        }))
+        let groups = groups(&runs, |runs| Some(estimate(runs)?.map(|it| 1e3 * it)));
+        Plot::linear(title, "ms", &strategies).dots(&groups)
     };
     page.figure([
         plot("time to recover", recovery_time),
@@ -141,32 +134,19 @@ pub(super) fn write_periodic_failures(page: &mut Page, study: &Study<'_>) {
 }
 
 fn write_best(page: &mut Page, study: &Study<'_>, best: &BestInterval<'_>) {
-    let BestInterval {
-        program,
-        model,
-        strategy,
-        mtbf,
-        ..
-    } = *best;
+    let (program, model, strategy, mtbf) = (best.program, best.model, best.strategy, best.mtbf);
     let both = [study.failure_free(), study.with_periodic_failures()];
     let both = both.map(|runs| runs.program(program).model(model).strategy(strategy));
     let periodic_label = format!("a failure every {mtbf} s");
-    let plot = Plot {
-        title: &format!("{program}, {model} memory, {strategy}"),
-        axis: "relative running time",
-        is_logarithmic: true,
-        series: &["no failures", &periodic_label],
-    };
+    let title = format!("{program}, {model} memory, {strategy}");
+    let series = ["no failures", &periodic_label];
+    let plot = Plot::logarithmic(&title, "relative running time", &series);
     page.figure([plot.curves("interval, ms", &both.each_ref().map(curve), &[])]);
     let intervals = both[1].intervals();
     let mut header = vec![""];
     header.extend(intervals.iter().map(|(interval, _)| interval));
-    let rows = plot.series.iter().zip(&both).map(|(name, runs)| {
-        let overheads = intervals
-            .iter()
-            .map(|(interval, _)| runs.interval(interval).overhead());
-        row(&[name], overheads.map(|it| cell(it, percent)))
-    });
+    let rows = series.iter().zip(&both);
+    let rows = rows.map(|(name, runs)| row(&[name], overhead_cells(runs, &intervals)));
     page.table(&header, rows);
     page.paragraph(&format!(
         "One checkpoint costs {}. Optimal intervals, in seconds:",

@@ -5,7 +5,7 @@ use super::designs::ranking;
 use super::failures::{best_intervals, recovery_time};
 use super::html::{inline_estimate, list, ms, percent};
 use super::scaling::{best_speed_ups, domino_effect};
-use crate::analysis::{Runs, Study, TIME, ranked};
+use crate::analysis::{Study, ranked};
 use crate::statistics::Estimate;
 
 /// Returns the paragraphs of the summary.
@@ -30,22 +30,11 @@ pub(super) fn findings(sources: &Sources<'_, '_>) -> Vec<String> {
 }
 
 fn describe_overhead(overhead: Estimate) -> String {
+    let text = inline_estimate(overhead, percent);
     match overhead.significant_cmp(1.0) {
-        Some(std::cmp::Ordering::Greater) => inline_estimate(overhead, percent),
-        _ => format!(
-            "{}, which is not a significant increase",
-            inline_estimate(overhead, percent)
-        ),
+        Some(std::cmp::Ordering::Greater) => text,
+        _ => format!("{text}, which is not a significant increase"),
     }
-}
-
-/// Ranks the checkpoint strategies of `runs` by ascending overhead.
-fn ranked_strategies<'o>(runs: &Runs<'_, 'o>) -> Vec<(&'o str, Estimate)> {
-    ranked(
-        runs.strategies()
-            .into_iter()
-            .map(|it| (it, runs.strategy(it).overhead())),
-    )
 }
 
 /// Describes the cheapest checkpoint strategy for each model. Strategies are compared at one
@@ -56,16 +45,14 @@ fn cheapest_checkpoints(study: &Study<'_>) -> Option<String> {
     let mut winners = Vec::new();
     for model in runs.models() {
         let runs = runs.model(model);
-        let strategies = ranked_strategies(&runs);
+        let strategies = runs.ranked_strategies();
         let Some((&(best, lowest), others)) = strategies.split_first() else {
             continue;
         };
         winners.push(((model, best), Some(lowest)));
         let is_costlier = |strategy| {
-            let slowdown = runs
-                .strategy(strategy)
-                .paired_with(|it| it.strategy = best)
-                .ratio(TIME);
+            let runs = runs.strategy(strategy);
+            let slowdown = runs.time_relative_to(|it| it.strategy = best);
             slowdown.is_some_and(|it| it.significant_cmp(1.0).is_some())
         };
         let (costlier, comparable): (Vec<_>, Vec<_>) =
@@ -125,29 +112,20 @@ fn fastest_models(study: &Study<'_>) -> Option<String> {
     });
     let parts: Vec<String> = parts.collect();
     let count = rankings.len();
-    (parts.len() > 1).then(|| {
-        format!(
-            "Of {count} programs on {stations} stations, {}.",
-            parts.join("; ")
-        )
-    })
+    let text = parts.join("; ");
+    (parts.len() > 1).then(|| format!("Of {count} programs on {stations} stations, {text}."))
 }
 
 /// Describes the cost of a station failure.
 fn failure_cost(study: &Study<'_>) -> Option<String> {
     let runs = study.with_single_failure();
     let cases = runs.values(|it| (it.model.as_str(), it.strategy.as_str()));
-    let lost = ranked(
-        cases
-            .into_iter()
-            .map(|it| (it, runs.model(it.0).strategy(it.1).work_lost())),
-    );
+    let work_lost = |(model, strategy)| runs.model(model).strategy(strategy).work_lost();
+    let lost = ranked(cases.into_iter().map(|case| (case, work_lost(case))));
     let describe = |((model, strategy), lost): &((&str, &str), Estimate)| {
         let strategy = if *strategy == "none" { "no" } else { strategy };
-        format!(
-            "{model} memory with {strategy} checkpoints, {}",
-            inline_estimate(*lost, ms)
-        )
+        let lost = inline_estimate(*lost, ms);
+        format!("{model} memory with {strategy} checkpoints, {lost}")
     };
     Some(format!(
         "A killed station is replaced in {}. The least work is lost on {}; the most on {}.",

@@ -82,22 +82,14 @@ fn escape(text: &str) -> String {
 
 /// Builds a table row from its leading labels and its cells.
 pub(super) fn row(names: &[&str], cells: impl IntoIterator<Item = String>) -> Vec<String> {
-    names
-        .iter()
-        .map(|name| (*name).to_owned())
-        .chain(cells)
-        .collect()
+    names.iter().map(|&name| name.into()).chain(cells).collect()
 }
 
 /// Formats an estimate as a table cell: the median, with the confidence interval on a second line.
 pub(super) fn cell(estimate: Option<Estimate>, format_value: fn(f64) -> String) -> String {
     estimate.map_or("–".to_owned(), |it| {
-        format!(
-            "{}\n{} to {}",
-            format_value(it.median),
-            format_value(it.low),
-            format_value(it.high)
-        )
+        let [median, low, high] = [it.median, it.low, it.high].map(format_value);
+        format!("{median}\n{low} to {high}")
     })
 }
 

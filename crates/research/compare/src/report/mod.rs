@@ -18,7 +18,7 @@ use crate::simulation::Simulation;
 use html::Page;
 
 /// The machine and build that the measurements were taken on.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct Machine {
     /// One-line description of the processor, memory and operating system.
     pub hardware: String,
@@ -26,7 +26,7 @@ pub struct Machine {
     pub processors: usize,
     /// The Plurix version and build profile.
     pub version: String,
-    /// The date of the measurements, formatted for display.
+    /// The date on which the measurements started, formatted for display.
     pub date: String,
 }
 
@@ -44,13 +44,14 @@ struct Sources<'s, 'o> {
 /// Writes the section on one topic from a study's runs.
 type Section = fn(&mut Page, &Study<'_>);
 
-/// Renders the HTML report for the runs completed so far.
+/// Renders the HTML report for the runs completed so far. `machine` is the machine that ran them,
+/// or `None` if that is unknown.
 #[must_use]
 pub fn render_report(
     plan: &Plan,
     outcomes: &[Outcome],
     simulations: &[Simulation],
-    machine: &Machine,
+    machine: Option<&Machine>,
 ) -> String {
     let mut studies: Vec<Study<'_>> = Vec::new();
     for planned in &plan.studies {
@@ -84,13 +85,14 @@ pub fn render_report(
     if let Some(study) = sources.designs {
         designs::write_recommendations(&mut page, study, sources.checkpoints);
     }
+
     published::write(&mut page, &sources);
     write_threats(&mut page, outcomes, machine);
     write_data(&mut page, outcomes);
     page.finish(&plan.title)
 }
 
-fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Machine) {
+fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Option<&Machine>) {
     page.heading("Method");
     let (configurations, rounds, runs) = (plan.round(0).len(), plan.repetitions, outcomes.len());
     page.paragraph(&format!(
@@ -128,19 +130,19 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Ma
         ],
         rows,
     );
-    let Machine {
-        hardware,
-        version,
-        date,
-        ..
-    } = machine;
+    let Some(machine) = machine else {
+        page.paragraph("The machine that took the measurements is unknown.");
+        return;
+    };
+    let (hardware, version, date) = (&machine.hardware, &machine.version, &machine.date);
     page.paragraph(&format!("Machine: {hardware}. Plurix {version}, {date}."));
 }
 
-fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: &Machine) {
+fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: Option<&Machine>) {
     page.heading("Threats to validity");
+    let processors = machine.map(|it| format!(" with {} processors", it.processors));
     page.paragraph(&format!(
-        "All processes share one machine with {} processors, with no network between them. The \
+        "All processes share one machine{}, with no network between them. The \
          page server competes with the workers for CPU time, so checkpoints cost more than with a \
          dedicated server, and snooping saves no network bandwidth. The programs were written for \
          this comparison and are modeled on well-known benchmarks. Runs and checkpoint intervals \
@@ -149,7 +151,7 @@ fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: &Machine) {
          their nominal interval. Resident memory counts a page twice if a station maps it twice. \
          Confidence intervals are not corrected for multiple comparisons, so about one in twenty \
          misses the true median.",
-        machine.processors
+        processors.unwrap_or_default()
     ));
     let failed: Vec<_> = outcomes.iter().filter(|it| it.error.is_some()).collect();
     if failed.is_empty() {

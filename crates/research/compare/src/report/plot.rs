@@ -12,6 +12,7 @@ use crate::statistics::Estimate;
 
 /// Plot width in pixels, chosen so that two plots fit side by side.
 const WIDTH: u32 = 416;
+// Heights in pixels: of a curve plot, a row of a dot plot, the title, and a row of the legend.
 const HEIGHT: u32 = 280;
 const ROW: u32 = 12;
 const TITLE: u32 = 22;
@@ -49,7 +50,25 @@ pub(super) type Group = (String, Vec<Option<Estimate>>);
 /// The points of one series, each with a positive x value.
 pub(super) type Curve = Vec<(f64, Estimate)>;
 
-impl Plot<'_> {
+impl<'a> Plot<'a> {
+    /// Creates a plot with a linear value axis.
+    pub(super) fn linear(title: &'a str, axis: &'a str, series: &'a [&'a str]) -> Self {
+        Self {
+            title,
+            axis,
+            is_logarithmic: false,
+            series,
+        }
+    }
+
+    /// Creates a plot with a logarithmic value axis.
+    pub(super) fn logarithmic(title: &'a str, axis: &'a str, series: &'a [&'a str]) -> Self {
+        Self {
+            is_logarithmic: true,
+            ..Self::linear(title, axis, series)
+        }
+    }
+
     /// Draws a dot plot with the groups stacked vertically. Returns an empty string if there are no
     /// estimates.
     pub(super) fn dots(self, groups: &[Group]) -> String {
@@ -90,32 +109,28 @@ impl Plot<'_> {
                 (x - left, y - above)
             };
             for (series, y, it) in &dots {
-                draw_marker(
-                    area,
-                    *series,
-                    [it.low, it.median, it.high].map(|x| pixel(x, *y)),
-                )?;
+                let points = [it.low, it.median, it.high].map(|x| pixel(x, *y));
+                draw_marker(area, *series, points)?;
             }
             for (name, top, bottom) in &names {
                 let [top, bottom] = [top, bottom].map(|y| pixel(1.0, *y).1);
-                area.draw(&PathElement::new(
-                    [(0, top), (WIDTH as i32 - 16, top)],
-                    GRID,
-                ))?;
+                let separator = [(0, top), (WIDTH as i32 - 16, top)];
+                area.draw(&PathElement::new(separator, GRID))?;
                 area.draw(&Text::new(name.as_str(), (0, (top + bottom) / 2 - 5), FONT))?;
             }
             Ok(())
         })
     }
 
-    /// Draws a curve for each series over a logarithmic x axis. The value axis also covers `also`,
-    /// so that adjacent plots can share a scale.
-    pub(super) fn curves(self, x_label: &str, curves: &[Curve], also: &[Estimate]) -> String {
+    /// Draws a curve for each series over a logarithmic x axis. The value axis also covers the
+    /// curves of all `adjacent` plots, so that they share a scale.
+    pub(super) fn curves(self, x_label: &str, curves: &[Curve], adjacent: &[Vec<Curve>]) -> String {
         let points = || curves.iter().flatten().filter(|(_, it)| self.can_show(it));
         let mut x_values: Vec<f64> = points().map(|(x, _)| *x).collect();
         x_values.sort_by(f64::total_cmp);
         x_values.dedup();
-        let y = self.axis_for(points().map(|(_, it)| it).chain(also));
+        let all_points = points().chain(adjacent.iter().flatten().flatten());
+        let y = self.axis_for(all_points.map(|(_, it)| it));
         let (Some(y), Some(first), Some(last)) = (y, x_values.first(), x_values.last()) else {
             return String::new();
         };
@@ -151,11 +166,8 @@ impl Plot<'_> {
                 let medians: Vec<_> = curve().map(|(x, it)| pixel(*x, it.median)).collect();
                 area.draw(&PathElement::new(medians, color(series)))?;
                 for (x, it) in curve() {
-                    draw_marker(
-                        area,
-                        series,
-                        [it.low, it.median, it.high].map(|y| pixel(*x, y)),
-                    )?;
+                    let points = [it.low, it.median, it.high].map(|y| pixel(*x, y));
+                    draw_marker(area, series, points)?;
                 }
             }
             Ok(())

@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use super::Sources;
 use super::designs::{block_size_slowdown, with_block_sizes};
-use super::html::{Page, inline_estimate, list, ms, percent};
-use crate::analysis::{Study, TIME};
+use super::html::{Page, inline_estimate, list, ms, percent, row};
+use crate::analysis::Study;
 use crate::statistics::Estimate;
 
 const ZHOU: &str = "Zhou, Iftode, Singh, Li et al., PPoPP 1997";
@@ -19,7 +19,9 @@ const HIGHEST_COST: f64 = 0.058;
 /// One published result, compared with the measurements of this report.
 struct Comparison {
     source: &'static str,
+    /// The published result.
     found: &'static str,
+    /// The corresponding measurements of this report.
     here: String,
     verdict: &'static str,
     /// How the two experimental setups differ.
@@ -53,10 +55,8 @@ fn estimates_by_name<'o>(
     names: Vec<&'o str>,
     estimate: impl Fn(&'o str) -> Option<Estimate>,
 ) -> Vec<(&'o str, Estimate)> {
-    names
-        .into_iter()
-        .filter_map(|name| Some((name, estimate(name)?)))
-        .collect()
+    let named = |name| Some((name, estimate(name)?));
+    names.into_iter().filter_map(named).collect()
 }
 
 pub(super) fn write(page: &mut Page, sources: &Sources<'_, '_>) {
@@ -69,9 +69,10 @@ pub(super) fn write(page: &mut Page, sources: &Sources<'_, '_>) {
         sources.failures.and_then(logging_recovery),
     ];
     let row = |it: Comparison| {
-        [it.source, it.found, &it.here, it.verdict, it.difference]
-            .map(str::to_owned)
-            .to_vec()
+        row(
+            &[it.source, it.found, &it.here, it.verdict, it.difference],
+            [],
+        )
     };
     let rows: Vec<_> = all.into_iter().flatten().map(row).collect();
     if !rows.is_empty() {
@@ -93,8 +94,7 @@ fn models(study: &Study<'_>) -> Option<Comparison> {
     let runs = study.baseline().largest().0.model("weak");
     let ratios = estimates_by_name(runs.programs(), |it| {
         runs.program(it)
-            .paired_with(|it| it.model = "sequential")
-            .ratio(TIME)
+            .time_relative_to(|it| it.model = "sequential")
     });
     Some(Comparison {
         source: ZHOU,
@@ -120,11 +120,8 @@ fn granularity(study: &Study<'_>) -> Option<Comparison> {
         block_size_slowdown(&coarse.model(it), smallest)
     });
     let ratios = estimates_by_name(runs.programs(), |program| {
-        coarse
-            .model("weak")
-            .program(program)
-            .paired_with(|it| it.model = "sequential")
-            .ratio(TIME)
+        let runs = coarse.model("weak").program(program);
+        runs.time_relative_to(|it| it.model = "sequential")
     });
     Some(Comparison {
         source: ZHOU,
@@ -146,8 +143,7 @@ fn strategies(study: &Study<'_>) -> Option<Comparison> {
     let (runs, interval) = study.checkpointed().strategy("nonblocking").most_frequent();
     let ratios = estimates_by_name(runs.models(), |it| {
         runs.model(it)
-            .paired_with(|it| it.strategy = "blocking")
-            .ratio(TIME)
+            .time_relative_to(|it| it.strategy = "blocking")
     });
     Some(Comparison {
         source: ELNOZAHY,
@@ -165,11 +161,8 @@ fn strategies(study: &Study<'_>) -> Option<Comparison> {
 fn costs(study: &Study<'_>) -> Option<Comparison> {
     let runs = study.checkpointed().strategy("nonblocking");
     let share = |model| {
-        Some(
-            runs.model(model)
-                .checkpoint_cost()?
-                .map(|it| it / TWO_MINUTES),
-        )
+        let cost = runs.model(model).checkpoint_cost()?;
+        Some(cost.map(|seconds| seconds / TWO_MINUTES))
     };
     let shares = estimates_by_name(runs.models(), share);
     Some(Comparison {
@@ -189,8 +182,7 @@ fn logging_overhead(study: &Study<'_>) -> Option<Comparison> {
     let runs = study.checkpointed().strategy("logging");
     let ratios = estimates_by_name(runs.programs(), |it| {
         runs.program(it)
-            .paired_with(|it| it.strategy = "nonblocking")
-            .ratio(TIME)
+            .time_relative_to(|it| it.strategy = "nonblocking")
     });
     Some(Comparison {
         source: KONGMUNVATTANA,

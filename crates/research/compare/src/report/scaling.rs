@@ -53,12 +53,8 @@ pub(super) fn best_speed_ups(simulations: &[Simulation]) -> Option<String> {
         ))
     };
     let best: Vec<String> = Model::ALL.iter().enumerate().filter_map(best).collect();
-    (!best.is_empty()).then(|| {
-        format!(
-            "On simulated clusters, the best speed-up over one station is {}.",
-            list(&best)
-        )
-    })
+    let text = "On simulated clusters, the best speed-up over one station is";
+    (!best.is_empty()).then(|| format!("{text} {}.", list(&best)))
 }
 
 /// Returns the simulated speed under `Model::ALL[index]`, if the program can run under that model.
@@ -131,27 +127,11 @@ fn plots(
             .filter_map(|it| Some((f64::from(it.stations), Estimate::of(value(it, index))?)))
             .collect()
     };
-    let curves = |index| {
-        programs
-            .iter()
-            .map(|it| curve(index, it))
-            .collect::<Vec<_>>()
-    };
-    let curves: Vec<_> = (0..names.len()).map(curves).collect();
-    let all: Vec<Estimate> = curves
-        .iter()
-        .flatten()
-        .flatten()
-        .map(|(_, it)| *it)
-        .collect();
-    let plots = names.iter().zip(&curves).map(|(name, curves)| {
-        let plot = Plot {
-            title: &format!("{name}, simulated"),
-            axis,
-            is_logarithmic: true,
-            series: &programs,
-        };
-        plot.curves("stations", curves, &all)
+    let curves = |index| programs.iter().map(|it| curve(index, it)).collect();
+    let all: Vec<Vec<Curve>> = (0..names.len()).map(curves).collect();
+    let plots = names.iter().zip(&all).map(|(name, curves)| {
+        let title = format!("{name}, simulated");
+        Plot::logarithmic(&title, axis, &programs).curves("stations", curves, &all)
     });
     plots.collect()
 }
@@ -180,10 +160,8 @@ fn write_validation(page: &mut Page, simulations: &[Simulation], studies: &[Stud
                 number(simulated_mb),
                 cell(Some(sent), number),
             ];
-            rows.push(row(
-                &[&it.program, speed.model.name(), &it.stations.to_string()],
-                cells,
-            ));
+            let stations = it.stations.to_string();
+            rows.push(row(&[&it.program, speed.model.name(), &stations], cells));
         }
     }
     let describe_range = |name, ratios: Vec<f64>| {
@@ -243,11 +221,8 @@ fn write_checkpoint_strategies(
     let rows = multi_host.iter().map(|it| {
         let estimates = it.estimates.iter();
         let cells = estimates.map(|it| {
-            format!(
-                "{:.3}\n{}",
-                it.work_lost,
-                megabytes(it.saved_bytes + it.logged_bytes)
-            )
+            let data = megabytes(it.saved_bytes + it.logged_bytes);
+            format!("{:.3}\n{data}", it.work_lost)
         });
         row(&[&it.program, &it.stations.to_string()], cells)
     });

@@ -10,11 +10,7 @@ use crate::configuration::{Configuration, Faults};
 /// loses half an interval, and every model except weak takes twice as long.
 fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
     let (cost_s, interval_s) = configuration.checkpoints.as_ref().map_or((0.0, 0.0), |it| {
-        let ms: f64 = it
-            .interval
-            .trim_end_matches("ms")
-            .parse()
-            .expect("the interval is a duration");
+        let ms: f64 = it.interval.trim_end_matches("ms").parse().unwrap();
         let cost_s = match it.strategy.as_str() {
             "nonblocking" => 0.02,
             _ => 0.08,
@@ -43,13 +39,9 @@ fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
         "facts": { "checkpoints": taken as u64, "bytes": 10_000_000, "checksum": "right" },
         "failures": vec![0; failures],
     });
-    Outcome::new(
-        round,
-        configuration,
-        interval_s,
-        &configuration.arguments(baseline_s, 0, round),
-    )
-    .with_result(Ok(result), Some("right"))
+    let arguments = configuration.arguments(baseline_s, 0, round);
+    Outcome::new(round, configuration, interval_s, &arguments)
+        .with_result(Ok(result), Some("right"))
 }
 
 fn simulation(stations: u16) -> Simulation {
@@ -89,17 +81,12 @@ fn simulation(stations: u16) -> Simulation {
 
 #[test]
 fn report_states_findings_and_lists_failed_runs() {
-    let plan: Plan = Plan::built_in("paper")
-        .expect("the plan is built in")
-        .parse()
-        .expect("the plan is valid");
+    let plan: Plan = Plan::built_in("paper").unwrap().parse().unwrap();
     let mut outcomes = Vec::new();
     for round in 0..plan.repetitions {
-        outcomes.extend(
-            plan.round(round)
-                .iter()
-                .map(|configuration| synthetic_outcome(round, configuration)),
-        );
+        for configuration in plan.round(round) {
+            outcomes.push(synthetic_outcome(round, &configuration));
+        }
     }
     let configuration = &plan.round(0)[0];
     let run = || Outcome::new(9, configuration, 0.0, &[]);
@@ -112,8 +99,8 @@ fn report_states_findings_and_lists_failed_runs() {
         version: "0.1.0".to_owned(),
         date: "today".to_owned(),
     };
-    let page =
-        render_report(&plan, &outcomes, &[2, 64].map(simulation), &machine).replace('\u{a0}', " ");
+    let page = render_report(&plan, &outcomes, &[2, 64].map(simulation), Some(&machine));
+    let page = page.replace('\u{a0}', " ");
     for expected in [
         "At an interval of 50ms, nonblocking checkpoints on sequential memory are the cheapest, \
          with an overhead of +20 % (+20 % to +20 %).",
@@ -129,12 +116,14 @@ fn report_states_findings_and_lists_failed_runs() {
         "<td>8.49<small>5.00 MB</small></td>",
         "<td>reproduced</td>",
         "<td>not reproduced</td>",
+        "Machine: a small one.",
         "2 runs failed",
         "a &lt;strange&gt; end",
         "<svg",
     ] {
         assert!(page.contains(expected), "{expected}: {}", &page[..5000]);
     }
-    let empty_report = render_report(&plan, &[], &[], &machine);
+    let empty_report = render_report(&plan, &[], &[], None);
+    assert!(empty_report.contains("measurements is unknown"));
     assert!(empty_report.contains("Too few runs have succeeded"));
 }
