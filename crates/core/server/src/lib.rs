@@ -461,7 +461,7 @@ fn open_store(
 ) -> Result<(Store<RealDisk>, u64, bool), ServerError> {
     if let Some(bytes) = options.heap_bytes
         && (!bytes.is_multiple_of(plurix_wire::PAGE_BYTES as u64)
-            || !(1 << 20..=plurix_wire::HEAP_BYTES_MAX).contains(&bytes))
+            || !ServerOptions::heap_bytes_range().contains(&bytes))
     {
         return Err(ServerError::InvalidHeapSize(bytes));
     }

@@ -1,5 +1,6 @@
 //! Configuration of a page server.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -146,6 +147,19 @@ impl ServerOptions {
             cache_bytes: u64::MAX,
             preload: false,
         }
+    }
+
+    /// Returns the range of valid heap sizes in bytes. A size must also be a multiple of 4096.
+    #[must_use]
+    pub fn heap_bytes_range() -> RangeInclusive<u64> {
+        1 << 20..=plurix_wire::HEAP_BYTES_MAX
+    }
+
+    /// Returns the range of valid WAL segment sizes in bytes. A size must also be a multiple of
+    /// 4096.
+    #[must_use]
+    pub fn segment_bytes_range() -> RangeInclusive<u64> {
+        plurix_store::Options::segment_bytes_range()
     }
 
     /// Rejects unsupported combinations of options. Opening a page server does this too.

@@ -65,6 +65,14 @@ impl Options {
         self
     }
 
+    /// Returns the range of valid segment sizes in bytes. The smallest segment holds a commit of
+    /// 16 MiB and its headers.
+    #[must_use]
+    pub fn segment_bytes_range() -> std::ops::RangeInclusive<u64> {
+        let record_bytes = COMMIT_LIMIT_MIN + (RECORD_BYTES_MAX - COMMIT_BYTES_MAX) as u64;
+        wal::segment_bytes_min(record_bytes)..=SEGMENT_BYTES_MAX
+    }
+
     fn record_bytes_max(&self) -> u64 {
         self.commit_bytes_max + (RECORD_BYTES_MAX - COMMIT_BYTES_MAX) as u64
     }
