@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::mem::replace;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
@@ -12,19 +12,20 @@ use plurix_backup::{BackupAgent, BackupEvent, BackupOptions, Location};
 
 use crate::checkpoint::describe_checkpoint;
 use crate::reporter::Reporter;
-use crate::reporter::events::MemberEvent;
+use crate::threads::lock;
 use crate::units::parse_duration;
 
 /// State of the backups, for metrics and operator warnings.
 #[derive(Debug, Default)]
 pub(crate) struct BackupStatus {
-    /// The newest backup of this timeline that was complete when the location was last listed.
+    /// The latest backup of this timeline that was complete when the location was last listed.
     pub(crate) newest: Option<CheckpointStatus>,
     pub(crate) is_failing: bool,
     /// Number of objects that were uploaded again.
     pub(crate) repaired: u64,
     /// Number of retained backups that cannot be repaired.
     pub(crate) incomplete: u64,
+    /// Set once the first backup has been reported to the operator.
     pub(crate) has_announced: bool,
 }
 
@@ -60,7 +61,8 @@ impl BackupStatus {
     }
 }
 
-/// The start of a page server's error if its final backup fails. `plurix run` looks for it.
+/// The start of a page server's error message if its final backup fails. `plurix run` searches the
+/// server's output for this text.
 pub(crate) const FINAL_BACKUP_FAILED: &str =
     "the page server stopped cleanly, but its final backup failed";
 
@@ -68,12 +70,9 @@ pub(crate) const FINAL_BACKUP_FAILED: &str =
 pub(crate) const DEFAULT_TIMEOUT: &str = "20s";
 
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = parse_duration(text).map_err(|error| error.to_string())?;
-    let valid = Duration::from_millis(1)..=Duration::from_secs(86_400);
-    valid
-        .contains(&timeout)
-        .then_some(timeout)
-        .ok_or_else(|| "expected 1ms to 24h".to_owned())
+    let timeout = parse_duration(text)?;
+    let is_valid = (Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&timeout);
+    (is_valid.then_some(timeout)).ok_or("expected 1ms to 24h".into())
 }
 
 pub(crate) type SharedBackupStatus = Arc<Mutex<BackupStatus>>;
@@ -137,9 +136,8 @@ impl BackupArgs {
         };
         let (reporter, location) = (reporter.clone(), location.clone());
         let on_event = move |event| {
-            let mut status = status.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(message) = status.update(event, &location) {
-                reporter.report(MemberEvent::notice(format_args!("{message}")));
+            if let Some(message) = lock(&status).update(event, &location) {
+                reporter.notice(message);
             }
         };
         Ok(Some(BackupAgent::start(options, on_event)?))

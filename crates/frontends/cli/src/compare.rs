@@ -32,6 +32,8 @@ Examples:
 
 /// Browsers that can render the report as a PDF in headless mode.
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "chrome"];
+const BROWSER_ARGS: &str = "--headless --disable-gpu --disable-background-networking \
+                            --disable-component-update --no-first-run --no-pdf-header-footer";
 /// Timeout for each run. Longer than any program in a plan should take.
 const RUN_TIMEOUT_ARG: &str = "--timeout=10min";
 /// Checkpoints and failures per trace-based estimate. The report's text repeats these numbers.
@@ -63,13 +65,11 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let text = match Plan::built_in(&options.plan) {
+    let name = &options.plan;
+    let text = match Plan::built_in(name) {
         Some(text) => text.to_owned(),
-        None => fs::read_to_string(&options.plan).with_context(|| {
-            format!(
-                "cannot read plan '{}': expected quick or paper, or a file",
-                options.plan
-            )
+        None => fs::read_to_string(name).with_context(|| {
+            format!("cannot read plan '{name}': expected quick or paper, or a file")
         })?,
     };
     if options.show {
@@ -101,58 +101,46 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     #[cfg(feature = "parquet")]
     journal.write_parquet(&out.join("runs.parquet"))?;
     let pdf = render_pdf(&page)?;
-    let failed = journal.outcomes().iter().filter(|it| it.error.is_some());
+    let runs = journal.outcomes().len();
+    let errors = journal.outcomes().iter().filter(|it| it.error.is_some());
+    let failed = errors.count();
     let summary = json!({
         "report": page,
         "pdf": pdf,
-        "runs": journal.outcomes().len(),
-        "failed": failed.count(),
+        "runs": runs,
+        "failed": failed,
         "is_complete": is_complete,
     });
-    output::print_result(options.json, &summary, |summary| {
+    output::print_result(options.json, &summary, |_| {
+        let page = page.display();
         output::print_line(format_args!(
-            "{} runs, {} failed; the report is in {}",
-            summary["runs"],
-            summary["failed"],
-            page.display()
+            "{runs} runs, {failed} failed; the report is in {page}"
         ));
         if pdf.is_none() {
             output::eprint_line("skipped report.pdf: rendering it requires Chromium or Chrome");
         }
     })?;
-    match is_complete {
-        true => Ok(Exit::Done),
-        false => {
-            output::eprint_line("interrupted; run the same command to resume");
-            Ok(Exit::Interrupted)
-        }
+    if !is_complete {
+        output::eprint_line("interrupted; run the same command to resume");
+        return Ok(Exit::Interrupted);
     }
+    Ok(Exit::Done)
 }
 
 /// Renders the HTML report as a PDF with a headless browser. Returns the PDF's path, or `None` if
 /// no browser succeeded.
 fn render_pdf(page: &Path) -> anyhow::Result<Option<PathBuf>> {
     let pdf = page.with_extension("pdf");
-    let page = std::path::absolute(page)?;
+    let (page, target) = (std::path::absolute(page)?, std::path::absolute(&pdf)?);
     let profile = tempfile::tempdir()?;
     // Chromium refuses to start as root unless its sandbox is disabled.
     let root = geteuid().is_root().then_some("--no-sandbox");
     for browser in BROWSERS {
         let printed = Command::new(browser)
-            .args([
-                "--headless",
-                "--disable-gpu",
-                "--disable-background-networking",
-                "--disable-component-update",
-                "--no-first-run",
-                "--no-pdf-header-footer",
-            ])
+            .args(BROWSER_ARGS.split_whitespace())
             .args(root)
             .arg(format!("--user-data-dir={}", profile.path().display()))
-            .arg(format!(
-                "--print-to-pdf={}",
-                std::path::absolute(&pdf)?.display()
-            ))
+            .arg(format!("--print-to-pdf={}", target.display()))
             .arg(format!("file://{}", page.display()))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -168,24 +156,19 @@ fn render_pdf(page: &Path) -> anyhow::Result<Option<PathBuf>> {
 /// Saves the plan in `out`, or checks that it matches the saved one. Results of different plans are
 /// not comparable.
 fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
-    let file = out.join("plan.toml");
-    match fs::read_to_string(&file) {
-        Ok(existing) => ensure!(
+    let (file, dir) = (out.join("plan.toml"), out.display());
+    if let Ok(existing) = fs::read_to_string(&file) {
+        ensure!(
             existing == text,
-            "{} holds results of a different plan; choose another --out or remove it",
-            out.display()
-        ),
-        Err(_) => {
-            let is_empty = fs::read_dir(out)?.next().is_none();
-            ensure!(
-                is_empty,
-                "{} is not empty and holds no comparison; choose another --out",
-                out.display()
-            );
-            fs::write(file, text)?;
-        }
+            "{dir} holds results of a different plan; choose another --out or remove it"
+        );
+        return Ok(());
     }
-    Ok(())
+    ensure!(
+        fs::read_dir(out)?.next().is_none(),
+        "{dir} is not empty and holds no comparison; choose another --out"
+    );
+    Ok(fs::write(file, text)?)
 }
 
 /// Returns the machine that takes the measurements in `out`, which is saved when the comparison
@@ -217,10 +200,8 @@ fn measuring_machine(
 }
 
 fn describe_machine() -> Machine {
-    let model = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = model
-        .lines()
-        .find_map(|line| line.strip_prefix("model name"));
+    let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = cpus.lines().find_map(|it| it.strip_prefix("model name"));
     let model = model.map_or("unknown", |name| name.trim_start_matches(['\t', ' ', ':']));
     let system = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -297,16 +278,10 @@ impl Runner {
             config.arguments(failure_free.map_or(0.0, |it| it.work_s), plan.seed, round);
         let expected = journal.checksum(&config.program);
         arguments.extend(expected.map(|_| "--no-verify".to_owned()));
-        let interval = config
-            .checkpoints
-            .as_ref()
-            .and_then(|it| parse_duration(&it.interval).ok());
-        let outcome = Outcome::new(
-            round,
-            config,
-            interval.unwrap_or_default().as_secs_f64(),
-            &arguments,
-        );
+        let checkpoints = config.checkpoints.as_ref();
+        let interval = checkpoints.and_then(|it| parse_duration(&it.interval).ok());
+        let interval_s = interval.unwrap_or_default().as_secs_f64();
+        let outcome = Outcome::new(round, config, interval_s, &arguments);
         let words = arguments.iter().map(String::as_str);
         let result = self.run(words.chain([RUN_TIMEOUT_ARG]))?;
         Ok(outcome.with_result(result, expected))
@@ -412,11 +387,8 @@ impl Runner {
         self.child_pid.store(0, Ordering::Release);
         let finished = finished.context("cannot wait for a run")?;
         let stderr = String::from_utf8_lossy(&finished.stderr);
-        let last = stderr
-            .lines()
-            .last()
-            .unwrap_or("no error message")
-            .to_owned();
+        let last = stderr.lines().last();
+        let last = last.unwrap_or("no error message").to_owned();
         if !finished.status.success() {
             return Ok(Err(last));
         }
@@ -443,21 +415,20 @@ fn json_field<T: DeserializeOwned>(
 /// Returns the cases to estimate for a study, with empty results, and each program's arguments. The
 /// station counts that are also measured are included, to validate the estimates.
 fn estimate_cases(study: &Study) -> Vec<(Simulation, &str)> {
-    let measured = study
-        .stations
-        .iter()
-        .filter(|_| !study.simulated_stations.is_empty());
-    let measured =
-        measured.filter_map(|count| u16::try_from(*count).ok().filter(|count| *count > 1));
+    if study.simulated_stations.is_empty() {
+        return Vec::new();
+    }
+    let measured = study.stations.iter().filter(|count| **count > 1);
+    let measured = measured.filter_map(|count| Some((u16::try_from(*count).ok()?, true)));
     let simulated = study.simulated_stations.iter().map(|count| (*count, false));
     let mut all = Vec::new();
-    for (stations, is_local) in measured.map(|count| (count, true)).chain(simulated) {
+    for (stations, is_single_host) in measured.chain(simulated) {
         all.extend(study.programs.iter().map(|program| {
             let estimated = Simulation {
                 study: study.name.clone(),
                 program: program.name.clone(),
                 stations,
-                is_single_host: is_local,
+                is_single_host,
                 speeds: Vec::new(),
                 estimates: Vec::new(),
             };

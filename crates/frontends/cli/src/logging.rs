@@ -96,8 +96,6 @@ impl FromStr for Filter {
 
 #[cfg(test)]
 mod tests {
-    use tracing_subscriber::filter::LevelFilter;
-
     use super::*;
 
     #[test]
@@ -108,11 +106,8 @@ mod tests {
             ("plurix::server", tracing::Level::INFO, false),
             ("plurix::server", tracing::Level::WARN, true),
         ] {
-            assert_eq!(
-                filter.0.would_enable(target, &level),
-                is_enabled,
-                "{target}"
-            );
+            let found = filter.0.would_enable(target, &level);
+            assert_eq!(found, is_enabled, "{target}");
         }
         let off: Filter = "off".parse().unwrap();
         assert_eq!(off.0.default_level(), Some(LevelFilter::OFF));

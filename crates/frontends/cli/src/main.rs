@@ -35,6 +35,7 @@ mod station;
 mod status;
 mod table;
 mod tasks;
+mod threads;
 mod timeline;
 mod timestamp;
 mod top;
@@ -62,17 +63,6 @@ enum Exit {
     Code(u8),
 }
 
-/// An invalid command line that clap cannot detect, such as an unsupported combination of options.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct UsageError(String);
-
-impl UsageError {
-    fn new(message: impl ToString) -> Self {
-        Self(message.to_string())
-    }
-}
-
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(match exit {
@@ -81,6 +71,17 @@ impl From<Exit> for ExitCode {
             Exit::Interrupted => EXIT_INTERRUPTED,
             Exit::Code(code) => code,
         })
+    }
+}
+
+/// An invalid command line that clap cannot detect, such as an unsupported combination of options.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct UsageError(String);
+
+impl UsageError {
+    fn new(message: impl ToString) -> Self {
+        Self(message.to_string())
     }
 }
 

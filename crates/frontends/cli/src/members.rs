@@ -7,6 +7,7 @@ use plurix::Status;
 use plurix::net::{Address, Credentials};
 
 use crate::client::args::QueryArgs;
+use crate::units::or_dash;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -112,14 +113,7 @@ fn change_membership(
 
 /// Prints the page servers.
 pub(crate) fn print_servers(status: &Status) {
-    let rows = status.servers.iter().map(|server| {
-        vec![
-            server.address.clone(),
-            server.role.clone(),
-            server
-                .lag
-                .map_or_else(|| "-".to_owned(), |it| it.to_string()),
-        ]
-    });
+    let rows = status.servers.iter();
+    let rows = rows.map(|it| vec![it.address.clone(), it.role.clone(), or_dash(it.lag)]);
     table::print("page server|role|records behind", rows);
 }

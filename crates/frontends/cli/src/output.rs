@@ -11,26 +11,22 @@ use std::io::{self, Write};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
-use std::thread;
 use std::time::Duration;
 
 use serde::Serialize;
 
 use crate::Exit;
+use crate::threads::spawn;
 
 /// Maximum number of lines queued for the background writer.
 const QUEUE_CAPACITY: usize = 4096;
 /// Maximum time that an exiting process waits for queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static BACKGROUND: OnceLock<BackgroundWriter> = OnceLock::new();
-
-/// Handle to the thread that writes the queued lines.
-#[derive(Debug)]
-struct BackgroundWriter {
-    lines: SyncSender<Line>,
-    dropped: AtomicU64,
-}
+/// The queue of the background writer, once that thread has been started.
+static QUEUE: OnceLock<SyncSender<Line>> = OnceLock::new();
+/// Number of lines that did not fit into the queue since the last report.
+static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug)]
 enum Line {
@@ -44,11 +40,8 @@ enum Line {
 /// before [`flush_background`].
 pub(crate) fn start_background_writer() -> io::Result<()> {
     let (lines, queue) = sync_channel(QUEUE_CAPACITY);
-    let thread = thread::Builder::new().name("plurix-lines".to_owned());
-    thread.spawn(move || write_all(&queue))?;
-    let dropped = AtomicU64::new(0);
-    let set = BACKGROUND.set(BackgroundWriter { lines, dropped });
-    set.expect("the background writer is started only once");
+    spawn("plurix-lines", move || write_all(&queue))?;
+    QUEUE.set(lines).expect("the writer is started only once");
     Ok(())
 }
 
@@ -60,9 +53,7 @@ fn write_all(queue: &Receiver<Line>) {
             // The receiver has been dropped if the flush has timed out.
             Line::Flush(written) => drop(written.send(())),
         }
-        let dropped = BACKGROUND
-            .get()
-            .map_or(0, |it| it.dropped.swap(0, Ordering::Relaxed));
+        let dropped = DROPPED.swap(0, Ordering::Relaxed);
         if dropped > 0 {
             write_stderr(format_args!(
                 "dropped {dropped} lines of output because the reader was too slow"
@@ -82,11 +73,11 @@ pub(crate) fn flush_background() {
 
 /// Queues a line for the background writer. Returns `false` if there is no background writer.
 fn enqueue(line: impl FnOnce() -> Line) -> bool {
-    let Some(background) = BACKGROUND.get() else {
+    let Some(queue) = QUEUE.get() else {
         return false;
     };
-    if background.lines.try_send(line()).is_err() {
-        background.dropped.fetch_add(1, Ordering::Relaxed);
+    if queue.try_send(line()).is_err() {
+        DROPPED.fetch_add(1, Ordering::Relaxed);
     }
     true
 }

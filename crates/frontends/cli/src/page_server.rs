@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::process::exit;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -22,7 +22,8 @@ use crate::reporter::ready::{Ready, ServerReady};
 use crate::reporter::supervised::SupervisorArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
-use crate::timeline::{Details, Lane, TimelineFile, details};
+use crate::threads::{lock, spawn};
+use crate::timeline::{Lane, TimelineFile};
 use crate::timestamp::Timestamp;
 use crate::{Exit, UsageError, signals};
 
@@ -100,7 +101,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
         ([], false) => vec![PageServer::own_address(&config.servers).map_err(with_option_hint)?],
         (given, _) => given.to_vec(),
     };
-    config.restore = options.restore.point();
+    config.restore = options.restore.point;
     config.force_standalone = options.force_new_cluster;
     config.address.clone_from(&options.advertised);
     options.settings.resolve(&mut config, matches)?;
@@ -108,10 +109,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
     let served = serve(config, &reporter, options);
-    let written = reporter.finish();
-    served?;
-    written?;
-    Ok(Exit::Done)
+    served.and(reporter.finish()).map(|()| Exit::Done)
 }
 
 fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
@@ -141,19 +139,17 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     reporter.ready(&Ready::PageServer(ready), options.json);
     report_replay(reporter, &server);
     if let Some(damage) = &server.startup_info().repaired {
-        reporter.report(MemberEvent::notice(format_args!(
+        reporter.notice(format_args!(
             "warning: the local heap was damaged and has been replaced by a snapshot from another \
              page server; no data was lost: {damage}"
-        )));
+        ));
     }
     for skipped in &server.startup_info().skipped_checkpoints {
-        reporter.report(MemberEvent::notice(format_args!(
+        reporter.notice(format_args!(
             "warning: {skipped}; recovered from the previous version and the log, no data was lost"
-        )));
+        ));
     }
-    let backup_agent = options
-        .backup
-        .start(&options.dir, reporter, backup_status)?;
+    let backup_agent = (options.backup).start(&options.dir, reporter, backup_status)?;
     let ran = server.run();
     // From here on, a second signal exits immediately instead of waiting for the final backup.
     *lock(&stop) = None;
@@ -171,13 +167,11 @@ fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result
         let wait = move || {
             if guard_dropped.recv_timeout(PEER_WAIT_NOTICE_DELAY) == Err(RecvTimeoutError::Timeout)
             {
-                reporter.report(MemberEvent::notice(format_args!(
-                    "waiting for a quorum of the page servers {servers}"
-                )));
+                let text = format_args!("waiting for a quorum of the page servers {servers}");
+                reporter.notice(text);
             }
         };
-        let thread = std::thread::Builder::new().name("plurix-waiting".to_owned());
-        thread.spawn(wait).context("cannot start a thread")?;
+        spawn("plurix-waiting", wait).context("cannot start a thread")?;
     }
     Ok(guard)
 }
@@ -191,23 +185,12 @@ fn with_option_hint(error: ServerError) -> anyhow::Error {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Reports the log replay as a span that ends now. The span's length is exact, but it is shifted by
 /// the time that starting the term and opening the sockets took.
 fn report_replay(reporter: &Reporter, server: &PageServer) {
     let (started, end) = (server.startup_info(), Timestamp::now());
-    let name = "replay".to_owned();
-    reporter.report(MemberEvent::Begin {
-        name: name.clone(),
-        at: end.before(started.replay_time),
-        details: details([("records", started.replayed_records.into())]),
-    });
-    reporter.report(MemberEvent::End {
-        name,
-        at: end,
-        details: Details::new(),
-    });
+    let begin = end.before(started.replay_time);
+    let records = [("records", started.replayed_records.into())];
+    reporter.report(MemberEvent::begin("replay", begin, records));
+    reporter.report(MemberEvent::end("replay", end, []));
 }

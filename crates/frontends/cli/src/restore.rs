@@ -80,10 +80,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let default = Selection::default().choose(&found);
     let is_default =
         |backup| options.list && default.as_ref().is_ok_and(|it| std::ptr::eq(*it, backup));
-    let rows = found
-        .iter()
-        .map(|it| Row::new(it, options.verify, is_default(it)));
-    let rows: Vec<_> = rows.collect();
+    let row = |it| Row::new(it, options.verify, is_default(it));
+    let rows: Vec<_> = found.iter().map(row).collect();
     output::print_result(options.json, &rows, |rows| match rows[..] {
         [] => output::print_line(format_args!("{} holds no backup", options.from)),
         _ => print(rows),
@@ -163,6 +161,7 @@ fn print(rows: &[Row<'_>]) {
     let lines = rows.iter().map(|row| {
         let status = row.status.as_ref();
         let age = row.age_ms.map(Duration::from_millis);
+        let default = if row.default { ", default" } else { "" };
         vec![
             row.timeline.to_string(),
             row.checkpoint.to_string(),
@@ -170,11 +169,7 @@ fn print(rows: &[Row<'_>]) {
             status.map(|it| it.pages.to_string()).unwrap_or_default(),
             status.map(|it| format_bytes(it.bytes)).unwrap_or_default(),
             age.map(calendar::format_age).unwrap_or_default(),
-            format!(
-                "{}{}",
-                row.state,
-                if row.default { ", default" } else { "" }
-            ),
+            format!("{}{default}", row.state),
         ]
     });
     table::print("timeline|checkpoint|commit|pages|size|age|state", lines);

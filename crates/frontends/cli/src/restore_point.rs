@@ -19,14 +19,10 @@ pub(crate) struct RestoreArgs {
         id = "restore", long = "restore", global = true, value_name = "N",
         num_args = 0..=1, default_missing_value = NEWEST, value_parser = parse,
     )]
-    point: Option<RestorePoint>,
+    pub(crate) point: Option<RestorePoint>,
 }
 
 impl RestoreArgs {
-    pub(crate) fn point(self) -> Option<RestorePoint> {
-        self.point
-    }
-
     /// Checks that `dir` contains the requested checkpoint, before any process is started.
     pub(crate) fn check(self, dir: Option<&Path>) -> anyhow::Result<()> {
         let Some(point) = self.point else {

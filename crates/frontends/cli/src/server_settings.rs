@@ -14,7 +14,7 @@ use plurix::{
 
 use crate::UsageError;
 use crate::client::args::SecurityArgs;
-use crate::units::{one_of, parse_bytes, parse_duration};
+use crate::units::{one_of, parse_bytes, parse_duration, parse_pages_in};
 
 /// The failures that an acknowledged commit survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -118,7 +118,7 @@ pub(crate) struct ServerSettings {
     preload: bool,
     /// Declare a station failed after it has sent nothing for this long.
     #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = parse_timeout)]
-    failure_timeout: Duration,
+    pub(crate) failure_timeout: Duration,
     /// Elect a new leader after the leading page server has sent nothing for this long [default:
     /// 600ms].
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_timeout)]
@@ -200,17 +200,12 @@ fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
     Ok(CheckpointInterval::Time(interval))
 }
 
-fn parse_heap_bytes(text: &str) -> Result<u64, &'static str> {
-    let bytes = parse_bytes(text)?;
-    let is_valid = bytes.is_multiple_of(4096) && (1 << 20..=16 << 40).contains(&bytes);
-    (is_valid.then_some(bytes)).ok_or("expected a multiple of 4KiB from 1MiB to 16TiB")
+fn parse_heap_bytes(text: &str) -> Result<u64, String> {
+    parse_pages_in(text, ServerOptions::heap_bytes_range())
 }
 
-fn parse_segment_bytes(text: &str) -> Result<u64, &'static str> {
-    let bytes = parse_bytes(text)?;
-    // The smallest segment holds the largest commit, 16 MiB, and its headers.
-    let is_valid = bytes.is_multiple_of(4096) && (16_452 << 10..=1 << 30).contains(&bytes);
-    (is_valid.then_some(bytes)).ok_or("expected a multiple of 4KiB from 16452KiB to 1GiB")
+fn parse_segment_bytes(text: &str) -> Result<u64, String> {
+    parse_pages_in(text, ServerOptions::segment_bytes_range())
 }
 
 /// Parses a failure or election timeout.
@@ -257,7 +252,8 @@ impl ServerSettings {
         options.preload = self.preload;
         options.validate().map_err(UsageError::new)?;
 
-        // `ServerOptions` cannot tell whether the user has set one of the remaining options.
+        // Check the remaining rules here, because they depend on whether the user has set an option
+        // explicitly, which `ServerOptions` does not record.
         let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         let message = if options.checkpoint.is_none() && is_given("checkpoint_interval") {
             "--checkpoint-interval cannot be combined with --checkpoint none; remove one of them"
@@ -296,11 +292,6 @@ impl ServerSettings {
             }
         }
         Some(options)
-    }
-
-    /// Time without a response after which a member is declared failed.
-    pub(crate) fn failure_timeout(&self) -> Duration {
-        self.failure_timeout
     }
 
     /// Whether `--snoop` is on.

@@ -4,12 +4,11 @@ use anyhow::Context;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
+use crate::threads::spawn;
+
 /// Calls `handler` for every subsequent SIGINT or SIGTERM.
 pub(crate) fn on_stop(mut handler: impl FnMut() + Send + 'static) -> anyhow::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM]).context("cannot install signal handlers")?;
-    std::thread::Builder::new()
-        .name("plurix-signals".to_owned())
-        .spawn(move || signals.forever().for_each(|_| handler()))
-        .context("cannot start a thread")?;
-    Ok(())
+    let forward = move || signals.forever().for_each(|_| handler());
+    spawn("plurix-signals", forward).context("cannot start a thread")
 }

@@ -2,20 +2,20 @@
 
 use std::process::exit;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
-use plurix::{ErrorKind, Interrupt, Station};
+use plurix::{ErrorKind, Interrupt};
 use plurix_jobs::{Launcher, LauncherOptions};
 use rustix::process::Signal;
 
 use crate::client::args::ConnectArgs;
 use crate::client::join::{is_lost_session, is_shutdown, join};
 use crate::reporter::Reporter;
-use crate::reporter::events::MemberEvent;
 use crate::reporter::ready::{Ready, StationReady};
 use crate::reporter::supervised::SupervisorArgs;
+use crate::threads::lock;
 use crate::timeline::{Lane, TimelineFile};
 use crate::units::{parse_bytes, parse_duration};
 use crate::{Exit, signals};
@@ -69,11 +69,7 @@ struct StopSignal {
 impl StopSignal {
     fn request(&self) {
         self.requested.store(true, Ordering::Release);
-        match &*self
-            .interrupt
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-        {
+        match &*lock(&self.interrupt) {
             Some(interrupt) => interrupt.interrupt(),
             // The station has not joined yet, so there is nothing to clean up.
             None => exit(0),
@@ -82,14 +78,6 @@ impl StopSignal {
 
     fn is_requested(&self) -> bool {
         self.requested.load(Ordering::Acquire)
-    }
-
-    fn attach(&self, station: &Station) {
-        let mut interrupt = self
-            .interrupt
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        *interrupt = Some(station.interrupt_handle());
     }
 }
 
@@ -107,14 +95,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let handler = Arc::clone(&stop);
     signals::on_stop(move || handler.request())?;
     let lane = Lane::Station(options.station.unwrap_or_default());
-    let reporter = options
-        .supervised
-        .reporter(lane, options.timeline.as_ref())?;
+    let timeline = options.timeline.as_ref();
+    let reporter = options.supervised.reporter(lane, timeline)?;
     let served = run_until_stopped(options, &config, &stop, &reporter);
     let written = reporter.finish();
     served?;
-    written?;
-    Ok(Exit::Done)
+    written.map(|()| Exit::Done)
 }
 
 /// Runs the station until it is stopped, and rejoins whenever its session is lost.
@@ -144,26 +130,22 @@ fn run_session(
     stop: &StopSignal,
     reporter: &Reporter,
 ) -> plurix::Result<()> {
-    let on_wait = |error: &plurix::Error| {
-        reporter.report(MemberEvent::notice(format_args!("waiting: {error}")));
-    };
+    let on_wait = |error: &plurix::Error| reporter.notice(format_args!("waiting: {error}"));
     let mut station = join(&options.server.address, config, on_wait)?;
-    stop.attach(&station);
+    *lock(&stop.interrupt) = Some(station.interrupt_handle());
     plurix_apps::register_all(&mut station);
     reporter.ready(&Ready::Station(StationReady::new(&station)), options.json);
-    let mut launcher = (!options.no_jobs).then(|| {
-        Launcher::new(LauncherOptions {
-            address: options.server.address.clone(),
-            security_env: options.server.security.environment(),
-            credentials: config.credentials.clone(),
-        })
-    });
-    let Some(launcher) = &mut launcher else {
+    if options.no_jobs {
         return station.serve(|_| Ok(stop.is_requested()));
-    };
+    }
+    let mut launcher = Launcher::new(LauncherOptions {
+        address: options.server.address.clone(),
+        security_env: options.server.security.environment(),
+        credentials: config.credentials.clone(),
+    });
     while !stop.is_requested() {
         if let Some(warning) = launcher.poll(&mut station)? {
-            reporter.report(MemberEvent::notice(warning));
+            reporter.notice(warning);
         }
         if !station.run_next_task()? {
             station.wait_for_update(launcher.poll_interval())?;

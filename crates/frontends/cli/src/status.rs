@@ -1,13 +1,11 @@
 //! `plurix status`: shows the status of a page server and its stations.
 
-use std::time::Duration;
-
 use plurix::Status;
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
 use crate::client::args::QueryArgs;
-use crate::units::{format_bytes, format_duration};
+use crate::units::{format_bytes, format_millis};
 use crate::{Exit, members, output, table};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -18,8 +16,7 @@ Examples:
 const PAGE_BYTES: u64 = 4096;
 
 pub(crate) fn run(options: &QueryArgs) -> anyhow::Result<Exit> {
-    let credentials = options.server.credentials()?;
-    let status = plurix::status(&options.server.address, credentials)?;
+    let status = options.server.status()?;
     let output = Output {
         checkpoint_age_ms: status.checkpoint.as_ref().map(age_ms),
         status,
@@ -35,8 +32,17 @@ struct Output {
     checkpoint_age_ms: Option<u64>,
 }
 
+/// Returns the state of a station, as tables show it.
+pub(crate) fn station_state(is_connected: bool, is_observer: bool) -> &'static str {
+    match (is_connected, is_observer) {
+        (false, _) => "disconnected",
+        (true, true) => "observer",
+        (true, false) => "running",
+    }
+}
+
 fn print_text(status: &Status) {
-    let uptime = format_duration(Duration::from_millis(status.uptime_ms));
+    let uptime = format_millis(status.uptime_ms);
     output::print_line(format_args!("cluster   {}", status.cluster));
     output::print_line(format_args!(
         "leader    term {}, generation {}, up {uptime}, durability {}",
@@ -55,13 +61,11 @@ fn print_text(status: &Status) {
         status.fetches,
         format_bytes(status.log_bytes)
     ));
-    output::print_line(format_args!(
-        "restart   from {}",
-        match &status.checkpoint {
-            Some(newest) => format!("{}, plus the log after it", describe_checkpoint(newest)),
-            None => "the log only (no checkpoint yet)".to_owned(),
-        }
-    ));
+    let start = match &status.checkpoint {
+        Some(latest) => format!("{}, plus the log after it", describe_checkpoint(latest)),
+        None => "the log only (no checkpoint yet)".to_owned(),
+    };
+    output::print_line(format_args!("restart   from {start}"));
     if status.generation > 0 {
         output::print_line(format_args!(
             "rollback  to commit {}; at least {} commits were lost",
@@ -72,15 +76,10 @@ fn print_text(status: &Status) {
         members::print_servers(status);
     }
     let rows = status.stations.iter().map(|station| {
-        let state = match (station.connected, station.observer) {
-            (false, _) => "disconnected",
-            (true, true) => "observer",
-            (true, false) => "running",
-        };
         vec![
             station.station.to_string(),
             format!("i{}", station.incarnation),
-            state.to_owned(),
+            station_state(station.connected, station.observer).to_owned(),
             station.commits.to_string(),
             station.conflicts.to_string(),
             station.pages.to_string(),
@@ -96,10 +95,7 @@ fn print_text(status: &Status) {
         };
         let age = match team.checkpoint_overdue_ms {
             0 => String::new(),
-            ms => format!(
-                " (no checkpoint for {})",
-                format_duration(Duration::from_millis(ms))
-            ),
+            ms => format!(" (no checkpoint for {})", format_millis(ms)),
         };
         output::print_line(format_args!("warning   {warning}{age}"));
     }

@@ -56,9 +56,7 @@ mod tests {
         let distance = Timestamp::from_instant(second).since(Timestamp::from_instant(first));
         // Each conversion reads the clocks again, which adds a small error.
         assert!(distance >= Duration::from_millis(69), "{distance:?}");
-        assert_eq!(
-            Timestamp::from_instant(first).since(Timestamp::from_instant(second)),
-            Duration::ZERO
-        );
+        let reverse = Timestamp::from_instant(first).since(Timestamp::from_instant(second));
+        assert_eq!(reverse, Duration::ZERO);
     }
 }

@@ -1,5 +1,6 @@
 //! Parsing and formatting of sizes, durations, counts and named choices.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -36,6 +37,21 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, &'static str> {
     }
 }
 
+/// Parses a size that must be in `range` and a multiple of the 4 KiB page size.
+pub(crate) fn parse_pages_in(text: &str, range: RangeInclusive<u64>) -> Result<u64, String> {
+    let bytes = parse_bytes(text)?;
+    if bytes.is_multiple_of(4096) && range.contains(&bytes) {
+        return Ok(bytes);
+    }
+    // Show the limits without rounding, so that the user can copy them.
+    let [min, max] = [*range.start(), *range.end()].map(|limit| {
+        let exact = (BINARY_UNITS.into_iter()).find(|(_, shift)| limit.trailing_zeros() >= *shift);
+        let (unit, shift) = exact.unwrap_or(("B", 0));
+        format!("{}{unit}", limit >> shift)
+    });
+    Err(format!("expected a multiple of 4KiB from {min} to {max}"))
+}
+
 /// Parses a duration such as `300ms`, `1.5s` or `1h30min`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     // `humantime` requires a digit before the decimal point.
@@ -63,6 +79,19 @@ pub(crate) fn format_duration(time: Duration) -> String {
     } else {
         format!("{:.2} s", time.as_secs_f64())
     }
+}
+
+pub(crate) fn format_seconds(seconds: f64) -> String {
+    format_duration(Duration::from_secs_f64(seconds))
+}
+
+pub(crate) fn format_millis(ms: u64) -> String {
+    format_duration(Duration::from_millis(ms))
+}
+
+/// Formats a table cell, with a dash for an unknown value.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
 }
 
 /// Formats a count, such as `950`, `12.3 k` or `1.2 M`.
@@ -105,11 +134,8 @@ mod tests {
             ("2min", 120_000),
             (".5s", 500),
         ] {
-            assert_eq!(
-                parse_duration(text),
-                Ok(Duration::from_millis(ms)),
-                "{text}"
-            );
+            let expected = Duration::from_millis(ms);
+            assert_eq!(parse_duration(text), Ok(expected), "{text}");
         }
         for text in ["", "s", "5", "-1s", "1MiB", "infs", "NaNs"] {
             assert!(parse_duration(text).is_err(), "{text}");

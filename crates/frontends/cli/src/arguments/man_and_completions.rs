@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::{Args, Command};
 use clap_complete::Shell;
-use serde::Serialize;
 
 use crate::{Exit, output};
 
@@ -38,12 +37,6 @@ pub(crate) struct ManOptions {
     json: bool,
 }
 
-/// JSON output of `plurix man`: the paths of the generated pages.
-#[derive(Debug, Serialize)]
-struct ManOutput {
-    pages: Vec<String>,
-}
-
 /// Prints a shell completion script.
 pub(crate) fn completions(options: &CompletionsOptions) -> anyhow::Result<Exit> {
     let mut script = Vec::new();
@@ -60,17 +53,9 @@ pub(crate) fn man(options: &ManOptions) -> anyhow::Result<Exit> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut pages = Vec::new();
     write_man_pages(super::definition(), "plurix", dir, &mut pages)?;
-    let pages = pages
-        .iter()
-        .map(|page| page.display().to_string())
-        .collect();
-    output::print_result(options.json, &ManOutput { pages }, |ManOutput { pages }| {
-        output::print_line(format_args!(
-            "wrote {} pages to {}",
-            pages.len(),
-            dir.display()
-        ));
-    })
+    let summary = format!("wrote {} pages to {}", pages.len(), dir.display());
+    let json = serde_json::json!({ "pages": pages });
+    output::print_result(options.json, &json, |_| output::print_line(summary))
 }
 
 /// Writes the manual pages of `command` and, recursively, of its subcommands.
@@ -78,22 +63,18 @@ fn write_man_pages(
     command: Command,
     name: &str,
     dir: &Path,
-    pages: &mut Vec<PathBuf>,
+    pages: &mut Vec<String>,
 ) -> anyhow::Result<()> {
     for sub in command.get_subcommands() {
-        write_man_pages(
-            sub.clone(),
-            &format!("{name}-{}", sub.get_name()),
-            dir,
-            pages,
-        )?;
+        let sub_name = format!("{name}-{}", sub.get_name());
+        write_man_pages(sub.clone(), &sub_name, dir, pages)?;
     }
     // clap needs a `&'static str`. The leak is harmless in this short-lived command.
-    let title: &'static str = Box::leak(name.to_owned().into_boxed_str());
+    let title: &'static str = name.to_owned().leak();
     let path = dir.join(format!("{name}.1"));
     let mut text = Vec::new();
     clap_mangen::Man::new(command.name(title)).render(&mut text)?;
     std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
-    pages.push(path);
+    pages.push(path.display().to_string());
     Ok(())
 }

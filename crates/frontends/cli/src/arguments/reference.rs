@@ -101,17 +101,15 @@ fn section(command: &Command, parent: &Command, shared: &[Shared]) -> String {
     let mut options = describe_options(command);
     options.retain(|option| !inherited.contains(option));
     text += &list(options, shared);
-    let inner = command
-        .get_subcommands()
-        .filter(|it| it.get_name() != "help");
+    let inner = command.get_subcommands();
+    let inner = inner.filter(|it| it.get_name() != "help");
     if name == "plurix trace record" {
         let apps = inner.map(Command::get_name).collect::<Vec<_>>().join(", ");
-        return text
-            + "\n"
-            + &wrap(&format!(
-                "The apps that can be recorded are {apps}. Each takes its own options, as under \
-                 `plurix run`, and `--workers <N>` for the number of threads."
-            ));
+        let note = wrap(&format!(
+            "The apps that can be recorded are {apps}. Each takes its own options, as under \
+             `plurix run`, and `--workers <N>` for the number of threads."
+        ));
+        return format!("{text}\n{note}");
     }
     inner.fold(text, |text, it| text + &section(it, command, shared))
 }
@@ -119,7 +117,7 @@ fn section(command: &Command, parent: &Command, shared: &[Shared]) -> String {
 fn generate() -> String {
     let mut cli = super::definition();
     cli.build();
-    // A group precedes the groups that it contains.
+    // List each group before the groups that it contains, so that the larger group is linked.
     let shared = [
         shared::<run::Options>("Run options"),
         shared::<StartOptions>("Job options"),

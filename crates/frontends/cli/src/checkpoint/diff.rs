@@ -62,27 +62,15 @@ struct ChangedRange {
 impl ChangedRange {
     /// Merges `pages`, which must be sorted, into maximal ranges.
     fn coalesce(pages: &[PageDiff]) -> Vec<Self> {
-        let mut ranges: Vec<Self> = Vec::new();
-        for page in pages {
-            let (cache_lines, bytes) = (
-                u64::from(page.cache_lines.0.count_ones()),
-                u64::from(page.bytes),
-            );
-            match ranges.last_mut() {
-                Some(range) if range.first_page + range.pages == page.page.0 => {
-                    range.pages += 1;
-                    range.cache_lines += cache_lines;
-                    range.bytes += bytes;
-                }
-                _ => ranges.push(Self {
-                    first_page: page.page.0,
-                    pages: 1,
-                    cache_lines,
-                    bytes,
-                }),
-            }
-        }
-        ranges
+        let runs = pages.chunk_by(|a, b| a.page.0 + 1 == b.page.0);
+        let cache_lines = |page: &PageDiff| u64::from(page.cache_lines.0.count_ones());
+        let range = |run: &[PageDiff]| Self {
+            first_page: run[0].page.0,
+            pages: run.len() as u32,
+            cache_lines: run.iter().map(cache_lines).sum(),
+            bytes: run.iter().map(|page| u64::from(page.bytes)).sum(),
+        };
+        runs.map(range).collect()
     }
 }
 
@@ -105,26 +93,18 @@ pub(super) fn diff(options: &DiffOptions) -> anyhow::Result<Exit> {
 }
 
 fn print_text(result: &DiffOutput) {
+    let DiffOutput { a, b, pages, .. } = result;
     output::print_line(format_args!(
-        "checkpoints {} and {}: {} of {} pages differ, in {} cache lines and {} bytes",
-        result.a,
-        result.b,
-        result.pages_changed,
-        result.pages,
-        result.cache_lines_changed,
-        result.bytes_changed
+        "checkpoints {a} and {b}: {} of {pages} pages differ, in {} cache lines and {} bytes",
+        result.pages_changed, result.cache_lines_changed, result.bytes_changed
     ));
     if result.ranges.is_empty() {
         return;
     }
     let shown = result.ranges.iter().take(MAX_RANGES_SHOWN);
     let rows = shown.map(|range| {
-        let numbers = [
-            range.first_page.into(),
-            range.pages.into(),
-            range.cache_lines,
-            range.bytes,
-        ];
+        let (first, pages) = (range.first_page.into(), range.pages.into());
+        let numbers = [first, pages, range.cache_lines, range.bytes];
         numbers.map(|number: u64| number.to_string()).to_vec()
     });
     table::print("first page|pages|cache lines|bytes", rows);

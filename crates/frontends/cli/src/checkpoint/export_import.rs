@@ -7,10 +7,10 @@ use plurix::checkpoints::{self, inspect};
 use plurix::{CheckpointId, Compression};
 use serde::Serialize;
 
+use super::listing::{self, CheckpointRow};
+use super::parse_id;
 use super::progress::with_progress;
-use super::{listing, parse_id};
-use crate::units::one_of;
-use crate::units::{format_bytes, parse_bytes};
+use crate::units::{format_bytes, one_of, parse_bytes};
 use crate::{Exit, output};
 
 const EXPORT_EXAMPLES: &str = "\
@@ -97,7 +97,7 @@ pub(super) struct PruneOptions {
 struct Exported {
     file: String,
     file_bytes: u64,
-    checkpoint: listing::CheckpointRow,
+    checkpoint: CheckpointRow,
 }
 
 pub(super) fn export(options: &ExportOptions) -> anyhow::Result<Exit> {
@@ -112,7 +112,7 @@ pub(super) fn export(options: &ExportOptions) -> anyhow::Result<Exit> {
     let exported = Exported {
         file: options.file.display().to_string(),
         file_bytes: exported.bytes,
-        checkpoint: listing::CheckpointRow::new(exported.checkpoint.status()),
+        checkpoint: CheckpointRow::new(exported.checkpoint.status()),
     };
     output::print_result(options.json, &exported, |exported| {
         let status = &exported.checkpoint.status;
@@ -134,7 +134,7 @@ pub(crate) struct Imported {
     cluster: String,
     heap_bytes: u64,
     exported_as: u32,
-    checkpoint: listing::CheckpointRow,
+    checkpoint: CheckpointRow,
 }
 
 impl Imported {
@@ -144,7 +144,7 @@ impl Imported {
             cluster: imported.cluster.to_string(),
             heap_bytes: imported.heap_bytes,
             exported_as: imported.source_id.0,
-            checkpoint: listing::CheckpointRow::new(imported.checkpoint.status()),
+            checkpoint: CheckpointRow::new(imported.checkpoint.status()),
         }
     }
 
@@ -163,15 +163,9 @@ impl Imported {
 }
 
 pub(super) fn import(options: &ImportOptions) -> anyhow::Result<Exit> {
-    let (file, dir) = (&options.file, &options.dir);
+    let (file, dir, new_cluster) = (&options.file, &options.dir, options.new_cluster);
     let imported = with_progress("importing", |progress| {
-        checkpoints::import(
-            file,
-            dir,
-            options.segment_bytes,
-            options.new_cluster,
-            progress,
-        )
+        checkpoints::import(file, dir, options.segment_bytes, new_cluster, progress)
     })?;
     Imported::new(dir, &imported).print(options.json)
 }
@@ -180,22 +174,16 @@ pub(super) fn import(options: &ImportOptions) -> anyhow::Result<Exit> {
 #[derive(Debug, Serialize)]
 struct Pruned {
     freed_bytes: u64,
-    removed: Vec<listing::CheckpointRow>,
-    remaining: Vec<listing::CheckpointRow>,
+    removed: Vec<CheckpointRow>,
+    remaining: Vec<CheckpointRow>,
 }
 
 pub(super) fn prune(options: &PruneOptions) -> anyhow::Result<Exit> {
     let pruned = checkpoints::prune(&options.dir, options.keep as usize)?;
-    let rows = |all: &[plurix::Checkpoint]| {
-        let rows = all
-            .iter()
-            .map(|it| listing::CheckpointRow::new(it.status()));
-        rows.collect::<Vec<_>>()
-    };
     let pruned = Pruned {
         freed_bytes: pruned.freed_bytes,
-        removed: rows(&pruned.removed),
-        remaining: rows(&pruned.remaining),
+        removed: listing::rows(&pruned.removed),
+        remaining: listing::rows(&pruned.remaining),
     };
     output::print_result(options.json, &pruned, |pruned| {
         output::print_line(format_args!(

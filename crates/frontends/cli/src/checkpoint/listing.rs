@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use plurix::CheckpointStatus;
 use plurix::checkpoints::{CheckpointFileInfo, FileState, FileVerification, Inspector, inspect};
+use plurix::{Checkpoint, CheckpointStatus};
 use serde::Serialize;
 
 use super::progress::with_progress;
@@ -26,7 +26,12 @@ impl CheckpointRow {
     }
 }
 
-fn age(status: &CheckpointStatus) -> Duration {
+pub(super) fn rows(checkpoints: &[Checkpoint]) -> Vec<CheckpointRow> {
+    let statuses = checkpoints.iter().map(Checkpoint::status);
+    statuses.map(CheckpointRow::new).collect()
+}
+
+pub(super) fn age(status: &CheckpointStatus) -> Duration {
     calendar::age(Duration::from_millis(status.taken_at_ms))
 }
 
@@ -48,15 +53,14 @@ pub(crate) fn describe_checkpoint(status: &CheckpointStatus) -> String {
 /// Prints a table with one row per checkpoint.
 pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a CheckpointRow>) {
     let rows = checkpoints.into_iter().map(|CheckpointRow { status, .. }| {
+        let snooped = status.snooped_percent.map(|it| format!("{it} %"));
         vec![
             status.id.to_string(),
             format_position(status),
             status.strategy.clone(),
             status.pages.to_string(),
             status.changed.to_string(),
-            status
-                .snooped_percent
-                .map_or_else(String::new, |percent| format!("{percent} %")),
+            snooped.unwrap_or_default(),
             status.compacted.to_string(),
             format_bytes(status.bytes),
             format_duration(Duration::from_micros(status.duration_us)),
@@ -73,26 +77,20 @@ pub(super) fn format_position(status: &CheckpointStatus) -> String {
 }
 
 pub(super) fn list(args: &DirArgs) -> anyhow::Result<Exit> {
-    let inspector = inspect(&args.dir)?;
-    warn_skipped(&inspector);
-    let checkpoints = inspector.checkpoints().iter();
-    let rows: Vec<_> = checkpoints
-        .map(|it| CheckpointRow::new(it.status()))
-        .collect();
+    let rows = rows(open(args)?.checkpoints());
     output::print_result(args.json, &rows, |rows| match rows[..] {
         [] => output::print_line("no checkpoints yet; take one with 'plurix checkpoint now'"),
         _ => print_table(rows),
     })
 }
 
-/// Warns about damaged data that was skipped in favor of a redundant copy.
-fn warn_skipped(inspector: &Inspector) {
-    for skipped in inspector.skipped() {
-        output::eprint_line(format_args!(
-            "warning: {}; using the other copy",
-            skipped.reason
-        ));
+/// Opens the data directory, and warns about corrupt files for which a redundant copy is used.
+fn open(args: &DirArgs) -> anyhow::Result<Inspector> {
+    let inspector = inspect(&args.dir)?;
+    for reason in inspector.skipped().iter().map(|it| &it.reason) {
+        output::eprint_line(format_args!("warning: {reason}; using the other copy"));
     }
+    Ok(inspector)
 }
 
 /// JSON description of a checkpoint file.
@@ -126,71 +124,48 @@ struct CheckpointDetails {
 }
 
 pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
-    let inspector = inspect(&options.place.dir)?;
-    warn_skipped(&inspector);
+    let inspector = open(&options.place)?;
     let checkpoint = inspector.checkpoint(options.id)?;
     let files = inspector.files(checkpoint);
-    let status = checkpoint.status();
-    if options.place.json {
-        let details = CheckpointDetails {
-            row: CheckpointRow::new(status),
-            cluster: inspector.cluster().to_string(),
-            heap_bytes: inspector.heap_bytes(),
-            files: files.iter().map(FileRow::from).collect(),
-        };
-        output::print_line(serde_json::to_string_pretty(&details)?);
-        return Ok(Exit::Done);
-    }
-    let taken = Duration::from_millis(status.taken_at_ms);
-    for line in [
-        format!("checkpoint  {}, {}", status.id, status.strategy),
-        format!(
-            "position    commit {} of generation {}, term {}",
-            status.commit, status.generation, status.term
-        ),
-        format!(
-            "taken       {}, {} ago, in {}",
-            calendar::format_date(taken),
-            calendar::format_age(age(&status)),
-            format_duration(Duration::from_micros(status.duration_us))
-        ),
-        format!(
-            "heap        {} pages, {}, of {}",
-            status.pages,
-            format_bytes(status.pages * 4096),
-            format_bytes(inspector.heap_bytes())
-        ),
-        format!(
-            "written     {}: {} changed pages, {} compacted from older files",
-            format_bytes(status.bytes),
-            status.changed,
-            status.compacted
-        ),
-        match status.snooped_percent {
-            Some(percent) => {
-                format!("snooped     {percent} % of the pages needed no upload")
-            }
-            None => "snooped     none".to_owned(),
-        },
-        format!("cluster     {}", inspector.cluster()),
-    ] {
-        output::print_line(line);
-    }
-    let rows = files.iter().map(|file| {
-        let state = if file.is_marked_damaged {
-            "damaged"
-        } else {
-            ""
-        };
-        vec![
-            file.id.0.to_string(),
-            file.pages.to_string(),
-            format_bytes(file.bytes),
-            state.to_owned(),
-        ]
+    let details = CheckpointDetails {
+        row: CheckpointRow::new(checkpoint.status()),
+        cluster: inspector.cluster().to_string(),
+        heap_bytes: inspector.heap_bytes(),
+        files: files.iter().map(FileRow::from).collect(),
+    };
+    output::print_result(options.place.json, &details, print_details)
+}
+
+fn print_details(details: &CheckpointDetails) {
+    let status = &details.row.status;
+    let (id, commit, pages) = (status.id, status.commit, status.pages);
+    let date = calendar::format_date(Duration::from_millis(status.taken_at_ms));
+    let age = calendar::format_age(age(status));
+    let duration = format_duration(Duration::from_micros(status.duration_us));
+    let [used, heap, written] = [pages * 4096, details.heap_bytes, status.bytes].map(format_bytes);
+    let snooped = match status.snooped_percent {
+        Some(percent) => format!("{percent} % of the pages needed no upload"),
+        None => "none".to_owned(),
+    };
+    output::print_line(format_args!(
+        "checkpoint  {id}, {}\n\
+         position    commit {commit} of generation {}, term {}\n\
+         taken       {date}, {age} ago, in {duration}\n\
+         heap        {pages} pages, {used}, of {heap}",
+        status.strategy, status.generation, status.term
+    ));
+    output::print_line(format_args!(
+        "written     {written}: {} changed pages, {} compacted from older files\n\
+         snooped     {snooped}\n\
+         cluster     {}",
+        status.changed, status.compacted, details.cluster
+    ));
+    let rows = details.files.iter().map(|file| {
+        let state = file.is_marked_damaged.then_some("damaged");
+        let (size, state) = (format_bytes(file.bytes), state.unwrap_or("").to_owned());
+        vec![file.id.to_string(), file.pages.to_string(), size, state]
     });
     table::print("file|pages|size|", rows);
-    Ok(Exit::Done)
 }
 
 /// JSON output of `plurix checkpoint verify`.
@@ -216,72 +191,55 @@ struct FileResult {
 }
 
 pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
-    let inspector = inspect(&options.place.dir)?;
-    warn_skipped(&inspector);
+    let inspector = open(&options.place)?;
     let chosen = match options.id {
         Some(_) => vec![inspector.checkpoint(options.id)?],
         None => inspector.checkpoints().iter().collect(),
     };
     let results = with_progress("verifying", |progress| inspector.verify(&chosen, progress));
-    let is_intact = |files: &[plurix::CheckpointId]| {
-        let damaged = results
-            .iter()
-            .filter(|result| matches!(result.state, FileState::Damaged(_)));
-        damaged
-            .map(|result| result.file.id)
-            .all(|id| !files.contains(&id))
-    };
-    let result_of = |checkpoint: &&plurix::Checkpoint| CheckpointResult {
+    let is_corrupt = |it: &&FileVerification| matches!(it.state, FileState::Damaged(_));
+    let corrupt = || results.iter().filter(is_corrupt);
+    let result_of = |checkpoint: &&Checkpoint| CheckpointResult {
         id: checkpoint.id.0,
-        is_intact: is_intact(&checkpoint.files),
+        is_intact: !corrupt().any(|it| checkpoint.files.contains(&it.file.id)),
     };
     let checkpoints: Vec<_> = chosen.iter().map(result_of).collect();
-    let all_intact = checkpoints.iter().all(|result| result.is_intact);
-    if options.place.json {
-        let verified = VerifyOutput {
-            is_intact: all_intact,
-            checkpoints,
-            files: results.iter().map(FileResult::from).collect(),
-        };
-        output::print_line(serde_json::to_string_pretty(&verified)?);
-    } else {
-        for result in results.iter().filter_map(describe_problem) {
-            output::print_line(result);
-        }
-        for CheckpointResult { id, is_intact } in checkpoints {
-            let state = if is_intact { "intact" } else { "damaged" };
+    let verified = VerifyOutput {
+        is_intact: checkpoints.iter().all(|result| result.is_intact),
+        checkpoints,
+        files: results.iter().map(FileResult::from).collect(),
+    };
+    output::print_result(options.place.json, &verified, |verified| {
+        let problems = verified.files.iter().filter_map(|it| it.reason.as_ref());
+        problems.for_each(output::print_line);
+        for CheckpointResult { id, is_intact } in &verified.checkpoints {
+            let state = if *is_intact { "intact" } else { "damaged" };
             output::print_line(format_args!("checkpoint {id} is {state}"));
         }
-    }
-    if !all_intact {
+    })?;
+    if !verified.is_intact {
         output::eprint_line("error: found damaged data; restore the listed files from a backup");
         return Ok(Exit::Failed);
     }
     Ok(Exit::Done)
 }
 
-fn describe_problem(result: &FileVerification) -> Option<String> {
-    match &result.state {
-        FileState::Intact => None,
-        FileState::Removed => Some(format!(
-            "checkpoint file {} was removed by the page server during verification",
-            result.file.id.0
-        )),
-        FileState::Damaged(error) => Some(error.to_string()),
-    }
-}
-
 impl From<&FileVerification> for FileResult {
     fn from(result: &FileVerification) -> Self {
-        let state = match &result.state {
-            FileState::Intact => "intact",
-            FileState::Removed => "removed",
-            FileState::Damaged(_) => "damaged",
+        let file = FileRow::from(&result.file);
+        let (state, reason) = match &result.state {
+            FileState::Intact => ("intact", None),
+            FileState::Removed => {
+                let reason = "was removed by the page server during verification";
+                let reason = format!("checkpoint file {} {reason}", file.id);
+                ("removed", Some(reason))
+            }
+            FileState::Damaged(error) => ("damaged", Some(error.to_string())),
         };
         Self {
-            file: FileRow::from(&result.file),
+            file,
             state,
-            reason: describe_problem(result),
+            reason,
         }
     }
 }

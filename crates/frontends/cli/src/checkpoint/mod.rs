@@ -27,8 +27,8 @@ use crate::{Exit, output};
 pub(crate) use export_import::Imported;
 use listing::{CheckpointRow, print_table};
 pub(crate) use listing::{age_ms, describe_checkpoint};
-use progress::Spinner;
 pub(crate) use progress::with_progress;
+use progress::with_spinner;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -148,12 +148,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 
 fn take_now(options: &NowOptions) -> anyhow::Result<Exit> {
     let credentials = options.server.credentials()?;
-    let spinner = Spinner::start("taking a checkpoint");
-    let taken = plurix::checkpoint(&options.server.address, credentials, options.timeout);
-    spinner.finish();
-    output::print_result(options.json, &CheckpointRow::new(taken?), |row| {
-        print_table([row]);
-    })
+    let taken = with_spinner("taking a checkpoint", || {
+        plurix::checkpoint(&options.server.address, credentials, options.timeout)
+    })?;
+    let row = CheckpointRow::new(taken);
+    output::print_result(options.json, &row, |row| print_table([row]))
 }
 
 pub(crate) fn parse_id(text: &str) -> Result<CheckpointId, String> {

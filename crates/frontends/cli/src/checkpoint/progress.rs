@@ -20,55 +20,27 @@ pub(crate) fn with_progress<T>(
     label: &'static str,
     work: impl FnOnce(&mut dyn FnMut(u64, u64)) -> T,
 ) -> T {
-    let mut bar = Bar::new(label);
-    let result = work(&mut |done, total| bar.update(done, total));
-    bar.bar.iter().for_each(ProgressBar::finish_and_clear);
+    let (bar, mut printed_at) = (terminal_bar(label, BAR_TEMPLATE), Instant::now());
+    let result = work(&mut |done, total| {
+        if let Some(bar) = &bar {
+            bar.set_length(total);
+            bar.set_position(done);
+        } else if printed_at.elapsed() >= LINE_PERIOD {
+            printed_at = Instant::now();
+            output::eprint_line(format_args!("{label}: {} %", done * 100 / total.max(1)));
+        }
+    });
+    bar.inspect(ProgressBar::finish_and_clear);
     result
 }
 
-/// Progress display for an operation of known size.
-struct Bar {
-    label: &'static str,
-    bar: Option<ProgressBar>,
-    printed_at: Instant,
-}
-
-impl Bar {
-    fn new(label: &'static str) -> Self {
-        Self {
-            label,
-            bar: terminal_bar(label, BAR_TEMPLATE),
-            printed_at: Instant::now(),
-        }
-    }
-
-    /// Displays that `done` of `total` units are complete.
-    fn update(&mut self, done: u64, total: u64) {
-        if let Some(bar) = &self.bar {
-            bar.set_length(total);
-            bar.set_position(done);
-        } else if self.printed_at.elapsed() >= LINE_PERIOD {
-            self.printed_at = Instant::now();
-            let percent = done * 100 / total.max(1);
-            output::eprint_line(format_args!("{}: {percent} %", self.label));
-        }
-    }
-}
-
-/// Progress display for an operation of unknown length.
-pub(super) struct Spinner(Option<ProgressBar>);
-
-impl Spinner {
-    pub(super) fn start(label: &'static str) -> Self {
-        let bar = terminal_bar(label, SPINNER_TEMPLATE);
-        bar.iter()
-            .for_each(|bar| bar.enable_steady_tick(SPINNER_PERIOD));
-        Self(bar)
-    }
-
-    pub(super) fn finish(self) {
-        self.0.iter().for_each(ProgressBar::finish_and_clear);
-    }
+/// Runs `work`, whose length is unknown, and displays a spinner if stderr is a terminal.
+pub(super) fn with_spinner<T>(label: &'static str, work: impl FnOnce() -> T) -> T {
+    let bar = terminal_bar(label, SPINNER_TEMPLATE);
+    let bar = bar.inspect(|bar| bar.enable_steady_tick(SPINNER_PERIOD));
+    let result = work();
+    bar.inspect(ProgressBar::finish_and_clear);
+    result
 }
 
 fn terminal_bar(label: &'static str, template: &str) -> Option<ProgressBar> {

@@ -5,7 +5,7 @@ use plurix::{ServerStatus, Status};
 use serde::Serialize;
 
 use super::calendar;
-use super::listing::{CheckpointRow, age_ms, format_position};
+use super::listing::{CheckpointRow, age, format_position};
 use crate::client::args::QueryArgs;
 use crate::units::format_bytes;
 use crate::{Exit, output, table};
@@ -39,12 +39,8 @@ impl ServersOutput {
         };
         let mut servers: Vec<_> = status.servers.iter().collect();
         servers.sort_by_key(|server| std::cmp::Reverse(position(server)));
-        let commit_of = |at: usize| {
-            servers
-                .get(at)
-                .and_then(|it| position(it))
-                .map_or(0, |it| it.1)
-        };
+        let position_of = |at: usize| position(servers.get(at)?);
+        let commit_of = |at| position_of(at).map_or(0, |(_, commit)| commit);
         let rows = servers.iter().enumerate().map(|(at, server)| ServerRow {
             address: server.address.clone(),
             role: server.role.clone(),
@@ -60,7 +56,7 @@ impl ServersOutput {
 }
 
 pub(super) fn show(query: &QueryArgs) -> anyhow::Result<Exit> {
-    let status = plurix::status(&query.server.address, query.server.credentials()?)?;
+    let status = query.server.status()?;
     anyhow::ensure!(
         !status.servers.is_empty(),
         "the page server is standalone; use 'plurix checkpoint list --dir DIR' instead"
@@ -70,10 +66,8 @@ pub(super) fn show(query: &QueryArgs) -> anyhow::Result<Exit> {
             "checkpoints cover commits up to {} of {}; later commits are in the log",
             summary.commit, summary.newest
         ));
-        table::print(
-            "page server|role|checkpoint|position|ahead by|size|age",
-            summary.servers.iter().map(row),
-        );
+        let header = "page server|role|checkpoint|position|ahead by|size|age";
+        table::print(header, summary.servers.iter().map(row));
     })
 }
 
@@ -86,7 +80,7 @@ fn row(server: &ServerRow) -> Vec<String> {
             format_position(status),
             format!("{} commits", server.unique_commits),
             format_bytes(status.bytes),
-            calendar::format_age(std::time::Duration::from_millis(age_ms(status))),
+            calendar::format_age(age(status)),
         ],
     };
     identity.into_iter().chain(rest).collect()
@@ -108,21 +102,15 @@ mod tests {
             }),
             ..ServerStatus::default()
         };
+        let servers = [("one", Some(40)), ("two", Some(100)), ("three", None)];
         let status = Status {
             commit: 120,
-            servers: vec![
-                server("one", Some(40)),
-                server("two", Some(100)),
-                server("three", None),
-            ],
+            servers: servers.map(|(name, commit)| server(name, commit)).into(),
             ..Status::default()
         };
         let summary = ServersOutput::new(&status);
-        let found: Vec<_> = summary
-            .servers
-            .iter()
-            .map(|it| (it.address.as_str(), it.unique_commits))
-            .collect();
+        let rows = summary.servers.iter();
+        let found: Vec<_> = rows.map(|it| (&*it.address, it.unique_commits)).collect();
         assert_eq!(found, [("two", 60), ("one", 40), ("three", 0)]);
         assert_eq!((summary.commit, summary.newest), (100, 120));
     }

@@ -54,6 +54,11 @@ impl ConnectArgs {
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
         self.security.load_credentials()
     }
+
+    /// Requests the page server's status.
+    pub(crate) fn status(&self) -> anyhow::Result<plurix::Status> {
+        Ok(plurix::status(&self.address, self.credentials()?)?)
+    }
 }
 
 impl SecurityArgs {
@@ -61,18 +66,11 @@ impl SecurityArgs {
     pub(crate) fn environment(&self) -> Vec<(&'static str, std::ffi::OsString)> {
         use plurix_jobs::environment::{KEYS, PLAIN, SECRET};
         let path = |name, path: &Option<PathBuf>| {
-            let path = path
-                .as_ref()
-                .and_then(|path| std::path::absolute(path).ok());
-            path.map(|path| (name, path.into()))
+            Some((name, std::path::absolute(path.as_ref()?).ok()?.into()))
         };
+        let (keys, secret) = (path(KEYS, &self.keys), path(SECRET, &self.secret_file));
         let plain = self.insecure_plain.then(|| (PLAIN, "1".into()));
-        let all = [
-            path(KEYS, &self.keys),
-            path(SECRET, &self.secret_file),
-            plain,
-        ];
-        all.into_iter().flatten().collect()
+        [keys, secret, plain].into_iter().flatten().collect()
     }
 
     /// Loads the keys and the secret. Warns if encryption is off or the certificate expires soon.

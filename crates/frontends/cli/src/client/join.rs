@@ -3,11 +3,18 @@
 use std::time::{Duration, Instant};
 
 use plurix::error::SessionRejection;
-use plurix::net::{Address, ConnectError};
+use plurix::net::{Address, ConnectError, Credentials};
 use plurix::{Error, ErrorKind, Options, Station};
 
 /// Delay between two join attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Returns the options for joining as an observer: a member that runs no tasks or jobs.
+pub(crate) fn observer_options(credentials: Credentials) -> Options {
+    let mut options = Options::default();
+    (options.observer, options.credentials) = (true, credentials);
+    options
+}
 
 /// Joins the cluster. Retries until the connect timeout in `options` while the page server is
 /// unavailable, and calls `on_wait` with the first such error.
@@ -22,11 +29,9 @@ pub(crate) fn join(
 /// Joins a cluster that is expected to be running. A wrong address fails immediately. During a
 /// leader election, retries until the connect timeout in `options`.
 pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Station, Error> {
-    let is_electing = |error: &Error| {
-        matches!(
-            error.kind(),
-            ErrorKind::Connect(ConnectError::NotLeader { .. })
-        )
+    let is_electing = |error: &Error| match error.kind() {
+        ErrorKind::Connect(cause) => matches!(cause, ConnectError::NotLeader { .. }),
+        _ => false,
     };
     join_retrying(address, options, is_electing, report_wait)
 }
@@ -45,7 +50,7 @@ fn join_retrying(
     let begin = Instant::now();
     let mut has_reported = false;
     let mut options = options.clone();
-    // This loop does the waiting, so that it can report the reason.
+    // Disable the library's own retries, so that this loop can report why it is waiting.
     options.join_timeout = Duration::ZERO;
     loop {
         match Station::join(address, options.clone()) {
@@ -73,9 +78,7 @@ pub(crate) fn is_unavailable(error: &Error) -> bool {
 pub(crate) fn is_leader_unreachable(error: &Error) -> bool {
     let cause = match error.kind() {
         ErrorKind::Connect(cause) => Some(cause),
-        ErrorKind::ServerUnreachable {
-            last_error: last, ..
-        } => last.downcast_ref(),
+        ErrorKind::ServerUnreachable { last_error, .. } => last_error.downcast_ref(),
         _ => None,
     };
     matches!(cause, Some(ConnectError::NotLeader { leader, .. }) if leader.is_some())

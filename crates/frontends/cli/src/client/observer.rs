@@ -1,11 +1,11 @@
 //! Options shared by the commands that inspect a heap by joining the cluster as an observer.
 
 use clap::Args;
+use plurix::Station;
 use plurix::net::{Address, Credentials};
-use plurix::{Options, Station};
 
 use crate::client::args::SecurityArgs;
-use crate::client::join::join_running;
+use crate::client::join::{join_running, observer_options};
 
 #[derive(Debug, Args)]
 pub(crate) struct ObserverArgs {
@@ -36,10 +36,8 @@ impl ObserverArgs {
     }
 
     fn join(&self, snapshot: bool) -> anyhow::Result<Station> {
-        let mut options = Options::default();
-        options.observer = true;
+        let mut options = observer_options(self.credentials()?);
         options.snapshot = snapshot;
-        options.credentials = self.credentials()?;
         let mut station = join_running(self.address(), &options)?;
         station.latest()?;
         Ok(station)

@@ -38,14 +38,9 @@ pub(crate) struct Inputs {
 
 impl Inputs {
     pub(crate) fn collect(submission: &Submission, executable: &[u8]) -> Self {
-        let Submission {
-            workers,
-            models,
-            rust_model,
-            memory_bytes,
-            ..
-        } = submission;
-        let options = format!("{workers} {models:?} {rust_model:?} {memory_bytes}");
+        let (workers, memory) = (submission.workers, submission.memory_bytes);
+        let (models, rust_model) = (submission.models, submission.rust_model);
+        let options = format!("{workers} {models:?} {rust_model:?} {memory}");
         let arguments = submission.arguments.iter().map(|text| text.as_bytes());
         let mut values = BTreeMap::from([
             ("the executable".to_owned(), digest([executable])),
@@ -64,7 +59,7 @@ impl Inputs {
         }
         let (mut files, mut modified) = (BTreeMap::new(), Vec::new());
         for argument in &submission.arguments {
-            // `FILE`, `--option=FILE` and `-oFILE`.
+            // An argument can name a file as `FILE`, `--option=FILE` or `-oFILE`.
             let bytes = argument.as_bytes();
             let attached = bytes.strip_prefix(b"-").and_then(|option| option.get(1..));
             for path in bytes.splitn(2, |byte| *byte == b'=').chain(attached) {
@@ -82,8 +77,8 @@ impl Inputs {
         }
     }
 
-    /// Describes an input that differs from that of the `original` run. If that run has `ended`,
-    /// files that have not been modified since are not compared: it may have written them.
+    /// Describes an input that differs from that of the `original` run. If that run has `ended`, a
+    /// file that was last modified before the end is ignored, because it may be the run's output.
     pub(crate) fn difference(&self, original: &Self, ended: Option<SystemTime>) -> Option<String> {
         let mut names = self.values.keys().chain(original.values.keys());
         let value = names.find(|name| self.values.get(*name) != original.values.get(*name));
@@ -96,8 +91,8 @@ impl Inputs {
         value.cloned().or(file)
     }
 
-    /// Removes the files from `stored` that have changed since this value was created. Returns
-    /// whether there were any.
+    /// Removes from `stored` the files that have changed since `self` was collected, because they
+    /// are the job's outputs. Returns whether any file was removed.
     pub(crate) fn forget_outputs(&mut self, stored: &mut Self) -> bool {
         let count = stored.files.len();
         self.modified.retain(|(path, modified)| {

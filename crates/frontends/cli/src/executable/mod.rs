@@ -157,10 +157,8 @@ pub(crate) struct JobApp {
 impl JobApp {
     pub(crate) fn new(options: &Options, placement: Placement) -> Result<Self, AppError> {
         let stations = placement.stations.min(64) as u16;
-        let submission =
-            options
-                .start
-                .submission(&options.command, stations, placement.checkpoints)?;
+        let start = &options.start;
+        let submission = start.submission(&options.command, stations, placement.checkpoints)?;
         let bytes = std::fs::read(&submission.path).map_err(AppError::file(&submission.path))?;
         let inputs = Inputs::collect(&submission, &bytes);
         Ok(Self {
@@ -219,10 +217,8 @@ impl App for JobApp {
             };
             let record = tx.get(record)?;
             let inputs = serde_json::from_slice::<Inputs>(tx.get(record.inputs)?);
-            Ok(Some((
-                record.number,
-                inputs.map_err(|error| tx.abort(error))?,
-            )))
+            let inputs = inputs.map_err(|error| tx.abort(error))?;
+            Ok(Some((record.number, inputs)))
         })?;
         self.number = match existing {
             Some((number, original)) => {

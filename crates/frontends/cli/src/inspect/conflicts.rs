@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use plurix::{AddressInfo, CacheLineConflicts, Conflicts, StationConflicts};
+use plurix::{AddressInfo, CacheLineConflicts, StationConflicts};
 use serde::Serialize;
 
 use crate::client::observer::ObserverArgs;
-use crate::units::format_duration;
+use crate::units::format_millis;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -127,40 +127,26 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     } else {
         options.target.join_observer()?.locate(&offsets)?
     };
-    let output = Output::new(conflicts, locations);
+    let lines = conflicts.cache_lines.iter().zip(locations);
+    let lines: Vec<_> = lines.map(|(it, at)| ContendedLine::new(it, at)).collect();
+    let output = Output {
+        rejected: conflicts.rejected,
+        since_ms: conflicts.since_ms,
+        advice: advice(&lines),
+        cache_lines: lines,
+    };
     output::print_result(options.json, &output, print_text)
 }
 
 /// Returns the heap offset of the first written byte in the cache line, or of the line's start. A
 /// cache line can span several blocks, and this byte selects the relevant one.
 fn offset_of(line: &CacheLineConflicts) -> u64 {
-    let bytes = line
-        .stations
-        .iter()
-        .fold(0, |all, station| all | station.bytes);
-    let first = if bytes == 0 {
-        0
-    } else {
-        bytes.trailing_zeros()
-    };
+    let bytes = line.stations.iter().fold(0, |all, it| all | it.bytes);
+    // An empty mask has 64 trailing zeros, which selects byte 0.
+    let first = bytes.trailing_zeros() % 64;
     let line_begin =
         u64::from(line.page.0) * PAGE_BYTES + u64::from(line.cache_line) * CACHE_LINE_BYTES;
     line_begin + u64::from(first)
-}
-
-impl Output {
-    fn new(conflicts: Conflicts, locations: Vec<AddressInfo>) -> Self {
-        let lines = conflicts.cache_lines.into_iter().zip(locations);
-        let lines: Vec<_> = lines
-            .map(|(line, location)| ContendedLine::new(&line, location))
-            .collect();
-        Self {
-            rejected: conflicts.rejected,
-            since_ms: conflicts.since_ms,
-            advice: advice(&lines),
-            cache_lines: lines,
-        }
-    }
 }
 
 impl ContendedLine {
@@ -184,22 +170,17 @@ impl ContendedLine {
     }
 
     fn writers(&self) -> Vec<u32> {
-        let writers = self
-            .stations
-            .iter()
-            .filter(|access| !access.bytes.is_empty());
+        let writers = self.stations.iter().filter(|it| !it.bytes.is_empty());
         writers.map(|access| access.station).collect()
     }
 
     /// Describes the heap block that contains the cache line, and the root that leads to it.
     fn describe_location(&self) -> String {
-        let location = &self.location;
-        match (&location.root, location.guessed_hops) {
-            (Some(root), None) => format!("{}: root {root}", location.description),
-            (Some(root), Some(_)) => {
-                format!("{}: reached from root {root} (guess)", location.description)
-            }
-            (None, _) => location.description.clone(),
+        let block = &self.location.description;
+        match (&self.location.root, self.location.guessed_hops) {
+            (Some(root), None) => format!("{block}: root {root}"),
+            (Some(root), Some(_)) => format!("{block}: reached from root {root} (guess)"),
+            (None, _) => block.clone(),
         }
     }
 }
@@ -271,11 +252,9 @@ fn format_stations(stations: &[u32]) -> String {
 }
 
 fn print_text(output: &Output) {
-    let since = std::time::Duration::from_millis(output.since_ms);
+    let (rejected, since) = (output.rejected, format_millis(output.since_ms));
     output::print_line(format_args!(
-        "{} transactions were rejected in {}",
-        output.rejected,
-        format_duration(since)
+        "{rejected} transactions were rejected in {since}"
     ));
     if output.cache_lines.is_empty() {
         return;
@@ -286,11 +265,8 @@ fn print_text(output: &Output) {
             error => format!("{}..{}", line.count - error.min(line.count), line.count),
         };
         let access = |access: &StationAccess| {
-            let bytes: Vec<_> = access
-                .bytes
-                .iter()
-                .map(|(a, b)| format!("{a}..{b}"))
-                .collect();
+            let ranges = access.bytes.iter();
+            let bytes: Vec<_> = ranges.map(|(a, b)| format!("{a}..{b}")).collect();
             match bytes.is_empty() {
                 true => format!("{} reads", access.station),
                 false => format!("{} writes {}", access.station, bytes.join("+")),
@@ -342,9 +318,7 @@ mod tests {
         assert_eq!(bit_ranges(0xf00f), [(0, 4), (12, 16)]);
         assert_eq!(bit_ranges(u64::MAX), [(0, 64)]);
         assert_eq!(bit_ranges(1 << 63), [(63, 64)]);
-        assert_eq!(
-            (format_stations(&[1]), format_stations(&[1, 3])),
-            ("1".to_owned(), "1 and 3".to_owned())
-        );
+        assert_eq!(format_stations(&[1]), "1".to_owned());
+        assert_eq!(format_stations(&[1, 3]), "1 and 3".to_owned());
     }
 }

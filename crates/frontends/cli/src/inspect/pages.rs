@@ -8,7 +8,7 @@ use plurix::{PageRangeInfo, PageSpan, PageUse};
 use serde::Serialize;
 
 use crate::client::observer::ObserverArgs;
-use crate::units::format_bytes;
+use crate::units::{format_bytes, or_dash};
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -81,10 +81,7 @@ struct Output {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let PageRange { first, end } = options.range;
-    let blocks = options
-        .target
-        .join_observer()?
-        .page_map(first, end, options.limit)?;
+    let blocks = (options.target.join_observer()?).page_map(first, end, options.limit)?;
     let credentials = options.target.credentials()?;
     let mut entries = Vec::new();
     for batch in blocks.chunks(BLOCKS_PER_QUERY) {
@@ -107,11 +104,7 @@ impl Output {
             block: block.clone(),
             held_pages: info.held_pages,
             queried_pages: queried_pages.into(),
-            holders: info
-                .holders
-                .iter()
-                .map(|incarnation| incarnation.0)
-                .collect(),
+            holders: info.holders.iter().map(|holder| holder.0).collect(),
             last_commit: (info.version > 0).then_some(info.version),
         }
     }
@@ -132,11 +125,8 @@ fn print_text(entries: &[Output]) {
             PageUse::Extent => "block".to_owned(),
             _ => "other".to_owned(),
         };
-        let more = if entry.block.pages > entry.queried_pages {
-            "+"
-        } else {
-            ""
-        };
+        let is_partial = entry.block.pages > entry.queried_pages;
+        let more = if is_partial { "+" } else { "" };
         vec![
             entry.block.page.to_string(),
             entry.block.pages.to_string(),
@@ -144,9 +134,7 @@ fn print_text(entries: &[Output]) {
             usage,
             format!("{}{more}", entry.held_pages),
             entry.holders.len().to_string(),
-            entry
-                .last_commit
-                .map_or("-".to_owned(), |commit| commit.to_string()),
+            or_dash(entry.last_commit),
         ]
     });
     let header = "page|pages|size|use|cached|stations|last commit";

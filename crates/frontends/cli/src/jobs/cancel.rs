@@ -22,14 +22,10 @@ pub(crate) struct CancelOptions {
 }
 
 pub(crate) fn cancel(options: &CancelOptions) -> anyhow::Result<Exit> {
-    let mut station = join_observer(&options.server)?;
-    let job = find(&mut station, options.number)?;
-    if !plurix_jobs::cancel(&mut station, options.number)? {
-        bail!(
-            "job {} has already finished: {}",
-            options.number,
-            job.state.name()
-        );
+    let (mut station, number) = (join_observer(&options.server)?, options.number);
+    let state = find(&mut station, number)?.state;
+    if !plurix_jobs::cancel(&mut station, number)? {
+        bail!("job {number} has already finished: {}", state.name());
     }
     Ok(Exit::Done)
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::join_observer;
 use crate::client::args::QueryArgs;
 use crate::table;
-use crate::units::format_duration;
+use crate::units::{format_duration, or_dash};
 use crate::{Exit, output};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -39,10 +39,7 @@ pub(crate) fn list_jobs(options: &QueryArgs) -> anyhow::Result<Exit> {
 
 fn row(job: &Job) -> Vec<String> {
     let is_running = job.state == State::Running;
-    let exit_code = match is_running {
-        true => "-".to_owned(),
-        false => job.exit_code.to_string(),
-    };
+    let exit_code = or_dash((!is_running).then_some(job.exit_code));
     let workers = match is_running {
         true => format!("{}/{}", job.live_workers, job.workers),
         false => job.workers.to_string(),

@@ -7,9 +7,10 @@ use clap::Args;
 use plurix::Station;
 use plurix_jobs::{Job, JobError, OutputReader, State, WaitReporter, find};
 
-use super::observer_options;
 use crate::client::args::ConnectArgs;
-use crate::client::join::{is_lost_session, is_shutdown, join, join_running, report_wait};
+use crate::client::join::{
+    is_lost_session, is_shutdown, join, join_running, observer_options, report_wait,
+};
 use crate::executable::print;
 use crate::{Exit, output};
 
@@ -40,7 +41,8 @@ pub(crate) struct LogsOptions {
 }
 
 pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
-    let (address, session) = (&options.server.address, observer_options(&options.server)?);
+    let address = &options.server.address;
+    let session = observer_options(options.server.credentials()?);
     let mut station = join_running(address, &session)?;
     let mut reader = Reader {
         options,
@@ -78,13 +80,14 @@ pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
 struct Reader<'o> {
     options: &'o LogsOptions,
     printed: OutputReader,
-    /// Identifies the job: its number is reused if the heap is rolled back to before it.
+    /// The job's submission time. It identifies the job, because a job number is reused if the heap
+    /// is rolled back to before the submission.
     submitted: Option<SystemTime>,
     reconnects: u32,
 }
 
 impl Reader<'_> {
-    /// Prints the output, and returns the job's last state; `None` if nothing can be printed.
+    /// Prints the output, and returns the job's last state. Returns `None` if stdout is closed.
     fn read(&mut self, station: &mut Station) -> Result<Option<Job>, JobError> {
         let number = self.options.number;
         let mut waits = WaitReporter::default();

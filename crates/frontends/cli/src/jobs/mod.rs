@@ -13,16 +13,10 @@ pub(crate) use submit::{SubmitOptions, submit};
 use plurix::Station;
 
 use crate::client::args::ConnectArgs;
-use crate::client::join::join_running;
+use crate::client::join::{join_running, observer_options};
 
 /// Joins the cluster as an observer, which can read and submit jobs but runs none.
 fn join_observer(args: &ConnectArgs) -> anyhow::Result<Station> {
-    Ok(join_running(&args.address, &observer_options(args)?)?)
-}
-
-fn observer_options(args: &ConnectArgs) -> anyhow::Result<plurix::Options> {
-    let mut options = plurix::Options::default();
-    options.observer = true;
-    options.credentials = args.credentials()?;
-    Ok(options)
+    let options = observer_options(args.credentials()?);
+    Ok(join_running(&args.address, &options)?)
 }

@@ -46,9 +46,7 @@ pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
     team.validate().map_err(UsageError::new)?;
     let mut station = join_observer(&options.server)?;
     let stations = station.members().clamp(1, 64) as u16;
-    let submission = options
-        .start
-        .submission(&options.command, stations, team.checkpoints)?;
+    let submission = (options.start).submission(&options.command, stations, team.checkpoints)?;
     let number = plurix_jobs::submit(&mut station, &submission)?;
     match options.json {
         true => output::print_line(serde_json::json!({ "number": number })),

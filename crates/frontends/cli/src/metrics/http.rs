@@ -7,13 +7,14 @@
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Weak};
-use std::thread::{self, Builder};
+use std::thread::{self};
 use std::time::{Duration, Instant};
 
 use httparse::{EMPTY_HEADER, Request, Status::Complete};
 use rustix::process::{Resource, getrlimit};
 
 use crate::output;
+use crate::threads::spawn;
 
 /// Maximum number of open connections. Beyond it, the oldest is closed.
 const CONNECTIONS_MAX: usize = 64;
@@ -58,7 +59,7 @@ pub(super) fn serve(
                     continue;
                 }
             };
-            // The page server needs the other descriptors.
+            // Use at most 1/16 of the file descriptors, because the page server needs the rest.
             let budget = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16;
             let open_max = budget.clamp(1, CONNECTIONS_MAX as u64) as usize;
             loop {
@@ -73,13 +74,12 @@ pub(super) fn serve(
             let stream = Arc::new(stream);
             open.push(Arc::downgrade(&stream));
             let handler = Arc::clone(&handler);
-            let thread = Builder::new().name("plurix-http".to_owned());
             // If the thread cannot be spawned, the connection is dropped.
-            let _ = thread.spawn(move || serve_connection(&stream, &*handler));
+            let serve = move || drop(serve_connection(&stream, &*handler));
+            let _ = spawn("plurix-http", serve);
         }
     };
-    let thread = Builder::new().name("plurix-metrics".to_owned());
-    thread.spawn(accept).map(drop)
+    spawn("plurix-metrics", accept)
 }
 
 /// Closes a connection if it is still open.

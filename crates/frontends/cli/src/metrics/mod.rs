@@ -5,7 +5,7 @@ mod http;
 mod prometheus;
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -14,6 +14,7 @@ use plurix::{Monitor, Status};
 
 use crate::UsageError;
 use crate::backup::{BackupStatus, SharedBackupStatus};
+use crate::threads::lock;
 use http::{NOT_FOUND, OK, Response, UNAVAILABLE};
 
 /// A page server that takes longer than this to return its status is reported as unavailable.
@@ -76,21 +77,18 @@ fn handle_request(path: &str, server: Option<&Monitor>, backups: &Mutex<BackupSt
         let status = if path == "/healthz" { OK } else { UNAVAILABLE };
         return (status, "alive, not ready: loading the heap\n".to_owned());
     };
-    match server.status(STATUS_TIMEOUT) {
-        None => (
-            UNAVAILABLE,
-            "the page server is not responding\n".to_owned(),
-        ),
+    let (code, text) = match server.status(STATUS_TIMEOUT) {
+        None => (UNAVAILABLE, "the page server is not responding\n"),
         Some(status) if path == "/metrics" => {
-            let backups = backups.lock().unwrap_or_else(PoisonError::into_inner);
-            (OK, prometheus::encode(&status, &backups))
+            return (OK, prometheus::encode(&status, &lock(backups)));
         }
         Some(status) if path == "/readyz" && !has_leader(&status) => {
             let text = "alive, not ready: no quorum of page servers to elect a leader\n";
-            (UNAVAILABLE, text.to_owned())
+            (UNAVAILABLE, text)
         }
-        Some(_) => (OK, "ok\n".to_owned()),
-    }
+        Some(_) => (OK, "ok\n"),
+    };
+    (code, text.to_owned())
 }
 
 /// Returns whether the page server is standalone or the cluster has a leader.

@@ -54,7 +54,7 @@ const CHECKPOINT: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
     plurix_checkpoint_bytes gauge bytes "Size of the newest checkpoint's file."
 };
 
-/// Metrics of the newest checkpoint that has been backed up.
+/// Metrics of the latest checkpoint that has been backed up.
 const NEWEST_BACKUP: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
     plurix_backup_checkpoint_commit_number gauge commit "Last commit in the newest backup."
     plurix_backup_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "Completion time of the newest backed-up checkpoint."
@@ -99,6 +99,17 @@ const TEAM: Metrics<StationStats> = &[
     ),
 ];
 
+const REPLICA: Metrics<ServerStatus> = &[
+    (
+        "plurix_server_is_leader gauge Whether the page server is the leader.",
+        |server| f64::from(server.role == "leader"),
+    ),
+    (
+        "plurix_server_reachable gauge Whether the page server is reachable.",
+        |server| f64::from(server.role != "unreachable"),
+    ),
+];
+
 type HistogramGetter = fn(&StationStats) -> &LatencyHistogram;
 
 const LATENCIES: [(&str, HistogramGetter); 2] = [
@@ -130,12 +141,11 @@ pub(super) fn encode(status: &Status, backups: &BackupStatus) -> String {
         text.metrics(NEWEST_BACKUP, &[("", newest)]);
     }
     text.servers(&status.servers);
-    let labels: Vec<String> = status.stations.iter().map(labels_of).collect();
-    let stations = labels.iter().map(String::as_str).zip(&status.stations);
-    let stations: Vec<_> = stations.collect();
+    let stations = status.stations.iter();
+    let stations: Vec<_> = stations.map(|it| (labels_of(it), it)).collect();
     text.metrics(STATION, &stations);
     let stats = stations.iter();
-    let stats = stats.filter_map(|(labels, it)| Some((*labels, it.stats.as_deref()?)));
+    let stats = stats.filter_map(|(labels, it)| Some((labels, it.stats.as_deref()?)));
     let stats: Vec<_> = stats.collect();
     text.metrics(STATION_STATS, &stats);
     text.metrics(TEAM, &stats);
@@ -161,24 +171,8 @@ impl Encoder {
     fn servers(&mut self, servers: &[ServerStatus]) {
         let labels = |server: &ServerStatus| format!("server=\"{}\"", server.address);
         if !servers.is_empty() {
-            type RolePredicate = fn(&str) -> bool;
-            let families: [(&str, RolePredicate); 2] = [
-                (
-                    "plurix_server_is_leader gauge Whether the page server is the leader.",
-                    |role| role == "leader",
-                ),
-                (
-                    "plurix_server_reachable gauge Whether the page server is reachable.",
-                    |role| role != "unreachable",
-                ),
-            ];
-            for (family, predicate) in families {
-                let name = self.family(family);
-                for server in servers {
-                    let value = f64::from(predicate(&server.role));
-                    self.sample(name, &labels(server), value);
-                }
-            }
+            let all: Vec<_> = servers.iter().map(|it| (labels(it), it)).collect();
+            self.metrics(REPLICA, &all);
         }
         let lags = servers.iter().filter_map(|it| Some((it, it.lag?)));
         let lags: Vec<_> = lags.collect();
@@ -208,11 +202,11 @@ impl Encoder {
     }
 
     /// Writes each metric with one sample per source. `sources` pairs labels with values.
-    fn metrics<T>(&mut self, metrics: Metrics<T>, sources: &[(&str, &T)]) {
+    fn metrics<T>(&mut self, metrics: Metrics<T>, sources: &[(impl AsRef<str>, &T)]) {
         for (family, value) in metrics {
             let name = self.family(family);
             for (labels, source) in sources {
-                self.sample(name, labels, value(source));
+                self.sample(name, labels.as_ref(), value(source));
             }
         }
     }
@@ -225,11 +219,8 @@ impl Encoder {
         }
         let count = latencies.count() as f64;
         self.sample(&bucket, &format!("{labels},le=\"+Inf\""), count);
-        self.sample(
-            &format!("{name}_sum"),
-            labels,
-            latencies.sum_ns() as f64 / 1e9,
-        );
+        let seconds = latencies.sum_ns() as f64 / 1e9;
+        self.sample(&format!("{name}_sum"), labels, seconds);
         self.sample(&format!("{name}_count"), labels, count);
     }
 }

@@ -74,10 +74,18 @@ const CHECKPOINT: &str = "checkpoint";
 
 impl MemberEvent {
     pub(crate) fn notice(text: impl Display) -> Self {
-        Self::Notice {
-            at: Timestamp::now(),
-            text: text.to_string(),
-        }
+        let (at, text) = (Timestamp::now(), text.to_string());
+        Self::Notice { at, text }
+    }
+
+    pub(crate) fn begin<const N: usize>(name: &str, at: Timestamp, of: [(&str, Value); N]) -> Self {
+        let (name, details) = (name.to_owned(), details(of));
+        Self::Begin { name, at, details }
+    }
+
+    pub(crate) fn end<const N: usize>(name: &str, at: Timestamp, of: [(&str, Value); N]) -> Self {
+        let (name, details) = (name.to_owned(), details(of));
+        Self::End { name, at, details }
     }
 
     /// Returns whether this event reports that the page server has become the leader.
@@ -87,41 +95,28 @@ impl MemberEvent {
 
     /// Converts a page server event that starts or ends a leadership or a checkpoint.
     pub(super) fn from_server_event(event: &ServerEvent) -> Option<Self> {
-        let (name, at) = (CHECKPOINT.to_owned(), Timestamp::now());
+        let at = Timestamp::now();
         Some(match event {
-            ServerEvent::BecameLeader { term } => Self::Begin {
-                name: LEADERSHIP.to_owned(),
-                at,
-                details: details([("term", term.0.into())]),
-            },
-            ServerEvent::Restarting => Self::End {
-                name: LEADERSHIP.to_owned(),
-                at,
-                details: Details::new(),
-            },
-            ServerEvent::CheckpointStarted { id, commit } => Self::Begin {
-                name,
-                at,
-                details: details([("checkpoint", id.0.into()), ("commit", commit.0.into())]),
-            },
-            ServerEvent::CheckpointCompleted(checkpoint) => Self::End {
-                name,
-                at,
-                details: details([
-                    ("pages", checkpoint.pages.into()),
-                    (
-                        "pages_written",
-                        (checkpoint.changed + checkpoint.compacted).into(),
-                    ),
-                    ("bytes", checkpoint.bytes.into()),
-                    ("duration_ms", (checkpoint.duration_us as f64 / 1e3).into()),
-                ]),
-            },
-            ServerEvent::CheckpointFailed { error, .. } => Self::End {
-                name,
-                at,
-                details: details([("failed", error.to_string().into())]),
-            },
+            ServerEvent::BecameLeader { term } => {
+                Self::begin(LEADERSHIP, at, [("term", term.0.into())])
+            }
+            ServerEvent::Restarting => Self::end(LEADERSHIP, at, []),
+            ServerEvent::CheckpointStarted { id, commit } => {
+                let details = [("checkpoint", id.0.into()), ("commit", commit.0.into())];
+                Self::begin(CHECKPOINT, at, details)
+            }
+            ServerEvent::CheckpointCompleted(taken) => {
+                let details = [
+                    ("pages", taken.pages.into()),
+                    ("pages_written", (taken.changed + taken.compacted).into()),
+                    ("bytes", taken.bytes.into()),
+                    ("duration_ms", (taken.duration_us as f64 / 1e3).into()),
+                ];
+                Self::end(CHECKPOINT, at, details)
+            }
+            ServerEvent::CheckpointFailed { error, .. } => {
+                Self::end(CHECKPOINT, at, [("failed", error.to_string().into())])
+            }
             _ => return None,
         })
     }
@@ -165,23 +160,15 @@ mod tests {
     #[test]
     fn member_lines_round_trip_through_json() {
         let now = Timestamp::now();
-        let (station, incarnation) = (1, 2);
+        let ready = StationReady {
+            station: 1,
+            incarnation: 2,
+        };
         for sent in [
             MemberLine::Event(MemberEvent::notice("disk full")),
-            MemberLine::Event(MemberEvent::Begin {
-                name: "checkpoint".to_owned(),
-                at: now,
-                details: details([("pages", 7.into())]),
-            }),
-            MemberLine::Event(MemberEvent::End {
-                name: "checkpoint".to_owned(),
-                at: now,
-                details: Details::new(),
-            }),
-            MemberLine::Ready(Ready::Station(StationReady {
-                station,
-                incarnation,
-            })),
+            MemberLine::Event(MemberEvent::begin("checkpoint", now, [("pages", 7.into())])),
+            MemberLine::Event(MemberEvent::end("checkpoint", now, [])),
+            MemberLine::Ready(Ready::Station(ready)),
         ] {
             let line = serde_json::to_string(&sent).unwrap();
             let parsed: MemberLine = serde_json::from_str(&line).unwrap();

@@ -3,38 +3,46 @@
 pub(crate) mod events;
 pub(crate) mod ready;
 pub(crate) mod supervised;
-pub(crate) mod timeline;
 
 use std::fmt::Display;
+use std::sync::{Arc, Mutex};
 
 use plurix::ServerEvent;
 
 use crate::output;
-use events::{MemberEvent, MemberLine};
+use crate::threads::lock;
+use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile, details};
+use crate::timestamp::Timestamp;
+use events::MemberEvent;
 use ready::Ready;
-use timeline::MemberTimeline;
 
 /// Reports a member's events to its supervisor or the user, and to its timeline.
 #[derive(Debug, Clone)]
 pub(crate) struct Reporter {
     /// Set if a supervisor reads the output, in which case events are printed as JSON.
     is_supervised: bool,
-    timeline: Option<MemberTimeline>,
+    lane: Lane,
+    /// The member's own `--timeline`, which clones of this reporter share.
+    timeline: Option<(TimelineFile, Arc<Mutex<Timeline>>)>,
 }
 
 impl Reporter {
-    pub(crate) fn new(is_supervised: bool, timeline: Option<MemberTimeline>) -> Self {
-        Self {
-            is_supervised,
-            timeline,
+    fn record(&self, record: impl FnOnce(&mut Timeline, Timestamp)) {
+        if let Some((_, timeline)) = &self.timeline {
+            record(&mut lock(timeline), Timestamp::now());
         }
+    }
+
+    /// Begins the next stage of this process's life on the timeline.
+    fn switch_span(&self, kind: SpanKind, name: &str) {
+        let pid = details([("pid", std::process::id().into())]);
+        self.record(|timeline, now| timeline.switch(self.lane, kind, name, now, pid));
     }
 
     /// Prints the ready line, which is the first line on the member's standard output.
     pub(crate) fn ready(&self, ready: &Ready, json: bool) {
-        self.timeline
-            .iter()
-            .for_each(|timeline| timeline.ready(ready));
+        let pid = Some(std::process::id());
+        self.record(|timeline, now| ready.record(timeline, self.lane, pid, now));
         if json {
             let json = serde_json::to_string(ready);
             output::print_line(json.expect("strings and numbers always serialize"));
@@ -45,17 +53,18 @@ impl Reporter {
 
     /// Reports an event. Without a supervisor, only notices are printed.
     pub(crate) fn report(&self, event: MemberEvent) {
-        self.timeline
-            .iter()
-            .for_each(|timeline| timeline.event(&event));
-        match event {
-            event if self.is_supervised => {
-                let json = serde_json::to_string(&MemberLine::Event(event));
-                output::print_line(json.expect("strings and numbers always serialize"));
-            }
-            MemberEvent::Notice { text, .. } => output::eprint_line(text),
-            MemberEvent::Begin { .. } | MemberEvent::End { .. } => {}
+        self.record(|timeline, _| event.record(timeline, self.lane));
+        if self.is_supervised {
+            let json = serde_json::to_string(&event);
+            output::print_line(json.expect("strings and numbers always serialize"));
+        } else if let MemberEvent::Notice { text, .. } = event {
+            output::eprint_line(text);
         }
+    }
+
+    /// Reports a message for the user.
+    pub(crate) fn notice(&self, text: impl Display) {
+        self.report(MemberEvent::notice(text));
     }
 
     /// Reports a page server event that has just occurred.
@@ -64,20 +73,24 @@ impl Reporter {
             self.report(span);
         }
         if event.is_notable() {
-            self.report(MemberEvent::notice(event));
+            self.notice(event);
         }
     }
 
     /// Reports that the session was lost and that the member is rejoining.
     pub(crate) fn session_lost(&self, error: impl Display) {
-        self.timeline.iter().for_each(MemberTimeline::session_lost);
-        self.report(MemberEvent::notice(format_args!("rejoining: {error}")));
+        self.switch_span(SpanKind::Recovery, "rejoining");
+        self.notice(format_args!("rejoining: {error}"));
     }
 
-    /// Writes the timeline, if there is one.
+    /// Ends the timeline, if there is one, and writes it to its file.
     pub(crate) fn finish(&self) -> anyhow::Result<()> {
-        self.timeline
-            .as_ref()
-            .map_or(Ok(()), MemberTimeline::finish)
+        let Some((file, timeline)) = &self.timeline else {
+            return Ok(());
+        };
+        let mut timeline = lock(timeline);
+        let title = format!("plurix {}: pid {}", self.lane.name(), std::process::id());
+        timeline.finish(Timestamp::now(), title, None);
+        file.write(&timeline)
     }
 }

@@ -7,6 +7,8 @@ use std::time::Duration;
 use plurix::{PageServer, Skipped, Station};
 use serde::{Deserialize, Serialize};
 
+use crate::timeline::{Lane, MarkKind, SpanKind, Timeline, details};
+use crate::timestamp::Timestamp;
 use crate::units::{format_bytes, format_duration};
 
 /// The ready message of a member.
@@ -33,6 +35,7 @@ pub(crate) struct ServerReady {
     pub(crate) heap_bytes: u64,
     pub(crate) is_heap_reduced: bool,
     pub(crate) addresses: Vec<String>,
+    /// Description of the torn write that recovery removed from the end of the log.
     pub(crate) torn: Option<String>,
     /// Whether this page server is the leader. Always set for a standalone server.
     #[serde(default)]
@@ -52,23 +55,48 @@ pub(crate) struct StationReady {
     pub(crate) incarnation: u64,
 }
 
+impl Ready {
+    /// Records in `lane` that the process `pid` became ready at `at`.
+    pub(crate) fn record(&self, into: &mut Timeline, lane: Lane, pid: Option<u32>, at: Timestamp) {
+        let (name, mut attributes) = match self {
+            Self::PageServer(server) => {
+                let attributes = details([
+                    ("term", server.term.into()),
+                    ("generation", server.generation.into()),
+                    ("commit", server.commit.into()),
+                    ("records_replayed", server.records.into()),
+                    ("replay_ms", server.replay_ms.into()),
+                ]);
+                (format!("term {}", server.term), attributes)
+            }
+            Self::Station(station) => (
+                // Label the span with the pid, which the chaos report also shows.
+                pid.map_or_else(String::new, |pid| format!("pid {pid}")),
+                details([("incarnation", station.incarnation.into())]),
+            ),
+        };
+        attributes.extend(pid.map(|pid| ("pid".to_owned(), pid.into())));
+        if let Self::PageServer(server) = self
+            && server.rolled_back
+        {
+            let name = format!("rolled back to commit {}", server.commit);
+            into.mark(lane, MarkKind::Rollback, name, at, attributes.clone());
+        }
+        into.switch(lane, SpanKind::Running, &name, at, attributes);
+    }
+}
+
 impl ServerReady {
     pub(crate) fn new(server: &PageServer, metrics: Option<SocketAddr>) -> Self {
         let started = server.startup_info();
+        let skipped = started.skipped_checkpoints.iter();
         Self {
             cluster: started.cluster.to_string(),
             term: started.term.0,
             generation: started.generation.0,
             commit: started.commit.0,
-            checkpoint: started
-                .checkpoint
-                .as_ref()
-                .map(|checkpoint| checkpoint.id.0),
-            skipped: started
-                .skipped_checkpoints
-                .iter()
-                .map(describe_skipped)
-                .collect(),
+            checkpoint: started.checkpoint.as_ref().map(|it| it.id.0),
+            skipped: skipped.map(describe_skipped).collect(),
             records: started.replayed_records,
             replay_ms: started.replay_time.as_secs_f64() * 1e3,
             heap_bytes: started.heap_bytes,
@@ -109,7 +137,12 @@ impl fmt::Display for Ready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PageServer(server) => server.fmt(f),
-            Self::Station(station) => station.fmt(f),
+            Self::Station(StationReady {
+                station,
+                incarnation,
+            }) => {
+                write!(f, "station {station} joined as incarnation i{incarnation}")
+            }
         }
     }
 }
@@ -152,15 +185,5 @@ impl fmt::Display for ServerReady {
             f.write_str("; acknowledged commits may be lost, so all stations must rejoin")?;
         }
         Ok(())
-    }
-}
-
-impl fmt::Display for StationReady {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "station {} joined as incarnation i{}",
-            self.station, self.incarnation
-        )
     }
 }

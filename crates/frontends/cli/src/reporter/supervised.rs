@@ -1,11 +1,13 @@
 //! Makes a member process exit when its supervisor exits or is killed.
 
+use std::sync::{Arc, Mutex};
+
 use clap::Args;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
 use crate::reporter::Reporter;
-use crate::reporter::timeline::MemberTimeline;
-use crate::timeline::{Lane, TimelineFile};
+use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile};
+use crate::timestamp::Timestamp;
 
 /// Set by `plurix run` for the processes it starts.
 #[derive(Debug, Args)]
@@ -20,13 +22,17 @@ impl SupervisorArgs {
     pub(crate) fn reporter(
         &self,
         lane: Lane,
-        timeline: Option<&TimelineFile>,
+        file: Option<&TimelineFile>,
     ) -> anyhow::Result<Reporter> {
-        let timeline = timeline.map(|file| MemberTimeline::start(lane, file.clone()));
-        Ok(Reporter::new(
-            self.supervisor.is_some(),
-            timeline.transpose()?,
-        ))
+        file.map_or(Ok(()), TimelineFile::check)?;
+        let timeline = Arc::new(Mutex::new(Timeline::new(Timestamp::now())));
+        let reporter = Reporter {
+            is_supervised: self.supervisor.is_some(),
+            lane,
+            timeline: file.map(|file| (file.clone(), timeline)),
+        };
+        reporter.switch_span(SpanKind::Start, "start");
+        Ok(reporter)
     }
 
     /// Asks the kernel to send `signal` to this process when the supervisor exits.

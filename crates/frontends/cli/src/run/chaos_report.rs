@@ -2,7 +2,6 @@
 //! kind of fault.
 
 use std::fmt;
-use std::time::Duration;
 
 use serde::Serialize;
 
@@ -11,7 +10,7 @@ use super::kill_spec::MemberId;
 use super::recovery_times::{FaultRecord, MemberState};
 use super::stats::TimePercentiles;
 use crate::table;
-use crate::units::format_duration;
+use crate::units::{format_seconds, or_dash};
 
 /// Maximum number of faults in the text report, which shows the slowest recoveries. The JSON report
 /// has all faults.
@@ -86,29 +85,23 @@ const CATEGORIES: [&str; 8] = [
 
 impl ChaosReport {
     pub(super) fn new(chaos: &ChaosSchedule, faults: &[FaultRecord]) -> Self {
-        let by_kind = CATEGORIES.iter().map(|name| {
-            let of_kind: Vec<_> = faults
-                .iter()
-                .filter(|fault| category(fault) == *name)
-                .collect();
+        let by_kind = CATEGORIES.map(|name| {
+            let of_kind: Vec<_> = faults.iter().filter(|it| category(it) == name).collect();
             KindSummary::new(name, &of_kind)
         });
+        let rollbacks = faults.iter().filter(|it| it.rolled_back == Some(true));
         Self {
             seed: chaos.seed,
             duration_s: chaos.duration.as_secs_f64(),
             interval_s: chaos.interval.as_secs_f64(),
-            ended_early: !chaos.is_over(),
-            rollbacks: faults
-                .iter()
-                .filter(|k| k.rolled_back == Some(true))
-                .count(),
-            by_kind: by_kind.filter(|summary| summary.count > 0).collect(),
+            ended_early: chaos.next_due().is_some(),
+            rollbacks: rollbacks.count(),
+            by_kind: by_kind.into_iter().filter(|it| it.count > 0).collect(),
             faults: faults.to_vec(),
         }
     }
 
     fn heading(&self) -> String {
-        let format_seconds = |seconds| format_duration(Duration::from_secs_f64(seconds));
         let faults = match self.faults.len() {
             1 => "1 fault".to_owned(),
             count => format!("{count} faults"),
@@ -169,13 +162,11 @@ fn row(fault: &FaultRecord) -> Vec<String> {
         MemberId::Server(number) => format!("server {number}"),
         station @ MemberId::Station(_) => station.to_string(),
     };
+    let before = fault.term_before;
     let term = match fault.term_after {
-        Some(after) if after != fault.term_before => {
-            format!("{}\u{2192}{after}", fault.term_before)
-        }
-        _ => fault.term_before.to_string(),
+        Some(after) if after != before => format!("{before}\u{2192}{after}"),
+        _ => before.to_string(),
     };
-    let log = fault.records_replayed;
     vec![
         format_time(fault.at_s),
         fault.kind.name().to_owned(),
@@ -186,7 +177,7 @@ fn row(fault: &FaultRecord) -> Vec<String> {
         format_ms(fault.any_commit_after_ms),
         format_ms(fault.own_commit_after_ms),
         term,
-        log.map_or("-".to_owned(), format_records),
+        or_dash(fault.records_replayed.map(format_records)),
     ]
 }
 
@@ -266,16 +257,14 @@ mod tests {
             fault
         };
         let faults: Vec<_> = (0..count).map(fault).collect();
+        let all: Vec<_> = faults.iter().collect();
         ChaosReport {
             seed: 999_999,
             duration_s: 30.0,
             interval_s: 0.25,
             ended_early: true,
             rollbacks: 0,
-            by_kind: vec![KindSummary::new(
-                "while recovering",
-                &faults.iter().collect::<Vec<_>>(),
-            )],
+            by_kind: vec![KindSummary::new("while recovering", &all)],
             faults,
         }
     }
@@ -295,10 +284,7 @@ mod tests {
     #[test]
     fn long_report_shows_only_the_slowest_recoveries() {
         let report = report(MAX_FAULTS_SHOWN + 7);
-        let shown: Vec<_> = report.shown().iter().map(|fault| fault.at_s).collect();
-        let expected: Vec<_> = (7..MAX_FAULTS_SHOWN + 7)
-            .map(|number| number as f64)
-            .collect();
-        assert_eq!(shown, expected);
+        let shown = report.shown().into_iter().map(|fault| fault.at_s as usize);
+        assert!(shown.eq(7..MAX_FAULTS_SHOWN + 7));
     }
 }

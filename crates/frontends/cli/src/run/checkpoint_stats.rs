@@ -1,12 +1,11 @@
 //! Checkpoint statistics of a run, collected from the page servers' events.
 
 use std::fmt;
-use std::time::Duration;
 
 use serde::Serialize;
 
 use crate::reporter::events::MemberEvent;
-use crate::units::{format_bytes, format_duration};
+use crate::units::{format_bytes, format_seconds};
 
 /// Number, size and duration of the checkpoints in a run.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -50,14 +49,11 @@ impl CheckpointTotals {
 
 impl fmt::Display for CheckpointTotals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ms = |time: f64| format_duration(Duration::from_secs_f64(time / 1e3));
+        let (taken, bytes) = (self.taken, format_bytes(self.bytes_written));
+        let [median, max] = [self.p50_ms, self.max_ms].map(|ms| format_seconds(ms / 1e3));
         write!(
             f,
-            "{} taken, {} written, median {}, longest {}",
-            self.taken,
-            format_bytes(self.bytes_written),
-            ms(self.p50_ms),
-            ms(self.max_ms)
+            "{taken} taken, {bytes} written, median {median}, longest {max}"
         )?;
         if self.failed > 0 {
             write!(f, "; {} failed and were retried", self.failed)?;

@@ -49,7 +49,7 @@ pub(super) fn resolve(
     if options.page_servers > 1 {
         server.servers = vec![placeholder; options.page_servers as usize];
     }
-    server.restore = options.restore.point();
+    server.restore = options.restore.point;
     options.settings.resolve(&mut server, matches)?;
     (options.settings).check_servers(server.servers.len(), "--page-servers 3")?;
     options.restore.check(options.dir.as_deref())?;
@@ -122,9 +122,8 @@ fn team_checkpoints(
             )));
         }
     };
-    Ok(Some(
-        CheckpointPolicy::every(interval).strategy(heap.strategy),
-    ))
+    let policy = CheckpointPolicy::every(interval).strategy(heap.strategy);
+    Ok(Some(policy))
 }
 
 /// Applies the library's rules to the team that the stations will form.
@@ -152,19 +151,16 @@ fn check_kill_targets(options: &Options) -> Result<(), UsageError> {
             Victim::Member(MemberId::Server(0)) if servers > 1 => {
                 format!("{servers} page servers; use leader, or server1 to server{servers}")
             }
-            Victim::Member(MemberId::Server(number))
-                if number > 0 && (servers == 1 || number > servers) =>
-            {
-                match servers {
-                    1 => "one page server; use server".to_owned(),
-                    _ => format!("page servers server1 to server{servers}"),
-                }
+            Victim::Member(MemberId::Server(1..)) if servers == 1 => {
+                "one page server; use server".to_owned()
+            }
+            Victim::Member(MemberId::Server(number)) if number > servers => {
+                format!("page servers server1 to server{servers}")
             }
             _ => continue,
         };
-        return Err(UsageError(format!(
-            "--kill {kill}: the run has {available}"
-        )));
+        let message = format!("--kill {kill}: the run has {available}");
+        return Err(UsageError(message));
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use plurix_apps::{App, AppError, Report};
 use super::event::{CoordinatorEvent, Event};
 use crate::client::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
+use crate::threads::spawn;
 
 /// Interval between two polls of the program's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -30,18 +31,11 @@ pub(super) struct Coordinator {
 impl Coordinator {
     /// Runs the coordinator on a new thread. Its last event is [`CoordinatorEvent::Finished`].
     pub(super) fn spawn(mut self) -> std::io::Result<()> {
-        std::thread::Builder::new()
-            .name("plurix-coordinator".to_owned())
-            .spawn(move || {
-                let outcome = catch_unwind(AssertUnwindSafe(|| self.run_with_retries()));
-                let result = outcome.unwrap_or_else(|_| {
-                    Err(AppError::Input(
-                        "the program panicked; this is a bug".to_owned(),
-                    ))
-                });
-                self.send(CoordinatorEvent::Finished(result));
-            })
-            .map(drop)
+        spawn("plurix-coordinator", move || {
+            let outcome = catch_unwind(AssertUnwindSafe(|| self.run_with_retries()));
+            let panicked = AppError::Input("the program panicked; this is a bug".to_owned());
+            self.send(CoordinatorEvent::Finished(outcome.unwrap_or(Err(panicked))));
+        })
     }
 
     /// Runs the program, and rejoins after a lost session. This is safe because all progress is in
@@ -50,7 +44,8 @@ impl Coordinator {
         for _ in 1..MAX_SESSIONS {
             match self.run_session() {
                 Err(AppError::Heap(error)) if is_lost_session(&error) || is_shutdown(&error) => {}
-                // The job is healthy, and giving up would stop it. The supervisor reports the wait.
+                // The cluster has a leader that only this machine cannot reach. Retry, because
+                // failing would stop a healthy job. The supervisor reports the wait.
                 Err(AppError::Heap(error)) if is_leader_unreachable(&error) => {}
                 result => return result,
             }
@@ -66,7 +61,7 @@ impl Coordinator {
         station.latest()?;
         let root = self.app.root();
         let has_run = station.roots()?.iter().any(|found| found.name == root);
-        // After a lost session the heap holds the run that this process has started.
+        // A run that an earlier session of this process started does not count as resumed.
         let mut is_resuming = has_run && !self.has_joined;
         self.has_joined = true;
         self.app.setup(&mut station)?;

@@ -124,17 +124,13 @@ mod tests {
             ["3@2s", "server@500ms", "1@1s", "leader@1500ms"].map(|text| text.parse().unwrap());
         let mut schedule = KillSchedule::new(kills.to_vec());
         let ms = Duration::from_millis;
-        assert_eq!(
-            (schedule.next_due(), schedule.take_due(ms(400))),
-            (Some(ms(500)), None)
-        );
+        assert_eq!(schedule.next_due(), Some(ms(500)));
+        assert_eq!(schedule.take_due(ms(400)), None);
         let member = |member| Some(Victim::Member(member));
         assert_eq!(schedule.take_due(ms(1200)), member(MemberId::Server(0)));
         assert_eq!(schedule.take_due(ms(1200)), member(MemberId::Station(1)));
-        assert_eq!(
-            (schedule.take_due(ms(1200)), schedule.remaining().len()),
-            (None, 2)
-        );
+        assert_eq!(schedule.take_due(ms(1200)), None);
+        assert_eq!(schedule.remaining().len(), 2);
         assert_eq!(schedule.take_due(ms(1600)), Some(Victim::Leader));
     }
 

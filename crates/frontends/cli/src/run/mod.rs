@@ -84,28 +84,29 @@ pub(crate) fn run(
     let json = options.json;
     let Config { app, hosts, chaos } = config::resolve(app, &mut options, matches)?;
     let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
-    match outcome {
-        Outcome::Interrupted => Ok(Exit::Interrupted),
-        Outcome::Finished(summary, backup_error) => {
-            if json {
-                output::print_line(serde_json::to_string_pretty(&summary)?);
-            } else if has_summary {
-                // Print the summary on stderr, because stdout may carry the program's result.
-                output::eprint_line(&summary);
-            }
-            backup_error.iter().for_each(output::eprint_line);
-            Ok(
-                if let Some(code) = summary.exit_code.filter(|code| *code != 0) {
-                    Exit::Code(code as u8)
-                } else if summary.verified == Some(false) {
-                    output::eprint_line("error: the program's result failed verification");
-                    Exit::Failed
-                } else if backup_error.is_some() {
-                    Exit::Failed
-                } else {
-                    Exit::Done
-                },
-            )
-        }
+    let Outcome::Finished(summary, backup_error) = outcome else {
+        return Ok(Exit::Interrupted);
+    };
+    if json {
+        output::print_line(serde_json::to_string_pretty(&summary)?);
+    } else if has_summary {
+        // Print the summary on stderr, because stdout may carry the program's result.
+        output::eprint_line(&summary);
     }
+    backup_error.iter().for_each(output::eprint_line);
+    Ok(match summary.exit_code {
+        Some(code) if code != 0 => Exit::Code(code as u8),
+        _ if summary.verified == Some(false) => {
+            output::eprint_line("error: the program's result failed verification");
+            Exit::Failed
+        }
+        _ if backup_error.is_some() => Exit::Failed,
+        _ => Exit::Done,
+    })
+}
+
+/// Returns a random number that is not suitable for secrets.
+fn random() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(())
 }

@@ -169,10 +169,8 @@ impl ForwardedArgs {
 fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
     let mut args = Vec::new();
     for option in A::augment_args(clap::Command::new("")).get_arguments() {
-        let (id, name) = (
-            option.get_id().as_str(),
-            option.get_long().unwrap_or_default(),
-        );
+        let id = option.get_id().as_str();
+        let name = option.get_long().unwrap_or_default();
         if matches.value_source(id) == Some(ValueSource::DefaultValue) {
             continue;
         }

@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::event::{Event, ProcessEvent};
 use super::kill_spec::MemberId;
+use crate::threads::spawn;
 
 /// A child process that has not been reaped yet.
 #[derive(Debug)]
@@ -44,9 +45,9 @@ impl Process {
             .process_group(0)
             .spawn()?;
         let started = Instant::now();
-        std::thread::Builder::new()
-            .name("plurix-lines".to_owned())
-            .spawn(move || forward_output(member, attempt, reader, &events))?;
+        spawn("plurix-lines", move || {
+            forward_output(member, attempt, reader, &events)
+        })?;
         Ok(Self {
             child,
             attempt,
@@ -61,9 +62,7 @@ impl Process {
     /// Returns the peak resident memory in bytes, or `None` if the process has exited.
     pub(super) fn peak_bytes(&self) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmHWM:"))?;
+        let line = status.lines().find_map(|it| it.strip_prefix("VmHWM:"))?;
         Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
     }
 
@@ -105,15 +104,9 @@ fn forward_output(member: MemberId, attempt: u32, reader: PipeReader, events: &S
             event,
         });
     };
-    let mut reader = BufReader::new(reader);
-    let mut line = Vec::new();
-    while reader
-        .read_until(b'\n', &mut line)
-        .is_ok_and(|count| count > 0)
-    {
+    for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
         let text = String::from_utf8_lossy(&line).trim_end().to_owned();
         send(ProcessEvent::Line(text));
-        line.clear();
     }
     send(ProcessEvent::Exited);
 }
@@ -121,7 +114,6 @@ fn forward_output(member: MemberId, attempt: u32, reader: PipeReader, events: &S
 /// Describes an exit status for the user.
 pub(super) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
-        (Some(0), _) => "exit code 0".to_owned(),
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(9)) => "killed, signal 9".to_owned(),
         (None, Some(signal)) => format!("signal {signal}"),

@@ -124,9 +124,8 @@ impl ProgressView {
         match &self.bar {
             None => {
                 let since = format_duration(since);
-                self.info(format_args!(
-                    "{since}: {done}/{total} {unit}, {rate} commits/s{restarts}"
-                ));
+                let line = format!("{since}: {done}/{total} {unit}, {rate} commits/s{restarts}");
+                self.info(line);
             }
             Some(bar) => {
                 bar.set_length(*total);

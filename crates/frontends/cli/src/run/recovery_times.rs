@@ -69,21 +69,22 @@ pub(super) struct FaultRecord {
     /// Whether a restarted page server lost acknowledged commits and started a new generation.
     pub(super) rolled_back: Option<bool>,
     #[serde(skip)]
+    injected_at: Instant,
+    #[serde(skip)]
     tracking: RecoveryTracking,
 }
 
 /// State for detecting the recovery from one fault.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct RecoveryTracking {
-    at: Instant,
     ready_at: Option<Instant>,
-    /// The newest commit in the first status after the fault. Used only while the term is
+    /// The latest commit in the first status after the fault. Used only while the term is
     /// unchanged.
     baseline_commit: Option<u64>,
     /// Incarnation of the replacement station.
     incarnation: Option<u64>,
-    /// Set if the victim was resumed and then hit by another fault, to which its next restart
-    /// belongs.
+    /// Set if the victim was resumed and then hit by another fault. The victim's next restart is
+    /// attributed to that later fault.
     is_superseded: bool,
 }
 
@@ -111,22 +112,17 @@ impl FaultRecord {
             records_replayed: None,
             replay_ms: None,
             rolled_back: None,
-            tracking: RecoveryTracking {
-                at,
-                ready_at: None,
-                baseline_commit: None,
-                incarnation: None,
-                is_superseded: false,
-            },
+            injected_at: at,
+            tracking: RecoveryTracking::default(),
         }
     }
 
     fn after_ms(&self, at: Instant) -> f64 {
-        at.saturating_duration_since(self.tracking.at).as_secs_f64() * 1e3
+        at.saturating_duration_since(self.injected_at).as_secs_f64() * 1e3
     }
 
     fn on_ready(&mut self, at: Instant, ready: &Ready, term: u64) {
-        if at < self.tracking.at {
+        if at < self.injected_at {
             return; // This report came from the victim, just before the fault.
         }
         // A resumed process may report that it has rejoined, but its first ready report is not a
@@ -153,7 +149,7 @@ impl FaultRecord {
 
     fn status(&mut self, requested_at: Instant, at: Instant, status: &Status) {
         // A status that was requested before the fault may not reflect it.
-        if requested_at < self.tracking.at {
+        if requested_at < self.injected_at {
             return;
         }
         if self.any_commit_after_ms.is_none() {
@@ -176,22 +172,18 @@ impl FaultRecord {
 
     /// Returns whether any recovery time of this fault may still be measured at `now`.
     fn is_recovering(&self, now: Instant) -> bool {
-        if self.resumed_after_ms.is_some() && self.tracking.ready_at.is_none() {
-            // A resumed process may never need a replacement.
-            return self.any_commit_after_ms.is_none()
-                && now < self.tracking.at + MAX_TRACKING_TIME;
+        if now >= self.injected_at + MAX_TRACKING_TIME {
+            return false;
         }
-        let is_own_due = match (
-            self.member,
-            self.own_commit_after_ms,
-            self.tracking.ready_at,
-        ) {
-            (MemberId::Server(_), ..) | (_, Some(_), _) => false,
-            (MemberId::Station(_), None, Some(ready_at)) => now < ready_at + IDLE_TIMEOUT,
-            (MemberId::Station(_), None, None) => true,
-        };
-        let is_open = self.ready_after_ms.is_none() || self.any_commit_after_ms.is_none();
-        (is_own_due || is_open) && now < self.tracking.at + MAX_TRACKING_TIME
+        let ready_at = self.tracking.ready_at;
+        if self.resumed_after_ms.is_some() && ready_at.is_none() {
+            // A resumed process may never need a replacement.
+            return self.any_commit_after_ms.is_none();
+        }
+        let is_own_due = !self.member.is_server()
+            && self.own_commit_after_ms.is_none()
+            && ready_at.is_none_or(|at| now < at + IDLE_TIMEOUT);
+        is_own_due || self.ready_after_ms.is_none() || self.any_commit_after_ms.is_none()
     }
 }
 
@@ -216,7 +208,7 @@ impl FaultLog {
         self.records.push(fault);
     }
 
-    /// The stopped process `pid` was sent SIGCONT.
+    /// Records that the stopped process `pid` was sent SIGCONT.
     pub(super) fn on_resumed(&mut self, pid: i32, at: Instant) {
         let last = self.records.iter_mut().rfind(|fault| fault.pid == pid);
         if let Some(fault) = last.filter(|fault| fault.kind.uses_sigstop()) {
@@ -241,16 +233,9 @@ impl FaultLog {
     /// Returns whether the cluster is still recovering from any fault at `now`.
     pub(super) fn any_recovering(&mut self, now: Instant) -> bool {
         let open = &self.records[self.first_unrecovered..];
-        match open.iter().position(|fault| fault.is_recovering(now)) {
-            Some(ahead) => {
-                self.first_unrecovered += ahead;
-                true
-            }
-            None => {
-                self.first_unrecovered = self.records.len();
-                false
-            }
-        }
+        let recovered = open.iter().take_while(|fault| !fault.is_recovering(now));
+        self.first_unrecovered += recovered.count();
+        self.first_unrecovered < self.records.len()
     }
 }
 
@@ -272,15 +257,8 @@ mod tests {
 
     fn killed(member: MemberId, at: Instant) -> FaultLog {
         let mut faults = FaultLog::default();
-        let state = MemberState::Working;
-        faults.push(FaultRecord::new(
-            at,
-            1.0,
-            (member, 7),
-            FaultKind::One,
-            state,
-            1,
-        ));
+        let (kind, state) = (FaultKind::One, MemberState::Working);
+        faults.push(FaultRecord::new(at, 1.0, (member, 7), kind, state, 1));
         faults
     }
 
@@ -290,12 +268,9 @@ mod tests {
         let at = |ms| begin + Duration::from_millis(ms);
         let mut faults = killed(MemberId::Station(1), at(10));
         faults.status(at(9), at(11), &status(1, 99, 99, 0));
-        for (ms, commit) in [(11, 100), (12, 100), (13, 101), (14, 102)] {
+        for (ms, commit) in [(11, 100), (12, 100), (13, 101)] {
             assert_eq!(faults.all()[0].any_commit_after_ms, None);
             faults.status(at(ms), at(ms + 1), &status(1, commit, commit, 0));
-            if ms == 13 {
-                break;
-            }
         }
         assert_eq!(faults.all()[0].any_commit_after_ms, Some(4.0));
     }
@@ -321,17 +296,13 @@ mod tests {
             faults.status(at(1), at(2), &status(1, 100, 100, 0));
             faults.status(at(2), at(3), &status(1, 101, 101, 0));
             assert!(faults.any_recovering(at(3)));
-            let (station, incarnation) = (1, 9);
             let ready = Ready::Station(StationReady {
-                station,
-                incarnation,
+                station: 1,
+                incarnation: 9,
             });
+            // The victim's own report, from before the fault, is ignored.
             faults.on_ready(member, begin - Duration::from_millis(1), &ready, 1);
-            assert_eq!(
-                faults.all()[0].ready_after_ms,
-                None,
-                "the victim's own report is ignored"
-            );
+            assert_eq!(faults.all()[0].ready_after_ms, None);
             faults.on_ready(member, at(12), &ready, 1);
             faults.status(at(13), at(14), &status(1, 102, 102, commits));
             assert_eq!(faults.all()[0].ready_after_ms, Some(12.0));

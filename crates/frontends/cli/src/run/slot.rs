@@ -91,14 +91,6 @@ impl Slot {
         self.ready_at.is_some()
     }
 
-    /// Returns whether the slot's process has the start count `attempt`. Events of other processes
-    /// are stale.
-    pub(super) fn is_current(&self, attempt: u32) -> bool {
-        self.process
-            .as_ref()
-            .is_some_and(|it| it.attempt == attempt)
-    }
-
     /// Returns the state of the current process of `member`.
     pub(super) fn state(&self, member: MemberId, is_leader: bool) -> MemberState {
         match (self.is_ready(), member) {
@@ -151,11 +143,8 @@ impl Slot {
             && !self.is_killed
             && let Some(cause) = self.oom.cause()
         {
-            self.oom_kills = if uptime < OOM_COUNT_RESET_AFTER {
-                self.oom_kills + 1
-            } else {
-                1
-            };
+            let is_recent = uptime < OOM_COUNT_RESET_AFTER;
+            self.oom_kills = if is_recent { self.oom_kills + 1 } else { 1 };
             if self.oom_kills >= OOM_KILLS_MAX {
                 bail!(
                     "{member} was killed {OOM_KILLS_MAX} times ({cause}); provide more memory, or \
@@ -212,9 +201,7 @@ fn backoff(quick_exits: u32) -> Duration {
 
 /// The largest peak resident memory, in bytes, of any running page server or of any station.
 pub(super) fn peak_bytes(slots: &BTreeMap<MemberId, Slot>, of_servers: bool) -> u64 {
-    let slots = slots
-        .iter()
-        .filter(|(member, _)| member.is_server() == of_servers);
+    let slots = slots.iter().filter(|(id, _)| id.is_server() == of_servers);
     let peaks = slots.filter_map(|(_, slot)| slot.process.as_ref()?.peak_bytes());
     peaks.max().unwrap_or(0)
 }

@@ -17,13 +17,13 @@ const STATUS_AGE_MAX: Duration = Duration::from_secs(4);
 pub(super) struct StallDetector {
     /// Number of stations that the run needs.
     stations: u32,
-    /// Finished units at `since`. Commits are no sign of progress: a blocked team keeps publishing
-    /// its statistics.
+    /// Number of units of work that were finished at `since`. Commits are not used to measure
+    /// progress, because a blocked team keeps committing its statistics.
     progress: u64,
     since: Duration,
     /// Length of the stall at which the next report is due.
     report_after: Duration,
-    /// The newest status, and when it arrived.
+    /// The latest status, and when it arrived.
     status: Option<(Duration, Status)>,
     /// Why the latest status request failed.
     error: Option<String>,

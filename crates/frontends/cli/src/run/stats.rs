@@ -103,16 +103,6 @@ impl RunStats {
 mod tests {
     use super::*;
 
-    fn station_failure(member: MemberId, ready_after_ms: Option<f64>) -> Failure {
-        Failure {
-            member,
-            at_s: None,
-            cause: String::new(),
-            ready_after_ms,
-            incarnation: None,
-        }
-    }
-
     #[test]
     fn conflicts_of_all_terms_are_added_up() {
         let mut stats = RunStats::default();
@@ -141,18 +131,17 @@ mod tests {
         let mut stats = RunStats::default();
         assert_eq!(stats.recovery(), None);
         for ready_after in [Some(9.0), Some(5.0), None, Some(7.0)] {
-            stats
-                .failures
-                .push(station_failure(MemberId::Station(2), ready_after));
+            stats.failures.push(Failure {
+                member: MemberId::Station(2),
+                at_s: None,
+                cause: String::new(),
+                ready_after_ms: ready_after,
+                incarnation: None,
+            });
         }
         let recovery = stats.recovery().unwrap();
         assert_eq!((recovery.p50_ms, recovery.max_ms), (7.0, 9.0));
-        assert_eq!(
-            (
-                stats.restarts(MemberId::Station(2)),
-                stats.restarts(MemberId::Server(0))
-            ),
-            (3, 0)
-        );
+        assert_eq!(stats.restarts(MemberId::Station(2)), 3);
+        assert_eq!(stats.restarts(MemberId::Server(0)), 0);
     }
 }

@@ -14,8 +14,8 @@ use plurix::net::{Address, Credentials};
 
 use super::event::Event;
 
-/// Interval between status requests during a recovery. It is the resolution of the measured commit
-/// times. A request takes the leader about a tenth of it.
+/// Interval between status requests during a recovery, and therefore the resolution of the measured
+/// commit times. The leader needs about 0.1 ms for a request.
 pub(super) const FAST_PERIOD: Duration = Duration::from_millis(1);
 /// Interval between requests to a page server on this machine.
 pub(super) const LOCAL_PERIOD: Duration = Duration::from_millis(100);
@@ -34,11 +34,12 @@ pub(super) struct Probe {
 impl Probe {
     /// Starts a thread that requests the status every `period`.
     pub(super) fn spawn(
-        address: Address,
-        credentials: Credentials,
+        address: &Address,
+        credentials: &Credentials,
         period: Duration,
-        events: Sender<Event>,
+        events: &Sender<Event>,
     ) -> io::Result<Self> {
+        let (address, credentials, events) = (address.clone(), credentials.clone(), events.clone());
         let mode = Arc::new(AtomicU8::new(NORMAL));
         let thread_mode = Arc::clone(&mode);
         let thread = std::thread::Builder::new()

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -10,7 +9,7 @@ use serde_json::Value;
 use super::chaos_report::ChaosReport;
 use super::checkpoint_stats::CheckpointTotals;
 use super::stats::{Failure, TimePercentiles};
-use crate::units::{format_count, format_duration};
+use crate::units::{format_count, format_seconds};
 
 /// The result of a run. Field names end in their unit: `_s` for seconds, `_ms` for milliseconds.
 #[derive(Debug, Serialize)]
@@ -83,7 +82,7 @@ impl Summary {
             Some(chaos) => format!("{} faults (seed {}), ", chaos.faults.len(), chaos.seed),
             None => String::new(),
         };
-        let wall = format_duration(Duration::from_secs_f64(self.wall_s));
+        let wall = format_seconds(self.wall_s);
         format!(
             "plurix run {app}, {stations} stations: {verified}{faults}{commits} commits, {wall}"
         )
@@ -92,57 +91,38 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = |time: f64| format_duration(Duration::from_secs_f64(time));
-        let mut rows = vec![("app".to_owned(), self.app.to_owned())];
-        rows.extend(self.order.iter().map(|name| {
-            let value = match &self.facts[name] {
-                Value::String(text) => text.clone(),
-                other => other.to_string(),
-            };
-            (name.replace('_', " "), value)
+        let mut rows = vec![("app", self.app.to_owned())];
+        rows.extend(self.order.iter().map(|name| match &self.facts[name] {
+            Value::String(text) => (name.as_str(), text.clone()),
+            other => (name.as_str(), other.to_string()),
         }));
         if let Some(verified) = self.verified {
-            let verified = if verified { "yes" } else { "NO" };
-            rows.push(("verified".to_owned(), verified.to_owned()));
+            rows.push(("verified", if verified { "yes" } else { "NO" }.to_owned()));
         }
-        let time = format!(
-            "{} (setup {}, work {}, finish {})",
-            seconds(self.wall_s),
-            seconds(self.setup_s),
-            seconds(self.work_s),
-            seconds(self.finish_s)
-        );
-        rows.push(("time".to_owned(), time));
-        let commits = format!(
-            "{} ({} per second), {} conflicts",
-            self.commits,
-            format_count(self.commits_per_s),
-            self.conflicts
-        );
-        rows.push(("commits".to_owned(), commits));
+        let [wall, setup, work, finish] =
+            [self.wall_s, self.setup_s, self.work_s, self.finish_s].map(format_seconds);
+        let time = format!("{wall} (setup {setup}, work {work}, finish {finish})");
+        let (commits, conflicts) = (self.commits, self.conflicts);
+        let rate = format_count(self.commits_per_s);
+        let commits = format!("{commits} ({rate} per second), {conflicts} conflicts");
+        rows.extend([("time", time), ("commits", commits)]);
         if !self.checkpoints.is_empty() {
-            rows.push(("heap checkpoints".to_owned(), self.checkpoints.to_string()));
+            rows.push(("heap checkpoints", self.checkpoints.to_string()));
         }
-        rows.push(("restarts".to_owned(), self.restarts.to_string()));
-        if let Some(recovery) = &self.recovery {
-            let ms = |time: f64| format_duration(Duration::from_secs_f64(time / 1e3));
-            let (median, max) = (ms(recovery.p50_ms), ms(recovery.max_ms));
-            rows.push((
-                "recovery".to_owned(),
-                format!("median {median}, longest {max}"),
-            ));
+        rows.push(("restarts", self.restarts.to_string()));
+        if let Some(times) = &self.recovery {
+            let [median, max] = [times.p50_ms, times.max_ms].map(|ms| format_seconds(ms / 1e3));
+            rows.push(("recovery", format!("median {median}, longest {max}")));
         }
         if !self.kills_skipped.is_empty() {
             let skipped = format!("{} (the run ended first)", self.kills_skipped.join(", "));
-            rows.push(("skipped kills".to_owned(), skipped));
+            rows.push(("skipped kills", skipped));
         }
-        let width = rows
-            .iter()
-            .map(|(name, _)| name.chars().count())
-            .max()
-            .unwrap_or(0);
+        let widths = rows.iter().map(|(name, _)| name.chars().count());
+        let width = widths.max().unwrap_or(0);
         for (index, (name, value)) in rows.iter().enumerate() {
             let end = if index + 1 < rows.len() { "\n" } else { "" };
+            let name = name.replace('_', " ");
             write!(f, "{name:width$}  {value}{end}")?;
         }
         if let Some(chaos) = &self.chaos {

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use super::kill_spec::MemberId;
 use super::recovery_times::FaultRecord;
+use super::slot::Exited;
 use crate::output;
 use crate::reporter::events::MemberEvent;
 use crate::reporter::ready::Ready;
-use crate::reporter::timeline::record_ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, TimelineFile, details};
 use crate::timestamp::Timestamp;
 
@@ -31,118 +31,79 @@ impl TimelineRecorder {
         let now = Timestamp::now();
         let mut recorder = Self {
             file,
-            timeline: Timeline::new(String::new(), now),
+            timeline: Timeline::new(now),
         };
         recorder.begin_stage("setup", Instant::now());
         recorder
     }
 
-    /// Returns the timeline if `--timeline` was given.
-    fn enabled(&mut self) -> Option<&mut Timeline> {
-        self.file.as_ref().map(|_| &mut self.timeline)
-    }
-
-    fn switch_span(
-        &mut self,
-        lane: Lane,
-        kind: SpanKind,
-        name: &str,
-        at: Instant,
-        details: Details,
-    ) {
-        if let Some(timeline) = self.enabled() {
-            let at = Timestamp::from_instant(at);
-            timeline.close(lane, at);
-            timeline.open(lane, kind, name, at, details);
+    /// Applies `record` to the timeline if `--timeline` was given.
+    fn record(&mut self, at: Instant, record: impl FnOnce(&mut Timeline, Timestamp)) {
+        if self.file.is_some() {
+            record(&mut self.timeline, Timestamp::from_instant(at));
         }
     }
 
     /// Ends the program's current stage and begins the next.
     pub(super) fn begin_stage(&mut self, name: &str, at: Instant) {
-        self.switch_span(Lane::Program, SpanKind::Stage, name, at, Details::new());
+        self.record(at, |timeline, at| {
+            timeline.switch(Lane::Program, SpanKind::Stage, name, at, Details::new());
+        });
     }
 
     /// Records the start of a member's first process.
     pub(super) fn started(&mut self, member: MemberId, pid: i32, at: Instant) {
-        let details = details([("pid", pid.into())]);
-        self.switch_span(lane(member), SpanKind::Start, "start", at, details);
+        let pid = details([("pid", pid.into())]);
+        self.record(at, |timeline, at| {
+            timeline.switch(lane(member), SpanKind::Start, "start", at, pid);
+        });
     }
 
     pub(super) fn ready(&mut self, member: MemberId, pid: Option<i32>, ready: &Ready, at: Instant) {
-        if let Some(timeline) = self.enabled() {
-            let pid = pid.map(i32::unsigned_abs);
-            record_ready(
-                timeline,
-                lane(member),
-                pid,
-                ready,
-                Timestamp::from_instant(at),
-            );
-        }
+        let (lane, pid) = (lane(member), pid.map(i32::unsigned_abs));
+        self.record(at, |timeline, at| ready.record(timeline, lane, pid, at));
     }
 
     /// Records an unexpected exit, and begins the member's recovery span.
-    pub(super) fn failed(
-        &mut self,
-        member: MemberId,
-        pid: i32,
-        cause: &str,
-        is_killed: bool,
-        at: Instant,
-    ) {
-        let attributes = details([("pid", pid.into()), ("cause", cause.into())]);
-        if !is_killed && let Some(timeline) = self.enabled() {
-            let (name, at) = (format!("failed, {cause}"), Timestamp::from_instant(at));
-            timeline.mark(
-                lane(member),
-                MarkKind::Failure,
-                name,
-                at,
-                attributes.clone(),
-            );
-        }
-        self.switch_span(lane(member), SpanKind::Recovery, "recovery", at, attributes);
+    pub(super) fn failed(&mut self, member: MemberId, exit: &Exited, is_killed: bool, at: Instant) {
+        let (lane, cause) = (lane(member), exit.cause.as_str());
+        let attributes = details([("pid", exit.pid.into()), ("cause", cause.into())]);
+        self.record(at, |timeline, at| {
+            if !is_killed {
+                let name = format!("failed, {cause}");
+                timeline.mark(lane, MarkKind::Failure, name, at, attributes.clone());
+            }
+            timeline.switch(lane, SpanKind::Recovery, "recovery", at, attributes);
+        });
     }
 
     pub(super) fn fault_injected(&mut self, at: Instant, fault: &FaultRecord) {
         let state = serde_json::to_value(fault.state).unwrap_or_default();
-        if let Some(timeline) = self.enabled() {
-            let signal = if fault.kind.uses_sigstop() {
-                "STOP"
-            } else {
-                "9"
-            };
-            let name = format!("kill -{signal} ({})", fault.kind.name());
-            let attributes = details([("pid", fault.pid.into()), ("state", state)]);
-            timeline.mark(
-                lane(fault.member),
-                MarkKind::Kill,
-                name,
-                Timestamp::from_instant(at),
-                attributes,
-            );
-        }
+        let is_stop = fault.kind.uses_sigstop();
+        let signal = if is_stop { "STOP" } else { "9" };
+        let name = format!("kill -{signal} ({})", fault.kind.name());
+        let attributes = details([("pid", fault.pid.into()), ("state", state)]);
+        self.record(at, |timeline, at| {
+            timeline.mark(lane(fault.member), MarkKind::Kill, name, at, attributes);
+        });
     }
 
     /// Records an event that a member has reported.
     pub(super) fn on_event(&mut self, member: MemberId, event: &MemberEvent) {
-        if let Some(timeline) = self.enabled() {
-            event.record(timeline, lane(member));
+        if self.file.is_some() {
+            event.record(&mut self.timeline, lane(member));
         }
     }
 
     /// Records the exit of a process during shutdown.
     pub(super) fn exited(&mut self, member: MemberId) {
-        if let Some(timeline) = self.enabled() {
-            timeline.close(lane(member), Timestamp::now());
-        }
+        let now = Instant::now();
+        self.record(now, |timeline, at| timeline.close(lane(member), at));
     }
 
-    /// Records a sample of the newest commit number.
+    /// Records a sample of the latest commit number.
     pub(super) fn commit(&mut self, at: Instant, number: u64) {
-        if let Some(timeline) = self.enabled() {
-            timeline.commit(Timestamp::from_instant(at), number);
-        }
+        self.record(at, |timeline, at| timeline.commit(at, number));
     }
 
     /// Writes the timeline file. Also called for a run that has failed.

@@ -9,7 +9,7 @@
 use serde_json::{Value, json};
 
 use super::layout::rows;
-use super::model::{Lane, SpanKind, Timeline};
+use super::model::{Lane, Timeline};
 use crate::timestamp::Timestamp;
 
 /// Maximum number of samples of the commit rate. It is high because trace viewers can zoom.
@@ -24,19 +24,11 @@ pub(super) fn trace(timeline: &Timeline) -> String {
     for (lane, track) in &timeline.tracks {
         let pid = pid(*lane);
         events.push(meta("process_name", pid, 0, json!({"name": lane.name()})));
-        events.push(meta(
-            "process_sort_index",
-            pid,
-            0,
-            json!({"sort_index": pid}),
-        ));
+        let order = json!({"sort_index": pid});
+        events.push(meta("process_sort_index", pid, 0, order));
         let lifecycle = json!({"name": "process"});
         events.push(meta("thread_name", pid, MAIN_THREAD, lifecycle));
-        let (reported, lifecycle): (Vec<_>, Vec<_>) = track
-            .spans
-            .iter()
-            .partition(|s| s.kind == SpanKind::Reported);
-        let reported = rows(&reported, timeline.end);
+        let (lifecycle, reported) = rows(track, timeline.end);
         let reported = (MAIN_THREAD + 1..).zip(reported);
         for (tid, row) in std::iter::once((MAIN_THREAD, lifecycle)).chain(reported) {
             if tid > MAIN_THREAD {
@@ -59,18 +51,12 @@ pub(super) fn trace(timeline: &Timeline) -> String {
         }));
     }
     let pid = pid(Lane::Program);
-    events.extend(
-        timeline
-            .rates(MAX_RATE_BUCKETS)
-            .1
-            .into_iter()
-            .map(|(at, rate)| {
-                json!({
-                    "ph": "C", "name": "commits/s", "pid": pid, "tid": 0, "ts": us(at),
-                    "args": {"commits/s": rate},
-                })
-            }),
-    );
+    for (at, rate) in timeline.rates(MAX_RATE_BUCKETS).1 {
+        events.push(json!({
+            "ph": "C", "name": "commits/s", "pid": pid, "tid": 0, "ts": us(at),
+            "args": {"commits/s": rate},
+        }));
+    }
     json!({
         "displayTimeUnit": "ms",
         "otherData": {"title": timeline.title},

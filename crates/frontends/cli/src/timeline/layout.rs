@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use super::model::Span;
+use super::model::{Span, SpanKind, Track};
 use crate::timestamp::Timestamp;
 
-/// Assigns each span to the first row in which it overlaps no other span.
-pub(super) fn rows<'a>(spans: &[&'a Span], end: Timestamp) -> Vec<Vec<&'a Span>> {
-    let mut ordered: Vec<_> = spans.to_vec();
-    ordered.sort_by_key(|span| span.begin);
+/// Returns the spans of the process lifecycle, and rows of the operations that the process has
+/// reported. Each operation is in the first row in which it overlaps no other operation.
+pub(super) fn rows(track: &Track, end: Timestamp) -> (Vec<&Span>, Vec<Vec<&Span>>) {
+    let is_reported = |span: &&Span| span.kind == SpanKind::Reported;
+    let (mut reported, lifecycle): (Vec<_>, _) = track.spans.iter().partition(is_reported);
+    reported.sort_by_key(|span| span.begin);
     let mut rows: Vec<Vec<&Span>> = Vec::new();
-    for span in ordered {
+    for span in reported {
         let is_free = |row: &&mut Vec<&Span>| {
             let last = row.last();
             last.is_none_or(|last| last.end.unwrap_or(end) <= span.begin)
@@ -20,7 +22,7 @@ pub(super) fn rows<'a>(spans: &[&'a Span], end: Timestamp) -> Vec<Vec<&'a Span>>
             None => rows.push(vec![span]),
         }
     }
-    rows
+    (lifecycle, rows)
 }
 
 /// Returns the smallest tick interval that divides `total` into at most `max_ticks` parts. The
@@ -50,19 +52,14 @@ pub(super) fn format_tick(at: Duration, step: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::model::Lane;
     use super::super::model::tests::example;
-    use super::super::model::{Lane, SpanKind};
     use super::*;
 
     #[test]
     fn overlapping_spans_get_separate_rows() {
         let timeline = example();
-        let spans = &timeline.tracks[&Lane::Server(0)].spans;
-        let reported: Vec<_> = spans
-            .iter()
-            .filter(|s| s.kind == SpanKind::Reported)
-            .collect();
-        let rows = rows(&reported, timeline.end);
+        let (_, rows) = rows(&timeline.tracks[&Lane::Server(0)], timeline.end);
         assert_eq!(rows.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1]);
     }
 

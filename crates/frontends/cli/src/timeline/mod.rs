@@ -74,9 +74,8 @@ impl TryFrom<PathBuf> for TimelineFile {
 impl TimelineFile {
     /// Checks that the file is writable, so that a bad path is reported before the run starts.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
-        self.temp_file()
-            .map(drop)
-            .map_err(|error| self.write_error(error))
+        let created = self.temp_file();
+        created.map(drop).map_err(|error| self.write_error(error))
     }
 
     /// Writes `timeline`, atomically replacing an existing file.

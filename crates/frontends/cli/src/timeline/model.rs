@@ -126,14 +126,14 @@ pub(crate) struct Timeline {
     pub(super) begin: Timestamp,
     pub(super) end: Timestamp,
     pub(super) tracks: BTreeMap<Lane, Track>,
-    /// Samples of the newest commit number, in chronological order.
+    /// Samples of the latest commit number, in chronological order.
     commits: Vec<(Timestamp, u64)>,
 }
 
 impl Timeline {
-    pub(crate) fn new(title: String, begin: Timestamp) -> Self {
+    pub(crate) fn new(begin: Timestamp) -> Self {
         Self {
-            title,
+            title: String::new(),
             report: None,
             begin,
             end: begin,
@@ -158,6 +158,19 @@ impl Timeline {
             end: None,
             details,
         });
+    }
+
+    /// Closes all open spans in `lane`, and opens the next one.
+    pub(crate) fn switch(
+        &mut self,
+        lane: Lane,
+        kind: SpanKind,
+        name: &str,
+        at: Timestamp,
+        details: Details,
+    ) {
+        self.close(lane, at);
+        self.open(lane, kind, name, at, details);
     }
 
     /// Closes all open spans in `lane`.
@@ -205,7 +218,7 @@ impl Timeline {
         });
     }
 
-    /// Adds a sample of the newest commit number. Out-of-order samples are ignored.
+    /// Adds a sample of the latest commit number. Out-of-order samples are ignored.
     pub(crate) fn commit(&mut self, at: Timestamp, number: u64) {
         if self.commits.last().is_none_or(|(last, _)| *last <= at) {
             self.commits.push((at, number));
@@ -250,10 +263,7 @@ impl Timeline {
 
 /// Builds [`Details`] from key-value pairs.
 pub(crate) fn details<const N: usize>(pairs: [(&str, Value); N]) -> Details {
-    let pairs = pairs.into_iter();
-    pairs
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect()
+    Details::from(pairs.map(|(name, value)| (name.to_owned(), value)))
 }
 
 #[cfg(test)]
@@ -265,17 +275,15 @@ pub(super) mod tests {
     pub(in crate::timeline) fn example() -> Timeline {
         let begin = Timestamp::now();
         let at = |ms| begin.after(Duration::from_millis(ms));
-        let mut timeline = Timeline::new("begun".to_owned(), begin);
+        let mut timeline = Timeline::new(begin);
         let (server, station) = (Lane::Server(0), Lane::Station(1));
-        let open = |timeline: &mut Timeline, lane, kind, name: &str, ms| {
-            timeline.close(lane, at(ms));
-            timeline.open(lane, kind, name, at(ms), Details::new());
-        };
-        open(&mut timeline, Lane::Program, SpanKind::Stage, "work", 0);
-        open(&mut timeline, server, SpanKind::Running, "term 1", 0);
-        open(&mut timeline, station, SpanKind::Running, "i1", 100);
-        open(&mut timeline, station, SpanKind::Recovery, "recovery", 500);
-        open(&mut timeline, station, SpanKind::Running, "i2", 510);
+        let mut open =
+            |lane, kind, name, ms| timeline.switch(lane, kind, name, at(ms), details([]));
+        open(Lane::Program, SpanKind::Stage, "work", 0);
+        open(server, SpanKind::Running, "term 1", 0);
+        open(station, SpanKind::Running, "i1", 100);
+        open(station, SpanKind::Recovery, "recovery", 500);
+        open(station, SpanKind::Running, "i2", 510);
         for (name, from, to) in [("checkpoint", 200, 400), ("collect", 250, 300)] {
             let pages = details([("pages", 7.into())]);
             timeline.open(server, SpanKind::Reported, name, at(from), pages);
@@ -301,15 +309,9 @@ pub(super) mod tests {
     fn reported_span_ends_by_name_or_with_its_process() {
         let begin = Timestamp::now();
         let at = |ms| begin.after(Duration::from_millis(ms));
-        let (mut timeline, lane) = (Timeline::new(String::new(), begin), Lane::Server(0));
+        let (mut timeline, lane) = (Timeline::new(begin), Lane::Server(0));
         let mut ends = |ended: Option<&str>| {
-            timeline.open(
-                lane,
-                SpanKind::Reported,
-                "checkpoint",
-                at(1),
-                Details::new(),
-            );
+            timeline.open(lane, SpanKind::Reported, "checkpoint", at(1), details([]));
             if let Some(name) = ended {
                 timeline.close_reported(lane, name, at(2), details([("pages", 7.into())]));
             }

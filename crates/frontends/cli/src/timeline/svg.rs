@@ -10,8 +10,6 @@
 //!   station 1   i1    ✕▓ i3
 //! ```
 
-use std::fmt::Write as _;
-
 use serde_json::Value;
 
 use super::layout::{format_tick, rows, tick_interval};
@@ -41,7 +39,14 @@ const CSS: &str = include_str!("svg.css");
 
 /// Renders `timeline` as an SVG document that is `width` pixels wide.
 pub(super) fn render(timeline: &Timeline, width: f64) -> String {
-    let mut renderer = Renderer::new(timeline, width);
+    let mut renderer = Renderer {
+        timeline,
+        width,
+        y: TOP,
+        bars: String::new(),
+        marks: String::new(),
+        labels: String::new(),
+    };
     renderer.rate_chart();
     for (lane, track) in &timeline.tracks {
         renderer.lane(*lane, track);
@@ -59,18 +64,7 @@ struct Renderer<'a> {
     labels: String,
 }
 
-impl<'a> Renderer<'a> {
-    fn new(timeline: &'a Timeline, width: f64) -> Self {
-        Self {
-            timeline,
-            width,
-            y: TOP,
-            bars: String::new(),
-            marks: String::new(),
-            labels: String::new(),
-        }
-    }
-
+impl Renderer<'_> {
     fn plot_width(&self) -> f64 {
         self.width - LEFT - RIGHT
     }
@@ -94,19 +88,14 @@ impl<'a> Renderer<'a> {
         for (at, rate) in &rates {
             let (from, to, y) = (self.x(*at), self.x(at.after(length)), height(*rate));
             let step = if line.is_empty() { 'M' } else { 'L' };
-            append(&mut line, format_args!("{step}{from:.1} {y:.1}H{to:.1}"));
+            line += &format!("{step}{from:.1} {y:.1}H{to:.1}");
         }
-        let (from, to) = (
-            self.x(rates[0].0),
-            self.x(rates[rates.len() - 1].0.after(length)),
-        );
-        append(
-            &mut self.bars,
-            format_args!(
-                "<path class=\"area\" d=\"{line}V{bottom:.1}H{from:.1}Z\"/>\
+        let from = self.x(rates[0].0);
+        let to = self.x(rates[rates.len() - 1].0.after(length));
+        self.bars += &format!(
+            "<path class=\"area\" d=\"{line}V{bottom:.1}H{from:.1}Z\"/>\
                  <path class=\"line\" d=\"{line}\"/>\
                  <path class=\"grid\" d=\"M{from:.1} {bottom:.1}H{to:.1}\"/>"
-            ),
         );
         self.lane_label("commits/s", "name", self.y + CHART_HEIGHT / 2.0);
         let max_rate = format!("up to {}", format_count(max_rate));
@@ -116,32 +105,23 @@ impl<'a> Renderer<'a> {
 
     fn lane_label(&mut self, text: &str, class: &str, y: f64) {
         let (x, text) = (LEFT - 10.0, escape(text));
-        append(
-            &mut self.labels,
-            format_args!("<text class=\"{class}\" x=\"{x}\" y=\"{y:.1}\">{text}</text>"),
-        );
+        self.labels += &format!("<text class=\"{class}\" x=\"{x}\" y=\"{y:.1}\">{text}</text>");
     }
 
     fn lane(&mut self, lane: Lane, track: &Track) {
-        let (reported, lifecycle): (Vec<_>, Vec<_>) = track
-            .spans
-            .iter()
-            .partition(|s| s.kind == SpanKind::Reported);
+        let (lifecycle, reported) = rows(track, self.timeline.end);
         let (top, right) = (self.y, self.width - RIGHT);
-        append(
-            &mut self.bars,
-            format_args!(
-                "<rect class=\"band\" x=\"{LEFT}\" y=\"{top:.1}\" width=\"{:.1}\" \
+        self.bars += &format!(
+            "<rect class=\"band\" x=\"{LEFT}\" y=\"{top:.1}\" width=\"{:.1}\" \
                  height=\"{LANE_HEIGHT}\"/>",
-                right - LEFT
-            ),
+            right - LEFT
         );
         self.lane_label(&lane.name(), "name", top + LANE_HEIGHT / 2.0 + 4.0);
         for span in lifecycle {
             self.bar(lane, span, top, LANE_HEIGHT);
         }
         self.y += LANE_HEIGHT;
-        for row in rows(&reported, self.timeline.end) {
+        for row in reported {
             let y = self.y + 2.0;
             row.iter()
                 .for_each(|span| self.bar(lane, span, y, ROW_HEIGHT - 2.0));
@@ -165,20 +145,14 @@ impl<'a> Renderer<'a> {
         let duration = format_duration(end.since(span.begin));
         let title = format!("{}: {}, {duration}", lane.name(), span.name);
         let title = self.tooltip(&title, span.begin, &span.details);
-        append(
-            &mut self.bars,
-            format_args!(
-                "<g><title>{title}</title><rect class=\"{class}\" x=\"{from:.1}\" y=\"{y:.1}\" \
+        self.bars += &format!(
+            "<g><title>{title}</title><rect class=\"{class}\" x=\"{from:.1}\" y=\"{y:.1}\" \
                  width=\"{bar_width:.1}\" height=\"{height}\" rx=\"2\"/>"
-            ),
         );
         if bar_width > CHAR_WIDTH * span.name.chars().count() as f64 + 8.0 {
             let (x, y) = (from + bar_width / 2.0, y + height / 2.0 + 4.0);
             let name = escape(&span.name);
-            append(
-                &mut self.bars,
-                format_args!("<text class=\"in\" x=\"{x:.1}\" y=\"{y:.1}\">{name}</text>"),
-            );
+            self.bars += &format!("<text class=\"in\" x=\"{x:.1}\" y=\"{y:.1}\">{name}</text>");
         }
         self.bars.push_str("</g>\n");
     }
@@ -189,31 +163,21 @@ impl<'a> Renderer<'a> {
         let (x, y) = (self.x(mark.at), top + LANE_HEIGHT / 2.0);
         let shape = match mark.kind {
             MarkKind::Kill => {
-                append(
-                    &mut self.bars,
-                    format_args!("<path class=\"kill-line\" d=\"M{x:.1} {TOP}V"),
-                );
                 // The line extends to the bottom of the last lane, which is not known yet.
-                self.bars.push_str(BOTTOM_PLACEHOLDER);
-                self.bars.push_str("\"/>\n");
+                self.bars += &format!(
+                    "<path class=\"kill-line\" d=\"M{x:.1} {TOP}V{BOTTOM_PLACEHOLDER}\"/>\n"
+                );
                 cross("x", x, y, 4.5)
             }
             MarkKind::Failure => cross("failure", x, y, 3.5),
             MarkKind::Rollback | MarkKind::Notice => {
-                let class = mark.kind.name();
-                let y = top - 1.0;
-                format!(
-                    "<path class=\"{class}\" d=\"M{:.1} {y:.1}h8l-4 7z\"/>",
-                    x - 4.0
-                )
+                let (class, x, y) = (mark.kind.name(), x - 4.0, top - 1.0);
+                format!("<path class=\"{class}\" d=\"M{x:.1} {y:.1}h8l-4 7z\"/>")
             }
         };
-        append(
-            &mut self.marks,
-            format_args!(
-                "<g><title>{title}</title><circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"8\" \
+        self.marks += &format!(
+            "<g><title>{title}</title><circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"8\" \
                  fill=\"none\" pointer-events=\"all\"/>{shape}</g>\n"
-            ),
         );
     }
 
@@ -236,13 +200,10 @@ impl<'a> Renderer<'a> {
         while at <= total {
             let x = self.x(self.timeline.begin.after(at));
             let (text, top) = (format_tick(at, step), TOP - 6.0);
-            append(
-                &mut out,
-                format_args!(
-                    "<path class=\"grid\" d=\"M{x:.1} {top}V{bottom:.1}\"/>\
+            out += &format!(
+                "<path class=\"grid\" d=\"M{x:.1} {top}V{bottom:.1}\"/>\
                      <text class=\"tick\" x=\"{x:.1}\" y=\"{:.1}\">{text}</text>\n",
-                    top - 5.0
-                ),
+                top - 5.0
             );
             at += step;
         }
@@ -260,24 +221,18 @@ impl<'a> Renderer<'a> {
             ("replay", "replaying the log"),
             ("operation", "other operation"),
         ] {
-            append(
-                &mut out,
-                format_args!(
-                    "<rect class=\"{class}\" x=\"{x:.1}\" y=\"{:.1}\" width=\"12\" height=\"10\" \
+            out += &format!(
+                "<rect class=\"{class}\" x=\"{x:.1}\" y=\"{:.1}\" width=\"12\" height=\"10\" \
                      rx=\"2\"/><text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">{text}</text>",
-                    y - 9.0,
-                    x + 17.0
-                ),
+                y - 9.0,
+                x + 17.0
             );
             x += 17.0 + 5.6 * text.len() as f64 + 20.0;
         }
         out.push_str(&cross("x", x + 5.0, y - 4.0, 4.5));
-        append(
-            &mut out,
-            format_args!(
-                "<text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">kill -9</text>",
-                x + 15.0
-            ),
+        out += &format!(
+            "<text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">kill -9</text>",
+            x + 15.0
         );
         out
     }
@@ -288,9 +243,8 @@ impl<'a> Renderer<'a> {
         let axis = self.time_axis(bottom - GAP);
         let legend = self.legend(bottom + 16.0);
         let (title, sub) = split_title(&self.timeline.title);
-        let bars = self
-            .bars
-            .replace(BOTTOM_PLACEHOLDER, &format!("{:.1}", bottom - GAP));
+        let last_lane_end = format!("{:.1}", bottom - GAP);
+        let bars = self.bars.replace(BOTTOM_PLACEHOLDER, &last_lane_end);
         let (marks, labels) = (self.marks, self.labels);
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"tl\" viewBox=\"0 0 {width} \
@@ -343,11 +297,6 @@ pub(super) fn escape(text: &str) -> String {
     safe
 }
 
-fn append(out: &mut String, text: std::fmt::Arguments<'_>) {
-    // Writing to a `String` cannot fail.
-    let _ = out.write_fmt(text);
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::model::tests::example;
@@ -376,7 +325,7 @@ mod tests {
 
     #[test]
     fn zero_length_timeline_renders() {
-        let mut timeline = Timeline::new(String::new(), Timestamp::now());
+        let mut timeline = Timeline::new(Timestamp::now());
         assert!(render(&timeline, WIDTH).contains("</svg>"));
         let begin = timeline.begin;
         timeline.commit(begin, 1);

@@ -120,30 +120,36 @@ impl HeapView {
             .collect();
         let elapsed_ms = now.uptime_ms - before.map_or(0, |b| b.uptime_ms.min(now.uptime_ms));
         let seconds = elapsed_ms.max(1) as f64 / 1e3;
-        let row = |station: &StationStatus| {
-            StationRow::new(
-                previous.get(&station.incarnation).copied(),
-                station,
-                seconds,
-            )
-        };
+        let previous_of = |station: &StationStatus| previous.get(&station.incarnation).copied();
+        let row = |station| StationRow::new(previous_of(station), station, seconds);
         let stations: Vec<_> = now.stations.iter().map(row).collect();
         let all = |of: fn(&StationStats) -> &LatencyHistogram| {
             let mut sum = LatencyHistogram::default();
             for station in &now.stations {
-                let before = previous.get(&station.incarnation).copied();
                 if let Some(now) = &station.stats {
-                    sum.merge(&recent_latencies(before, now, of));
+                    sum.merge(&recent_latencies(previous_of(station), now, of));
                 }
             }
             sum.percentiles()
         };
-        let (commit_latency, miss_latency) = (all(|n| &n.commit_latency), all(|n| &n.miss_latency));
+        let latest = now.checkpoint.as_ref();
         let heap = HeapSummary {
-            commit_latency,
-            miss_latency,
+            cluster: now.cluster.clone(),
+            term: now.term,
+            generation: now.generation,
+            commit: now.commit,
+            durable: now.durable,
+            uptime_ms: now.uptime_ms,
+            log_bytes: now.log_bytes,
+            pages: now.pages,
+            cached_pages: now.cached_pages,
+            checkpoint: latest.map(|checkpoint| checkpoint.id),
+            checkpoint_commit: latest.map(|checkpoint| checkpoint.commit),
+            checkpoint_age_ms: latest.map(age_ms),
+            servers: now.servers.clone(),
             recent: Rates::total(before, now, &stations, seconds),
-            ..HeapSummary::of(now)
+            commit_latency: all(|n| &n.commit_latency),
+            miss_latency: all(|n| &n.miss_latency),
         };
         Self { heap, stations }
     }
@@ -156,37 +162,13 @@ impl HeapView {
     }
 }
 
-impl HeapSummary {
-    fn of(status: &Status) -> Self {
-        let newest = status.checkpoint.as_ref();
-        Self {
-            cluster: status.cluster.clone(),
-            term: status.term,
-            generation: status.generation,
-            commit: status.commit,
-            durable: status.durable,
-            uptime_ms: status.uptime_ms,
-            log_bytes: status.log_bytes,
-            pages: status.pages,
-            cached_pages: status.cached_pages,
-            checkpoint: newest.map(|checkpoint| checkpoint.id),
-            checkpoint_commit: newest.map(|checkpoint| checkpoint.commit),
-            checkpoint_age_ms: newest.map(age_ms),
-            servers: status.servers.clone(),
-            ..Self::default()
-        }
-    }
-}
-
 impl StationRow {
     fn new(before: Option<&StationStatus>, now: &StationStatus, seconds: f64) -> Self {
         let reported = now.stats.as_deref();
         let stat = |of: fn(&StationStats) -> u64| reported.map(of);
         let latency = |of: fn(&StationStats) -> &LatencyHistogram| {
-            let stats = now.stats.as_deref();
-            stats.map_or_else(Percentiles::default, |stats| {
-                recent_latencies(before, stats, of).percentiles()
-            })
+            let recent = reported.map(|stats| recent_latencies(before, stats, of).percentiles());
+            recent.unwrap_or_default()
         };
         Self {
             station: now.station,
@@ -302,10 +284,9 @@ pub(crate) mod tests {
         let (before, now) = (status(10, [100, 0], 4), status(12, [300, 50], 8));
         let view = HeapView::new(Some(&before), &now);
         let all = view.heap.recent;
-        assert_eq!(
-            (all.commits, all.conflicts, all.wait_fraction),
-            (125.0, 2.0, 0.5)
-        );
+        assert_eq!(all.commits, 125.0);
+        assert_eq!(all.conflicts, 2.0);
+        assert_eq!(all.wait_fraction, 0.5);
         let rates: Vec<_> = view.stations.iter().map(|row| row.recent.commits).collect();
         assert_eq!(rates, [100.0, 25.0]);
         assert_eq!(view.heap.commit_latency.count, 250);

@@ -1,13 +1,10 @@
 //! Formats the heap summary and the station table of `plurix top`.
 
-use std::time::Duration;
+use super::heap_stats::{HeapView, StationRow};
+use super::team_table::{Line, LineKind, UNKNOWN, table_lines};
+use crate::status::station_state;
+use crate::units::{format_bytes, format_count, format_millis};
 
-use super::heap_stats::{HeapView, Rates, StationRow};
-use super::team_table::{Line, LineKind};
-use crate::table;
-use crate::units::{format_bytes, format_count, format_duration};
-
-const UNKNOWN: &str = "-";
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 const COLUMNS: &str = "station|state|link|commits/s|conflicts/s|restarts/s|reads/s|misses/s|bytes/s|\
@@ -21,9 +18,7 @@ pub(crate) fn lines(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         true => LineKind::Normal,
         false => LineKind::Missing,
     });
-    let kinds = [LineKind::Header].into_iter().chain(kinds);
-    let texts = table::format(COLUMNS, view.stations.iter().map(row));
-    lines.extend(kinds.zip(texts).map(|(kind, text)| Line { kind, text }));
+    lines.extend(table_lines(COLUMNS, view.stations.iter().map(row), kinds));
     lines
 }
 
@@ -50,19 +45,14 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         format_us(heap.miss_latency.p99_us)
     );
     let checkpoint = match (heap.checkpoint, heap.checkpoint_age_ms) {
-        (Some(id), Some(ms)) => {
-            format!(
-                "checkpoint {id}, {} ago",
-                format_duration(Duration::from_millis(ms))
-            )
-        }
+        (Some(id), Some(ms)) => format!("checkpoint {id}, {} ago", format_millis(ms)),
         _ => "no checkpoint".to_owned(),
     };
     let server = format!(
         "term {}, generation {}, up {}; commit {}, durable {}; log {}; {checkpoint}",
         heap.term,
         heap.generation,
-        format_duration(Duration::from_millis(heap.uptime_ms)),
+        format_millis(heap.uptime_ms),
         heap.commit,
         heap.durable,
         format_bytes(heap.log_bytes)
@@ -84,38 +74,25 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
 }
 
 fn row(station: &StationRow) -> Vec<String> {
-    let state = match (station.connected, station.observer) {
-        (false, _) => "disconnected",
-        (true, true) => "observer",
-        (true, false) => "running",
-    };
     let link = match station.transport.as_str() {
         "" => UNKNOWN,
         kind => kind,
     };
-    let Rates {
-        commits,
-        conflicts,
-        restarts,
-        reads,
-        misses,
-        bytes,
-        wait_fraction,
-    } = station.recent;
+    let rates = station.recent;
     let has_stats = station.attempts.is_some();
     let if_reported = |text: String| if has_stats { text } else { UNKNOWN.to_owned() };
     let latency = station.commit_latency;
     vec![
         station.station.to_string(),
-        state.to_owned(),
+        station_state(station.connected, station.observer).to_owned(),
         link.to_owned(),
-        format_count(commits),
-        format_count(conflicts),
-        if_reported(format_count(restarts)),
-        if_reported(format_count(reads)),
-        format_count(misses),
-        format_bytes(bytes as u64),
-        if_reported(format!("{:.0} %", wait_fraction * 100.0)),
+        format_count(rates.commits),
+        format_count(rates.conflicts),
+        if_reported(format_count(rates.restarts)),
+        if_reported(format_count(rates.reads)),
+        format_count(rates.misses),
+        format_bytes(rates.bytes as u64),
+        if_reported(format!("{:.0} %", rates.wait_fraction * 100.0)),
         station.cache_bytes.map_or(UNKNOWN.to_owned(), format_bytes),
         format_bytes(station.backlog_bytes),
         format_us(latency.p50_us),

@@ -21,6 +21,7 @@ use anyhow::Context;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
+use crate::client::join::observer_options;
 use crate::client::observer::ObserverArgs;
 use crate::units::{format_duration, parse_duration};
 use crate::{Exit, output, signals};
@@ -28,7 +29,7 @@ use heap_stats::HeapView;
 use sampler::{Event, Observer, Sample, Sampler};
 use screen::ExitReason;
 use team_stats::TeamsView;
-use team_table::{Line, LineKind};
+use team_table::Line;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -89,30 +90,14 @@ impl View {
         }
     }
 
-    fn shows_stations(self) -> bool {
-        self != Self::Teams
-    }
-
-    fn shows_teams(self) -> bool {
-        self != Self::Stations
-    }
-
     /// Formats the tables of this view.
     fn lines(self, heap: &HeapView, teams: &TeamsView, commits: &[f64]) -> Vec<Line> {
-        let mut shown = Vec::new();
-        if self.shows_stations() {
-            shown.extend(heap_table::lines(heap, commits));
+        let (heap, teams) = (heap_table::lines(heap, commits), team_table::lines(teams));
+        match self {
+            Self::All => [heap, teams].join(&Line::plain("")),
+            Self::Stations => heap,
+            Self::Teams => teams,
         }
-        if self == Self::All {
-            shown.push(Line {
-                kind: LineKind::Plain,
-                text: String::new(),
-            });
-        }
-        if self.shows_teams() {
-            shown.extend(team_table::lines(teams));
-        }
-        shown
     }
 }
 
@@ -138,11 +123,11 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let address = options.target.address();
-    let mut config = plurix::Options::default();
-    config.credentials = options.target.credentials()?;
+    let config = observer_options(options.target.credentials()?);
     let mut observer = Observer::join(address.clone(), config)?;
     if options.once {
-        Printer::new(options).print(observer.sample()?);
+        // Ignore write errors: the reader may have closed the pipe.
+        let _ = print_sample(options, None, &observer.sample()?);
         return Ok(Exit::Done);
     }
     let (events, receiver) = mpsc::channel();
@@ -154,7 +139,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let _sampler =
         Sampler::spawn(observer, options.interval, events).context("cannot start a thread")?;
     let reason = if options.json || !std::io::stdout().is_terminal() {
-        print_all(Printer::new(options), &receiver)
+        print_all(options, &receiver)
     } else {
         screen::show(address.to_string(), options, &receiver)
             .context("cannot draw on this terminal; try --once")?
@@ -170,13 +155,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 }
 
 /// Prints each sample until sampling ends or stdout is closed.
-fn print_all(mut printer: Printer, receiver: &Receiver<Event>) -> ExitReason {
+fn print_all(options: &Options, receiver: &Receiver<Event>) -> ExitReason {
+    let mut previous = None;
     for event in receiver {
         match event {
             Event::Sample(sample) => {
-                if !printer.print(*sample) {
+                if print_sample(options, previous.as_ref(), &sample).is_err() {
                     return ExitReason::User(Exit::Done);
                 }
+                previous = Some(*sample);
             }
             Event::Stop => return ExitReason::User(Exit::Interrupted),
             Event::ServerShutdown | Event::Failed(_) => return ExitReason::Sampler(event),
@@ -186,49 +173,18 @@ fn print_all(mut printer: Printer, receiver: &Receiver<Event>) -> ExitReason {
     ExitReason::User(Exit::Failed)
 }
 
-/// Prints samples to standard output.
-struct Printer {
-    as_json: bool,
-    view: View,
-    previous: Option<Sample>,
-}
-
-impl Printer {
-    fn new(options: &Options) -> Self {
-        Self {
-            as_json: options.json,
-            view: options.view,
-            previous: None,
-        }
-    }
-
-    /// Prints a sample. Returns `false` if stdout is closed.
-    fn print(&mut self, sample: Sample) -> bool {
-        let previous = self.previous.as_ref();
-        let previous_teams = previous.map_or(&[][..], |earlier| &earlier.teams);
-        let teams = TeamsView::new(previous_teams, &sample.teams);
-        let heap = HeapView::new(previous.map(|earlier| &earlier.status), &sample.status);
-        let mut text = String::new();
-        if self.as_json {
-            text += &serde_json::to_string(&Output {
-                heap: &heap,
-                teams: &teams,
-            })
-            .expect("strings and numbers always serialize");
-            text.push('\n');
-        } else {
-            if previous.is_some() {
-                text.push('\n');
-            }
-            for line in self.view.lines(&heap, &teams, &[]) {
-                text += line.text.trim_end();
-                text.push('\n');
-            }
-        }
-        self.previous = Some(sample);
-        let mut out = std::io::stdout().lock();
-        out.write_all(text.as_bytes())
-            .and_then(|()| out.flush())
-            .is_ok()
-    }
+fn print_sample(options: &Options, previous: Option<&Sample>, now: &Sample) -> std::io::Result<()> {
+    let (heap, teams) = &now.since(previous);
+    let text = if options.json {
+        serde_json::to_string(&Output { heap, teams })?
+    } else {
+        let lines = options.view.lines(heap, teams, &[]);
+        let separator = previous.map(|_| "");
+        let lines = lines.iter().map(|line| line.text.trim_end());
+        let lines: Vec<_> = separator.into_iter().chain(lines).collect();
+        lines.join("\n")
+    };
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "{text}")?;
+    out.flush()
 }

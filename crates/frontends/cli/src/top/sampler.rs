@@ -8,7 +8,10 @@ use plurix::net::Address;
 use plurix::team::{self, TeamStatistics};
 use plurix::{Error, Station, Status};
 
+use super::heap_stats::HeapView;
+use super::team_stats::TeamsView;
 use crate::client::join::{is_lost_session, is_shutdown, is_unavailable, join, join_running};
+use crate::threads::spawn;
 
 /// Maximum time to wait for the thread to leave the cluster. It may be blocked on an unavailable
 /// page server.
@@ -22,6 +25,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Sample {
     pub(crate) status: Status,
     pub(crate) teams: Vec<TeamStatistics>,
+}
+
+impl Sample {
+    /// Computes the statistics of this sample, with rates relative to the `previous` one.
+    pub(crate) fn since(&self, previous: Option<&Self>) -> (HeapView, TeamsView) {
+        let heap = HeapView::new(previous.map(|it| &it.status), &self.status);
+        let teams = previous.map_or(&[][..], |it| &it.teams);
+        (heap, TeamsView::new(teams, &self.teams))
+    }
 }
 
 /// An event for the display loop.
@@ -45,8 +57,7 @@ pub(crate) struct Observer {
 
 impl Observer {
     /// Joins the cluster.
-    pub(crate) fn join(address: Address, mut options: plurix::Options) -> plurix::Result<Self> {
-        options.observer = true;
+    pub(crate) fn join(address: Address, options: plurix::Options) -> plurix::Result<Self> {
         let station = join_running(&address, &options)?;
         Ok(Self {
             address,
@@ -85,11 +96,7 @@ fn read_teams(station: &mut Station) -> plurix::Result<Vec<TeamStatistics>> {
     station.transaction(|tx| {
         let teams = team::names(tx)?;
         let teams = teams.iter().map(|name| team::statistics(tx, name));
-        Ok(teams
-            .collect::<plurix::Result<Vec<_>>>()?
-            .into_iter()
-            .flatten()
-            .collect())
+        teams.filter_map(Result::transpose).collect()
     })
 }
 
@@ -110,12 +117,10 @@ impl Sampler {
         let (quit, quit_rx) = mpsc::channel();
         // Nothing is sent on this channel. It disconnects when the thread exits.
         let (running, ended) = mpsc::channel();
-        std::thread::Builder::new()
-            .name("plurix-watch".to_owned())
-            .spawn(move || {
-                let _running = running;
-                sample_loop(observer, interval, &events, &quit_rx);
-            })?;
+        spawn("plurix-watch", move || {
+            let _running = running;
+            sample_loop(observer, interval, &events, &quit_rx);
+        })?;
         Ok(Self {
             quit: Some(quit),
             ended,

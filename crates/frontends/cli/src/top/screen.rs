@@ -28,7 +28,7 @@ const TICK: Duration = Duration::from_millis(50);
 const SPARKLINE_SAMPLES: usize = 40;
 
 /// State of the terminal UI.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Screen {
     address: String,
     interval: Duration,
@@ -92,13 +92,7 @@ impl Screen {
             address,
             interval,
             view,
-            sort: SortColumn::default(),
-            is_reversed: false,
-            previous: None,
-            stats: None,
-            lines: None,
-            commits: VecDeque::new(),
-            scroll_offset: 0,
+            ..Self::default()
         }
     }
 
@@ -132,9 +126,7 @@ impl Screen {
 
     fn update(&mut self, sample: Box<Sample>) {
         let previous = self.previous.as_deref();
-        let teams = previous.map_or(&[][..], |earlier| &earlier.teams);
-        let teams = TeamsView::new(teams, &sample.teams);
-        let heap = HeapView::new(previous.map(|earlier| &earlier.status), &sample.status);
+        let (heap, teams) = sample.since(previous);
         if previous.is_some() {
             self.commits.push_back(heap.heap.recent.commits);
         }
@@ -234,21 +226,17 @@ mod tests {
     use super::*;
 
     fn screen() -> Screen {
-        Screen::new(
-            "node-1:7700".to_owned(),
-            Duration::from_secs(1),
-            View::Teams,
-        )
+        let interval = Duration::from_secs(1);
+        Screen::new("node-1:7700".to_owned(), interval, View::Teams)
     }
 
-    /// Returns two samples of a team and of a heap with two stations.
-    fn test_samples() -> [Box<Sample>; 2] {
-        let [previous, now] = samples();
+    /// Returns a screen that has received two samples of a team and of a heap with two stations.
+    fn loaded_screen() -> Screen {
+        let (mut screen, [previous, now]) = (screen(), samples());
         let sample = |status, teams| Box::new(Sample { status, teams });
-        [
-            sample(status(10, [0, 40], 0), previous),
-            sample(status(12, [20, 50], 0), now),
-        ]
+        screen.update(sample(status(10, [0, 40], 0), previous));
+        screen.update(sample(status(12, [20, 50], 0), now));
+        screen
     }
 
     fn rows(screen: &Screen) -> Vec<String> {
@@ -259,13 +247,9 @@ mod tests {
 
     #[test]
     fn team_table_is_drawn_below_the_title() {
-        let mut screen = screen();
-        assert!(rows(&screen)[2].contains("loading"));
-        for sample in test_samples() {
-            screen.update(sample);
-        }
+        assert!(rows(&screen())[2].contains("loading"));
         assert_eq!(
-            rows(&screen),
+            rows(&loaded_screen()),
             [
                 "plurix top  node-1:7700, every 1.00 s; q quits, v view, s sort (number), r reverse",
                 "",
@@ -280,10 +264,7 @@ mod tests {
 
     #[test]
     fn keys_scroll_the_output() {
-        let mut screen = screen();
-        test_samples()
-            .into_iter()
-            .for_each(|sample| screen.update(sample));
+        let mut screen = loaded_screen();
         let press = |screen: &mut Screen, code: KeyCode| screen.handle_key(KeyEvent::from(code));
         for _ in 0..2 {
             assert_eq!(press(&mut screen, KeyCode::Down), None);
@@ -292,20 +273,15 @@ mod tests {
         for _ in 0..100 {
             assert_eq!(press(&mut screen, KeyCode::Char('j')), None);
         }
-        assert!(
-            rows(&screen)[2].starts_with(" all"),
-            "the last line stays visible"
-        );
+        // The last line stays visible.
+        assert!(rows(&screen)[2].starts_with(" all"));
         assert_eq!(press(&mut screen, KeyCode::Home), None);
         assert!(rows(&screen)[2].starts_with("jacobi"));
     }
 
     #[test]
     fn keys_select_view_and_sort_order() {
-        let mut screen = screen();
-        test_samples()
-            .into_iter()
-            .for_each(|sample| screen.update(sample));
+        let mut screen = loaded_screen();
         let press =
             |screen: &mut Screen, key| screen.handle_key(KeyEvent::from(KeyCode::Char(key)));
         for _ in 0..2 {

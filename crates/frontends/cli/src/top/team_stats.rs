@@ -216,9 +216,7 @@ impl Station {
             incarnation: now.incarnation,
             state,
             total: now.sample.as_ref().map(Totals::of),
-            recent: now
-                .sample
-                .and_then(|stats| TeamRates::between(before, &stats)),
+            recent: now.sample.and_then(|it| TeamRates::between(before, &it)),
         }
     }
 }
@@ -386,24 +384,20 @@ pub(crate) mod tests {
     fn rates_are_computed_between_two_samples() {
         let [before, now] = samples();
         let team = only(&before, &now);
-        assert_eq!(
-            (team.state, team.phases, team.workers),
-            (TeamState::Running, Some(140), 4)
-        );
+        assert_eq!(team.state, TeamState::Running);
+        assert_eq!(team.phases, Some(140));
+        assert_eq!(team.workers, 4);
         let [first, second] = [0, 1].map(|at| team.stations[at].recent.unwrap());
-        assert_eq!(
-            (first.phases, first.faults, first.wait_fraction),
-            (20.0, 300.0, 0.0)
-        );
-        assert_eq!(
-            (second.phases, second.faults, second.wait_fraction),
-            (20.0, 0.0, 0.5)
-        );
+        assert_eq!(first.phases, 20.0);
+        assert_eq!(first.faults, 300.0);
+        assert_eq!(first.wait_fraction, 0.0);
+        assert_eq!(second.phases, 20.0);
+        assert_eq!(second.faults, 0.0);
+        assert_eq!(second.wait_fraction, 0.5);
         let all = team.recent.unwrap();
-        assert_eq!(
-            (all.phases, all.faults, all.wait_fraction),
-            (20.0, 300.0, 0.25)
-        );
+        assert_eq!(all.phases, 20.0);
+        assert_eq!(all.faults, 300.0);
+        assert_eq!(all.wait_fraction, 0.25);
         assert_eq!(all.bytes, 300.0 * 4096.0);
         // On average three of the four workers compute, and the busiest never waits.
         assert_eq!(team.imbalance, Some(0.25));
@@ -451,16 +445,9 @@ pub(crate) mod tests {
         forming.stations[3].sample = Some(station_stats(1, 1, 1, [0, 0], 1));
         let shown = only(&[], &[forming.clone()]);
         assert_eq!(shown.state, TeamState::Forming);
-        let states = shown.stations.iter().map(|station| station.state);
-        assert_eq!(
-            states.collect::<Vec<_>>(),
-            [
-                StationState::Absent,
-                StationState::Failed,
-                StationState::Starting,
-                StationState::Running
-            ]
-        );
+        let states: Vec<_> = shown.stations.iter().map(|it| it.state).collect();
+        use StationState::{Absent, Failed, Running, Starting};
+        assert_eq!(states, [Absent, Failed, Starting, Running]);
         let empty = only(&[], &[team(&[None])]);
         assert_eq!((empty.recent, empty.imbalance), (None, None));
     }

@@ -1,14 +1,12 @@
 //! Formats the team tables of `plurix top`, for both the terminal UI and plain output.
 
-use std::time::Duration;
-
 use super::team_stats::{Station, StationState, Team, TeamRates, TeamState, TeamsView};
 use crate::table;
-use crate::units::{format_bytes, format_count, format_duration};
+use crate::units::{format_bytes, format_count, format_millis, or_dash};
 
 const NO_TEAMS: &str = "no team has run in this heap yet";
 /// Placeholder for an unknown value.
-const UNKNOWN: &str = "-";
+pub(super) const UNKNOWN: &str = "-";
 
 /// A line of output, with the kind that selects its style.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,33 +29,40 @@ pub(crate) enum LineKind {
     Plain,
 }
 
+impl Line {
+    pub(super) fn plain(text: &str) -> Self {
+        let (kind, text) = (LineKind::Plain, text.to_owned());
+        Self { kind, text }
+    }
+}
+
+/// Formats a table whose rows have the given `kinds`.
+pub(super) fn table_lines(
+    header: &str,
+    rows: impl IntoIterator<Item = Vec<String>>,
+    kinds: impl Iterator<Item = LineKind>,
+) -> Vec<Line> {
+    let kinds = [LineKind::Header].into_iter().chain(kinds);
+    let lines = kinds.zip(table::format(header, rows));
+    lines.map(|(kind, text)| Line { kind, text }).collect()
+}
+
 /// Formats the tables of all teams.
 pub(crate) fn lines(overview: &TeamsView) -> Vec<Line> {
-    let plain = |text: &str| Line {
-        kind: LineKind::Plain,
-        text: text.to_owned(),
-    };
     if overview.teams.is_empty() {
-        return vec![plain(NO_TEAMS)];
+        return vec![Line::plain(NO_TEAMS)];
     }
     let teams: Vec<_> = overview.teams.iter().map(team).collect();
-    teams.join(&plain(""))
+    teams.join(&Line::plain(""))
 }
 
 fn team(team: &Team) -> Vec<Line> {
-    let kinds = [LineKind::Header].into_iter();
-    let kinds = kinds.chain(team.stations.iter().map(kind));
-    let kinds = kinds.chain([LineKind::Normal]);
+    let kinds = team.stations.iter().map(kind).chain([LineKind::Normal]);
     let header =
         "rank|state|phase|wait|phases/s|faults/s|fetches/s|pages/s|diffs/s|notices/s|bytes/s";
-    let texts = table::format(header, rows(team));
-    let mut lines = vec![Line {
-        kind: LineKind::Title,
-        text: title(team),
-    }];
-    lines.extend(kinds.zip(texts).map(|(kind, text)| Line { kind, text }));
-    lines.extend(regions(team));
-    lines
+    let (kind, text) = (LineKind::Title, title(team));
+    let stations = table_lines(header, rows(team), kinds);
+    [vec![Line { kind, text }], stations, regions(team)].concat()
 }
 
 /// Formats the table of per-region statistics.
@@ -73,18 +78,14 @@ fn regions(team: &Team) -> Vec<Line> {
             format_bytes(region.bytes),
             region.loads.to_string(),
             region.stores.to_string(),
-            format_duration(Duration::from_millis(region.waited_ms)),
+            format_millis(region.waited_ms),
             region.fetches.to_string(),
             region.invalidations.to_string(),
             region.diffs.to_string(),
             format_bytes(region.sent_bytes),
         ]
     });
-    let kinds = [LineKind::Header]
-        .into_iter()
-        .chain(std::iter::repeat(LineKind::Normal));
-    let lines = kinds.zip(table::format(header, rows));
-    lines.map(|(kind, text)| Line { kind, text }).collect()
+    table_lines(header, rows, std::iter::repeat(LineKind::Normal))
 }
 
 fn title(team: &Team) -> String {
@@ -93,13 +94,10 @@ fn title(team: &Team) -> String {
         TeamState::Running => "running",
         TeamState::Finished => "finished",
     };
-    let (stations, workers) = (team.stations.len(), team.workers);
-    let mut text = format!(
-        "{}: {state}; stations {stations}, workers {workers}",
-        team.name
-    );
+    let (name, stations, workers) = (&team.name, team.stations.len(), team.workers);
+    let mut text = format!("{name}: {state}; stations {stations}, workers {workers}");
     if let Some(ms) = team.elapsed_ms {
-        text += &format!("; {}", format_duration(Duration::from_millis(ms)));
+        text += &format!("; {}", format_millis(ms));
     }
     if let Some(imbalance) = team.imbalance {
         text += &format!("; imbalance {}", percent(imbalance));
@@ -120,7 +118,7 @@ fn rows(team: &Team) -> Vec<Vec<String>> {
 
 fn row(prefix: [String; 2], phases: Option<u64>, recent: Option<&TeamRates>) -> Vec<String> {
     let mut cells = prefix.to_vec();
-    cells.push(phases.map_or(UNKNOWN.to_owned(), |phases| phases.to_string()));
+    cells.push(or_dash(phases));
     let show: [fn(&TeamRates) -> String; 8] = [
         |recent| percent(recent.wait_fraction),
         |recent| format_count(recent.phases),
@@ -166,16 +164,8 @@ mod tests {
         let [before, now] = samples();
         let lines = lines(&TeamsView::new(&before, &now));
         let kinds: Vec<_> = lines.iter().map(|line| line.kind).collect();
-        assert_eq!(
-            kinds,
-            [
-                LineKind::Title,
-                LineKind::Header,
-                LineKind::Normal,
-                LineKind::Normal,
-                LineKind::Normal
-            ]
-        );
+        use LineKind::{Header, Normal, Title};
+        assert_eq!(kinds, [Title, Header, Normal, Normal, Normal]);
         let cells = |at: usize| lines[at].text.split_whitespace().collect::<Vec<_>>();
         assert_eq!(
             cells(2)[..7],

@@ -67,10 +67,8 @@ impl TraceArgs {
         let encoded = fs::read(&self.trace).with_context(|| format!("cannot read {name}"))?;
         let trace = Trace::decode(&encoded).with_context(|| format!("invalid trace {name}"))?;
         let recorded = trace.workers.len();
-        Ok((
-            trace.for_workers(self.stations.map_or(recorded, usize::from)),
-            recorded,
-        ))
+        let workers = self.stations.map_or(recorded, usize::from);
+        Ok((trace.for_workers(workers), recorded))
     }
 
     /// Warns that a trace underestimates communication if it is replayed on more stations than it
@@ -134,14 +132,13 @@ pub(crate) fn run_in_parallel<C: Copy + Send, T: Send>(
         drop(step_tx);
         let total = cases.len() as u64 * steps;
         with_progress(label, |progress| {
-            (1..)
-                .zip(step_rx)
-                .for_each(|(done, ())| progress(done, total))
+            for (done, ()) in (1..).zip(step_rx) {
+                progress(done, total);
+            }
         });
         let joined = running.into_iter().map(|running| running.join());
-        joined
-            .map(|it| it.unwrap_or_else(|panic| resume_unwind(panic)))
-            .collect()
+        let results = joined.map(|it| it.unwrap_or_else(|panic| resume_unwind(panic)));
+        results.collect()
     })
 }
 

@@ -50,13 +50,8 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
-    let Options {
-        app,
-        native,
-        out,
-        json,
-    } = options;
-    let recorded = match app {
+    let (native, out) = (options.native, options.out);
+    let recorded = match options.app {
         Some(app) if native.is_empty() => app.record()?,
         None if !native.is_empty() => {
             let directory = tempfile::tempdir()?;
@@ -81,10 +76,8 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     let encoded = recorded.trace.encode();
     fs::write(&out, &encoded).with_context(|| format!("cannot write {}", out.display()))?;
     let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
-    let (untraced, traced) = (
-        recorded.untraced_time.as_secs_f64(),
-        recorded.traced_time.as_secs_f64(),
-    );
+    let untraced = recorded.untraced_time.as_secs_f64();
+    let traced = recorded.traced_time.as_secs_f64();
     let summary = json!({
         "trace": out,
         "workers": recorded.trace.workers.len(),
@@ -95,7 +88,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         "untraced_s": untraced,
         "traced_s": traced,
     });
-    output::print_result(json, &summary, |_| {
+    output::print_result(options.json, &summary, |_| {
         output::print_line(format_args!(
             "{}: {events} events in {}, {:.2} bytes each; recording took {}, {:.1} times the \
              untraced run time",
@@ -105,6 +98,5 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
             format_duration(recorded.traced_time),
             traced / untraced
         ));
-    })?;
-    Ok(Exit::Done)
+    })
 }

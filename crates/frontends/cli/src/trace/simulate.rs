@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::estimate::{TraceArgs, run_in_parallel};
 use crate::output::{print_line, print_result};
-use crate::units::{format_bytes, format_duration, one_of, parse_bytes, parse_duration};
+use crate::units::{format_bytes, format_seconds, one_of, parse_bytes, parse_duration};
 use crate::{Exit, UsageError, table};
 
 const EXAMPLES: &str = "\
@@ -176,12 +176,12 @@ fn print_text(result: &Output) {
         "{} simulated stations, {} of shared memory; a single station would take {}",
         result.stations,
         format_bytes(result.shared_bytes),
-        format_duration(Duration::from_secs_f64(result.work_s))
+        format_seconds(result.work_s)
     ));
     let rows = result.speeds.iter().map(|it| {
         vec![
             it.model.name().to_owned(),
-            format_duration(Duration::from_secs_f64(it.seconds)),
+            format_seconds(it.seconds),
             format!("{:.2}", it.speed_up),
             it.pages.to_string(),
             it.messages.to_string(),
@@ -190,10 +190,8 @@ fn print_text(result: &Output) {
             it.retries.to_string(),
         ]
     });
-    table::print(
-        "model|time|speedup|pages moved|messages|sent|checkpoints|retries",
-        rows,
-    );
+    let header = "model|time|speedup|pages moved|messages|sent|checkpoints|retries";
+    table::print(header, rows);
     for (model, reason) in &result.skipped {
         print_line(format_args!("{}: {reason}", model.name()));
     }

@@ -18,8 +18,8 @@ const STALL_WEIGHT: u64 = 5;
 const HANG_WEIGHT: u64 = 5;
 /// Length of a pause, in percent of the failure timeout.
 const PAUSE_PERCENT: Range<u64> = 1..50;
-/// Length of a stall. The supervisor soon kills a process that was declared failed, so a stall ends
-/// around that moment: the process may resume just before its removal, or after it.
+/// Length of a stall, in percent of the failure timeout. The supervisor kills a process soon after
+/// it is declared failed, so this range lets the process resume just before or after its removal.
 const STALL_PERCENT: Range<u64> = 90..130;
 /// Maximum delay between the start of a replacement process and a repeated kill. A station recovers
 /// in a few milliseconds, and a page server's recovery time grows with its log.
@@ -83,7 +83,7 @@ pub(in crate::run) struct Fault {
 }
 
 /// Iterator over the faults of a run, in chronological order.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct FaultGenerator {
     rng: SplitMix64,
     interval: Duration,

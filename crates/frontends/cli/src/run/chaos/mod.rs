@@ -11,10 +11,12 @@
 
 mod generator;
 
+use std::iter::Peekable;
 use std::time::Duration;
 
 use clap::Args;
 
+use super::random;
 use crate::UsageError;
 use crate::units::{format_duration, parse_duration};
 use generator::FaultGenerator;
@@ -88,19 +90,16 @@ impl ChaosOptions {
                 format_duration(interval)
             )));
         }
-        let seed = self.chaos_seed.unwrap_or_else(random_seed);
+        // A random seed is kept short enough to type.
+        let seed = self.chaos_seed.unwrap_or_else(|| random() % 1_000_000);
         let generator = FaultGenerator::new(seed, interval, duration, (stations, servers));
-        Ok(Some(ChaosSchedule::new(
-            seed, interval, duration, generator,
-        )))
+        Ok(Some(ChaosSchedule {
+            seed,
+            interval,
+            duration,
+            faults: generator.peekable(),
+        }))
     }
-}
-
-/// Returns a random seed that is short enough to type.
-fn random_seed() -> u64 {
-    use std::hash::{BuildHasher, RandomState};
-    // The standard library's only source of randomness.
-    RandomState::new().hash_one(0u8) % 1_000_000
 }
 
 /// The pending faults of a `--chaos` run.
@@ -109,42 +108,18 @@ pub(super) struct ChaosSchedule {
     pub(super) seed: u64,
     pub(super) interval: Duration,
     pub(super) duration: Duration,
-    generator: FaultGenerator,
-    next: Option<Fault>,
+    faults: Peekable<FaultGenerator>,
 }
 
 impl ChaosSchedule {
-    fn new(
-        seed: u64,
-        interval: Duration,
-        duration: Duration,
-        mut generator: FaultGenerator,
-    ) -> Self {
-        let next = generator.next();
-        Self {
-            seed,
-            interval,
-            duration,
-            generator,
-            next,
-        }
-    }
-
-    /// Returns the time of the next fault, since the program's setup.
+    /// Returns the time of the next fault since the program's setup, or `None` after the last one.
     pub(super) fn next_due(&self) -> Option<Duration> {
-        self.next.as_ref().map(|fault| fault.at)
+        Some(self.faults.clone().next()?.at)
     }
 
     /// Removes and returns the next fault if it is due at `now`.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<Fault> {
-        let due = self.next.take_if(|fault| fault.at <= now)?;
-        self.next = self.generator.next();
-        Some(due)
-    }
-
-    /// Returns whether all faults have been injected.
-    pub(super) fn is_over(&self) -> bool {
-        self.next.is_none()
+        self.faults.next_if(|fault| fault.at <= now)
     }
 }
 
@@ -178,16 +153,14 @@ mod tests {
 
     #[test]
     fn faults_are_returned_when_due() {
-        let mut chaos = options(Some(3000), None, Some(1))
-            .schedule(2, 1)
-            .unwrap()
-            .unwrap();
+        let chaos = options(Some(3000), None, Some(1)).schedule(2, 1);
+        let mut chaos = chaos.unwrap().unwrap();
         let mut taken = 0;
         while let Some(at) = chaos.next_due() {
             assert!(chaos.take_due(at - Duration::from_nanos(1)).is_none());
             assert_eq!(chaos.take_due(at).unwrap().at, at);
             taken += 1;
         }
-        assert!(chaos.is_over() && taken == 3);
+        assert_eq!(taken, 3);
     }
 }

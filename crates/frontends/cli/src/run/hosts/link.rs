@@ -21,7 +21,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::protocol::{Reply, Request, spawn_writer};
-use super::spawn;
+use crate::threads::spawn;
 
 /// This process's executable, even if its file has been replaced or removed.
 pub(super) const OWN_EXECUTABLE: &str = "/proc/self/exe";

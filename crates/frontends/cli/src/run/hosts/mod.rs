@@ -12,26 +12,14 @@
 //! through any of them.
 
 pub(crate) mod agent;
+mod connections;
 mod keys;
 mod link;
 mod network;
 mod options;
 mod protocol;
-mod remote;
 mod startup;
 
+pub(super) use connections::{Connections, HostEvent};
 pub(super) use options::Hosts;
-pub(super) use remote::{HostEvent, Remote};
 pub(super) use startup::{Interrupted, Launcher, start};
-
-/// Starts a named thread that nothing joins.
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    let thread = std::thread::Builder::new().name(name.to_owned());
-    thread.spawn(run).map(drop)
-}
-
-/// A number that is unique with high probability. Not for secrets.
-fn random() -> u64 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(())
-}

@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 use rustix::net::{Shutdown, shutdown};
 use serde::{Deserialize, Serialize};
 
-use super::{random, spawn};
+use crate::run::random;
+use crate::threads::spawn;
 
 /// Ports for page servers. They are below Linux's ephemeral range, so that an outgoing connection
 /// cannot take the port while a page server restarts.
@@ -59,12 +60,13 @@ impl Responder {
                 }
             }
         })?;
+        let endpoint = Endpoint {
+            addresses,
+            port,
+            token,
+        };
         Ok(Self {
-            endpoint: Endpoint {
-                addresses,
-                port,
-                token,
-            },
+            endpoint,
             listener,
             thread: Some(thread),
         })
@@ -73,7 +75,8 @@ impl Responder {
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        // This fails the pending `accept`. The port is free once the thread has ended.
+        // Shutting the socket down makes the pending `accept` fail, which ends the thread. The port
+        // is free only after that.
         if shutdown(&self.listener, Shutdown::Read).is_ok() {
             self.thread.take().map(JoinHandle::join);
         }

@@ -59,13 +59,14 @@ impl Hosts {
             names,
             slots,
             shell,
-            // Equivalent spellings must lead to the same agents.
+            // Normalize the path, because agents are found by a hash of it.
             dir: dir.map(|dir| dir.components().collect()),
         }))
     }
 }
 
-/// Three page servers tolerate the loss of a host. Two would not.
+/// Returns the default number of page servers: three if possible, to tolerate the loss of a host,
+/// and otherwise one, because two would tolerate no loss either.
 pub(super) fn default_page_servers(hosts: usize) -> u32 {
     if hosts >= 3 { 3 } else { 1 }
 }
@@ -76,7 +77,7 @@ fn reject_local_options(options: &Options, shell: &Shell) -> Result<(), UsageErr
         ("--chaos", options.chaos.duration().is_some()),
         ("--on-failure shrink", options.shrinks_on_failure()),
         ("--listen", options.listen.is_some()),
-        ("--restore", options.restore.point().is_some()),
+        ("--restore", options.restore.point.is_some()),
         ("--timeline", options.timeline.is_some()),
         ("--snoop", options.settings.is_snooping()),
     ];
@@ -137,7 +138,7 @@ fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
             [host] => (host, Some(1)),
             [host, slots] => (
                 host,
-                slots.strip_prefix("slots=").and_then(|it| it.parse().ok()),
+                slots.strip_prefix("slots=").and_then(|n| n.parse().ok()),
             ),
             _ => return Err(invalid()),
         };

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::keys::JobKeys;
 use super::network::Endpoint;
 use crate::run::kill_spec::MemberId;
+use crate::threads::spawn;
 
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(250);
 /// Maximum number of messages queued for a peer that does not read. Further ones are dropped.
@@ -67,6 +68,8 @@ pub(super) enum Reply {
     Failed(String),
     /// A launcher has requested [`Request::Stop`].
     Stopping,
+    /// The error message of a page server whose final backup failed while the agent stopped it.
+    BackupFailed(String),
 }
 
 /// A host's reply to `Prepare`: its network endpoint and its existing data.
@@ -82,7 +85,7 @@ pub(super) struct HostInfo {
 pub(super) struct Replica {
     /// Name within the data directory.
     pub(super) name: String,
-    /// Newest commit in its newest checkpoint, or 0.
+    /// Latest commit in its latest checkpoint, or 0.
     pub(super) commit: u64,
 }
 
@@ -145,7 +148,7 @@ pub(super) fn spawn_writer<M: Serialize + Send + 'static>(
     mut output: impl Write + Send + 'static,
 ) -> io::Result<SyncSender<M>> {
     let (sender, queue) = sync_channel(QUEUE_MAX);
-    super::spawn("plurix-writer", move || {
+    spawn("plurix-writer", move || {
         loop {
             let mut line = match queue.recv_timeout(HEARTBEAT_PERIOD) {
                 Ok(message) => serde_json::to_vec(&message).expect("all map keys are strings"),

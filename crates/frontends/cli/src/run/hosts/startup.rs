@@ -22,16 +22,16 @@ use anyhow::{bail, ensure};
 use plurix::Status;
 use plurix::net::{Address, Credentials};
 
+use super::connections::{Connections, Host, HostEvent, State};
 use super::keys::JobKeys;
 use super::network::{Endpoint, choose, reach};
 use super::options::default_page_servers;
 use super::protocol::{HostInfo, Job, Reply, Request, Server, agent_number};
-use super::random;
-use super::remote::{Host, HostEvent, Remote, State};
 use crate::run::event::Event;
 use crate::run::kill_spec::MemberId;
 use crate::run::options::Options;
 use crate::run::progress::ProgressView;
+use crate::run::random;
 use crate::run::stall::StallDetector;
 use crate::run::status_probe::{Probe, leader_first};
 use crate::units::format_duration;
@@ -69,7 +69,7 @@ pub(in crate::run) trait Launcher {
 /// Starts or attaches to the job. Returns the page servers, leader first, and the credentials.
 pub(in crate::run) fn start(
     run: &mut dyn Launcher,
-    remote: &mut Remote,
+    remote: &mut Connections,
 ) -> anyhow::Result<(Address, Credentials)> {
     let mut startup = Startup { run, remote };
     startup.connect()?;
@@ -86,11 +86,11 @@ pub(in crate::run) fn start(
 
 struct Startup<'a> {
     run: &'a mut dyn Launcher,
-    remote: &'a mut Remote,
+    remote: &'a mut Connections,
 }
 
 impl Startup<'_> {
-    /// Waits briefly for events, and returns the time on the remote's clock.
+    /// Waits briefly for events, and returns the time on the clock of the connections.
     fn poll(&mut self) -> anyhow::Result<Duration> {
         let events = self.remote.poll(POLL_PERIOD)?;
         self.run.handle_host_events(events);
@@ -118,10 +118,9 @@ impl Startup<'_> {
         let mut is_reported = false;
         loop {
             let now = self.poll()?;
-            let timeout = if self.has_majority() {
-                STRAGGLER_TIMEOUT
-            } else {
-                ANSWER_TIMEOUT
+            let timeout = match self.has_majority() {
+                true => STRAGGLER_TIMEOUT,
+                false => ANSWER_TIMEOUT,
             };
             let hosts = self.remote.hosts.iter();
             let awaited = hosts.filter(|it| it.state == State::Connecting);
@@ -138,7 +137,8 @@ impl Startup<'_> {
         }
     }
 
-    /// A job whose page servers have a quorum, counting the hosts that `may_run` it.
+    /// Returns a running job whose page servers have a quorum. The quorum counts the hosts that
+    /// report the job, the hosts that this run does not list, and those that satisfy `may_run`.
     fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
         let hosts = &self.remote.hosts;
         let mut found = hosts.iter().filter_map(|host| host.running_job.as_deref());
@@ -153,11 +153,9 @@ impl Startup<'_> {
     }
 
     fn attach(&mut self, job: Job) -> anyhow::Result<(Address, Credentials)> {
-        let hosts = job.hosts.join(",");
+        let (hosts, listed) = (job.hosts.join(","), &self.remote.config.names);
         ensure!(
-            job.hosts
-                .iter()
-                .all(|it| self.remote.config.names.contains(it)),
+            job.hosts.iter().all(|it| listed.contains(it)),
             "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
         );
         let text = format_args!("attaching to the job that is running on {hosts}");
@@ -169,12 +167,8 @@ impl Startup<'_> {
             let text = "the running job keeps the options that it was started with";
             self.run.view().warning(text);
         }
-        for host in self
-            .remote
-            .hosts
-            .iter()
-            .filter(|it| it.state == State::Closed)
-        {
+        let hosts = self.remote.hosts.iter();
+        for host in hosts.filter(|it| it.state == State::Closed) {
             let text = format_args!("cannot reach host {}: {}", host.name, host.problem);
             self.run.view().warning(text);
         }
@@ -192,7 +186,8 @@ impl Startup<'_> {
         self.exclude_lost()?;
         self.remote.is_owner = true;
         let dir = self.remote.config.dir.clone().map(OsString::from);
-        let Some(answers) = self.request_all(&Request::Prepare { dir })? else {
+        let recipients = self.send_all(&Request::Prepare { dir });
+        let Some(answers) = self.collect(&recipients)? else {
             return Ok(None);
         };
         let infos = answers.into_iter().filter_map(|answer| match answer {
@@ -258,9 +253,8 @@ impl Startup<'_> {
             }
         }
         for text in lost {
-            self.run
-                .view()
-                .warning(format_args!("continuing without {text}"));
+            let text = format_args!("continuing without {text}");
+            self.run.view().warning(text);
         }
         if !self.run.options().forwarded.has_page_servers {
             self.run.set_page_servers(default_page_servers(up));
@@ -271,17 +265,11 @@ impl Startup<'_> {
             servers <= up,
             "--page-servers {servers} needs {servers} hosts, but only {up} are usable"
         );
-        Ok(options
-            .settings
-            .check_servers(servers, "--page-servers 3")?)
+        let checked = options.settings.check_servers(servers, "--page-servers 3");
+        Ok(checked?)
     }
 
-    /// Sends a request to all hosts that are up. Returns their answers, or `None` if one was lost.
-    fn request_all(&mut self, request: &Request) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
-        let recipients = self.send_all(request);
-        self.collect(&recipients)
-    }
-
+    /// Sends a request to all hosts that are up, and returns those hosts.
     fn send_all(&mut self, request: &Request) -> Vec<usize> {
         let up = self.up();
         for index in &up {
@@ -292,6 +280,7 @@ impl Startup<'_> {
         up
     }
 
+    /// Waits for the answers of `recipients`. Returns `None` if one of them was lost.
     fn collect(&mut self, recipients: &[usize]) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
         self.await_answers()?;
         let answer = |index: &usize| {
@@ -429,7 +418,7 @@ impl Startup<'_> {
             homes: slots.cycle().take(options.stations as usize).collect(),
             dir: self.remote.config.dir.clone().map(OsString::from),
             station_arguments: logging.chain(cache).collect(),
-            failure_timeout: options.settings.failure_timeout(),
+            failure_timeout: options.settings.failure_timeout,
             keys: JobKeys::generate(addresses.into_iter().collect())?,
         })
     }
@@ -444,12 +433,10 @@ impl Startup<'_> {
         let credentials = job.keys.credentials()?;
         // The probe ends when `statuses` is dropped.
         let (sender, statuses) = channel();
-        Probe::spawn(job.address(), credentials.clone(), STATUS_PERIOD, sender)?;
+        Probe::spawn(&job.address(), &credentials, STATUS_PERIOD, &sender)?;
         let is_copying = !job.is_committed && job.servers.iter().any(|it| it.is_seed);
-        let (mut stall, started_at) = (
-            StallDetector::new(job.homes.len() as u32),
-            self.remote.clock.now(),
-        );
+        let mut stall = StallDetector::new(job.homes.len() as u32);
+        let started_at = self.remote.clock.now();
         loop {
             let waited = self.poll()? - started_at;
             let hosts = &self.remote.hosts;
@@ -467,13 +454,10 @@ impl Startup<'_> {
                 }
             }
             let reason = stall.fault(waited);
-            let reason = reason
-                .as_deref()
-                .unwrap_or("waiting for all page servers and agents");
+            let reason = reason.unwrap_or("waiting for all page servers and agents".to_owned());
             if stall.check(waited, 0).is_some() {
-                self.run
-                    .view()
-                    .warning(format_args!("the cluster is not ready: {reason}"));
+                let text = format_args!("the cluster is not ready: {reason}");
+                self.run.view().warning(text);
             }
             if waited > FORM_TIMEOUT && !is_copying {
                 let timeout = format_duration(FORM_TIMEOUT);

@@ -1,12 +1,12 @@
 //! Fault injection by the supervisor: the kills of `--kill`, the kills and stops of `--chaos`, and
 //! kills of processes that are restarting.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
 use super::Supervisor;
-use crate::run::chaos::FaultKind;
+use crate::run::chaos::{ChaosSchedule, FaultKind};
 use crate::run::chaos_report::ChaosReport;
 use crate::run::kill_spec::{MemberId, Victim};
 use crate::run::recovery_times::FaultRecord;
@@ -35,13 +35,14 @@ impl Supervisor {
             self.inject(member, FaultKind::Planned, None);
         }
         while let Some(fault) = self.chaos.as_mut().and_then(|chaos| chaos.take_due(since)) {
-            // Stopping all processes would look like a suspended job, which is never recovered.
+            // Stop at most one process at a time, and kill instead of stopping a second one. If all
+            // processes were stopped, the job would look suspended and would never be recovered.
             let kind = if fault.kind.uses_sigstop() && self.stopped.is_some() {
                 FaultKind::One
             } else {
                 fault.kind
             };
-            let timeout = self.options.settings.failure_timeout();
+            let timeout = self.options.settings.failure_timeout;
             let resume_at = fault.resume_percent.map(|it| now + timeout * it / 100);
             for member in &fault.victims {
                 self.inject(*member, kind, resume_at);
@@ -65,12 +66,13 @@ impl Supervisor {
         let Some(stopped) = self.stopped else {
             return;
         };
-        let slot = self.slots.entry(stopped.member).or_default();
-        match slot
+        let process = self
+            .slots
+            .entry(stopped.member)
+            .or_default()
             .process
-            .as_ref()
-            .filter(|it| it.attempt == stopped.attempt)
-        {
+            .as_ref();
+        match process.filter(|it| it.attempt == stopped.attempt) {
             Some(process) if stopped.resume_at.is_some_and(|at| at <= now) => {
                 process.signal(Signal::CONT);
                 self.faults.on_resumed(process.pid(), now);
@@ -90,13 +92,10 @@ impl Supervisor {
         let is_leader = self.options.page_servers == 1 || self.leader == Some(member);
         let slot = self.slots.entry(member).or_default();
         let state = slot.state(member, is_leader);
-        let Some(process) = &slot.process else {
+        // Skip a process that has already been killed but not yet reaped.
+        let Some(process) = slot.process.as_ref().filter(|_| !slot.is_killed) else {
             return;
         };
-        // The process has already been killed but not yet reaped.
-        if slot.is_killed {
-            return;
-        }
         if kind.uses_sigstop() {
             process.signal(Signal::STOP);
             let attempt = process.attempt;
@@ -116,20 +115,15 @@ impl Supervisor {
     }
 
     /// Returns the time until the next scheduled fault or resume.
-    pub(super) fn until_next_fault(&self, now: Instant) -> Option<std::time::Duration> {
+    pub(super) fn until_next_fault(&self, now: Instant) -> Option<Duration> {
         let since = self.since_set_up(now)?;
-        let chaos = self
-            .chaos
-            .as_ref()
-            .and_then(crate::run::chaos::ChaosSchedule::next_due);
+        let chaos = self.chaos.as_ref().and_then(ChaosSchedule::next_due);
         let planned = [self.kill_schedule.next_due(), chaos].into_iter().flatten();
         let planned = planned.map(|at| at.saturating_sub(since));
-        let repeats = self.repeat_kills.iter();
         let resume = self.stopped.and_then(|stopped| stopped.resume_at);
-        let later = repeats.map(|(at, _)| *at).chain(resume);
-        planned
-            .chain(later.map(|at| at.saturating_duration_since(now)))
-            .min()
+        let later = self.repeat_kills.iter().map(|(at, _)| *at).chain(resume);
+        let later = later.map(|at| at.saturating_duration_since(now));
+        planned.chain(later).min()
     }
 
     /// Returns the chaos report, or `None` without `--chaos`.

@@ -14,7 +14,6 @@ use crate::reporter::ready::Ready;
 use crate::run::event::ProcessEvent;
 use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
-use crate::run::slot::Exited;
 use crate::run::stats::Failure;
 use crate::units::format_duration;
 
@@ -97,7 +96,8 @@ impl Supervisor {
         at: Instant,
         event: ProcessEvent,
     ) -> anyhow::Result<()> {
-        if !self.slots.entry(member).or_default().is_current(attempt) {
+        let process = self.slots.entry(member).or_default().process.as_ref();
+        if process.is_none_or(|it| it.attempt != attempt) {
             return Ok(());
         }
         match event {
@@ -143,15 +143,14 @@ impl Supervisor {
     /// over its work.
     fn handle_exit(&mut self, member: MemberId, at: Instant) -> anyhow::Result<()> {
         let slot = self.slots.entry(member).or_default();
-        let Some(Exited { pid, cause, reason }) = slot.exited(member, at)? else {
+        let Some(exit) = slot.exited(member, at)? else {
             return Ok(());
         };
         if member.is_server() && self.server.is_none() {
-            bail!("{reason}");
+            bail!("{}", exit.reason);
         }
-        self.recorder
-            .failed(member, pid, &cause, slot.is_killed, at);
-        self.record_failure(member, at, &cause);
+        self.recorder.failed(member, &exit, slot.is_killed, at);
+        self.record_failure(member, at, &exit.cause);
         self.inject_disk_loss(member);
         if self.options.shrinks_on_failure() && !member.is_server() && self.has_station() {
             self.slots.entry(member).or_default().restart_at = None;
@@ -200,18 +199,17 @@ impl Supervisor {
             return;
         }
         let dir = self.run_dir.dir(number);
-        match std::fs::remove_dir_all(&dir) {
+        let message = match std::fs::remove_dir_all(&dir) {
             Ok(()) => {
                 self.has_lost_disk = true;
-                let dir = dir.display();
-                self.view.info(format_args!(
-                    "simulating disk loss of {member}: deleted {dir}"
-                ));
+                format!(
+                    "simulating disk loss of {member}: deleted {}",
+                    dir.display()
+                )
             }
-            Err(error) => self.view.info(format_args!(
-                "cannot simulate disk loss of {member}: {error}"
-            )),
-        }
+            Err(error) => format!("cannot simulate disk loss of {member}: {error}"),
+        };
+        self.view.info(message);
     }
 
     /// Handles the ready message of a member.

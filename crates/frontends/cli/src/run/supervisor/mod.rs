@@ -22,12 +22,13 @@ use plurix::net::{Address, Credentials};
 use plurix::{ErrorKind, Interrupt};
 use plurix_apps::{App, AppError, Progress, Report};
 
+use crate::client::join::observer_options;
 use crate::reporter::ready::ServerReady;
 use crate::run::chaos::ChaosSchedule;
 use crate::run::clock::ActiveClock;
 use crate::run::coordinator::Coordinator;
 use crate::run::event::{CoordinatorEvent, Event};
-use crate::run::hosts::{Hosts, Interrupted, Launcher, Remote, start};
+use crate::run::hosts::{Connections, Hosts, Interrupted, Launcher, start};
 use crate::run::kill_spec::{KillSchedule, MemberId};
 use crate::run::options::Options;
 use crate::run::progress::ProgressView;
@@ -61,7 +62,7 @@ pub(super) struct Supervisor {
     credentials: Credentials,
     run_dir: RunDir,
     /// The hosts that run the members, unless they run on this machine.
-    remote: Option<Remote>,
+    remote: Option<Connections>,
     events: Sender<Event>,
     inbox: Receiver<Event>,
     slots: BTreeMap<MemberId, Slot>,
@@ -90,7 +91,7 @@ pub(super) struct Supervisor {
     leader: Option<MemberId>,
     /// Set after chaos has deleted a page server's data directory.
     has_lost_disk: bool,
-    /// The error of a page server whose final backup failed.
+    /// The error message of a page server whose final backup failed.
     backup_error: Option<String>,
     stages: StageTimes,
     progress: Option<Progress>,
@@ -118,17 +119,16 @@ impl Supervisor {
             .map_err(|error| anyhow!("cannot locate the plurix executable: {error}"))?;
         // A run on several hosts keeps nothing on this machine, so it needs no temporary directory.
         let unused = hosts.is_some().then(PathBuf::new);
-        let run_dir = RunDir::new(
-            unused.or(options.dir.take()),
-            options.listen.take(),
-            options.page_servers,
-        )?;
+        let dir = unused.or(options.dir.take());
+        let run_dir = RunDir::new(dir, options.listen.take(), options.page_servers)?;
         let (events, inbox) = channel();
         let stop = events.clone();
         // The supervisor may already have exited.
         signals::on_stop(move || drop(stop.send(Event::Stop)))?;
-        let timeout = options.settings.failure_timeout();
-        let remote = hosts.map(|hosts| Remote::connect(hosts, timeout));
+        let timeout = options.settings.failure_timeout;
+        let remote = hosts.map(|hosts| Connections::connect(hosts, timeout));
+        // With `--on-failure shrink`, failed stations are not expected to rejoin.
+        let expected = (!options.shrinks_on_failure()).then_some(options.stations);
         Ok(Self {
             remote: remote.transpose()?,
             kill_schedule: KillSchedule::new(std::mem::take(&mut options.kill)),
@@ -137,12 +137,7 @@ impl Supervisor {
             repeat_kills: Vec::new(),
             stopped: None,
             probe: None,
-            // With `--on-failure shrink`, failed stations are not expected to rejoin.
-            stall: StallDetector::new(if options.shrinks_on_failure() {
-                0
-            } else {
-                options.stations
-            }),
+            stall: StallDetector::new(expected.unwrap_or(0)),
             active_clock: ActiveClock::new(),
             next_health_check: Duration::ZERO,
             recorder: TimelineRecorder::new(timeline),
@@ -185,30 +180,20 @@ impl Supervisor {
         if !matches!(result, Ok(Some(_))) {
             self.report_aborted();
         }
-        match result? {
-            Some(report) => {
-                let summary = self.summary(report, wall, memory);
-                self.recorder
-                    .write(summary.title(), Some(summary.to_string()));
-                Ok(Outcome::Finished(
-                    Box::new(summary),
-                    self.backup_error.take(),
-                ))
-            }
-            None => {
-                let local = self
-                    .run_dir
-                    .is_persistent
-                    .then_some(self.run_dir.heap.as_path());
-                if let Some(heap) = self.remote.as_ref().map_or(local, Remote::dir) {
-                    let heap = heap.display();
-                    self.view.info(format_args!(
-                        "interrupted; the heap is in {heap}, run the same command to resume"
-                    ));
-                }
-                Ok(Outcome::Interrupted)
-            }
+        if let Some(report) = result? {
+            let summary = Box::new(self.summary(report, wall, memory));
+            let text = summary.to_string();
+            self.recorder.write(summary.title(), Some(text));
+            return Ok(Outcome::Finished(summary, self.backup_error));
         }
+        let local = self.run_dir.is_persistent.then_some(&*self.run_dir.heap);
+        if let Some(heap) = self.remote.as_ref().map_or(local, Connections::dir) {
+            let heap = heap.display();
+            self.view.info(format_args!(
+                "interrupted; the heap is in {heap}, run the same command to resume"
+            ));
+        }
+        Ok(Outcome::Interrupted)
     }
 
     /// Prints the chaos report and writes the timeline of a run that failed or was interrupted.
@@ -276,7 +261,10 @@ impl Supervisor {
             if self.server.is_some()
                 && let Some(app) = app.take()
             {
-                self.launch_stations_and_coordinator(app)?;
+                for number in 1..=self.options.stations {
+                    self.launch(MemberId::Station(number))?;
+                }
+                self.start_coordinator(app, self.join_address()?, LOCAL_PERIOD)?;
             }
             if let Some(remote) = &mut self.remote {
                 let host_events = remote.poll(Duration::ZERO)?;
@@ -290,13 +278,6 @@ impl Supervisor {
         }
     }
 
-    fn launch_stations_and_coordinator(&mut self, app: Box<dyn App>) -> anyhow::Result<()> {
-        for number in 1..=self.options.stations {
-            self.launch(MemberId::Station(number))?;
-        }
-        self.start_coordinator(app, self.join_address()?, LOCAL_PERIOD)
-    }
-
     /// Starts the coordinator, and a probe that requests the status every `period`.
     fn start_coordinator(
         &mut self,
@@ -304,13 +285,10 @@ impl Supervisor {
         address: Address,
         period: Duration,
     ) -> anyhow::Result<()> {
-        let mut options = plurix::Options::default();
-        options.observer = true;
-        options.credentials = self.credentials.clone();
         let coordinator = Coordinator {
             app,
             address: address.clone(),
-            options,
+            options: observer_options(self.credentials.clone()),
             events: self.events.clone(),
             has_joined: false,
         };
@@ -319,13 +297,8 @@ impl Supervisor {
         if let Some(chaos) = &self.chaos {
             self.view.info(format_args!("chaos seed {}", chaos.seed));
         }
-        let probe = Probe::spawn(
-            address,
-            self.credentials.clone(),
-            period,
-            self.events.clone(),
-        );
-        self.probe = Some(probe?);
+        let probe = Probe::spawn(&address, &self.credentials, period, &self.events)?;
+        self.probe = Some(probe);
         Ok(())
     }
 
@@ -336,11 +309,11 @@ impl Supervisor {
             return;
         }
         self.next_health_check = now + TICK;
-        let timeout = self.options.settings.failure_timeout();
+        let timeout = self.options.settings.failure_timeout;
         for message in slot::kill_stopped(&mut self.slots, now, timeout) {
             self.view.info(message);
         }
-        // The coordinator's final check is local work that waits for nothing.
+        // Report no stall after the work is done: the coordinator is then verifying the result.
         if self.stages.work_done.is_some() {
             return;
         }
@@ -415,16 +388,12 @@ impl Supervisor {
         let timeout = timeout.map(|limit| limit.saturating_sub(self.stages.started_at.elapsed()));
         let restart = self.slots.values().filter_map(|slot| slot.restart_at).min();
         let restart = restart.map(|at| at.saturating_duration_since(now));
-        [fault, timeout, restart]
-            .into_iter()
-            .flatten()
-            .fold(TICK, Duration::min)
+        let due = [fault, timeout, restart].into_iter().flatten();
+        due.fold(TICK, Duration::min)
     }
 
     fn since_set_up(&self, at: Instant) -> Option<Duration> {
-        self.stages
-            .set_up
-            .map(|set_up| at.saturating_duration_since(set_up))
+        Some(at.saturating_duration_since(self.stages.set_up?))
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plurix_apps::Report;
 
-use super::{StageTimes, Supervisor};
+use super::Supervisor;
 use crate::run::kill_spec::MemberId;
 use crate::run::slot;
 use crate::run::summary::{PeakMemory, Restarts, Summary};
@@ -23,13 +23,10 @@ impl Supervisor {
 
     /// Summarizes the run, which took `wall` in total.
     pub(super) fn summary(&self, report: Report, wall: Duration, memory: PeakMemory) -> Summary {
-        let StageTimes {
-            started_at,
-            set_up,
-            work_done,
-        } = self.stages;
+        let started_at = self.stages.started_at;
         let end = started_at + wall;
-        let (set_up, work_done) = (set_up.unwrap_or(end), work_done.unwrap_or(end));
+        let set_up = self.stages.set_up.unwrap_or(end);
+        let work_done = self.stages.work_done.unwrap_or(end);
         let work_s = work_done.duration_since(set_up).as_secs_f64();
         let commits = self.commit.saturating_sub(self.first_commit);
         let stations = (1..=self.options.stations).map(MemberId::Station);

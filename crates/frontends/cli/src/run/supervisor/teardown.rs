@@ -10,6 +10,7 @@ use crate::backup::FINAL_BACKUP_FAILED;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{CoordinatorEvent, Event, ProcessEvent};
 use crate::run::kill_spec::MemberId;
+use crate::run::process::Process;
 use crate::run::slot::{SERVER_GRACE, STATION_GRACE};
 use crate::run::status_probe::Probe;
 
@@ -33,6 +34,7 @@ impl Supervisor {
                      a timeout"
                 ));
             }
+            self.backup_error = remote.backup_error.take();
         }
         self.stop_members(STATION_GRACE, |member| !member.is_server());
         self.stop_members(SERVER_GRACE, MemberId::is_server);
@@ -40,42 +42,30 @@ impl Supervisor {
 
     fn stop_members(&mut self, grace: Duration, is_selected: fn(MemberId) -> bool) {
         // A stopped process handles SIGTERM only after SIGCONT.
-        self.signal(is_selected, &[Signal::TERM, Signal::CONT]);
-        if !self.wait(grace, |run| run.count_running(is_selected) == 0) {
-            if self
-                .slots
-                .keys()
-                .any(|member| member.is_server() && is_selected(*member))
-            {
-                self.view.announce(format_args!(
-                    "warning: killing a page server that has not stopped; its final checkpoint or \
-                     backup may be missing"
-                ));
+        self.signal(is_selected, Signal::TERM);
+        self.signal(is_selected, Signal::CONT);
+        let have_exited = |run: &Self| run.processes(is_selected).is_empty();
+        if !self.wait(grace, have_exited) {
+            let mut members = self.slots.keys();
+            if members.any(|member| member.is_server() && is_selected(*member)) {
+                self.view.warning(
+                    "killing a page server that has not stopped; its final checkpoint or backup \
+                     may be missing",
+                );
             }
-            self.signal(is_selected, &[Signal::KILL]);
-            self.wait(Duration::MAX, |run| run.count_running(is_selected) == 0);
+            self.signal(is_selected, Signal::KILL);
+            self.wait(Duration::MAX, have_exited);
         }
     }
 
-    fn count_running(&self, is_selected: fn(MemberId) -> bool) -> usize {
-        let selected = self
-            .slots
-            .iter()
-            .filter(|(member, _)| is_selected(**member));
-        selected.filter(|(_, slot)| slot.process.is_some()).count()
+    fn processes(&self, is_selected: fn(MemberId) -> bool) -> Vec<&Process> {
+        let slots = self.slots.iter().filter(|(id, _)| is_selected(**id));
+        slots.flat_map(|(_, slot)| &slot.process).collect()
     }
 
-    fn signal(&self, is_selected: fn(MemberId) -> bool, signals: &[Signal]) {
-        for (_, slot) in self
-            .slots
-            .iter()
-            .filter(|(member, _)| is_selected(**member))
-        {
-            for signal in signals {
-                slot.process
-                    .iter()
-                    .for_each(|process| process.signal(*signal));
-            }
+    fn signal(&self, is_selected: fn(MemberId) -> bool, signal: Signal) {
+        for process in self.processes(is_selected) {
+            process.signal(signal);
         }
     }
 
@@ -88,39 +78,39 @@ impl Supervisor {
             match self.inbox.recv_timeout(remaining) {
                 Err(_) => return false,
                 Ok(Event::Stop) if limit < Duration::MAX => return false,
-                Ok(Event::Stop) => {}
                 Ok(Event::Coordinator(CoordinatorEvent::Finished(_))) => {
                     self.is_coordinator_running = false;
                 }
-                Ok(Event::Coordinator(_) | Event::Probe { .. } | Event::ProbeFailed(_)) => {}
                 Ok(Event::Process {
                     member,
                     attempt,
-                    event: ProcessEvent::Exited,
+                    event,
                     ..
-                }) => self.reap(member, attempt),
-                Ok(Event::Process {
-                    member,
-                    event: ProcessEvent::Line(line),
-                    ..
-                }) => {
-                    if let Ok(MemberLine::Event(event)) = serde_json::from_str(&line) {
-                        self.recorder.on_event(member, &event);
-                        self.stats.checkpoints.on_event(&event);
-                        // The final checkpoint and the final backup can still fail.
-                        if let MemberEvent::Notice { text, .. } = event
-                            && member.is_server()
-                            && text.starts_with("warning: ")
-                        {
-                            self.view.announce(format_args!("{member}: {text}"));
-                        }
-                    } else if line.contains(FINAL_BACKUP_FAILED) {
-                        self.backup_error = Some(line);
-                    }
-                }
+                }) => match event {
+                    ProcessEvent::Exited => self.reap(member, attempt),
+                    ProcessEvent::Line(line) => self.handle_final_line(member, line),
+                },
+                Ok(_) => {}
             }
         }
         true
+    }
+
+    /// Handles a line that a member prints while it shuts down.
+    fn handle_final_line(&mut self, member: MemberId, line: String) {
+        if let Ok(MemberLine::Event(event)) = serde_json::from_str(&line) {
+            self.recorder.on_event(member, &event);
+            self.stats.checkpoints.on_event(&event);
+            // Show warnings, because the final checkpoint and the final backup can still fail.
+            if let MemberEvent::Notice { text, .. } = event
+                && member.is_server()
+                && text.starts_with("warning: ")
+            {
+                self.view.announce(format_args!("{member}: {text}"));
+            }
+        } else if line.contains(FINAL_BACKUP_FAILED) {
+            self.backup_error = Some(line);
+        }
     }
 
     fn reap(&mut self, member: MemberId, attempt: u32) {

@@ -15,8 +15,8 @@ use super::{is_same_user, replicas};
 use crate::run::clock::ActiveClock;
 use crate::run::hosts::network::{Responder, reach};
 use crate::run::hosts::protocol::{HostInfo, Reply, Request, spawn_writer};
-use crate::run::hosts::spawn;
 use crate::signals;
+use crate::threads::spawn;
 
 const TICK: Duration = Duration::from_millis(10);
 /// Failure timeout assumed until there is a job.
@@ -202,10 +202,9 @@ impl Daemon {
 
     fn reply(&self, number: u64, reply: Reply) {
         // A launcher that does not read loses messages rather than blocking the job.
-        let _ = self
-            .launchers
-            .get(&number)
-            .map(|it| it.replies.try_send(reply));
+        if let Some(launcher) = self.launchers.get(&number) {
+            let _ = launcher.replies.try_send(reply);
+        }
     }
 
     fn broadcast(&self, reply: &Reply) {
@@ -214,20 +213,23 @@ impl Daemon {
         }
     }
 
+    /// Stops this host's processes, and reports a failed final backup to the launchers.
     fn stop_members(&mut self) {
-        self.members.take().into_iter().for_each(Members::stop);
+        if let Some(error) = self.members.take().and_then(Members::stop) {
+            self.broadcast(&Reply::BackupFailed(error));
+            std::thread::sleep(FLUSH_DELAY);
+        }
     }
 
     /// Whether no launcher is attached and there is no reason to wait for one any longer.
     fn is_abandoned(&mut self, now: Duration) -> bool {
         let job = self.members.as_ref().map(|it| &it.job);
         let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.failure_timeout);
-        // Without a data directory no other launcher can attach, so the result would be lost.
+        // Without a data directory no other launcher can attach and collect the result, so such a
+        // job ends with its launcher.
         let outlives_launcher = job.is_some_and(|job| job.is_committed && job.dir.is_some());
-        let (short, long) = (
-            SHORT_GRACE_TIMEOUTS * timeout,
-            LONG_GRACE_TIMEOUTS * timeout,
-        );
+        let short = SHORT_GRACE_TIMEOUTS * timeout;
+        let long = LONG_GRACE_TIMEOUTS * timeout;
         self.launchers.retain(|_, launcher| {
             let is_alive = now - launcher.last_seen < long;
             if !is_alive {
@@ -239,7 +241,8 @@ impl Daemon {
         match &mut self.members {
             None => self.launchers.is_empty() && (self.connections > 0 || unattended > short),
             Some(members) if outlives_launcher => {
-                // Waiting lets the other agents see the end before the page servers are gone.
+                // Keep a finished job's page servers up for a while, so that the other agents can
+                // also see that the job is over.
                 let is_over = members.idle_for(now, unattended > timeout) > 2 * timeout;
                 let is_blocked = members.blocked_for(now) > long;
                 unattended > short && (is_over || is_blocked)

@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use super::placement::place;
 use super::presence::Presence;
 use super::replicas;
+use crate::backup::FINAL_BACKUP_FAILED;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{Event, ProcessEvent};
 use crate::run::hosts::keys::temporary_dir;
@@ -29,6 +30,8 @@ use crate::run::status_probe::{Probe, leader_first};
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between checks of the processes, and between status requests while one is missing.
 const CHECK_PERIOD: Duration = Duration::from_millis(50);
+/// Maximum time to wait for the last lines of output of a page server that has exited.
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The processes of a job on this host. Durations named `_at` are on the daemon's clock.
 pub(super) struct Members {
@@ -43,7 +46,8 @@ pub(super) struct Members {
     address: Address,
     /// Number of stations in the last status, if none was missing.
     settled: Option<usize>,
-    /// Set while the page server runs standalone to drop its replica's former peers.
+    /// Set while the page server runs standalone once, so that a resumed replica forgets the peers
+    /// of its earlier cluster.
     is_seeding: bool,
     /// Why this host runs no more stations.
     pub(super) retired: Option<String>,
@@ -69,18 +73,10 @@ impl Members {
         let credentials = Credentials::from_dir(&keys)?;
         let (events, inbox) = channel();
         let address = job.address();
+        let probe = Probe::spawn(&address, &credentials, STATUS_PERIOD, &events)?;
         let mut members = Self {
-            probe: Probe::spawn(
-                address.clone(),
-                credentials.clone(),
-                STATUS_PERIOD,
-                events.clone(),
-            )?,
-            presence: Presence::spawn(
-                address.clone(),
-                credentials.clone(),
-                Some(agent_number(host)),
-            )?,
+            probe,
+            presence: Presence::spawn(&address, &credentials, Some(agent_number(host)))?,
             credentials,
             retired: None,
             job,
@@ -149,11 +145,8 @@ impl Members {
             };
             arguments.extend(server.arguments.iter().filter(applies).cloned());
         }
-        arguments.extend([
-            "--json".into(),
-            "--keys".into(),
-            runtime.join("keys").into(),
-        ]);
+        let keys = runtime.join("keys");
+        arguments.extend(["--json".into(), "--keys".into(), keys.into()]);
         let slot = self.slots.entry(member).or_default();
         slot.start(member, &runtime.join("plurix"), &arguments, &self.events)?;
         Ok(())
@@ -262,7 +255,7 @@ impl Members {
         let stations = self.slots.extract_if(.., |member, _| !member.is_server());
         let processes = stations.filter_map(|(_, slot)| slot.process).collect();
         terminate(processes, Duration::ZERO);
-        self.presence = Presence::spawn(self.address.clone(), self.credentials.clone(), None)?;
+        self.presence = Presence::spawn(&self.address, &self.credentials, None)?;
         replies.push(Reply::Retired(reason.clone()));
         self.retired = Some(reason);
         Ok(())
@@ -332,23 +325,34 @@ impl Members {
         self.idle_at.map_or(Duration::ZERO, |since| now - since)
     }
 
-    /// Stops the stations and then the page server, and removes the temporary files.
-    pub(super) fn stop(mut self) {
+    /// Stops the stations and then the page server, and removes the temporary files. Returns the
+    /// page server's error message if its final backup failed.
+    pub(super) fn stop(mut self) -> Option<String> {
         self.probe.stop();
+        let is_backup = |it: &OsString| it.as_encoded_bytes().starts_with(b"--backup-to=");
+        let server = self.server();
+        let has_backup = server.is_some_and(|it| it.arguments.iter().any(is_backup));
+        // A temporary heap needs a final checkpoint only for its backup.
+        let is_graceful = self.job.dir.is_some() || has_backup;
         for (servers, grace) in [(false, STATION_GRACE), (true, SERVER_GRACE)] {
-            let slots = self
-                .slots
-                .iter_mut()
-                .filter(|it| it.0.is_server() == servers);
+            let slots = self.slots.iter_mut();
+            let slots = slots.filter(|(member, _)| member.is_server() == servers);
             let processes = slots.filter_map(|(_, slot)| slot.process.take()).collect();
-            // A temporary heap needs no last checkpoint.
-            let grace = if self.job.dir.is_some() {
-                grace
-            } else {
-                Duration::ZERO
-            };
-            terminate(processes, grace);
+            terminate(processes, if is_graceful { grace } else { Duration::ZERO });
         }
+        while has_backup && let Ok(event) = self.inbox.recv_timeout(LAST_OUTPUT_TIMEOUT) {
+            match event {
+                Event::Process { member, event, .. } if member.is_server() => match event {
+                    ProcessEvent::Line(line) if line.contains(FINAL_BACKUP_FAILED) => {
+                        return Some(line);
+                    }
+                    ProcessEvent::Line(_) => {}
+                    ProcessEvent::Exited => break,
+                },
+                _ => {}
+            }
+        }
+        None
     }
 }
 

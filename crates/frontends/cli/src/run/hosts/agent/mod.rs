@@ -24,7 +24,7 @@ use clap::Args;
 use rustix::process::{Signal, geteuid, set_parent_process_death_signal, setsid};
 
 use super::link::{OWN_EXECUTABLE, executable_identity};
-use super::spawn;
+use crate::threads::spawn;
 use crate::{Exit, output};
 
 /// Deadline for reaching a daemon. One that is shutting down has to finish first.
@@ -72,11 +72,11 @@ fn relay(name: &str, in_step: bool) -> anyhow::Result<()> {
     let mut stream = connect(name, in_step, &mut daemon)?;
     let mut upstream = stream.try_clone()?;
     spawn("plurix-relay", move || {
-        forward(&mut io::stdin(), &mut upstream);
+        let _ = forward(&mut io::stdin(), &mut upstream);
         // The daemon may already have exited.
         let _ = upstream.shutdown(Shutdown::Write);
     })?;
-    forward(&mut stream, &mut io::stdout());
+    let _ = forward(&mut stream, &mut io::stdout());
     let _ = stream.shutdown(Shutdown::Both);
     let deadline = Instant::now() + REAP_TIMEOUT;
     while let Some(daemon) = &mut daemon
@@ -93,18 +93,14 @@ fn relay(name: &str, in_step: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Copies bytes without delay until either side ends.
-fn forward(from: &mut impl Read, to: &mut impl Write) {
+/// Copies bytes without buffering, until the input ends or either side fails.
+fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
     let mut buffer = [0; 8192];
-    while let Ok(length @ 1..) = from.read(&mut buffer) {
-        if to
-            .write_all(&buffer[..length])
-            .and_then(|()| to.flush())
-            .is_err()
-        {
-            return;
-        }
+    while let length @ 1.. = from.read(&mut buffer)? {
+        to.write_all(&buffer[..length])?;
+        to.flush()?;
     }
+    Ok(())
 }
 
 /// Connects to the daemon and forwards the first byte of its greeting. If this starts the daemon,
@@ -119,9 +115,8 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> anyhow::Res
                 bail!("the agent ended as soon as it started: {}", daemon.wait()?);
             }
             let mut command = Command::new(OWN_EXECUTABLE);
-            command
-                .arg0("plurix")
-                .args(["agent", "--daemon", "--name", name]);
+            command.arg0("plurix");
+            command.args(["agent", "--daemon", "--name", name]);
             command.args(in_step.then_some("--in-step"));
             command.stdin(OwnedFd::from(listener));
             command.stdout(Stdio::null()).stderr(Stdio::null());

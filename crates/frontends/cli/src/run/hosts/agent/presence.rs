@@ -2,7 +2,7 @@
 //! detector monitor this host, and lets the agent detect membership changes cheaply.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,8 @@ use plurix::net::{Address, Credentials};
 use plurix::{Options, Station};
 use plurix_jobs::State;
 
-use crate::run::hosts::spawn;
+use crate::client::join::observer_options;
+use crate::threads::{lock, spawn};
 
 /// Interval between polls of the membership, and the initial delay before rejoining.
 const PERIOD: Duration = Duration::from_millis(40);
@@ -37,13 +38,12 @@ pub(super) struct Presence(Arc<Mutex<View>>);
 impl Presence {
     /// Joins under the station `number`, or under any number.
     pub(super) fn spawn(
-        address: Address,
-        credentials: Credentials,
+        address: &Address,
+        credentials: &Credentials,
         number: Option<u32>,
     ) -> io::Result<Self> {
-        let mut options = Options::default();
-        (options.station, options.observer) = (number, true);
-        (options.credentials, options.spin) = (credentials, Duration::ZERO);
+        let (address, mut options) = (address.clone(), observer_options(credentials.clone()));
+        (options.station, options.spin) = (number, Duration::ZERO);
         options.join_timeout = Duration::ZERO;
         let view = Arc::default();
         let shared = Arc::downgrade(&view);
@@ -54,26 +54,21 @@ impl Presence {
     }
 
     pub(super) fn view(&self) -> View {
-        update(&self.0, |view| view.clone())
+        lock(&self.0).clone()
     }
 
     /// Whether the heap holds no unfinished work. This is only checked while `is_wanted`.
     pub(super) fn is_idle(&self, is_wanted: bool) -> bool {
-        update(&self.0, |view| {
-            view.wants_idle = is_wanted;
-            view.is_idle &= is_wanted;
-            view.is_idle
-        })
+        let mut view = lock(&self.0);
+        view.wants_idle = is_wanted;
+        view.is_idle &= is_wanted;
+        view.is_idle
     }
 
-    /// Why the agent cannot join, once for each outage.
+    /// Returns why the agent cannot join the cluster, once for each outage.
     pub(super) fn take_problem(&self) -> Option<String> {
-        update(&self.0, |view| view.problem.take())
+        lock(&self.0).problem.take()
     }
-}
-
-fn update<T>(view: &Mutex<View>, change: impl FnOnce(&mut View) -> T) -> T {
-    change(&mut view.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 /// Rejoins for as long as the agent runs the job. The daemon limits that time.
@@ -89,14 +84,12 @@ fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>)
         let Some(view) = shared.upgrade() else {
             return;
         };
-        update(&view, |view| {
-            view.joined_at = None;
-            if let Err(error) = result
-                && report_at.take_if(|at| *at < Instant::now()).is_some()
-            {
-                view.problem = Some(format!("cannot join the cluster: {error}"));
-            }
-        });
+        lock(&view).joined_at = None;
+        if let Err(error) = result
+            && report_at.take_if(|at| *at < Instant::now()).is_some()
+        {
+            lock(&view).problem = Some(format!("cannot join the cluster: {error}"));
+        }
         drop(view);
         sleep(delay);
         delay = REJOIN_DELAY_MAX.min(delay + PERIOD / 4);
@@ -117,18 +110,16 @@ fn observe(
         station.latest()?;
         // The member list changes only when a transaction begins.
         station.transaction(|_| Ok(()))?;
-        let wants_idle = shared
-            .upgrade()
-            .is_some_and(|it| update(&it, |it| it.wants_idle));
+        let wants_idle = shared.upgrade().is_some_and(|it| lock(&it).wants_idle);
         let is_idle = wants_idle && !has_work(station)?;
-        let Some(view) = shared.upgrade() else {
-            break;
-        };
-        update(&view, |view| {
-            (view.joined_at, view.stations) = (Some(joined_at), station.members());
-            view.is_idle = is_idle;
-        });
-        drop(view);
+        match shared.upgrade() {
+            Some(view) => {
+                let mut view = lock(&view);
+                (view.joined_at, view.stations) = (Some(joined_at), station.members());
+                view.is_idle = is_idle;
+            }
+            None => break,
+        }
         sleep(PERIOD);
     }
     Ok(())

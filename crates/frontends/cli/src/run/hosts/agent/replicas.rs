@@ -11,7 +11,7 @@ use plurix::checkpoints::inspect;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::run::hosts::protocol::Replica;
-use crate::run::hosts::spawn;
+use crate::threads::spawn;
 
 /// The file that makes a directory a replica.
 const IDENTITY: &str = "cluster";
@@ -36,8 +36,8 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
             Err(error) => failure = Some((path, error)),
         }
     }
-    // A partitioned host may still hold its replica. If most are in use, the job is running under
-    // other host names, and opening one of them fails with that reason.
+    // Ignore a few locked replicas, which a partitioned host may still hold. If most are locked,
+    // the job is running under other host names. Keep them then, so that opening one fails.
     let is_free = |replica: &Replica| lock(&dir.join(&replica.name)).is_some();
     let free: Vec<_> = replicas.iter().filter(|it| is_free(it)).cloned().collect();
     if 2 * free.len() > replicas.len() {
@@ -62,7 +62,7 @@ pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
         for name in names(&dir).filter(|it| is_ours(it) && !current.contains(it)) {
             let path = dir.join(name);
             if let Some(_lock) = lock(&path) {
-                // Without this file a partly removed directory is not taken for a replica.
+                // Remove the identity first, so that a partly removed directory is not a replica.
                 let _ = fs::remove_file(path.join(IDENTITY));
                 let _ = fs::remove_dir_all(&path);
             }

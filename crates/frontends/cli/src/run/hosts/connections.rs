@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use super::Hosts;
 use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
 use super::protocol::{Job, Reply, Request};
-use super::{Hosts, random};
 use crate::run::clock::ActiveClock;
+use crate::run::kill_spec::MemberId;
+use crate::run::random;
 use crate::units::format_duration;
 
 /// Lower bound for the time without a heartbeat after which a host is reported as lost.
@@ -44,7 +46,7 @@ pub(super) enum State {
     Excluded,
 }
 
-/// One host. Times are on the [`Remote`]'s clock.
+/// One host. Times are on the [`Connections`]'s clock.
 #[derive(Debug)]
 pub(super) struct Host {
     pub(super) name: String,
@@ -82,15 +84,15 @@ impl Host {
 /// An event from a host, for the supervisor to print or count.
 #[derive(Debug)]
 pub(in crate::run) enum HostEvent {
-    Line(crate::run::kill_spec::MemberId, String),
-    Exited(crate::run::kill_spec::MemberId, String),
+    Line(MemberId, String),
+    Exited(MemberId, String),
     Notice(String),
     Warning(String),
 }
 
 /// All hosts of a run.
 #[derive(Debug)]
-pub(in crate::run) struct Remote {
+pub(in crate::run) struct Connections {
     pub(super) config: Hosts,
     pub(super) hosts: Vec<Host>,
     /// The committed job, once it has been started or attached to.
@@ -99,28 +101,30 @@ pub(in crate::run) struct Remote {
     pub(in crate::run) is_owner: bool,
     /// Peak resident memory of any station and of any page server, in bytes.
     pub(in crate::run) peak_bytes: (u64, u64),
+    /// The error message of a page server whose final backup failed.
+    pub(in crate::run) backup_error: Option<String>,
+    /// Events that the next [`poll`](Self::poll) returns.
+    pending: Vec<HostEvent>,
     pub(super) clock: ActiveClock,
     heartbeat_timeout: Duration,
     events: Sender<(usize, LinkEvent)>,
     inbox: Receiver<(usize, LinkEvent)>,
 }
 
-impl Remote {
+impl Connections {
     /// Starts to connect to all hosts in parallel.
     pub(in crate::run) fn connect(
         config: Hosts,
         failure_timeout: Duration,
     ) -> anyhow::Result<Self> {
         let identity = executable_identity().context("cannot read the plurix executable")?;
-        // Agents are found again by data directory and host.
+        // Derive agent names from the data directory and the host, so that a later launcher finds
+        // the same agents.
         let run = config.dir.as_ref().map_or_else(random, |dir| {
             crc32fast::hash(dir.as_os_str().as_bytes()).into()
         });
-        let in_step = if config.shell == Shell::Slurm {
-            " --in-step"
-        } else {
-            ""
-        };
+        let is_slurm = config.shell == Shell::Slurm;
+        let in_step = if is_slurm { " --in-step" } else { "" };
         let host = |name: &String| {
             let host = crc32fast::hash(name.as_bytes());
             let arguments = format!("--name={run:x}-{host:x}{in_step}");
@@ -147,6 +151,8 @@ impl Remote {
             job: None,
             is_owner: false,
             peak_bytes: (0, 0),
+            backup_error: None,
+            pending: Vec::new(),
             clock: ActiveClock::new(),
             heartbeat_timeout: MIN_HEARTBEAT_TIMEOUT.max(2 * failure_timeout),
             events,
@@ -180,28 +186,22 @@ impl Remote {
     /// # Errors
     /// If the job cannot continue: it was stopped, or too many hosts have reported a failure.
     pub(in crate::run) fn poll(&mut self, wait: Duration) -> anyhow::Result<Vec<HostEvent>> {
-        let mut host_events = Vec::new();
         let mut next = self.inbox.recv_timeout(wait).ok();
         while let Some((index, event)) = next {
-            self.handle(index, event, &mut host_events)?;
+            self.handle(index, event)?;
             next = self.inbox.try_recv().ok();
         }
-        (0..self.hosts.len()).for_each(|index| self.check(index, &mut host_events));
-        Ok(host_events)
+        (0..self.hosts.len()).for_each(|index| self.check(index));
+        Ok(std::mem::take(&mut self.pending))
     }
 
-    fn handle(
-        &mut self,
-        index: usize,
-        event: LinkEvent,
-        host_events: &mut Vec<HostEvent>,
-    ) -> anyhow::Result<()> {
+    fn handle(&mut self, index: usize, event: LinkEvent) -> anyhow::Result<()> {
         let host = &mut self.hosts[index];
         host.last_seen = self.clock.now();
         match event {
             LinkEvent::Closed(problem) => {
                 (host.requests, host.is_linked) = (None, false);
-                self.mark_lost(index, State::Closed, problem, host_events);
+                self.mark_lost(index, State::Closed, problem);
                 return Ok(());
             }
             LinkEvent::Opened(requests) => host.requests = Some(requests),
@@ -210,40 +210,33 @@ impl Remote {
             }
             _ if host.state == State::Excluded => {}
             LinkEvent::Copying | LinkEvent::Heartbeat => {}
-            LinkEvent::Reply(reply) => self.handle_reply(index, reply, host_events)?,
+            LinkEvent::Reply(reply) => self.handle_reply(index, reply)?,
         }
         let host = &mut self.hosts[index];
         if host.state == State::Silent {
             host.state = State::Up;
-            host_events.push(HostEvent::Notice(format!(
-                "host {} responds again",
-                host.name
-            )));
+            let text = format!("host {} responds again", host.name);
+            self.pending.push(HostEvent::Notice(text));
         }
         Ok(())
     }
 
-    fn handle_reply(
-        &mut self,
-        index: usize,
-        reply: Reply,
-        host_events: &mut Vec<HostEvent>,
-    ) -> anyhow::Result<()> {
-        let host = &mut self.hosts[index];
+    fn handle_reply(&mut self, index: usize, reply: Reply) -> anyhow::Result<()> {
+        let (host, events) = (&mut self.hosts[index], &mut self.pending);
         let name = host.name.clone();
         match reply {
             Reply::Hello(running_job) => {
                 (host.state, host.running_job) = (State::Up, running_job);
                 host.is_retired = false;
                 if host.reconnects > 0 {
-                    host_events.push(HostEvent::Notice(format!("reconnected to host {name}")));
+                    events.push(HostEvent::Notice(format!("reconnected to host {name}")));
                 }
                 self.send_job(index);
             }
-            Reply::Line { member, text } => host_events.push(HostEvent::Line(member, text)),
-            Reply::Exited { member, cause } => host_events.push(HostEvent::Exited(member, cause)),
-            Reply::Notice(text) => {
-                host_events.push(HostEvent::Notice(format!("host {name}: {text}")))
+            Reply::Line { member, text } => events.push(HostEvent::Line(member, text)),
+            Reply::Exited { member, cause } => events.push(HostEvent::Exited(member, cause)),
+            Reply::Notice(text) | Reply::BackupFailed(text) => {
+                events.push(HostEvent::Notice(format!("host {name}: {text}")));
             }
             Reply::Memory {
                 station_bytes,
@@ -255,30 +248,23 @@ impl Remote {
                 host.reconnects = 0;
             }
             Reply::Failed(problem) => {
-                self.mark_lost(index, State::Excluded, problem.clone(), host_events);
+                self.mark_lost(index, State::Excluded, problem.clone());
                 let is_usable = |name: &str| {
                     let host = self.hosts.iter().find(|it| it.name == name);
                     host.is_some_and(|it| it.state != State::Excluded)
                 };
-                if self
-                    .job
-                    .as_ref()
-                    .is_some_and(|it| !it.has_quorum(is_usable))
-                {
+                if self.job.iter().any(|job| !job.has_quorum(is_usable)) {
                     bail!("too few page servers are left after host {name} failed: {problem}");
                 }
             }
             Reply::Retired(reason) => {
                 host.is_retired = true;
-                if self
-                    .hosts
-                    .iter()
-                    .all(|it| it.is_retired || it.state != State::Up)
-                {
+                let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
+                if !self.hosts.iter().any(is_usable) {
                     bail!("no host is left that can run stations; on host {name}, {reason}");
                 }
                 let text = format!("moving the stations of host {name} to other hosts: {reason}");
-                host_events.push(HostEvent::Warning(text));
+                events.push(HostEvent::Warning(text));
             }
             Reply::Stopping => bail!("another plurix run with the same --dir has stopped the job"),
             answer @ (Reply::Prepared(_) | Reply::Reached(_) | Reply::Committed) => {
@@ -302,39 +288,28 @@ impl Remote {
         }
     }
 
-    fn mark_lost(
-        &mut self,
-        index: usize,
-        state: State,
-        problem: String,
-        host_events: &mut Vec<HostEvent>,
-    ) {
+    fn mark_lost(&mut self, index: usize, state: State, problem: String) {
         let host = &mut self.hosts[index];
         if host.state == State::Excluded {
             return;
         }
         // Problems during start-up are reported when the host is excluded.
         if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
-            host_events.push(HostEvent::Warning(format!(
-                "lost host {}: {problem}",
-                host.name
-            )));
+            let text = format!("lost host {}: {problem}", host.name);
+            self.pending.push(HostEvent::Warning(text));
         }
         (host.state, host.problem) = (state, problem);
     }
 
     /// Applies the timeouts of one host.
-    fn check(&mut self, index: usize, host_events: &mut Vec<HostEvent>) {
+    fn check(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         let silent = self.clock.now() - host.last_seen;
         let delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
         match host.state {
             State::Up if silent > self.heartbeat_timeout => {
-                let problem = format!(
-                    "no response for {}",
-                    format_duration(self.heartbeat_timeout)
-                );
-                self.mark_lost(index, State::Silent, problem, host_events);
+                let timeout = format_duration(self.heartbeat_timeout);
+                self.mark_lost(index, State::Silent, format!("no response for {timeout}"));
             }
             // Killing srun would cancel the step. Slurm ends the step itself if the node is down.
             State::Connecting | State::Silent
@@ -345,7 +320,7 @@ impl Remote {
             }
             State::Closed if self.job.is_some() && host.reconnects >= RECONNECTS_MAX => {
                 let (name, problem) = (&host.name, &host.problem);
-                host_events.push(HostEvent::Warning(format!(
+                self.pending.push(HostEvent::Warning(format!(
                     "giving up on host {name} after {RECONNECTS_MAX} attempts: {problem}"
                 )));
                 host.state = State::Excluded;
@@ -375,16 +350,13 @@ impl Remote {
             } else if host.state != State::Excluded {
                 host.requests = None;
             }
-            let runs_job = self
-                .job
-                .as_ref()
-                .is_some_and(|it| it.hosts.contains(&host.name));
+            let runs_job = self.job.iter().any(|it| it.hosts.contains(&host.name));
             if runs_job && !is_up(host) && host.state != State::Excluded {
                 unconfirmed.push(host.name.clone());
             }
         }
         if !self.is_owner && self.config.shell == Shell::Slurm {
-            // The job's steps live only as long as their srun processes.
+            // Leave the srun processes running, because killing them would end the job's steps.
             return Vec::new();
         }
         let started_at = self.clock.now();
@@ -405,7 +377,11 @@ impl Remote {
             if let Ok((index, event)) = self.inbox.recv_timeout(POLL_PERIOD) {
                 let host = &mut self.hosts[index];
                 host.last_seen = now;
-                host.is_linked &= !matches!(event, LinkEvent::Closed(_));
+                match event {
+                    LinkEvent::Closed(_) => host.is_linked = false,
+                    LinkEvent::Reply(Reply::BackupFailed(error)) => self.backup_error = Some(error),
+                    _ => {}
+                }
             }
         }
         let started_at = self.clock.now();
