@@ -7,29 +7,28 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::common::http::get;
+use crate::common::http::metric;
 use crate::common::ledger::Ledger;
 use crate::common::{
-    Member, assert_fails, copy_dir, flip_bit, json, output, plurix, server_args, text, wait_until,
+    Member, Scratch, TestPath, assert_contains, assert_fails, copy_dir, fails, files_in, flip_bit,
+    json, output, plurix, server_args, socket_address, stderr_text, text, wait_until,
 };
 
 /// Data directories that back up to one location.
-struct Site(TempDir);
+struct Site(Scratch);
 
 impl Site {
     fn new() -> Self {
-        Self(tempfile::tempdir().unwrap())
+        Self(Scratch::new())
     }
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
+    fn path(&self, name: &str) -> TestPath {
+        self.0.join(name)
     }
 
     fn options(&self) -> String {
         let backup = self.path("backup");
-        let backup = backup.display();
         format!("--segment-bytes 17MiB --backup-to {backup} --backup-interval 50ms")
     }
 
@@ -41,8 +40,7 @@ impl Site {
             ledger.change_until(changes);
         }
         drop(ledger);
-        let (code, errors) = server.stop_with(Signal::TERM);
-        assert_eq!(code, Some(0), "{errors}");
+        server.terminate();
     }
 
     fn command(&self, more: &str) -> String {
@@ -51,8 +49,7 @@ impl Site {
 
     fn restore_command(&self, heap: &str, more: &str) -> String {
         let heap = self.path(heap);
-        let more = format!("--segment-bytes 17MiB --dir {} {more}", heap.display());
-        self.command(&more)
+        self.command(&format!("--segment-bytes 17MiB --dir {heap} {more}"))
     }
 
     /// Restores into `heap`, and returns how many changes the restored ledger has.
@@ -67,18 +64,10 @@ impl Site {
     }
 
     fn objects(&self, folder: &str) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.path("backup").join(folder)).unwrap();
-        let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+        let mut paths = files_in(&self.path("backup").join(folder));
         paths.retain(|path| path.extension().is_none());
-        paths.sort();
         paths
     }
-}
-
-fn metric(ready: &Value, name: &str) -> Option<f64> {
-    let (_, page) = get(ready["metrics"].as_str().unwrap(), "/metrics");
-    let mut lines = page.lines();
-    lines.find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }
 
 fn with_metrics(heap: &Path, options: &str) -> Command {
@@ -92,7 +81,7 @@ fn restore_skips_abandoned_timeline() {
     site.run_until("original", 4);
     let older = site.list().last().unwrap()["id"].clone();
     site.run_until("original", 5);
-    // Each start raises the term, by which backups used to be ordered.
+    // Each start raises the term, so the abandoned timeline ends up with the highest term.
     text(&site.restore_command("abandoned", ""));
     site.run_until("abandoned", 5);
     site.run_until("abandoned", 5);
@@ -170,7 +159,7 @@ fn deleted_and_truncated_objects_are_uploaded_again() {
         });
     }
     let (_, errors) = server.stop_with(Signal::KILL);
-    assert!(errors.contains("uploaded again"), "{errors}");
+    assert_contains(&errors, "uploaded again");
     assert_eq!(site.restore("restored", ""), 4);
 }
 
@@ -178,7 +167,7 @@ fn deleted_and_truncated_objects_are_uploaded_again() {
 fn list_and_verify_report_broken_backups() {
     let site = Site::new();
     let verify = site.command("--verify --json");
-    assert_fails(&output(&verify), 1, &["no backup"]);
+    fails(&verify, 1, &["no backup"]);
     site.run_until("heap", 4);
     assert_eq!(json(&verify)[0]["state"], "verified");
 
@@ -192,8 +181,7 @@ fn list_and_verify_report_broken_backups() {
     fs::remove_file(&image).unwrap();
     assert_eq!(site.list().last().unwrap()["state"], "damaged");
     assert_eq!(output(&verify).status.code(), Some(1));
-    let refused = output(&site.restore_command("restored", ""));
-    assert_fails(&refused, 1, &["is missing"]);
+    fails(&site.restore_command("restored", ""), 1, &["is missing"]);
 }
 
 #[test]
@@ -208,7 +196,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
     let fifo = folder.join("0000000000-0000000001-0000000001");
     assert!(Command::new("mkfifo").arg(fifo).status().unwrap().success());
 
-    let directory = site.path("backup").display().to_string();
+    let directory = site.path("backup").to_string();
     for (name, location) in [("s3", "s3://bucket/heap"), ("files", &directory)] {
         let heap = site.path(name);
         let options =
@@ -216,7 +204,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
         let mut command = with_metrics(&heap, &options);
         command.env("AWS_ENDPOINT_URL", &endpoint);
         let (server, ready) = Member::spawn_ready(command);
-        let address = format!("unix:{}.socket", heap.display());
+        let address = socket_address(&heap);
         for changes in [1, 2] {
             Ledger::join(&address).unwrap().change_until(changes);
             text(&format!("checkpoint now --join {address}"));
@@ -226,7 +214,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
         }
         let (code, errors) = server.stop_with(Signal::TERM);
         assert_eq!(code, Some(1), "{errors}");
-        assert!(errors.contains("final backup failed"), "{errors}");
+        assert_contains(&errors, "final backup failed");
 
         let mut list = plurix(&format!("restore --from {location} --list --timeout 200ms"));
         let list = list.env("AWS_ENDPOINT_URL", &endpoint).output().unwrap();
@@ -237,8 +225,8 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
 #[test]
 fn run_reports_failed_backup() {
     let run = output("run bank --transfers 50 --backup-to /dev/null/backup");
-    let errors = crate::common::stderr_text(&run);
+    let errors = stderr_text(&run);
     assert_eq!(run.status.code(), Some(1), "{errors}");
-    assert!(errors.contains("backups are failing"), "{errors}");
-    assert!(errors.contains("final backup failed"), "{errors}");
+    assert_contains(&errors, "backups are failing");
+    assert_contains(&errors, "final backup failed");
 }

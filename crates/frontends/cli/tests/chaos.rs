@@ -2,7 +2,7 @@
 //! report lists each kill and its recovery.
 use serde_json::Value;
 
-use crate::common::{assert_fails, concurrently, json, output};
+use crate::common::{concurrently, fails, verified};
 
 fn kills(summary: &Value) -> &Vec<Value> {
     summary["chaos"]["faults"].as_array().unwrap()
@@ -20,20 +20,16 @@ fn assert_valid_kill(kill: &Value, stations: u64) {
     assert!(kill["pid"].as_u64().unwrap() > 1 && kill["at_s"].as_f64().unwrap() >= 0.0);
     let state = kill["state"].as_str().unwrap();
     let active = if is_server { "leading" } else { "working" };
-    assert!(
-        ["starting", "recovering", active].contains(&state),
-        "{kill}"
-    );
+    let states = ["starting", "recovering", active];
+    assert!(states.contains(&state), "{kill}");
     let Some(recovery_ms) = kill["ready_after_ms"].as_f64() else {
         return; // The run ended before the recovery.
     };
     assert!(recovery_ms > 0.0);
     let [before, after] = ["term_before", "term_after"].map(|name| kill[name].as_u64().unwrap());
     if is_server {
-        assert!(
-            after > before && kill["records_replayed"].is_u64(),
-            "{kill}"
-        );
+        assert!(after > before, "{kill}");
+        assert!(kill["records_replayed"].is_u64(), "{kill}");
         assert_eq!(kill["rolled_back"], false, "{kill}");
     }
     if let Some(own) = kill["own_commit_after_ms"].as_f64() {
@@ -46,17 +42,14 @@ fn bank_preserves_total_under_chaos() {
     let mut kinds = std::collections::BTreeSet::new();
     let mut servers = 0;
     for seed in [3, 4] {
-        let summary = json(&format!(
+        let summary = verified(&format!(
             "run bank --stations 2 --chaos 2s --chaos-interval 100ms --chaos-seed {seed} --json \
              --timeout 60s"
         ));
-        assert_eq!(summary["verified"], true, "{summary}");
         assert_eq!(summary["facts"]["sum"], 1_000_000);
         let chaos = &summary["chaos"];
-        assert_eq!(
-            (&chaos["seed"], &chaos["rollbacks"]),
-            (&seed.into(), &0.into())
-        );
+        assert_eq!(chaos["seed"], seed);
+        assert_eq!(chaos["rollbacks"], 0);
         assert_eq!(chaos["ended_early"], false);
         // Some faults target a process that is already exiting.
         assert!(kills(&summary).len() >= 10, "{chaos}");
@@ -84,11 +77,10 @@ fn stopped_process_is_resumed_or_replaced() {
         (87, "stall", true),
     ];
     concurrently(cases, |(seed, kind, is_server)| {
-        let summary = json(&format!(
+        let summary = verified(&format!(
             "run bank --stations 2 --chaos 100ms --chaos-interval 100ms --chaos-seed {seed} --json \
              --timeout 60s"
         ));
-        assert_eq!(summary["verified"], true, "{summary}");
         let stop = &kills(&summary)[0];
         assert_eq!(stop["kind"], kind, "{stop}");
         assert_eq!(stop["member"] == "page server", is_server, "{stop}");
@@ -102,11 +94,10 @@ fn stopped_process_is_resumed_or_replaced() {
 
 #[test]
 fn planned_kills_combine_with_chaos() {
-    let summary = json(
+    let summary = verified(
         "run bank --stations 2 --chaos 400ms --chaos-interval 200ms --kill 1@0s --kill server@1ms \
          --json --timeout 60s",
     );
-    assert_eq!(summary["verified"], true, "{summary}");
     let planned = kills(&summary).iter().filter(|k| k["kind"] == "planned");
     assert_eq!(planned.count(), 2, "{summary}");
     assert!(summary["chaos"]["seed"].is_u64());
@@ -114,8 +105,7 @@ fn planned_kills_combine_with_chaos() {
 
 #[test]
 fn chaos_ends_early_when_job_finishes() {
-    let summary = json("run bank --transfers 10 --chaos 59min --json --timeout 60s");
-    assert_eq!(summary["verified"], true, "{summary}");
+    let summary = verified("run bank --transfers 10 --chaos 59min --json --timeout 60s");
     assert_eq!(summary["chaos"]["ended_early"], true);
 }
 
@@ -131,6 +121,6 @@ fn invalid_chaos_options_are_rejected() {
         ("--chaos-seed 3", ["--chaos-seed", "--chaos TIME"]),
         ("--chaos 5", ["--chaos", "invalid"]),
     ] {
-        assert_fails(&output(&format!("run bank {options}")), 2, &parts);
+        fails(&format!("run bank {options}"), 2, &parts);
     }
 }

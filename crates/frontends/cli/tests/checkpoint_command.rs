@@ -1,46 +1,43 @@
 //! Tests of `plurix checkpoint` and `--restore` with real page servers: taking, inspecting,
 //! restoring, exporting and pruning checkpoints, and the error messages.
-use std::path::PathBuf;
 
 use plurix::{ErrorKind, Ptr, Station};
 use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::common::namespace::{Kind, Namespace};
-use crate::common::{Member, assert_fails, flip_bit, join, json, output, wait_for};
+use crate::common::{
+    Member, Scratch, TestPath, assert_contains, assert_fails, fails, files_in, flip_bit, items,
+    join, json, output, server_args, socket_address, text, verified, wait_for,
+};
 
 /// Disables automatic checkpoints, and uses small WAL segments to save disk space.
 const SETTINGS: &str = "--checkpoint none --segment-bytes 20MiB --keep-checkpoints 4";
 
 /// A temporary heap directory that holds one counter.
 struct Heap {
-    temp_dir: TempDir,
+    scratch: Scratch,
     server: Option<(Member, String)>,
 }
 
 impl Heap {
     fn new() -> Self {
-        Self {
-            temp_dir: tempfile::tempdir().unwrap(),
-            server: None,
-        }
+        let (scratch, server) = (Scratch::new(), None);
+        Self { scratch, server }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.temp_dir.path().join(name)
+    fn path(&self, name: &str) -> TestPath {
+        self.scratch.join(name)
     }
 
     fn dir(&self) -> String {
-        self.path("heap").display().to_string()
+        self.path("heap").to_string()
     }
 
     /// Starts a page server on the heap and returns a station that has joined it.
     fn start(&mut self, extra_args: &str) -> Station {
         let started = Member::server(&self.path("heap"), &format!("{SETTINGS} {extra_args}"));
-        let address = started.1.clone();
-        self.server = Some(started);
-        join(&address)
+        join(&self.server.insert(started).1)
     }
 
     fn address(&self) -> &str {
@@ -93,8 +90,7 @@ fn increment(station: &mut Station) -> u64 {
 }
 
 fn ids(rows: &Value) -> Vec<u64> {
-    let rows = rows.as_array().unwrap().iter();
-    rows.map(|row| row["id"].as_u64().unwrap()).collect()
+    items(rows).map(|row| row["id"].as_u64().unwrap()).collect()
 }
 
 #[test]
@@ -112,14 +108,10 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     assert_eq!(heap.checkpoint_now()["id"], taken["id"]);
     let reported = json(&format!("status --json --join {}", heap.address()));
     let newest = &reported["checkpoint"];
-    assert_eq!(
-        (&newest["id"], &newest["commit"]),
-        (&taken["id"], &taken["commit"])
-    );
-    assert!(
-        reported["checkpoint_age_ms"].as_u64().unwrap() < 60_000,
-        "{reported}"
-    );
+    assert_eq!(newest["id"], taken["id"]);
+    assert_eq!(newest["commit"], taken["commit"]);
+    let age_ms = reported["checkpoint_age_ms"].as_u64().unwrap();
+    assert!(age_ms < 60_000, "{reported}");
     // The WAL is synced up to the checkpoint position before the manifest is written.
     assert_eq!(reported["durable"], taken["commit"]);
     increment(&mut station);
@@ -136,13 +128,9 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     assert!(diff["pages_changed"].as_u64().unwrap() > 0, "{diff}");
     // Human-readable output fits an 80-column terminal.
     for subcommand in ["list", "show", "verify", "diff 1 2"] {
-        let printed = output(&format!("checkpoint {subcommand} --dir {dir}"));
-        assert!(printed.status.success(), "{subcommand}");
-        let printed = String::from_utf8(printed.stdout).unwrap();
-        assert!(
-            printed.lines().all(|line| line.chars().count() <= 80),
-            "{printed}"
-        );
+        let printed = text(&format!("checkpoint {subcommand} --dir {dir}"));
+        let fits = |line: &str| line.chars().count() <= 80;
+        assert!(printed.lines().all(fits), "{printed}");
     }
 }
 
@@ -160,10 +148,8 @@ fn restore_rolls_back_heap_and_notifies_stations() {
     assert_eq!(increment(&mut fresh), 2);
     // The old station has seen the value 3, which was rolled back.
     let error = wait_for("the old station to fail", || station.latest().err());
-    assert!(
-        matches!(error.kind(), ErrorKind::RolledBack { .. }),
-        "{error}"
-    );
+    let is_rollback = matches!(error.kind(), ErrorKind::RolledBack { .. });
+    assert!(is_rollback, "{error}");
     let listed = json(&format!("checkpoint list --json --dir {}", heap.dir()));
     assert_eq!(ids(&listed), [1, 2, 3]);
     assert_eq!(listed[2]["strategy"], "restored");
@@ -182,31 +168,25 @@ fn restore_rolls_back_heap_and_notifies_stations() {
 fn run_resumes_from_checkpoint() {
     let heap = Heap::new();
     let run = format!("run bank --transfers 300 --json --dir {}", heap.dir());
-    assert_eq!(json(&run)["verified"], true);
+    verified(&run);
     let listed = json(&format!("checkpoint list --json --dir {}", heap.dir()));
     let newest = ids(&listed).pop().unwrap();
-    let again = json(&format!("{run} --restore {newest}"));
-    assert_eq!(again["verified"], true);
+    verified(&format!("{run} --restore {newest}"));
 }
 
 #[test]
 fn run_with_invalid_restore_starts_nothing() {
     let heap = Heap::with_three_checkpoints();
-    let (dir, missing) = (heap.dir(), heap.path("nowhere").display().to_string());
+    let (dir, missing) = (heap.dir(), heap.path("nowhere").to_string());
     let files = std::fs::read_dir(&dir).unwrap().count();
+    let no_store = [&missing, "not a page server data directory"];
     for (line, expected) in [
         (format!("--restore 77 --dir {dir}"), ["77", "1, 2, 3"]),
-        (
-            format!("--restore 1 --dir {missing}"),
-            [&missing, "not a page server data directory"],
-        ),
-        (
-            format!("--restore --dir {missing}"),
-            [&missing, "not a page server data directory"],
-        ),
+        (format!("--restore 1 --dir {missing}"), no_store),
+        (format!("--restore --dir {missing}"), no_store),
         ("--restore 1".to_owned(), ["--restore", "--dir"]),
     ] {
-        assert_fails(&output(&format!("run bank {line}")), 2, &expected);
+        fails(&format!("run bank {line}"), 2, &expected);
     }
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), files);
     assert!(!heap.path("nowhere").exists());
@@ -216,35 +196,26 @@ fn run_with_invalid_restore_starts_nothing() {
 fn export_and_import_move_a_heap() {
     let mut heap = Heap::with_three_checkpoints();
     let (dir, file) = (heap.dir(), heap.path("heap.plurix"));
-    let file = file.display();
-    let exported = json(&format!(
-        "checkpoint export {file} 2 --json --dir {dir} --compress lz4"
-    ));
+    let export = format!("checkpoint export {file} 2 --json --dir {dir}");
+    let exported = json(&format!("{export} --compress lz4"));
     assert_eq!(exported["checkpoint"]["id"], 2);
     let refused = output(&format!("checkpoint export {file} --dir {dir}"));
     assert_fails(&refused, 1, &[&file.to_string(), "--force"]);
-    json(&format!(
-        "checkpoint export {file} 2 --json --dir {dir} --force"
-    ));
+    json(&format!("{export} --force"));
     for (name, option) in [("copy", ""), ("twin", "--new-cluster")] {
         let copy = heap.path(name);
         let imported = json(&format!(
-            "checkpoint import {file} --json --dir {} --segment-bytes 20MiB {option}",
-            copy.display()
+            "checkpoint import {file} --json --dir {copy} --segment-bytes 20MiB {option}"
         ));
         assert_eq!(imported["checkpoint"]["strategy"], "imported");
         let same =
             imported["cluster"] == json(&format!("checkpoint show --json --dir {dir}"))["cluster"];
         assert_eq!(same, name == "copy");
-        let (dir, address) = (copy.display(), format!("unix:{}.socket", copy.display()));
-        let start = format!("page-server --dir {dir} --listen {address} {SETTINGS}");
-        let (server, ready) = Member::start_ready(&start);
+        let (server, ready) = Member::start_ready(&format!("{} {SETTINGS}", server_args(&copy)));
         // The imported heap starts a new generation, but does not report a rollback.
-        assert_eq!(
-            (&ready["generation"], &ready["rolled_back"]),
-            (&1.into(), &false.into())
-        );
-        assert_eq!(increment(&mut join(&address)), 3);
+        assert_eq!(ready["generation"], 1);
+        assert_eq!(ready["rolled_back"], false);
+        assert_eq!(increment(&mut join(&socket_address(&copy))), 3);
         server.stop_with(Signal::KILL);
     }
     let refused = output(&format!("checkpoint import {file} --dir {dir}"));
@@ -258,26 +229,19 @@ fn corrupt_checkpoint_is_reported_and_not_used() {
     let heap = Heap::with_three_checkpoints();
     let dir = heap.dir();
     let file = heap.path("heap.plurix");
-    let exported = format!("checkpoint export {} 1 --dir {dir}", file.display());
-    assert!(output(&exported).status.success());
+    text(&format!("checkpoint export {file} 1 --dir {dir}"));
     flip_bit(&file, |_| 5000);
     let copy = heap.path("copy");
-    let line = format!(
-        "checkpoint import {} --dir {}",
-        file.display(),
-        copy.display()
-    );
-    assert_fails(&output(&line), 1, &["heap.plurix", "damaged"]);
+    let line = format!("checkpoint import {file} --dir {copy}");
+    fails(&line, 1, &["heap.plurix", "damaged"]);
     assert!(!copy.join("cluster").exists());
     let image = heap.path("heap/images/0000000001.image");
     flip_bit(&image, |_| 5000);
     let verified = output(&format!("checkpoint verify --dir {dir}"));
     assert_fails(&verified, 1, &["damage"]);
     let printed = String::from_utf8(verified.stdout).unwrap();
-    assert!(printed.contains("0000000001.image"), "{printed}");
-    let refused = output(&format!(
-        "page-server --dir {dir} --listen unix:{dir}.s --restore 1"
-    ));
+    assert_contains(&printed, "0000000001.image");
+    let refused = output(&format!("{} --restore 1", server_args(&heap.path("heap"))));
     assert_fails(&refused, 1, &["checkpoint 1", "damaged"]);
 }
 
@@ -287,15 +251,12 @@ fn prune_requires_unused_directory() {
     let prune = format!("checkpoint prune --keep 2 --dir {}", heap.dir());
     let station = heap.start("");
     let pid = heap.server.as_ref().unwrap().0.pid().as_raw_nonzero();
-    let used = output(&prune);
-    assert_fails(&used, 1, &["in use", &pid.to_string()]);
+    fails(&prune, 1, &["in use", &pid.to_string()]);
     drop(station);
     heap.kill();
     let pruned = json(&format!("{prune} --json"));
-    assert_eq!(
-        (ids(&pruned["removed"]), ids(&pruned["remaining"])),
-        (vec![1], vec![2, 3])
-    );
+    assert_eq!(ids(&pruned["removed"]), vec![1]);
+    assert_eq!(ids(&pruned["remaining"]), vec![2, 3]);
     assert_eq!(increment(&mut heap.start("")), 5);
 }
 
@@ -303,7 +264,7 @@ fn prune_requires_unused_directory() {
 fn usage_errors_suggest_a_fix() {
     let heap = Heap::with_three_checkpoints();
     let dir = heap.dir();
-    let missing = heap.path("nowhere").display().to_string();
+    let missing = heap.path("nowhere").to_string();
     for line in [
         format!("checkpoint show 9 --dir {dir}"),
         format!("checkpoint verify 9 --dir {dir}"),
@@ -311,7 +272,7 @@ fn usage_errors_suggest_a_fix() {
         format!("checkpoint export {missing} 9 --dir {dir}"),
         format!("page-server --dir {dir} --listen unix:{dir}.s --restore 9"),
     ] {
-        assert_fails(&output(&line), 1, &["checkpoint 9", "1, 2, 3"]);
+        fails(&line, 1, &["checkpoint 9", "1, 2, 3"]);
     }
     for subcommand in ["list", "show", "prune --keep 2"] {
         let refused = output(&format!("checkpoint {subcommand} --dir {missing}"));
@@ -320,21 +281,15 @@ fn usage_errors_suggest_a_fix() {
     assert!(!heap.path("nowhere").exists());
     let empty = Heap::new();
     let server = Member::server(&empty.path("heap"), SETTINGS);
-    assert_eq!(
-        json(&format!("checkpoint list --json --dir {}", empty.dir())),
-        Value::Array(vec![])
-    );
+    let listed = json(&format!("checkpoint list --json --dir {}", empty.dir()));
+    assert_eq!(listed, Value::Array(vec![]));
     let none = output(&format!("checkpoint show --dir {}", empty.dir()));
     assert_fails(&none, 1, &["no checkpoint yet", "checkpoint now"]);
     drop(server);
     let gone = output(&format!("checkpoint now --join unix:{missing}.socket"));
     assert_fails(&gone, 1, &["nowhere.socket"]);
-    for line in [
-        "checkpoint show 0",
-        "checkpoint prune --keep 1",
-        "checkpoint now",
-    ] {
-        let wrong = output(&format!("{line} --dir {dir}"));
+    for line in ["show 0", "prune --keep 1", "now"] {
+        let wrong = output(&format!("checkpoint {line} --dir {dir}"));
         assert_eq!(wrong.status.code(), Some(2), "{line}");
     }
 }
@@ -345,30 +300,21 @@ fn full_disk_is_reported_and_leaves_no_partial_file() {
     let Some(namespace) = Namespace::new(Kind::Mounts) else {
         return;
     };
-    let disk = heap.path("disk");
+    let (dir, disk, file) = (heap.dir(), heap.path("disk"), heap.path("file"));
     std::fs::create_dir(&disk).unwrap();
-    let shown = disk.display().to_string();
-    namespace.run("mount", &format!("-t tmpfs -o size=1m tmpfs {shown}"));
+    namespace.run("mount", &format!("-t tmpfs -o size=1m tmpfs {disk}"));
     let inside = namespace.root().join(disk.strip_prefix("/").unwrap());
     // Leave too little free space for the exported file or a WAL segment.
     std::fs::write(inside.join("ballast"), vec![1; (1 << 20) - 8192]).unwrap();
-    let refused = namespace.output(&format!(
-        "checkpoint export {shown}/file --dir {}",
-        heap.dir()
-    ));
+    let refused = namespace.output(&format!("checkpoint export {disk}/file --dir {dir}"));
     assert_fails(&refused, 1, &["not enough space", "free some disk space"]);
-    let file = heap.path("file");
-    let exported = format!("checkpoint export {} --dir {}", file.display(), heap.dir());
-    assert!(output(&exported).status.success());
-    let refused = namespace.output(&format!(
-        "checkpoint import {} --dir {shown}/copy",
-        file.display()
-    ));
+    text(&format!("checkpoint export {file} --dir {dir}"));
+    let refused = namespace.output(&format!("checkpoint import {file} --dir {disk}/copy"));
     assert_fails(&refused, 1, &["not enough space", "free some disk space"]);
-    let left = std::fs::read_dir(inside).unwrap();
-    let left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
-    assert!(
-        left.iter().all(|name| name == "ballast" || name == "copy"),
-        "{left:?}"
-    );
+    for path in files_in(&inside) {
+        assert!(
+            path.ends_with("ballast") || path.ends_with("copy"),
+            "{path:?}"
+        );
+    }
 }

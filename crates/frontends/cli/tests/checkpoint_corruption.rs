@@ -5,10 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
-use tempfile::TempDir;
 
 use crate::common::ledger::{Ledger, wait_for_checkpoint};
-use crate::common::{self, Member, assert_fails, flip_bit, join, output, server_args, wait_for};
+use crate::common::{
+    Member, Scratch, TestPath, assert_contains, copy_dir, fails, files_in, flip_bit, join,
+    modify_file, server_args, wait_for,
+};
 
 /// Number of ledger changes committed before the page server is killed.
 const CHANGES: u64 = 60;
@@ -21,13 +23,13 @@ const CHECKSUM_OFFSET: usize = 12;
 
 /// The heap of a killed page server, with several checkpoints and WAL records after the newest.
 struct KilledHeap {
-    dir: TempDir,
+    dir: Scratch,
 }
 
 impl KilledHeap {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let heap = dir.path().join("heap");
+        let dir = Scratch::new();
+        let heap = dir.join("heap");
         let (server, address) = Member::server(&heap, "--checkpoint-interval 20ms");
         let mut ledger = Ledger::join(&address).unwrap();
         for number in (1..=CHANGES).step_by(10) {
@@ -47,10 +49,8 @@ impl KilledHeap {
     /// Like [`new`](Self::new), but the WAL's first segment has been deleted.
     fn with_truncated_wal() -> Self {
         let killed = Self::new();
-        let (server, address) = Member::server(
-            &killed.heap(),
-            "--checkpoint-interval 20ms --segment-bytes 20MiB",
-        );
+        let options = "--checkpoint-interval 20ms --segment-bytes 20MiB";
+        let (server, address) = Member::server(&killed.heap(), options);
         let mut station = join(&address);
         let values = vec![0u8; 1 << 20];
         let bulk = station.transaction(|tx| tx.alloc_slice_from(&values));
@@ -58,10 +58,7 @@ impl KilledHeap {
         let mut value = 0;
         wait_for("WAL truncation", || {
             value += 1;
-            let filled = station.transaction(|tx| {
-                tx.get_mut(bulk)?.fill(value);
-                Ok(())
-            });
+            let filled = station.transaction(|tx| tx.get_mut(bulk).map(|it| it.fill(value)));
             filled.unwrap();
             wait_for_checkpoint(&address);
             let first = killed.heap().join("log/0000000000000001.log");
@@ -71,16 +68,14 @@ impl KilledHeap {
         killed
     }
 
-    fn heap(&self) -> PathBuf {
-        self.dir.path().join("heap")
+    fn heap(&self) -> TestPath {
+        self.dir.join("heap")
     }
 
     /// Returns the checkpoint files, oldest first.
     fn checkpoint_files(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.heap().join("images")).unwrap();
-        let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+        let mut files = files_in(&self.heap().join("images"));
         files.retain(|file| file.extension().is_some_and(|kind| kind == "image"));
-        files.sort();
         files
     }
 
@@ -89,7 +84,7 @@ impl KilledHeap {
     }
 
     /// Returns both manifests, the current one first.
-    fn manifests(&self) -> [PathBuf; 2] {
+    fn manifests(&self) -> [TestPath; 2] {
         let mut manifests = ["manifest.0", "manifest.1"].map(|name| self.heap().join(name));
         manifests.sort_by_key(|path| {
             let bytes = fs::read(path).unwrap();
@@ -97,10 +92,6 @@ impl KilledHeap {
             std::cmp::Reverse(sequence)
         });
         manifests
-    }
-
-    fn command_line(&self) -> String {
-        server_args(&self.heap())
     }
 
     /// Starts the page server, verifies the whole heap, and returns the server's standard error.
@@ -112,8 +103,7 @@ impl KilledHeap {
         // The server keeps working, and its next checkpoint is built from intact files only.
         ledger.change().unwrap();
         wait_for_checkpoint(&address);
-        let (code, errors) = server.stop_with(Signal::TERM);
-        assert_eq!(code, Some(0), "{errors}");
+        let errors = server.terminate();
         let (_server, address) = Member::server(&self.heap(), "");
         assert_eq!(
             Ledger::join(&address).unwrap().check().unwrap(),
@@ -124,14 +114,8 @@ impl KilledHeap {
 
     #[track_caller]
     fn assert_startup_fails(&self, parts: &[&str]) {
-        assert_fails(&output(&self.command_line()), 1, parts);
+        fails(&server_args(&self.heap()), 1, parts);
     }
-}
-
-fn modify_file(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let mut bytes = fs::read(file).unwrap();
-    change(&mut bytes);
-    fs::write(file, bytes).unwrap();
 }
 
 /// Reads the integer at offset `at` in the footer of a checkpoint file.
@@ -184,27 +168,18 @@ fn recovers_from_corrupt_or_missing_newest_checkpoint_file() {
 fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
     let killed = KilledHeap::new();
     let file = killed.newest_checkpoint_file();
-    let (server, address) = Member::server(
-        &killed.heap(),
-        "--checkpoint-interval 20ms --cache-bytes 64KiB",
-    );
+    let options = "--checkpoint-interval 20ms --cache-bytes 64KiB";
+    let (server, address) = Member::server(&killed.heap(), options);
     // While the server runs, corrupt all page data in the file that it reads on demand.
     modify_file(&file, |bytes| {
-        let end = footer_field(bytes, INDEX_OFFSET);
-        bytes[BLOCK_BYTES..end]
-            .iter_mut()
-            .for_each(|byte| *byte ^= 1);
+        let pages = BLOCK_BYTES..footer_field(bytes, INDEX_OFFSET);
+        bytes[pages].iter_mut().for_each(|byte| *byte ^= 1);
     });
     let result = Ledger::join(&address).and_then(|mut ledger| ledger.check());
     assert!(result.is_err(), "the server returned a corrupt page");
-    let (code, errors) = server.wait();
-    assert_eq!(code, Some(1), "{errors}");
-    let line = errors.lines().find(|line| line.starts_with("error: "));
-    let line = line.unwrap_or_default();
-    let parts = [&*name(&file), "damaged", "restart"];
-    assert!(parts.iter().all(|part| line.contains(part)), "{errors}");
+    server.assert_fails(1, &[&name(&file), "damaged", "restart"]);
     let stderr = killed.assert_recovers();
-    assert!(stderr.contains("skipped"), "{stderr}");
+    assert_contains(&stderr, "skipped");
 }
 
 #[test]
@@ -213,14 +188,14 @@ fn recovers_from_complete_wal_without_valid_checkpoint() {
     let oldest = killed.checkpoint_files().remove(0);
     fs::remove_file(&oldest).unwrap();
     let stderr = killed.assert_recovers();
-    assert!(stderr.contains(&name(&oldest)), "{stderr}");
+    assert_contains(&stderr, &name(&oldest));
 }
 
 #[test]
 fn missing_base_file_is_reported_if_wal_is_truncated() {
     let killed = KilledHeap::with_truncated_wal();
     let oldest = killed.checkpoint_files().remove(0);
-    let moved = killed.dir.path().join("away");
+    let moved = killed.dir.join("away");
     fs::rename(&oldest, &moved).unwrap();
     killed.assert_startup_fails(&["no checkpoint", &name(&oldest), "restore"]);
     flip_bit(&moved, |bytes| footer_field(bytes, INDEX_OFFSET) + 2);
@@ -261,10 +236,9 @@ fn recovers_from_one_corrupt_or_missing_manifest() {
 #[test]
 fn truncated_wal_without_manifests_is_rejected() {
     let killed = KilledHeap::with_truncated_wal();
-    killed
-        .manifests()
-        .iter()
-        .for_each(|path| fs::remove_file(path).unwrap());
+    for manifest in killed.manifests() {
+        fs::remove_file(manifest).unwrap();
+    }
     killed.assert_startup_fails(&["is missing", "0000000000000001.log", "restore"]);
 }
 
@@ -273,17 +247,16 @@ fn newer_format_version_is_rejected_unmodified() {
     let killed = KilledHeap::new();
     let original = fs::read(killed.newest_checkpoint_file()).unwrap();
     // The checksum covers the header block of a checkpoint file, but the whole of a manifest.
-    let newest = |manifests: [PathBuf; 2]| manifests[0].clone();
     for (file, covered) in [
         (killed.newest_checkpoint_file(), Some(BLOCK_BYTES)),
-        (newest(killed.manifests()), None),
+        (killed.manifests()[0].to_path_buf(), None),
     ] {
         let before = fs::read(&file).unwrap();
         modify_file(&file, |bytes| {
             bytes[VERSION_OFFSET] = 9;
             let end = covered.unwrap_or(bytes.len());
             let parts = [&bytes[..CHECKSUM_OFFSET], &bytes[CHECKSUM_OFFSET + 4..end]];
-            let checksum = common::crc32(&parts.concat());
+            let checksum = crc32fast::hash(&parts.concat());
             bytes[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4].copy_from_slice(&checksum.to_le_bytes());
         });
         killed.assert_startup_fails(&[&name(&file), "format version 9", "upgrade"]);
@@ -295,7 +268,7 @@ fn newer_format_version_is_rejected_unmodified() {
 
 /// Copies the heap to a new temporary directory.
 fn copy_of(killed: &KilledHeap) -> KilledHeap {
-    let dir = tempfile::tempdir().unwrap();
-    common::copy_dir(&killed.heap(), &dir.path().join("heap"));
+    let dir = Scratch::new();
+    copy_dir(&killed.heap(), &dir.join("heap"));
     KilledHeap { dir }
 }

@@ -8,7 +8,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Signal, kill_process};
 
 use crate::common::ledger::{Ledger, mix, status, wait_for_checkpoint};
-use crate::common::{self, Member, json, members_of, server_args, wait_for, wait_until};
+use crate::common::{
+    Member, Scratch, assert_contains, copy_dir, json, members_of, server_args, socket_address,
+    verified, wait_for, wait_until,
+};
 
 /// Close to the shortest supported checkpoint interval.
 const FREQUENT_CHECKPOINTS: &str = "--checkpoint-interval 20ms";
@@ -21,8 +24,8 @@ const MIN_CHANGES: u64 = 10;
 #[test]
 fn acked_commits_survive_kills_at_any_time() {
     for (seed, strategy) in (0..).zip(STRATEGIES) {
-        let dir = tempfile::tempdir().unwrap();
-        let heap = dir.path().join("heap");
+        let dir = Scratch::new();
+        let heap = dir.join("heap");
         let line = format!("{FREQUENT_CHECKPOINTS} --checkpoint {strategy}");
         let (begin, mut kills, mut acked) = (Instant::now(), 0, 0);
         while begin.elapsed() < MIN_DURATION / 3 || acked < MIN_CHANGES {
@@ -71,11 +74,10 @@ fn results_are_correct_despite_kills_during_checkpoints() {
         ("log", "--compress zstd"),
         ("nonblocking", "--cache-bytes 64KiB"),
     ] {
-        let summary = json(&format!(
+        let summary = verified(&format!(
             "run bank --stations 2 --chaos 1s --chaos-interval 50ms --chaos-seed 5 --json \
              --timeout 60s {FREQUENT_CHECKPOINTS} --checkpoint {strategy} {extra_args}"
         ));
-        assert_eq!(summary["verified"], true, "{strategy}: {summary}");
         assert_eq!(summary["facts"]["sum"], 1_000_000, "{strategy}");
         let kills = summary["chaos"]["faults"].as_array().unwrap().len();
         assert!(kills > 5, "{kills} kills");
@@ -84,11 +86,10 @@ fn results_are_correct_despite_kills_during_checkpoints() {
 
 #[test]
 fn cluster_recovers_from_disk_after_all_processes_are_killed() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let line = format!(
-        "run bank --stations 2 --transfers 8000 --dir {} --json {FREQUENT_CHECKPOINTS}",
-        heap.display()
+        "run bank --stations 2 --transfers 8000 --dir {heap} --json {FREQUENT_CHECKPOINTS}"
     );
     let mut kills = 0;
     for round in 0..10 {
@@ -110,22 +111,21 @@ fn cluster_recovers_from_disk_after_all_processes_are_killed() {
             });
         }
     }
-    let summary = json(&line);
-    assert_eq!(summary["verified"], true, "{summary}");
+    verified(&line);
     assert!(kills >= 3, "the bank finished after only {kills} kills");
 }
 
 #[test]
 fn clean_shutdown_leaves_nothing_to_replay() {
     for strategy in STRATEGIES {
-        let dir = tempfile::tempdir().unwrap();
-        let heap = dir.path().join("heap");
+        let dir = Scratch::new();
+        let heap = dir.join("heap");
         // With this interval, only the shutdown takes a checkpoint.
         let line = format!("--checkpoint-interval 60min --checkpoint {strategy}");
         let (server, address) = Member::server(&heap, &line);
         Ledger::join(&address).unwrap().change_until(200);
         assert_eq!(status(&address).checkpoint, None);
-        assert_eq!(server.stop_with(Signal::TERM).0, Some(0));
+        server.terminate();
         let (_server, ready) = Member::start_ready(&server_args(&heap));
         let records = ready["records"].as_u64().unwrap();
         assert!(records <= 2, "{strategy}: {records} records replayed");
@@ -135,10 +135,10 @@ fn clean_shutdown_leaves_nothing_to_replay() {
 
 #[test]
 fn copy_of_live_directory_is_consistent_or_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
-    let (_server, address) =
-        Member::server(&heap, "--checkpoint-interval 20ms --segment-bytes 20MiB");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
+    let options = "--checkpoint-interval 20ms --segment-bytes 20MiB";
+    let (_server, address) = Member::server(&heap, options);
     Ledger::join(&address).unwrap().change_until(10);
     wait_for_checkpoint(&address);
     let is_done = AtomicBool::new(false);
@@ -152,8 +152,8 @@ fn copy_of_live_directory_is_consistent_or_rejected() {
         });
         let begin = Instant::now();
         while begin.elapsed() < 2 * MIN_DURATION {
-            let copy = dir.path().join("copy");
-            common::copy_dir(&heap, &copy);
+            let copy = dir.join("copy");
+            copy_dir(&heap, &copy);
             match start_copy(&copy) {
                 true => usable += 1,
                 false => refused += 1,
@@ -169,19 +169,14 @@ fn copy_of_live_directory_is_consistent_or_rejected() {
 /// Starts a page server on a copied directory. Returns `true` if the heap is consistent, and
 /// `false` if the server rejects the copy.
 fn start_copy(copy: &Path) -> bool {
-    let address = format!("unix:{}.socket", copy.display());
+    let address = socket_address(copy);
     let mut server = Member::start(&server_args(copy));
     let is_up = wait_for("a copy to start or to be refused", || {
         let is_up = plurix::status(&address.parse().unwrap(), None).is_ok();
         (is_up || server.has_exited()).then_some(is_up)
     });
     if !is_up {
-        let (code, errors) = server.wait();
-        let copy = copy.display().to_string();
-        let line = errors.lines().find(|line| line.starts_with("error: "));
-        let line = line.unwrap_or_default();
-        assert_eq!(code, Some(1), "{errors}");
-        assert!(line.contains(&copy), "{errors}");
+        server.assert_fails(1, &[&copy.display().to_string()]);
         return false;
     }
     assert!(Ledger::join(&address).unwrap().check().unwrap() >= 10);
@@ -190,47 +185,33 @@ fn start_copy(copy: &Path) -> bool {
 
 #[test]
 fn results_are_correct_with_small_page_cache() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
-    let words: Vec<_> = (0..40_000u32)
-        .map(|n| format!("word{}", n.wrapping_mul(n) % 9973))
-        .collect();
-    fs::write(path("text"), words.join(" ")).unwrap();
-    for (app, cache) in [
-        ("bank --accounts 20000 --transfers 1000", "256KiB"),
-        (
-            "raytrace --size 2 --width 160 --height 160 --samples 1 --out A",
-            "64KiB",
-        ),
-        ("wordcount T --chunk-bytes 4096 --out A", "64KiB"),
+    let dir = Scratch::new();
+    let (text, out) = (dir.join("text"), dir.join("out"));
+    let word = |n: u32| format!("word{}", n.wrapping_mul(n) % 9973);
+    let words: Vec<_> = (0..40_000).map(word).collect();
+    fs::write(&text, words.join(" ")).unwrap();
+    let raytrace = format!("raytrace --size 2 --width 160 --height 160 --samples 1 --out {out}1");
+    let wordcount = format!("wordcount {text} --chunk-bytes 4096 --out {out}2");
+    for (app, cache, verified) in [
+        ("bank --accounts 20000 --transfers 1000", 256, Some(true)),
+        (&raytrace, 64, None),
+        (&wordcount, 64, Some(true)),
     ] {
-        let app = app
-            .replace(
-                " A",
-                &format!(" {}", path(&format!("small-{cache}-{}", app.len()))),
-            )
-            .replace(" T", &format!(" {}", path("text")));
+        let options = format!("{FREQUENT_CHECKPOINTS} --cache-bytes {cache}KiB");
         let summary = json(&format!(
-            "run {app} --stations 2 --json --timeout 60s {FREQUENT_CHECKPOINTS} --cache-bytes {cache}"
+            "run {app} --stations 2 --json --timeout 60s {options}"
         ));
-        let is_checked = !app.starts_with("raytrace");
-        assert_eq!(
-            summary["verified"].as_bool(),
-            is_checked.then_some(true),
-            "{app}"
-        );
+        assert_eq!(summary["verified"].as_bool(), verified, "{app}");
     }
 }
 
 #[test]
 fn page_cache_stays_within_limit() {
     const CACHE_PAGES: u64 = 16;
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
-    let (server, address) = Member::server(
-        &heap,
-        &format!("{FREQUENT_CHECKPOINTS} --cache-bytes 64KiB"),
-    );
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
+    let options = format!("{FREQUENT_CHECKPOINTS} --cache-bytes 64KiB");
+    let (server, address) = Member::server(&heap, &options);
     let mut ledger = Ledger::join(&address).unwrap();
     wait_for_checkpoint(&address);
     let mut peak = 0;
@@ -243,10 +224,7 @@ fn page_cache_stays_within_limit() {
     }
     // Allow 50% extra while a checkpoint is written, plus the pages of one commit.
     assert!(peak <= CACHE_PAGES * 3 / 2 + 8, "{peak} pages in memory");
-    assert!(
-        status(&address).pages >= 64,
-        "the heap must exceed the cache"
-    );
+    assert!(status(&address).pages >= 64, "the heap is too small");
     server.stop_with(Signal::KILL);
     let (_server, address) = Member::server(&heap, "--cache-bytes 64KiB");
     assert_eq!(Ledger::join(&address).unwrap().check().unwrap(), 400);
@@ -256,8 +234,8 @@ fn page_cache_stays_within_limit() {
 
 #[test]
 fn preload_reads_all_pages_at_startup() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let (server, address) = Member::server(&heap, "");
     Ledger::join(&address).unwrap().change_until(100);
     server.stop_with(Signal::TERM);
@@ -271,8 +249,5 @@ fn preload_reads_all_pages_at_startup() {
     });
     assert_eq!(Ledger::join(&address).unwrap().check().unwrap(), 100);
     let (_, stderr) = server.stop_with(Signal::TERM);
-    assert!(
-        stderr.contains(&format!("preloaded {pages} pages")),
-        "{stderr}"
-    );
+    assert_contains(&stderr, &format!("preloaded {pages} pages"));
 }

@@ -5,7 +5,7 @@ use std::fs;
 
 use rustix::process::Signal;
 
-use crate::common::{Member, assert_fails, json, output, text, wait_until};
+use crate::common::{Member, Scratch, assert_fails, json, output, text, wait_until};
 
 const PLAN: &str = r#"
 title = "A small plan"
@@ -21,25 +21,20 @@ simulated_stations = [8]
 
 #[test]
 fn interrupted_comparison_resumes_and_writes_report() {
-    let dir = tempfile::tempdir().unwrap();
-    let (plan, out) = (dir.path().join("plan.toml"), dir.path().join("report"));
+    let dir = Scratch::new();
+    let (plan, out) = (dir.join("plan.toml"), dir.join("report"));
     fs::write(&plan, PLAN).unwrap();
-    let line = format!("compare {} --out {}", plan.display(), out.display());
+    let line = format!("compare {plan} --out {out}");
     let runs = || fs::read_to_string(out.join("runs.jsonl")).map_or(0, |text| text.lines().count());
     let first = Member::start(&line);
     wait_until("two runs", || runs() >= 2);
     assert_eq!(first.stop_with(Signal::TERM).0, Some(130));
     let before = runs();
-    assert!(
-        (2..16).contains(&before),
-        "{before} runs before the interruption"
-    );
+    assert!((2..16).contains(&before), "{before} runs");
 
     let result = json(&format!("{line} --json"));
-    assert_eq!(
-        (result["runs"].as_u64(), &result["is_complete"]),
-        (Some(16), &true.into())
-    );
+    assert_eq!(result["runs"].as_u64(), Some(16));
+    assert_eq!(result["is_complete"], true);
     let page = fs::read_to_string(out.join("report.html")).unwrap();
     for part in [
         "A small plan",
@@ -56,10 +51,8 @@ fn interrupted_comparison_resumes_and_writes_report() {
     assert_eq!(table.matches("--no-verify").count(), 15);
     for line in fs::read_to_string(out.join("runs.jsonl")).unwrap().lines() {
         let run: serde_json::Value = serde_json::from_str(line).unwrap();
-        assert!(
-            run["station_memory_bytes"].as_u64() > Some(1 << 20),
-            "{run}"
-        );
+        let memory = run["station_memory_bytes"].as_u64();
+        assert!(memory > Some(1 << 20), "{run}");
     }
 
     // Rendering old measurements again must not attribute them to the current machine.
@@ -68,9 +61,9 @@ fn interrupted_comparison_resumes_and_writes_report() {
     let page = fs::read_to_string(out.join("report.html")).unwrap();
     assert!(page.contains("measurements is unknown"), "{page}");
 
-    let other = output(&format!("compare quick --out {}", out.display()));
+    let other = output(&format!("compare quick --out {out}"));
     assert_fails(&other, 1, &["a different plan"]);
-    let none = output(&format!("compare nothing --out {}", out.display()));
+    let none = output(&format!("compare nothing --out {out}"));
     assert_fails(&none, 1, &["quick or paper"]);
     assert!(text("compare paper --show").contains("repetitions"));
 }

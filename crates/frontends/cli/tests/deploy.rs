@@ -7,7 +7,7 @@ use std::process::Command;
 use plurix_skip::require_program;
 use serde_json::Value;
 
-use crate::common::PLURIX;
+use crate::common::{PLURIX, Scratch, assert_contains, assert_succeeds, items, stderr_text};
 
 fn deploy_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy")
@@ -15,14 +15,6 @@ fn deploy_dir() -> PathBuf {
 
 fn read(name: &str) -> String {
     fs::read_to_string(deploy_dir().join(name)).unwrap()
-}
-
-#[track_caller]
-fn assert_succeeds(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{command:?}: {errors}");
-    String::from_utf8_lossy(&output.stdout).into_owned() + &errors
 }
 
 /// Asserts that `arguments` parse, by appending `--help`. Arguments are parsed from left to right,
@@ -36,17 +28,17 @@ fn assert_valid_arguments<'a>(arguments: impl IntoIterator<Item = &'a str>) {
 
 #[test]
 fn systemd_units_are_valid() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     for name in ["plurix-page-server.service", "plurix-station.service"] {
         let unit = read(&format!("systemd/{name}"));
-        let line = unit
-            .lines()
-            .find_map(|line| line.strip_prefix("ExecStart="));
+        let line = unit.lines().find_map(|it| it.strip_prefix("ExecStart="));
         assert_valid_arguments(line.unwrap().split(' ').skip(1));
         if require_program("systemd-analyze", &["--version"]) {
-            let path = dir.path().join(name);
+            let path = dir.join(name);
             fs::write(&path, unit.replace("/usr/local/bin/plurix", PLURIX)).unwrap();
-            let printed = assert_succeeds(Command::new("systemd-analyze").arg("verify").arg(&path));
+            let verified =
+                assert_succeeds(Command::new("systemd-analyze").arg("verify").arg(&path));
+            let printed = stderr_text(&verified) + &String::from_utf8_lossy(&verified.stdout);
             // Ignore warnings about other units on this host.
             assert!(!printed.contains(name), "{printed}");
         }
@@ -66,37 +58,21 @@ fn kubernetes_manifests_are_valid() {
     let mut command = Command::new("python3");
     command.args(["-c", to_json]);
     command.stdin(fs::File::open(path.join("plurix.yaml")).unwrap());
-    let objects: Value = serde_json::from_str(&assert_succeeds(&mut command)).unwrap();
-    let kinds = objects
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|object| &object["kind"]);
-    assert!(
-        kinds.eq(["Service", "StatefulSet", "StatefulSet"]),
-        "{objects}"
-    );
-    for set in &objects.as_array().unwrap()[1..] {
-        let pod = &set["spec"]["template"];
-        assert_eq!(
-            set["spec"]["selector"]["matchLabels"],
-            pod["metadata"]["labels"]
-        );
-        let volumes = |list: &Value| -> Vec<Value> {
-            let list = list.as_array().unwrap().iter();
-            list.map(|volume| volume["name"].clone()).collect()
-        };
-        let mut known = volumes(&pod["spec"]["volumes"]);
-        if let Some(claims) = set["spec"]["volumeClaimTemplates"].as_array() {
-            known.extend(claims.iter().map(|claim| claim["metadata"]["name"].clone()));
+    let objects: Value = serde_json::from_slice(&assert_succeeds(&mut command).stdout).unwrap();
+    let kinds: Vec<_> = items(&objects).map(|object| &object["kind"]).collect();
+    assert_eq!(kinds, ["Service", "StatefulSet", "StatefulSet"]);
+    for set in items(&objects).skip(1) {
+        let (spec, pod) = (&set["spec"], &set["spec"]["template"]);
+        assert_eq!(spec["selector"]["matchLabels"], pod["metadata"]["labels"]);
+        let volumes = items(&pod["spec"]["volumes"]);
+        let mut known: Vec<_> = volumes.map(|volume| &volume["name"]).collect();
+        if let Some(claims) = spec["volumeClaimTemplates"].as_array() {
+            known.extend(claims.iter().map(|claim| &claim["metadata"]["name"]));
         }
         for part in ["initContainers", "containers"] {
-            let container = &pod["spec"][part][0];
-            let mounts = volumes(&container["volumeMounts"]);
-            assert!(
-                mounts.iter().all(|mount| known.contains(mount)),
-                "{container}"
-            );
+            for mount in items(&pod["spec"][part][0]["volumeMounts"]) {
+                assert!(known.contains(&&mount["name"]), "{mount}");
+            }
         }
         let arguments = pod["spec"]["containers"][0]["args"].as_array().unwrap();
         assert_valid_arguments(arguments.iter().map(|argument| argument.as_str().unwrap()));
@@ -106,19 +82,7 @@ fn kubernetes_manifests_are_valid() {
 #[test]
 fn containerfile_has_current_toolchain_and_entrypoint() {
     let file = read("container/Containerfile");
-    let toolchain = format!("rust:{}", rust_version());
-    assert!(
-        file.contains(&toolchain),
-        "the base image is not {toolchain}"
-    );
+    let rust_version = env!("CARGO_PKG_RUST_VERSION");
+    assert_contains(&file, &format!("rust:{rust_version}"));
     assert_eq!(file.lines().last(), Some("ENTRYPOINT [\"plurix\"]"));
-}
-
-/// Returns the workspace's minimum supported Rust version.
-fn rust_version() -> String {
-    let manifest = fs::read_to_string(deploy_dir().join("../Cargo.toml")).unwrap();
-    let line = manifest
-        .lines()
-        .find_map(|line| line.strip_prefix("rust-version = "));
-    line.unwrap().trim_matches('"').to_owned()
 }

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use plurix::{ErrorKind, Options, Ptr, Result, Station};
 use rustix::process::Signal;
-use tempfile::TempDir;
 
+use crate::common::ledger::{is_checkpointed, wait_for_checkpoint};
 use crate::common::namespace::{Kind, Namespace};
-use crate::common::{Member, assert_fails, json, json_of, ledger, output, wait_for, wait_until};
+use crate::common::{
+    Member, Scratch, assert_contains, assert_fails, join, json, json_of, output, wait_for,
+    wait_until,
+};
 
 const MIB: usize = 1 << 20;
 /// With the ballast file, the disk fits two WAL segments but not three.
@@ -23,17 +26,16 @@ const COMMIT_BYTES: usize = MIB;
 
 /// A size-limited tmpfs for the heap directory. The page server's socket is outside it.
 struct Disk {
-    temp_dir: TempDir,
+    temp_dir: Scratch,
     namespace: Namespace,
 }
 
 impl Disk {
     fn new(mib: usize) -> Option<Self> {
-        let temp_dir = tempfile::tempdir().unwrap();
+        let temp_dir = Scratch::new();
         let namespace = Namespace::new(Kind::Mounts)?;
-        let disk = temp_dir.path().join("disk");
+        let disk = temp_dir.join("disk");
         std::fs::create_dir(&disk).unwrap();
-        let disk = disk.display();
         namespace.run("mount", &format!("-t tmpfs -o size={mib}m tmpfs {disk}"));
         Some(Self {
             temp_dir,
@@ -43,7 +45,7 @@ impl Disk {
 
     /// Returns the path of the file `name` as seen from outside the mount namespace.
     fn file(&self, name: &str) -> PathBuf {
-        let disk = self.temp_dir.path().join("disk");
+        let disk = self.temp_dir.join("disk");
         let disk = disk.strip_prefix("/").unwrap();
         self.namespace.root().join(disk).join(name)
     }
@@ -60,11 +62,11 @@ impl Disk {
     }
 
     fn heap(&self) -> String {
-        self.temp_dir.path().join("disk/heap").display().to_string()
+        self.temp_dir.join("disk/heap").to_string()
     }
 
     fn address(&self) -> String {
-        format!("unix:{}/socket", self.temp_dir.path().display())
+        format!("unix:{}/socket", self.temp_dir.display())
     }
 
     fn server_line(&self, extra_args: &str) -> String {
@@ -137,14 +139,13 @@ fn leader_with_full_disk_exits_and_fails_over() {
     };
     // Leave space for only one segment, so that no checkpoint can free any.
     disk.add_ballast(BALLAST_MIB + 10);
-    let path = |name: &str| disk.temp_dir.path().join(name).display().to_string();
+    let path = |name: &str| disk.temp_dir.join(name).to_string();
     let addresses = ["a", "b", "c"].map(|name| format!("unix:{}", path(name)));
     let peers = addresses.join(",");
     let line = |index: usize, heap: &str| {
         let listen = &addresses[index];
-        format!(
-            "page-server --dir {heap} --listen {listen} --peers {peers} {SEGMENT_SIZE} --checkpoint-interval 60min"
-        )
+        let options = format!("{SEGMENT_SIZE} --checkpoint-interval 60min");
+        format!("page-server --dir {heap} --listen {listen} --peers {peers} {options}")
     };
     let leader = Member::spawn(disk.namespace.plurix(&line(0, &disk.heap())));
     let _others = [1, 2].map(|index| Member::start(&line(index, &path(&format!("heap-{index}")))));
@@ -153,23 +154,17 @@ fn leader_with_full_disk_exits_and_fails_over() {
         let list = String::from_utf8_lossy(&list).into_owned();
         list.matches("voter").count() == 2 && list.contains("leader")
     });
-    let mut station = Station::join(&peers.parse().unwrap(), Options::default()).unwrap();
+    let mut station = join(&peers);
     let bytes = station.transaction(|tx| tx.alloc_slice::<u8>(COMMIT_BYTES));
     let bytes = bytes.unwrap();
     // Commit more data than the disk holds.
     for round in 1..=DISK_MIB + 20 {
-        let fill = |tx: &mut plurix::Transaction<'_>| {
-            tx.get_mut(bytes)?.fill(round as u8);
-            Ok(())
-        };
-        station.transaction(fill).unwrap();
+        let filled = station.transaction(|tx| tx.get_mut(bytes).map(|it| it.fill(round as u8)));
+        filled.unwrap();
     }
     let (code, errors) = leader.wait();
     assert_eq!(code, Some(1), "{errors}");
-    assert!(
-        errors.contains("another page server takes over"),
-        "{errors}"
-    );
+    assert_contains(&errors, "another page server takes over");
 }
 
 #[test]
@@ -200,8 +195,7 @@ fn full_disk_rejects_commits_until_space_is_freed() {
     acked += 1 + counter.increment_until_full(&mut station);
     assert_eq!(Counter::value(&mut disk.station()), acked);
     drop(station);
-    let (code, errors) = server.stop_with(Signal::TERM);
-    assert_eq!(code, Some(0), "{errors}");
+    let errors = server.terminate();
     // The operator sees three messages: disk full, space available, disk full again.
     let warnings = errors.lines().filter(|line| line.contains("heap/log"));
     assert_eq!(warnings.count(), 3, "{errors}");
@@ -219,24 +213,18 @@ fn full_disk_stops_checkpoints_before_commits() {
     let mut station = disk.station();
     let counter = Counter::open(&mut station);
     let address = disk.address();
-    let is_checkpointed = || {
-        let status = ledger::status(&address);
-        status
-            .checkpoint
-            .is_some_and(|newest| newest.commit == status.commit)
-    };
-    wait_until("a checkpoint", &is_checkpointed);
+    wait_for_checkpoint(&address);
     // No space is left for a checkpoint file, but the WAL has its preallocated segments.
     assert!(disk.add_ballast(DISK_MIB) < DISK_MIB * MIB);
     let mut acked = counter.increment_until_full(&mut station);
     assert!(acked > 10, "{acked} commits in the log's reserve");
-    assert!(!is_checkpointed(), "a checkpoint succeeded on a full disk");
+    assert!(!is_checkpointed(&address), "the disk is not full");
     assert_eq!(Counter::value(&mut disk.station()), acked);
 
     disk.remove_ballast();
     wait_for("free disk space", || counter.increment(&mut station).ok());
     acked += 1;
-    wait_until("a checkpoint", &is_checkpointed);
+    wait_for_checkpoint(&address);
     wait_until("WAL truncation", || {
         acked += u64::from(counter.increment(&mut station).is_ok());
         let first = disk.file("heap/log/0000000000000001.log");
@@ -249,12 +237,8 @@ fn full_disk_stops_checkpoints_before_commits() {
     }
     drop(station);
     let (_, errors) = server.stop_with(Signal::KILL);
-    let count_lines = |text: &str| errors.lines().filter(|line| line.contains(text)).count();
-    assert!(
-        count_lines("checkpoint failed: not enough space for") >= 1,
-        "{errors}"
-    );
-    assert!(count_lines("checkpointing has resumed") >= 1, "{errors}");
+    assert_contains(&errors, "checkpoint failed: not enough space for");
+    assert_contains(&errors, "checkpointing has resumed");
     let _server = disk.server();
     assert_eq!(Counter::value(&mut disk.station()), acked);
 }
@@ -265,9 +249,8 @@ fn wal_leaves_space_for_checkpoints() {
     let Some(disk) = Disk::new(61) else {
         return;
     };
-    let line = disk.server_line(&format!(
-        "{SEGMENT_SIZE} --checkpoint-interval 60min --compress none"
-    ));
+    let options = format!("{SEGMENT_SIZE} --checkpoint-interval 60min --compress none");
+    let line = disk.server_line(&options);
     let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
     let mut station = disk.station();
     let counter = Counter::open(&mut station);
@@ -293,7 +276,7 @@ fn team_checkpoints_leave_space_for_heap_checkpoints() {
     let (summary, errors) = run.wait_with_output();
     let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
     assert_eq!(summary["verified"], true, "{errors}");
-    assert!(errors.contains("nearly full"), "{errors}");
+    assert_contains(&errors, "nearly full");
     assert!(!errors.contains("space for"), "{errors}");
 }
 
@@ -322,10 +305,7 @@ fn run_waits_for_disk_space() {
     let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
     assert_eq!(summary["verified"], true, "{errors}");
     assert_eq!(summary["failures"].as_array().unwrap().len(), 0, "{errors}");
-    assert!(
-        errors.contains("heap/log"),
-        "the cause was not reported: {errors}"
-    );
+    assert_contains(&errors, "heap/log");
 }
 
 #[test]

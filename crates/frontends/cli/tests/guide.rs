@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::PLURIX;
+use crate::common::{PLURIX, Scratch, stderr_text};
 
 /// A fenced code block. `kind` is its info string.
 #[derive(Debug)]
@@ -25,23 +25,12 @@ fn chapter(name: &str) -> String {
 
 /// The fenced blocks of a chapter.
 fn blocks(chapter: &str) -> Vec<Block> {
-    let mut blocks: Vec<Block> = Vec::new();
-    let mut inside = false;
-    for line in chapter.lines() {
-        match line.strip_prefix("```") {
-            Some(_) if inside => inside = false,
-            Some(kind) => {
-                inside = true;
-                let (kind, text) = (kind.to_owned(), String::new());
-                blocks.push(Block { kind, text });
-            }
-            None if inside => {
-                let text = &mut blocks.last_mut().unwrap().text;
-                text.push_str(line);
-                text.push('\n');
-            }
-            None => {}
-        }
+    let (mut blocks, mut lines) = (Vec::new(), chapter.lines());
+    while let Some(kind) = lines.find_map(|line| line.strip_prefix("```")) {
+        let body = lines.by_ref().take_while(|line| !line.starts_with("```"));
+        let text = body.flat_map(|line| [line, "\n"]).collect();
+        let kind = kind.to_owned();
+        blocks.push(Block { kind, text });
     }
     blocks
 }
@@ -60,9 +49,7 @@ fn script(blocks: &[Block], port: u16) -> String {
         match block.kind.as_str() {
             "sh" => {
                 // Use the workspace's real path, so that Plurix is not rebuilt.
-                let text = block
-                    .text
-                    .replace("../plurix", &root().display().to_string());
+                let text = (block.text).replace("../plurix", &root().display().to_string());
                 let text = text.replace("7700", &port.to_string());
                 script += &format!("{{\n{text}}} > $OUT/{index} 2> >(tee -a $OUT/{index} >&2)\n");
             }
@@ -81,12 +68,10 @@ fn script(blocks: &[Block], port: u16) -> String {
 
 /// Returns whether `line` matches `pattern`, in which `…` is a wildcard.
 fn matches_pattern(line: &str, pattern: &str) -> bool {
-    let mut rest = line;
     let mut parts = pattern.split('…').map(str::trim);
-    let Some(after) = rest.strip_prefix(parts.next().unwrap_or_default()) else {
+    let Some(mut rest) = line.strip_prefix(parts.next().unwrap_or_default()) else {
         return false;
     };
-    rest = after;
     for part in parts {
         let Some(at) = rest.find(part) else {
             return false;
@@ -125,8 +110,8 @@ fn free_port() -> u16 {
 /// Runs a chapter in a temporary directory that contains a link to the Plurix sources.
 #[track_caller]
 fn run_chapter(name: &str) {
-    let dir = tempfile::tempdir().unwrap();
-    let (out, work_dir) = (dir.path().join("out"), dir.path().join("place"));
+    let dir = Scratch::new();
+    let (out, work_dir) = (dir.join("out"), dir.join("place"));
     fs::create_dir(&out).unwrap();
     fs::create_dir(&work_dir).unwrap();
     std::os::unix::fs::symlink(root(), work_dir.join("plurix")).unwrap();
@@ -134,11 +119,8 @@ fn run_chapter(name: &str) {
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let (_, profile) = workspace.split_once("[profile.dev]").unwrap();
     fs::create_dir(work_dir.join(".cargo")).unwrap();
-    fs::write(
-        work_dir.join(".cargo/config.toml"),
-        format!("[profile.dev]{profile}"),
-    )
-    .unwrap();
+    let config = format!("[profile.dev]{profile}");
+    fs::write(work_dir.join(".cargo/config.toml"), config).unwrap();
     let blocks = blocks(&chapter(name));
     for (index, block) in blocks.iter().enumerate() {
         if block.kind.starts_with("rust") {
@@ -157,12 +139,8 @@ fn run_chapter(name: &str) {
         .env("CARGO_NET_OFFLINE", "true")
         .output()
         .unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success(),
-        "{name}: {}\n{errors}",
-        output.status
-    );
+    let (status, errors) = (output.status, stderr_text(&output));
+    assert!(status.success(), "{name}: {status}\n{errors}");
     check_output(&blocks, &out);
 }
 
@@ -197,16 +175,9 @@ fn every_code_block_has_a_known_language() {
     let links = summary.lines().filter_map(|line| line.split_once("]("));
     for name in links.map(|(_, link)| link.trim_end_matches(')')) {
         for block in blocks(&chapter(name)) {
-            let known = [
-                "sh",
-                "sh run",
-                "text",
-                "text out",
-                "toml",
-                "rust",
-                "rust,no_run",
-            ];
-            assert!(known.contains(&block.kind.as_str()), "{name}: {block:?}");
+            let known = "sh|sh run|text|text out|toml|rust|rust,no_run";
+            let is_known = known.split('|').any(|kind| kind == block.kind);
+            assert!(is_known, "{name}: {block:?}");
         }
     }
 }

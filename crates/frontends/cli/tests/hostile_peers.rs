@@ -4,8 +4,6 @@ use std::collections::VecDeque;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use plurix_net::handshake::{Client, connect};
@@ -17,11 +15,11 @@ use plurix_wire::message::{
 };
 use plurix_wire::{CommitNumber, CommitSequence, Generation, Incarnation, PageNumber};
 use serde::Serialize;
-use tempfile::TempDir;
 
 use crate::common::workload::Workload;
 use crate::common::{
-    Member, PLURIX, WAIT_TIMEOUT, issue_keys, port, stations, wait_for, wait_until,
+    Member, Scratch, WAIT_TIMEOUT, after_shell_setup, issue_keys, port, proc_status, stations,
+    wait_for, wait_until,
 };
 
 /// The current protocol version, as encoded on the wire.
@@ -34,7 +32,7 @@ const MAX_OPEN_FILES: u64 = 400;
 
 /// A page server with TLS, one station, and a running bank workload.
 struct Fixture {
-    dir: TempDir,
+    dir: Scratch,
     server: Member,
     port: u16,
     keys: Credentials,
@@ -45,21 +43,14 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let (dir, keys) = issue_keys();
-        let (heap, keys_dir) = (dir.path().join("heap"), keys.display());
-        let log = dir.path().join("log");
-        let mut server = Command::new("sh");
+        let setup = format!("ulimit -n {MAX_OPEN_FILES} && exec 2>{dir}/log");
         let line = format!(
-            "ulimit -n {MAX_OPEN_FILES}; exec {PLURIX} \"$@\" 2>{}",
-            log.display()
+            "page-server --log=plurix=warn --keys {keys} --listen 127.0.0.1:0 \
+             --version-store-bytes 1MiB --dir {dir}/heap"
         );
-        server.args(["-c", &line, "sh", "page-server", "--log=plurix=warn"]);
-        let line =
-            format!("--keys {keys_dir} --listen 127.0.0.1:0 --version-store-bytes 1MiB --dir");
-        server.args(line.split(' ')).arg(heap);
-        let (server, ready) = Member::spawn_ready(server);
+        let (server, ready) = Member::spawn_ready(after_shell_setup(&setup, &line));
         let port = port(&ready);
-        let station = format!("station --join 0.0.0.0:{port} --keys {keys_dir}");
-        let (_station, _) = Member::start_ready(&station);
+        let _station = Member::station(&format!("0.0.0.0:{port} --keys {keys}"));
         let local_address = format!("unix:@plurix-127.0.0.1:{port}");
         let secret = keys.join("secret");
         Self {
@@ -72,24 +63,16 @@ impl Fixture {
         }
     }
 
-    fn log(&self) -> PathBuf {
-        self.dir.path().join("log")
-    }
-
     /// Returns the page server's peak resident memory.
     fn peak_kib(&self) -> u64 {
-        let pid = self.server.pid().as_raw_nonzero();
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let peak = peak.unwrap().trim().trim_end_matches(" kB");
-        peak.parse().unwrap()
+        proc_status(self.server.pid(), "VmHWM:").unwrap()
     }
 
     /// Asserts that the workload makes progress and that the server logs a rejection for `reason`.
     #[track_caller]
     fn assert_rejects(&mut self, reason: &str) {
         self.bank.wait_for_commits(20);
-        let log = self.log();
+        let log = self.dir.join("log");
         wait_until(reason, || {
             let log = fs::read_to_string(&log).unwrap();
             let refused = |line: &str| line.contains("refused") && line.contains(reason);
@@ -114,10 +97,8 @@ impl Fixture {
             timeout: WAIT_TIMEOUT,
             read_only: false,
         };
-        let connected = connect(&address.parse().unwrap(), &client);
-        connected
-            .ok()
-            .map(|(connection, _)| AuthenticatedPeer(connection))
+        let (connection, _) = connect(&address.parse().unwrap(), &client).ok()?;
+        Some(AuthenticatedPeer(connection))
     }
 
     fn connect_tls(&self) -> AuthenticatedPeer {
@@ -130,6 +111,15 @@ impl Fixture {
 fn framed(message: &[u8]) -> Vec<u8> {
     let length = u32::try_from(message.len()).unwrap();
     [&length.to_le_bytes(), message].concat()
+}
+
+/// Returns a request for `count` pages that only the leader may serve.
+fn fetch(first: u32, count: u32, snapshot: u64) -> Request {
+    Request::Fetch {
+        range: PageRange::new(PageNumber(first), count),
+        snapshot: CommitNumber(snapshot),
+        allow_follower_read: false,
+    }
 }
 
 fn noise() -> Vec<u8> {
@@ -205,10 +195,8 @@ fn workload_progresses_despite_hostile_peers() {
 
     // Start the peers that ignore replies or stall mid-frame first, because they have to time out.
     let mut status_flooder = fixture.connect_tls();
-    assert!(
-        status_flooder.flood(&ToLeader::Status),
-        "the server buffers without limit"
-    );
+    let is_throttled = status_flooder.flood(&ToLeader::Status);
+    assert!(is_throttled, "the server buffers without limit");
     let _silent = [&b""[..], &framed(&[7; 100])[..50], &[0x16, 3, 1, 2, 0]]
         .map(|bytes| fixture.connect_raw(bytes));
 
@@ -217,15 +205,8 @@ fn workload_progresses_despite_hostile_peers() {
 
     let mut fetch_flooder = fixture.connect_tls();
     let tag = fetch_flooder.join();
-    let range = PageRange::new(PageNumber(0), 1000);
-    let snapshot = CommitNumber(0);
-    let request = Request::Fetch {
-        range,
-        snapshot,
-        allow_follower_read: false,
-    };
     // Either the server stops reading, or it ends the session and discards further requests.
-    if !fetch_flooder.flood(&ToLeader::Request(tag, request)) {
+    if !fetch_flooder.flood(&ToLeader::Request(tag, fetch(0, 1000, 0))) {
         fixture.assert_rejects("too many commits in flight");
     }
 
@@ -234,24 +215,19 @@ fn workload_progresses_despite_hostile_peers() {
     check_connection_flood(&mut fixture);
     fixture.assert_rejects("has not read");
     let growth = fixture.peak_kib() - before;
-    assert!(
-        growth < MAX_MEMORY_GROWTH_KIB,
-        "peak memory grew by {growth} KiB"
-    );
+    assert!(growth < MAX_MEMORY_GROWTH_KIB, "grew by {growth} KiB");
 }
 
 /// Checks that unauthenticated peers that send invalid data are rejected.
 fn check_unauthenticated_peers(fixture: &mut Fixture) {
     let hello = framed(&[b"PLURIX\r\n", &[PROTOCOL_VERSION][..], &[7; 16], &[0]].concat());
     let tls = [&[0x16, 3, 1, 2, 0], &noise()[..]].concat();
+    let not_plurix = "does not speak the Plurix protocol";
     for (bytes, reason) in [
-        (&noise()[..], "does not speak the Plurix protocol"),
-        (
-            b"GET / HTTP/1.1\r\n\r\n",
-            "does not speak the Plurix protocol",
-        ),
+        (&noise()[..], not_plurix),
+        (b"GET / HTTP/1.1\r\n\r\n", not_plurix),
         // A frame of 4 GiB.
-        (&[0xff; 64], "does not speak the Plurix protocol"),
+        (&[0xff; 64], not_plurix),
         (&hello, "requires TLS"),
         (&tls, "TLS"),
     ] {
@@ -281,11 +257,7 @@ fn check_protocol_violations(fixture: &mut Fixture) {
         fixture.assert_rejects(reason);
     }
     let page = |page| PageRange::new(PageNumber(page), 1);
-    let fetch = |range, snapshot| Request::Fetch {
-        range,
-        snapshot,
-        allow_follower_read: false,
-    };
+    let pages = vec![page(5), page(1)];
     let commit = Commit {
         sequence: CommitSequence(9),
         acknowledged: CommitSequence(9),
@@ -296,14 +268,9 @@ fn check_protocol_violations(fixture: &mut Fixture) {
         writes: Default::default(),
     };
     for (request, reason) in [
-        (fetch(page(u32::MAX), CommitNumber(0)), "outside the heap"),
-        (fetch(page(0), CommitNumber(u64::MAX)), "newer than any"),
-        (
-            Request::Evict {
-                pages: vec![page(5), page(1)],
-            },
-            "malformed list",
-        ),
+        (fetch(u32::MAX, 1, 0), "outside the heap"),
+        (fetch(0, 1, u64::MAX), "newer than any"),
+        (Request::Evict { pages }, "malformed list"),
         (Request::Commit(commit), "outside the window"),
     ] {
         let mut peer = fixture.connect_tls();
@@ -337,7 +304,7 @@ fn check_connection_flood(fixture: &mut Fixture) {
 
 #[test]
 fn version_mismatch_reports_both_versions() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     let (_server, address) = plain_server(&dir);
     // The magic bytes and version are the same in all versions. Unknown fields follow.
     let hello = framed(&[b"PLURIX\r\n", &[PROTOCOL_VERSION + 1][..], &[0xee; 100]].concat());
@@ -346,20 +313,18 @@ fn version_mismatch_reports_both_versions() {
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply).unwrap();
     // A version-mismatch rejection, with the server's version and the client's.
-    assert_eq!(
-        reply,
-        framed(&[2, 1, PROTOCOL_VERSION, PROTOCOL_VERSION + 1])
-    );
+    let expected = framed(&[2, 1, PROTOCOL_VERSION, PROTOCOL_VERSION + 1]);
+    assert_eq!(reply, expected);
 }
 
 #[test]
 fn unauthenticated_peers_are_dropped_and_block_no_station() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     let (_server, address) = plain_server(&dir);
     // More connections than the limit on pending handshakes.
     let connect = |_| TcpStream::connect(&address).unwrap();
     let silent: Vec<TcpStream> = (0..300).map(connect).collect();
-    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let _station = Member::station(&address);
     let before = stations(&address);
     let oversized = framed(&[b"PLURIX\r\n\x02", &[7; 5000][..]].concat());
     for bytes in [&noise()[..], &oversized, &[0; 4], b""] {
@@ -375,9 +340,8 @@ fn unauthenticated_peers_are_dropped_and_block_no_station() {
 }
 
 /// Starts a page server without TLS, and returns it with its address.
-fn plain_server(dir: &TempDir) -> (Member, String) {
-    let heap = dir.path().join("heap");
-    let line = format!("page-server --dir {} --listen 127.0.0.1:0", heap.display());
+fn plain_server(dir: &Scratch) -> (Member, String) {
+    let line = format!("page-server --dir {dir}/heap --listen 127.0.0.1:0");
     let (server, ready) = Member::start_ready(&line);
     (server, format!("127.0.0.1:{}", port(&ready)))
 }

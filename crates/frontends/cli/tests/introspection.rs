@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::common::http::{get, send_request};
 use crate::common::{
-    Member, PLURIX, assert_fails, join, json, output, server_args, text, wait_for,
+    Member, PLURIX, Scratch, assert_contains, assert_fails, join, json, output, server_args,
+    socket_address, text, wait_for,
 };
 
 /// A task that no station in these tests runs, so it stays pending.
@@ -27,22 +28,18 @@ impl Task for PendingTask {
 
 #[test]
 fn inspect_lists_roots_and_pages() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    assert_eq!(
-        json(&format!("inspect roots {address} --json")),
-        serde_json::json!([])
-    );
+    let (_server, address) = Member::temporary_server("");
+    let roots = json(&format!("inspect roots {address} --json"));
+    assert_eq!(roots, serde_json::json!([]));
     let mut station = join(&address);
-    let table = station
-        .transaction(|tx| {
-            let table = tx.alloc_slice_from(&[7u64; 3000])?;
-            tx.set_root("table", table)?;
-            let again = tx.alloc_slice_from(&[7u64; 3])?;
-            tx.set_root("again", again)?;
-            Ok(table)
-        })
-        .unwrap();
+    let table = station.transaction(|tx| {
+        let table = tx.alloc_slice_from(&[7u64; 3000])?;
+        tx.set_root("table", table)?;
+        let again = tx.alloc_slice_from(&[7u64; 3])?;
+        tx.set_root("again", again)?;
+        Ok(table)
+    });
+    let table = table.unwrap();
     let roots = json(&format!("inspect roots {address} --json"));
     let [again, found] = roots.as_array().unwrap().as_slice() else {
         panic!("{roots}")
@@ -54,38 +51,30 @@ fn inspect_lists_roots_and_pages() {
     assert!(text(&format!("inspect roots {address}")).contains("table"));
 
     let page = table.offset() / 4096;
-    let pages = json(&format!(
-        "inspect pages {address} --range {page}..{} --json",
-        page + 1
-    ));
+    let range = format!("{page}..{}", page + 1);
+    let pages = json(&format!("inspect pages {address} --range {range} --json"));
     let [extent] = pages.as_array().unwrap().as_slice() else {
         panic!("{pages}")
     };
-    assert_eq!(
-        (&extent["use"], &extent["pages"]),
-        (&"extent".into(), &6.into())
-    );
+    assert_eq!(extent["use"], "extent");
+    assert_eq!(extent["pages"], 6);
     assert_eq!(extent["held_pages"], 6, "{extent}");
     assert_eq!(extent["holders"][0], station.incarnation().0);
     assert!(extent["last_commit"].as_u64() > Some(0));
     let all = text(&format!("inspect pages {address} --limit 8"));
-    assert!(all.contains("name directory"), "{all}");
+    assert_contains(&all, "name directory");
     assert_eq!(all.lines().count(), 9, "{all}");
 }
 
 #[test]
 fn tasks_are_listed() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
+    let (_server, address) = Member::temporary_server("");
     let mut station = join(&address);
-    station
-        .transaction(|tx| tx.spawn::<PendingTask>(5))
-        .unwrap();
+    let spawned = station.transaction(|tx| tx.spawn::<PendingTask>(5));
+    spawned.unwrap();
     let reported = json(&format!("tasks {address} --json"));
-    assert_eq!(
-        (&reported["pending"], &reported["claimed"]),
-        (&1.into(), &0.into())
-    );
+    assert_eq!(reported["pending"], 1);
+    assert_eq!(reported["claimed"], 0);
     assert_eq!(reported["list"][0]["name"], "waits");
     assert_eq!(reported["list"][0]["state"], "pending");
     assert!(text(&format!("tasks {address}")).contains("1 pending"));
@@ -93,39 +82,32 @@ fn tasks_are_listed() {
 
 #[test]
 fn false_sharing_is_reported_with_its_root() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
+    let (_server, address) = Member::temporary_server("");
     assert!(text(&format!("inspect conflicts {address}")).starts_with("0 transactions"));
     let (mut first, mut second) = (join(&address), join(&address));
-    let cells = first
-        .transaction(|tx| {
-            let cells = tx.alloc_slice_from(&[0u64; 2])?;
-            tx.set_root("cells", cells)?;
-            Ok(cells)
-        })
-        .unwrap();
+    let cells = first.transaction(|tx| {
+        let cells = tx.alloc_slice_from(&[0u64; 2])?;
+        tx.set_root("cells", cells).map(|()| cells)
+    });
+    let cells = cells.unwrap();
     for round in 0..10 {
         second.latest().unwrap();
         let mut attempts = 0;
-        second
-            .transaction(|tx| {
-                attempts += 1;
-                tx.get_mut(cells)?[1] += 1;
-                if attempts == 1 {
-                    first.transaction(|tx| {
-                        tx.get_mut(cells)?[0] += 1;
-                        Ok(())
-                    })?;
-                }
-                Ok(())
-            })
-            .unwrap();
+        let committed = second.transaction(|tx| {
+            attempts += 1;
+            tx.get_mut(cells)?[1] += 1;
+            if attempts == 1 {
+                first.transaction(|tx| tx.get_mut(cells).map(|cells| cells[0] += 1))?;
+            }
+            Ok(())
+        });
+        committed.unwrap();
         assert_eq!(attempts, 2, "round {round}");
     }
     let table = text(&format!("inspect conflicts {address}"));
-    assert!(table.contains("false sharing"), "{table}");
-    assert!(table.contains("root cells"), "{table}");
-    assert!(table.contains("repr(align(64))"), "{table}");
+    assert_contains(&table, "false sharing");
+    assert_contains(&table, "root cells");
+    assert_contains(&table, "repr(align(64))");
     let reported = json(&format!("inspect conflicts {address} --json --reset"));
     let line = &reported["cache_lines"][0];
     assert_eq!(line["kind"], "false_sharing");
@@ -139,15 +121,15 @@ fn false_sharing_is_reported_with_its_root() {
 
 #[test]
 fn metrics_are_served_on_loopback_unless_public() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let line = server_args(&heap);
     let refused = output(&format!("{line} --metrics 0.0.0.0:0"));
     assert_fails(&refused, 2, &["--metrics-public"]);
     let (_server, ready) = Member::start_ready(&format!("{line} --metrics 127.0.0.1:0"));
     let metrics_address = ready["metrics"].as_str().unwrap().to_owned();
-    let address = format!("unix:{}.socket", heap.display());
-    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let address = socket_address(&heap);
+    let _station = Member::station(&address);
     assert_eq!(get(&metrics_address, "/healthz").0, 200);
     assert_eq!(get(&metrics_address, "/readyz").0, 200);
     let text = wait_for("station metrics", || {
@@ -174,8 +156,8 @@ fn metrics_are_served_on_loopback_unless_public() {
 /// The server runs as PID 1, as in a container, where signals without a handler are ignored.
 #[test]
 fn starting_page_server_is_live_and_exits_on_sigterm() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     std::fs::create_dir(&heap).unwrap();
     // Reading the FIFO blocks, which keeps the server in its startup phase.
     let created = Command::new("mkfifo").arg(heap.join("cluster")).status();
@@ -192,9 +174,8 @@ fn starting_page_server_is_live_and_exits_on_sigterm() {
         return;
     }
     let mut command = as_pid_1(PLURIX);
-    command
-        .args(["page-server", "--metrics", &metrics_address, "--dir"])
-        .arg(&heap);
+    command.args(["page-server", "--metrics", &metrics_address, "--dir"]);
+    command.arg(&heap);
     let server = Member::spawn(command);
     wait_for("the port", || TcpStream::connect(&metrics_address).ok());
     assert_eq!(get(&metrics_address, "/healthz").0, 200);
@@ -217,10 +198,8 @@ fn run_forwards_member_logs_to_stderr() {
     let summary: Value = serde_json::from_slice(&logged.stdout).unwrap();
     assert_eq!(summary["facts"]["transfers"], 100, "{summary}");
     let lines = String::from_utf8(logged.stderr).unwrap();
-    let lines: Vec<Value> = lines
-        .lines()
-        .filter_map(|line| serde_json::from_str(line).ok())
-        .collect();
+    let parse = |line| serde_json::from_str(line).ok();
+    let lines: Vec<Value> = lines.lines().filter_map(parse).collect();
     let has = |member: &str, name: &str| {
         lines.iter().any(|line| {
             let is_named = line["span"]["name"] == name || line["fields"]["message"] == name;

@@ -5,7 +5,6 @@ use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -13,8 +12,8 @@ use serde_json::Value;
 
 use crate::common::c::compile_job;
 use crate::common::{
-    Member, PLURIX, assert_fails, join, json, json_of, output, plurix, stderr_text, text, wait_for,
-    wait_until, write_file,
+    Member, Scratch, TestPath, after_shell_setup, assert_contains, assert_fails, items, join, json,
+    json_of, output, plurix, proc_status, stderr_text, text, wait_for, wait_until, write_file,
 };
 use crate::replication::Servers;
 
@@ -38,7 +37,7 @@ fn submit(address: &str, arguments: &str) -> u64 {
 
 fn job(address: &str, number: u64) -> Value {
     let jobs = json(&format!("jobs --join {address} --json"));
-    let mut jobs = jobs.as_array().unwrap().iter();
+    let mut jobs = items(&jobs);
     jobs.find(|job| job["number"] == number).unwrap().clone()
 }
 
@@ -49,46 +48,26 @@ fn wait_for_checkpoints(address: &str, number: u64) {
 }
 
 fn wait_for_reason(address: &str, number: u64, part: &str) {
-    wait_until(part, || {
-        job(address, number)["waiting_for"]
-            .to_string()
-            .contains(part)
-    });
-}
-
-fn station(address: &str) -> Member {
-    Member::start_ready(&format!("station --join {address}")).0
+    let reason = || job(address, number)["waiting_for"].to_string();
+    wait_until(part, || reason().contains(part));
 }
 
 /// Starts `plurix logs --follow`, with its standard output and error redirected to files in `dir`.
-fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
+fn follow(dir: &TestPath, address: &str, number: u64) -> (Member, [TestPath; 2]) {
     let files = ["out", "err"].map(|name| dir.join(name));
-    let [out, err] = files.each_ref().map(|file| file.display());
+    let [out, err] = &files;
     let setup = format!("exec >{out} 2>{err}");
     let command = after_shell_setup(&setup, &format!("logs {number} --follow --join {address}"));
     (Member::spawn(command), files)
-}
-
-/// Returns a `plurix` command that runs after the shell command `setup`.
-fn after_shell_setup(setup: &str, arguments: &str) -> Command {
-    let mut command = Command::new("sh");
-    command.args(["-c", &format!("{setup} && exec \"$@\""), "sh", PLURIX]);
-    command
-        .args(arguments.split_whitespace())
-        .stdin(Stdio::null());
-    command
 }
 
 /// Checks the output of the job `count`: no line is missing or repeated.
 #[track_caller]
 fn assert_counted(printed: &str) {
     let numbers = printed.strip_suffix("end\n").unwrap().lines();
-    assert!(
-        numbers
-            .zip(0..)
-            .all(|(line, number)| line.parse() == Ok(number)),
-        "{printed}"
-    );
+    for (line, number) in numbers.zip(0..) {
+        assert_eq!(line.parse(), Ok(number), "{printed}");
+    }
 }
 
 fn workers_of(station: &Member) -> Vec<Pid> {
@@ -107,42 +86,30 @@ fn worker_startup_failure_fails_job_with_cause() {
     let Some(program) = program() else { return };
     // The station can map this heap once, but a worker cannot map it three times more.
     let line = format!("run --stations 1 --heap-bytes 16GiB --memory 1MiB {program} fill 4 x");
-    let run = after_shell_setup("ulimit -v 20000000", &line)
-        .output()
-        .unwrap();
+    let run = after_shell_setup("ulimit -v 20000000", &line).output();
+    let run = run.unwrap();
     assert_eq!(run.status.code(), Some(1));
-    assert!(
-        stderr_text(&run).contains("ulimit -v"),
-        "{}",
-        stderr_text(&run)
-    );
+    assert_contains(&stderr_text(&run), "ulimit -v");
     let run = output(&format!("run --heap-bytes 1GiB {program} fill 4 x"));
     assert_eq!(run.status.code(), Some(1));
-    assert!(
-        stderr_text(&run).contains("--heap-bytes"),
-        "{}",
-        stderr_text(&run)
-    );
+    assert_contains(&stderr_text(&run), "--heap-bytes");
 }
 
 #[test]
 fn job_reports_waiting_for_station_or_address_space() {
     let Some(program) = program() else { return };
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     // The heap's address space fits only one job.
-    let (_server, address) = Member::server(&dir.path().join("heap"), "--heap-bytes 16GiB");
-    let stop = dir.path().join("stop");
-    let line = format!(
-        "--memory 1MiB --checkpoint-interval 20ms {program} count {}",
-        stop.display()
-    );
+    let (_server, address) = Member::server(&dir.join("heap"), "--heap-bytes 16GiB");
+    let stop = dir.join("stop");
+    let line = format!("--memory 1MiB --checkpoint-interval 20ms {program} count {stop}");
     let first = submit(&address, &line);
-    let (follower, [out, err]) = follow(dir.path(), &address, first);
+    let (follower, [out, err]) = follow(&dir, &address, first);
     assert!(text(&format!("jobs --join {address}")).contains("waiting for a station"));
     wait_until("a report", || {
         fs::read_to_string(&err).is_ok_and(|text| text.contains("waiting for a station"))
     });
-    let _station = station(&address);
+    let _station = Member::station(&address);
     wait_for_checkpoints(&address, first);
     let second = submit(&address, &format!("--memory 1MiB {program} fill 64 second"));
     wait_for_reason(&address, second, "address space");
@@ -156,14 +123,12 @@ fn job_reports_waiting_for_station_or_address_space() {
 #[test]
 fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     let Some(program) = program() else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    let (survivor, victim) = (station(&address), station(&address));
-    let stop = dir.path().join("stop");
-    let line = format!(
-        "--workers 3 --no-shared-memory --checkpoint-interval 20ms {program} count {}",
-        stop.display()
-    );
+    let dir = Scratch::new();
+    let (_server, address) = Member::server(&dir.join("heap"), "");
+    let (survivor, victim) = (Member::station(&address), Member::station(&address));
+    let stop = dir.join("stop");
+    let line =
+        format!("--workers 3 --no-shared-memory --checkpoint-interval 20ms {program} count {stop}");
     let number = submit(&address, &line);
     wait_for_checkpoints(&address, number);
     let stopped = [workers_of(&survivor), workers_of(&victim)].concat()[0];
@@ -181,19 +146,14 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
 #[test]
 fn clients_continue_when_the_leader_fails() {
     let Some(program) = program() else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let mut servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let mut servers = Servers::start(&dir);
     let address = servers.addresses();
-    let _station = station(&address);
-    let stop = dir.path().join("stop");
-    let number = submit(
-        &address,
-        &format!(
-            "--checkpoint-interval 20ms {program} count {}",
-            stop.display()
-        ),
-    );
-    let (follower, [out, err]) = follow(dir.path(), &address, number);
+    let _station = Member::station(&address);
+    let stop = dir.join("stop");
+    let line = format!("--checkpoint-interval 20ms {program} count {stop}");
+    let number = submit(&address, &line);
+    let (follower, [out, err]) = follow(&dir, &address, number);
     let mut top = Member::start(&format!("top {address} --json --interval 250ms"));
     top.next_json();
     for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
@@ -234,11 +194,8 @@ fn crashed_job_is_not_reported_as_verified() {
     let Some(program) = program() else { return };
     let run = output(&format!("run --verbose --stations 1 {program} crash"));
     assert_eq!(run.status.code(), Some(139));
-    assert!(
-        !stderr_text(&run).contains("verified"),
-        "{}",
-        stderr_text(&run)
-    );
+    let errors = stderr_text(&run);
+    assert!(!errors.contains("verified"), "{errors}");
     let summary = json("run jacobi --side 20 --iterations 2 --no-verify --json");
     assert_eq!(summary.get("verified"), None);
 }
@@ -246,12 +203,11 @@ fn crashed_job_is_not_reported_as_verified() {
 #[test]
 fn many_locks_survive_a_rollback_and_too_many_are_an_error() {
     let Some(program) = program() else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let mark = write_file(dir.path(), "mark", b"");
+    let dir = Scratch::new();
+    let mark = write_file(&dir, "mark", b"");
     let run = |held: u32, extra_args: &str| {
         output(&format!(
-            "run --checkpoint-interval 10ms {extra_args} {program} locks {held} {}",
-            mark.display()
+            "run --checkpoint-interval 10ms {extra_args} {program} locks {held} {mark}"
         ))
     };
     let held = run(200, "--no-shared-memory");
@@ -259,11 +215,7 @@ fn many_locks_survive_a_rollback_and_too_many_are_an_error() {
     assert!(!mark.exists());
     let refused = run(5000, "");
     assert_eq!(refused.status.code(), Some(1));
-    assert!(
-        stderr_text(&refused).contains("5000 locks"),
-        "{}",
-        stderr_text(&refused)
-    );
+    assert_contains(&stderr_text(&refused), "5000 locks");
 }
 
 #[test]
@@ -275,8 +227,8 @@ fn any_directory_name_works_also_from_another_working_directory() {
         (b"\xff", 1),
         (long.as_bytes(), 1),
     ] {
-        let dir = tempfile::tempdir().unwrap();
-        let (heap, stop) = (Path::new(OsStr::from_bytes(name)), dir.path().join("stop"));
+        let dir = Scratch::new();
+        let (heap, stop) = (Path::new(OsStr::from_bytes(name)), dir.join("stop"));
         let line = format!("run --page-servers {servers} --checkpoint-interval 20ms");
         let run = |cwd: &Path, heap: &Path, extra_args: &str| {
             let mut command = plurix(&format!("{line} {extra_args} --dir"));
@@ -284,14 +236,11 @@ fn any_directory_name_works_also_from_another_working_directory() {
             command.current_dir(cwd);
             command
         };
-        let mut first = Member::spawn(run(dir.path(), heap, ""));
+        let mut first = Member::spawn(run(&dir, heap, ""));
         assert_eq!(first.next_json(), 0);
         first.stop_with(Signal::INT);
         fs::write(&stop, "").unwrap();
-        let (parent, inner) = (
-            dir.path().parent().unwrap(),
-            dir.path().file_name().unwrap(),
-        );
+        let (parent, inner) = (dir.parent().unwrap(), dir.file_name().unwrap());
         let summary = json_of(run(parent, &Path::new(inner).join(heap), "--json"));
         assert_counted(summary["facts"]["output"].as_str().unwrap());
     }
@@ -299,11 +248,9 @@ fn any_directory_name_works_also_from_another_working_directory() {
 
 #[test]
 fn socket_path_may_be_long_and_non_utf8() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir
-        .path()
-        .join("x".repeat(200))
-        .join(OsStr::from_bytes(b"caf\xe9,x"));
+    let dir = Scratch::new();
+    let name = OsStr::from_bytes(b"caf\xe9,x");
+    let heap = dir.join("x".repeat(200)).join(name);
     fs::create_dir_all(&heap).unwrap();
     let socket = heap.join("socket");
     let mut server = plurix("page-server --dir");
@@ -363,11 +310,7 @@ fn run_over_memory_limit_stops_and_reports_limit() {
         let run = after_shell_setup(&enter, &format!("run --quiet --timeout 120s {line}"));
         let run = { run }.output().unwrap();
         assert!(!run.status.success());
-        assert!(
-            stderr_text(&run).contains("limit is 200 MiB"),
-            "{}",
-            stderr_text(&run)
-        );
+        assert_contains(&stderr_text(&run), "limit is 200 MiB");
     }
 }
 
@@ -381,25 +324,12 @@ struct ResourceUsage {
 }
 
 fn resident_bytes(process: &Member) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.pid().as_raw_nonzero()));
-    let status = status.unwrap();
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("RssAnon:"));
-    line.unwrap()
-        .trim_end_matches("kB")
-        .trim()
-        .parse::<u64>()
-        .unwrap()
-        << 10
+    proc_status(process.pid(), "RssAnon:").unwrap() << 10
 }
 
 fn disk_bytes(path: &Path) -> u64 {
     match fs::read_dir(path) {
-        Ok(entries) => entries
-            .flatten()
-            .map(|entry| disk_bytes(&entry.path()))
-            .sum(),
+        Ok(entries) => entries.flatten().map(|it| disk_bytes(&it.path())).sum(),
         Err(_) => fs::metadata(path).map_or(0, |file| file.len()),
     }
 }
@@ -411,10 +341,10 @@ fn run_jobs<const N: usize>(
     options: &str,
 ) -> Option<[ResourceUsage; N]> {
     let program = program()?;
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let (server, address) = Member::server(&heap, options);
-    let station = station(&address);
+    let station = Member::station(&address);
     let mut observer = join(&address);
     let mut last = 0;
     let usages = batches.map(|count| {
@@ -455,11 +385,8 @@ fn run_jobs<const N: usize>(
 fn more_jobs_run_in_sequence_than_fit_into_the_heap() {
     for coherence in ["update", "invalidate"] {
         // Three jobs fit at a time.
-        run_jobs(
-            [8],
-            256,
-            &format!("--heap-bytes 64GiB --coherence {coherence}"),
-        );
+        let options = format!("--heap-bytes 64GiB --coherence {coherence}");
+        run_jobs([8], 256, &options);
     }
 }
 
@@ -470,10 +397,8 @@ fn jobs_run_in_constant_space() {
     let Some([before, after]) = run_jobs([count / 2, count - count / 2], 1024, "") else {
         return;
     };
-    println!(
-        "after {} jobs: {before:?}\nafter {count} jobs: {after:?}",
-        count / 2
-    );
+    println!("after {} jobs: {before:?}", count / 2);
+    println!("after {count} jobs: {after:?}");
     // The slack covers the last job's executable, retained records, and bounded caches.
     assert!(after.heap <= before.heap + (32 << 20));
     assert!(after.server_memory <= before.server_memory + (48 << 20));

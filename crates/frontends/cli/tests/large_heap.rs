@@ -7,16 +7,16 @@
     reason = "a panic is the right way to fail a test"
 )]
 
-use std::fs;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use plurix::net::Address;
 use plurix::{Options, Ptr, Station};
+use rustix::process::{Pid, getpid};
 
-use common::Member;
+use common::{Member, Scratch, proc_status};
 
 mod common;
 
@@ -26,51 +26,36 @@ const CHUNK_BYTES: u64 = MIB;
 /// Start of the test data, far above the addresses that a new heap uses.
 const BASE: u64 = 1 << 34;
 
-/// Samples the peak memory of a process. File-backed pages are excluded, because the kernel can
-/// reclaim them.
+/// Samples the memory of a process until it is dropped.
 struct MemoryMonitor {
+    initial: u64,
     peak: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
 }
 
 impl MemoryMonitor {
-    fn start(pid: u32) -> Self {
-        let (peak, stop) = (
-            Arc::new(AtomicU64::new(0)),
-            Arc::new(AtomicBool::new(false)),
-        );
-        let monitor = Self {
-            peak: peak.clone(),
-            stop: stop.clone(),
-        };
+    fn start(pid: Pid) -> Self {
+        let (initial, peak) = (memory_of(pid), Arc::new(AtomicU64::new(0)));
+        let shared = Arc::downgrade(&peak);
         thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
+            while let Some(peak) = shared.upgrade() {
                 peak.fetch_max(memory_of(pid), Ordering::Relaxed);
                 thread::sleep(Duration::from_millis(2));
             }
         });
-        monitor
+        Self { initial, peak }
     }
 
-    fn peak(&self) -> u64 {
-        self.peak.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for MemoryMonitor {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+    fn peak_growth(&self) -> u64 {
+        let peak = self.peak.load(Ordering::Relaxed);
+        peak.saturating_sub(self.initial)
     }
 }
 
-/// Returns the resident anonymous and shared memory of a process, in bytes.
-fn memory_of(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let lines = status
-        .lines()
-        .filter(|line| line.starts_with("RssAnon:") || line.starts_with("RssShmem:"));
-    let kib = lines.filter_map(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
-    kib.sum::<u64>() << 10
+/// Returns the resident anonymous and shared memory of a process, in bytes. File-backed pages are
+/// excluded, because the kernel can reclaim them.
+fn memory_of(pid: Pid) -> u64 {
+    let kib = |field| proc_status(pid, field).unwrap_or(0);
+    (kib("RssAnon:") + kib("RssShmem:")) << 10
 }
 
 fn chunk(at: u64) -> Ptr<[u64]> {
@@ -85,19 +70,14 @@ fn expected_word(at: u64, index: u64) -> u64 {
 /// Writes and verifies `heap` bytes with caches of `cache` bytes. Returns the peak memory growth of
 /// the page server and of this process.
 fn write_and_verify(heap: u64, cache: u64) -> (u64, u64) {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     let settings = format!(
         "--cache-bytes {cache}B --checkpoint-interval {}B --version-store-bytes 1MiB --segment-bytes 32MiB",
         cache / 4
     );
-    let (server, address) = Member::server(&dir.path().join("heap"), &settings);
+    let (server, address) = Member::server(&dir.join("heap"), &settings);
     let address: Address = address.parse().unwrap();
-    let server_pid = server.pid().as_raw_nonzero().get() as u32;
-    let before = (memory_of(server_pid), memory_of(std::process::id()));
-    let monitors = (
-        MemoryMonitor::start(server_pid),
-        MemoryMonitor::start(std::process::id()),
-    );
+    let monitors = [server.pid(), getpid()].map(MemoryMonitor::start);
     let mut options = Options::default();
     options.cache_bytes = cache;
     let mut words = vec![0; CHUNK_BYTES as usize / 8];
@@ -106,25 +86,20 @@ fn write_and_verify(heap: u64, cache: u64) -> (u64, u64) {
         for (index, value) in words.iter_mut().enumerate() {
             *value = expected_word(at, index as u64);
         }
-        writer
-            .transaction(|tx| tx.set_slice(chunk(at), &words))
-            .unwrap();
+        let written = writer.transaction(|tx| tx.set_slice(chunk(at), &words));
+        written.unwrap();
     }
     drop(writer);
     let mut reader = Station::join(&address, options).unwrap();
     for at in (0..heap).step_by(CHUNK_BYTES as usize) {
         let mismatches = reader.transaction(|tx| {
-            let words = tx.get(chunk(at))?.iter().enumerate();
-            Ok(words
-                .filter(|(index, value)| **value != expected_word(at, *index as u64))
-                .count())
+            let words = tx.get(chunk(at))?.iter().zip(0..);
+            let wrong = words.filter(|(value, index)| **value != expected_word(at, *index));
+            Ok(wrong.count())
         });
         assert_eq!(mismatches.unwrap(), 0, "chunk at {at}");
     }
-    (
-        monitors.0.peak().saturating_sub(before.0),
-        monitors.1.peak().saturating_sub(before.1),
-    )
+    (monitors[0].peak_growth(), monitors[1].peak_growth())
 }
 
 /// The station's memory budget: its cache, the current chunk, prefetched pages (buffered twice
@@ -143,26 +118,14 @@ fn server_bytes_max(heap: u64, cache: u64) -> u64 {
 #[track_caller]
 fn assert_memory_bounded(heap: u64, cache: u64) {
     let (server, station) = write_and_verify(heap, cache);
-    let in_mib = |bytes: u64| bytes / MIB;
-    println!(
-        "heap {} MiB, caches {} MiB: page server {} MiB, station {} MiB",
-        in_mib(heap),
-        in_mib(cache),
-        in_mib(server),
-        in_mib(station)
-    );
-    assert!(
-        station <= station_bytes_max(heap, cache),
-        "the station used {} MiB, limit {} MiB",
-        in_mib(station),
-        in_mib(station_bytes_max(heap, cache))
-    );
-    assert!(
-        server <= server_bytes_max(heap, cache),
-        "the page server used {} MiB, limit {} MiB",
-        in_mib(server),
-        in_mib(server_bytes_max(heap, cache))
-    );
+    println!("heap {} MiB, caches {} MiB", heap / MIB, cache / MIB);
+    for (member, used, limit) in [
+        ("station", station, station_bytes_max(heap, cache)),
+        ("page server", server, server_bytes_max(heap, cache)),
+    ] {
+        println!("{member}: {} MiB, limit {} MiB", used / MIB, limit / MIB);
+        assert!(used <= limit, "the {member} exceeded its memory limit");
+    }
 }
 
 #[test]

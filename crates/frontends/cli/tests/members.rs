@@ -3,67 +3,54 @@
 use std::net::TcpListener;
 
 use rustix::process::Signal;
-use serde_json::Value;
 
 use crate::common::{
-    Member, assert_fails, json, output, server_args, stations, text, wait_until, write_file,
+    Member, Scratch, assert_contains, assert_fails, fails, json, output, server_args,
+    socket_address, stations, status_json, text, wait_until, write_file,
 };
 
 #[test]
 fn cluster_starts_reports_status_and_shuts_down() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let (server, address) = Member::server(&heap, "--heap-bytes 1GiB");
     let (station, ready) = Member::start_ready(&format!("station --join {address} --station 7"));
     assert_eq!(ready["station"], 7);
     let incarnation = ready["incarnation"].as_u64().unwrap();
     assert_eq!(stations(&address), [(7, incarnation)]);
-    let status = json(&format!("status --join {address} --json"));
+    let status = status_json(&address);
     assert_eq!(status["heap_bytes"], 1u64 << 30);
     let table = text(&format!("status --join {address}"));
     assert!(table.contains(&incarnation.to_string()));
-    assert!(
-        output(&format!("shutdown --join {address}"))
-            .status
-            .success()
-    );
+    text(&format!("shutdown --join {address}"));
     assert_eq!((server.wait().0, station.wait().0), (Some(0), Some(0)));
     // After a clean shutdown, the heap restarts in the next term without a rollback.
     let (server, ready) = Member::start_ready(&server_args(&heap));
-    assert_eq!(
-        (&ready["term"], &ready["rolled_back"]),
-        (&Value::from(2), &Value::from(false))
-    );
-    assert_eq!(server.stop_with(Signal::TERM).0, Some(0));
+    assert_eq!(ready["term"], 2);
+    assert_eq!(ready["rolled_back"], false);
+    server.terminate();
 }
 
 #[test]
 fn missing_page_server_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let unused_address = format!("unix:{}/nobody", dir.path().display());
+    let dir = Scratch::new();
+    let unused_address = format!("unix:{dir}/nobody");
     for line in [
         "status --join",
         "shutdown --join",
         "station --connect-timeout 0s --join",
     ] {
-        assert_fails(
-            &output(&format!("{line} {unused_address}")),
-            1,
-            &["cannot connect", "nobody"],
-        );
+        let refused = output(&format!("{line} {unused_address}"));
+        assert_fails(&refused, 1, &["cannot connect", "nobody"]);
     }
-    assert_fails(
-        &output("status --join nowhere"),
-        2,
-        &["nowhere", "HOST:PORT"],
-    );
+    fails("status --join nowhere", 2, &["nowhere", "HOST:PORT"]);
 }
 
 #[test]
 fn station_waits_for_page_server() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
-    let address = format!("unix:{}.socket", heap.display());
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
+    let address = socket_address(&heap);
     let station = Member::start(&format!("station --join {address}"));
     let (server, address) = Member::server(&heap, "");
     wait_until("the station", || stations(&address).len() == 1);
@@ -78,51 +65,39 @@ fn station_waits_for_page_server() {
 
 #[test]
 fn directory_or_port_in_use_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let (server, _) = Member::server(&heap, "");
-    let other = format!("unix:{}/other", dir.path().display());
-    let second = output(&format!(
-        "page-server --dir {} --listen {other}",
-        heap.display()
-    ));
+    let other = format!("unix:{dir}/other");
+    let second = output(&format!("page-server --dir {heap} --listen {other}"));
     let pid = server.pid().as_raw_nonzero().to_string();
     assert_fails(&second, 1, &["in use", &pid]);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let third = dir.path().join("third");
-    let third = output(&format!(
-        "page-server --dir {} --listen {address}",
-        third.display()
-    ));
+    let third = dir.join("third");
+    let third = output(&format!("page-server --dir {third} --listen {address}"));
     assert_fails(&third, 1, &["in use", &address]);
 }
 
 #[test]
 fn public_listener_requires_keys_or_secret() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap").display().to_string();
+    let dir = Scratch::new();
+    let heap = dir.join("heap").to_string();
     let open = output(&format!("page-server --dir {heap} --listen 0.0.0.0:0"));
     assert_fails(&open, 1, &["0.0.0.0:0", "--keys", "--insecure-plain"]);
-    let open = output(&format!(
-        "page-server --dir {heap} --listen 0.0.0.0:0 --insecure-plain"
-    ));
-    assert_fails(&open, 1, &["0.0.0.0:0", "--secret-file"]);
-    let short = write_file(dir.path(), "short", b"short");
-    let short = output(&format!(
-        "page-server --dir {heap} --secret-file {}",
-        short.display()
-    ));
+    let open = format!("page-server --dir {heap} --listen 0.0.0.0:0 --insecure-plain");
+    fails(&open, 1, &["0.0.0.0:0", "--secret-file"]);
+    let short = write_file(&dir, "short", b"short");
+    let short = output(&format!("page-server --dir {heap} --secret-file {short}"));
     assert_fails(&short, 1, &["secret", "16"]);
 }
 
 #[test]
 fn only_correct_secret_is_accepted() {
-    let dir = tempfile::tempdir().unwrap();
-    let right = write_file(dir.path(), "right", b"a secret that is long enough\n");
-    let wrong = write_file(dir.path(), "wrong", b"another one of such a length\n");
-    let (right, wrong) = (right.display(), wrong.display());
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let right = write_file(&dir, "right", b"a secret that is long enough\n");
+    let wrong = write_file(&dir, "wrong", b"another one of such a length\n");
+    let heap = dir.join("heap");
     let (_server, address) = Member::server(&heap, &format!("--secret-file {right}"));
     for wrong in [String::new(), format!("--secret-file {wrong}")] {
         for command in ["station", "status", "shutdown"] {
@@ -131,33 +106,29 @@ fn only_correct_secret_is_accepted() {
         }
     }
     let secret = format!("--secret-file {right}");
-    let (_station, _) = Member::start_ready(&format!("station --join {address} {secret}"));
+    let _station = Member::station(&format!("{address} {secret}"));
     let status = json(&format!("status --json --join {address} {secret}"));
     assert_eq!(status["stations"].as_array().unwrap().len(), 1);
 }
 
 #[test]
 fn station_does_not_reconnect_to_different_cluster() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let (server, address) = Member::server(&heap, "");
-    let (station, _) = Member::start_ready(&format!("station --join {address}"));
+    let station = Member::station(&address);
     server.stop_with(Signal::KILL);
-    let other = dir.path().join("other");
-    let other = other.display();
+    let other = dir.join("other");
     let _other = Member::start_ready(&format!("page-server --dir {other} --listen {address}"));
     let (code, errors) = station.wait();
     assert_eq!(code, Some(1));
-    assert!(errors.contains("different cluster"), "{errors}");
+    assert_contains(&errors, "different cluster");
 }
 
 #[test]
 fn duplicate_station_number_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    let (_station, _) = Member::start_ready(&format!("station --join {address} --station 1"));
-    let second = output(&format!(
-        "station --join {address} --station 1 --connect-timeout 100ms"
-    ));
-    assert_fails(&second, 1, &["s1", "in use"]);
+    let (_server, address) = Member::temporary_server("");
+    let _station = Member::station(&format!("{address} --station 1"));
+    let line = format!("station --join {address} --station 1 --connect-timeout 100ms");
+    fails(&line, 1, &["s1", "in use"]);
 }

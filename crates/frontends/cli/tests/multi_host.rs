@@ -2,22 +2,16 @@
 //! that can be disconnected.
 //!
 //! The page server runs on host 0, and station N on host N.
-use std::path::PathBuf;
 use std::process::Output;
 
-use plurix::team::Consistency;
-use plurix_apps::AppCommand;
-use plurix_apps::jacobi::JacobiOptions;
-use plurix_apps::matmul::MatmulOptions;
-use plurix_apps::sor::SorOptions;
-use plurix_apps::team::{Placement, TeamAppArgs, TeamArguments};
+use plurix_apps::team::Placement;
 use rustix::process::Signal;
-use serde_json::Value;
 
 use crate::common::network::Network;
-use crate::common::workload::Workload;
+use crate::common::workload::{Workload, parse_app};
 use crate::common::{
-    self, Member, issue_machine_keys, json, json_of, stderr_text, wait_for, wait_until, write_file,
+    Member, TestPath, assert_fails, issue_machine_keys, json, stations_with, stderr_text, wait_for,
+    wait_until, write_file,
 };
 
 const PORT: u16 = 7700;
@@ -34,18 +28,14 @@ enum Auth {
 struct Hosts {
     network: Network,
     auth: Auth,
-    secret: PathBuf,
+    secret: TestPath,
 }
 
 impl Hosts {
     fn new(auth: Auth) -> Option<Self> {
         let network = Network::new(3)?;
         let secret = match auth {
-            Auth::Secret => write_file(
-                network.dir(),
-                "secret",
-                b"a secret of sixteen bytes or more\n",
-            ),
+            Auth::Secret => write_file(network.dir(), "secret", b"a secret of sixteen bytes\n"),
             Auth::Keys => network.dir().join("authority/secret"),
         };
         Some(Self {
@@ -58,10 +48,7 @@ impl Hosts {
     /// Returns the authentication options for `host`.
     fn auth_args(&self, host: usize) -> String {
         match self.auth {
-            Auth::Secret => {
-                let secret = self.secret.display();
-                format!("--insecure-plain --secret-file {secret}")
-            }
+            Auth::Secret => format!("--insecure-plain --secret-file {}", self.secret),
             Auth::Keys => format!("--keys {}", self.network.host(host).keys.display()),
         }
     }
@@ -87,10 +74,8 @@ impl Hosts {
     fn incarnation(&self, number: u64) -> Option<u64> {
         let (address, secret) = (self.address(), self.secret.display());
         let line = format!("status --json --join {address} --secret-file {secret}");
-        let status = json_of(common::plurix(&line));
-        let all = status["stations"].as_array().unwrap();
-        let is_match = |entry: &&Value| entry["station"] == number && entry["connected"] == true;
-        all.iter().find(is_match)?["incarnation"].as_u64()
+        let mut connected = stations_with(&json(&line), "connected", true).into_iter();
+        Some(connected.find(|station| station.0 == number)?.1)
     }
 
     /// The Unix socket at which the test reaches the page server. All hosts share the file system.
@@ -164,33 +149,12 @@ fn team_forms_with_one_station_on_page_server_host() {
     let local = format!("station --join 127.0.0.1:{PORT} {credentials}");
     let _local = Member::spawn_ready(hosts.network.host(0).plurix(&local));
     let _remote = hosts.start_station(2);
-    let with_model = |model| TeamArguments {
-        model,
-        ..TeamArguments::default()
-    };
-    let (side, iterations) = (64, 100);
-    for command in [
-        AppCommand::Jacobi(TeamAppArgs {
-            program: JacobiOptions { side, iterations },
-            team: with_model(Consistency::Weak),
-        }),
-        AppCommand::Sor(TeamAppArgs {
-            program: SorOptions {
-                side,
-                iterations,
-                ..SorOptions::default()
-            },
-            team: with_model(Consistency::Sequential),
-        }),
-        AppCommand::Matmul(TeamAppArgs {
-            program: MatmulOptions {
-                side,
-                ..MatmulOptions::default()
-            },
-            team: with_model(Consistency::Transactional),
-        }),
+    for line in [
+        "jacobi --side 64 --iterations 100 --model weak",
+        "sor --side 64 --iterations 100 --model sequential",
+        "matmul --side 64 --model transactional",
     ] {
-        let app = command.into_app(Placement::new(2)).unwrap();
+        let app = parse_app(line, Placement::new(2));
         Workload::start(app, &hosts.address(), Some(&hosts.secret)).finish();
     }
 }
@@ -201,16 +165,12 @@ fn remote_host_without_secret_is_rejected() {
         return;
     };
     let _server = hosts.start_server();
-    let wrong = write_file(
-        hosts.network.dir(),
-        "wrong",
-        b"another secret of such a length\n",
-    );
-    for secret in [String::new(), format!("--secret-file {}", wrong.display())] {
+    let wrong = write_file(hosts.network.dir(), "wrong", b"another secret of 16 bytes");
+    for secret in [String::new(), format!("--secret-file {wrong}")] {
         for command in ["station", "status", "shutdown"] {
             let line = format!("{command} --insecure-plain --join {SERVER_IP}:{PORT} {secret}");
             let refused = hosts.output(&line);
-            common::assert_fails(&refused, 1, &[SERVER_IP, "secret"]);
+            assert_fails(&refused, 1, &[SERVER_IP, "secret"]);
         }
     }
 }
@@ -222,18 +182,18 @@ fn only_keys_from_same_authority_are_accepted() {
     };
     let server = hosts.start_server();
     let elsewhere = hosts.network.dir().join("elsewhere");
-    json(&format!("keys init {} --json", elsewhere.display()));
+    json(&format!("keys init {elsewhere} --json"));
     let foreign_keys = issue_machine_keys(&elsewhere, "node-1", "--host 10.78.0.2");
     let secret = hosts.secret.display();
     for (credentials, expected) in [
         (String::new(), "--insecure-plain"),
         (format!("--insecure-plain --secret-file {secret}"), "--keys"),
-        (format!("--keys {}", foreign_keys.display()), "authority"),
+        (format!("--keys {foreign_keys}"), "authority"),
     ] {
         for command in ["station", "status", "shutdown"] {
             let line = format!("{command} --join {SERVER_IP}:{PORT} {credentials}");
             let refused = hosts.output(&line);
-            common::assert_fails(&refused, 1, &[SERVER_IP, expected]);
+            assert_fails(&refused, 1, &[SERVER_IP, expected]);
         }
     }
     let line = format!("shutdown --join {SERVER_IP}:{PORT} {}", hosts.auth_args(1));

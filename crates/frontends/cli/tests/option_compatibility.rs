@@ -1,6 +1,6 @@
 //! Tests that every combination of options either takes effect or is rejected as a usage error.
 
-use crate::common::{assert_fails, json, output};
+use crate::common::{fails, verified};
 
 /// One command line per row. After the colon are the words that its error must contain.
 const REJECTED: &str = "\
@@ -46,26 +46,17 @@ run bank --backup-keep 2: --backup-keep --backup-to";
 fn unsupported_combinations_are_usage_errors_that_name_both_options() {
     for row in REJECTED.lines() {
         let (line, words) = row.rsplit_once(": ").unwrap();
-        assert_fails(&output(line), 2, &words.split(' ').collect::<Vec<_>>());
+        fails(line, 2, &words.split(' ').collect::<Vec<_>>());
     }
 }
 
 #[test]
 fn team_checkpoints_adapt_to_the_model_and_follow_their_own_interval() {
-    for (options, has_checkpoints) in [
-        (
-            "--model transactional --checkpoint log --checkpoint-interval 1MiB",
-            false,
-        ),
-        (
-            "--checkpoint-interval 1TiB --team-checkpoint-interval 1ms",
-            true,
-        ),
-    ] {
-        let run = json(&format!(
-            "run jacobi --side 64 --iterations 300 --json {options}"
-        ));
-        assert_eq!(run["verified"], true, "{run}");
+    let transactional = "--model transactional --checkpoint log --checkpoint-interval 1MiB";
+    let own_interval = "--checkpoint-interval 1TiB --team-checkpoint-interval 1ms";
+    for (options, has_checkpoints) in [(transactional, false), (own_interval, true)] {
+        let line = format!("run jacobi --side 64 --iterations 300 --json {options}");
+        let run = verified(&line);
         assert_eq!(run["facts"]["checkpoints"] != 0, has_checkpoints, "{run}");
     }
 }

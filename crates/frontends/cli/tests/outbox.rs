@@ -10,7 +10,7 @@ use plurix::outbox::{Delivery, Entry, Journal, Sink};
 use plurix::{ErrorKind, Options, Station};
 use rustix::process::Signal;
 
-use crate::common::{Member, wait_for};
+use crate::common::{Member, Scratch, wait_for};
 
 const NAME: &str = "receipts";
 const KILLS: u32 = 6;
@@ -96,9 +96,9 @@ fn deliver(address: &str, path: &Path, stop: &AtomicBool) {
 #[test]
 fn entries_are_journaled_exactly_once_despite_crashes() {
     for durability in ["memory", "durable"] {
-        let dir = tempfile::tempdir().unwrap();
-        let heap = dir.path().join("heap");
-        let path = dir.path().join("journal");
+        let dir = Scratch::new();
+        let heap = dir.join("heap");
+        let path = dir.join("journal");
         let options = format!("--durability {durability}");
         let (mut server, address) = Member::server(&heap, &options);
         let (ended, drained) = (AtomicBool::new(false), AtomicBool::new(false));
@@ -119,11 +119,8 @@ fn entries_are_journaled_exactly_once_despite_crashes() {
         let journal = fs::read_to_string(&path).unwrap();
         assert_eq!(journal.lines().count() as u64, pushed, "{durability}");
         for (line, number) in journal.lines().zip(1..) {
-            let has_number = line.starts_with(&format!("{number} "));
-            assert!(
-                has_number && line.ends_with(&format!(" entry {number}")),
-                "{line}"
-            );
+            assert!(line.starts_with(&format!("{number} ")), "{line}");
+            assert!(line.ends_with(&format!(" entry {number}")), "{line}");
         }
     }
 }

@@ -4,8 +4,8 @@
 use plurix::net::Address;
 use plurix::{Options, Ptr, Station, Transaction};
 
-use crate::common::http::get;
-use crate::common::{json, wait_for};
+use crate::common::http::metric;
+use crate::common::{Scratch, json, wait_for};
 use crate::replication::Servers;
 
 /// Number of values in the heap. They take 8 MiB, of which a page server caches 1 MiB.
@@ -27,35 +27,23 @@ fn write(station: &mut Station) -> Ptr<[u64]> {
     numbers
 }
 
-/// Returns the number of pages served, from the metrics endpoint at address `metrics`.
-fn pages_served(metrics: &str) -> u64 {
-    let (_, text) = get(metrics, "/metrics");
-    let mut lines = text.lines();
-    let line = lines.find_map(|line| line.strip_prefix("plurix_pages_served_total "));
-    line.map_or(0, |value| value.parse::<f64>().unwrap() as u64)
-}
-
 #[test]
 fn replicas_rotate_checkpoints_and_serve_follower_reads() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     let options = "--checkpoint independent --checkpoint-interval 50ms --cache-bytes 1MiB --metrics 127.0.0.1:0";
-    let (servers, ready) = Servers::start_with(dir.path(), options);
+    let (servers, ready) = Servers::start_with(&dir, options);
     let address: Address = servers.addresses().parse().unwrap();
     let mut writer = Station::join(&address, Options::default()).unwrap();
     let numbers = write(&mut writer);
     drop(writer);
 
-    let rotation = wait_for(
-        "a checkpoint on each server, and one of the latest commit",
-        || {
-            let rotation = json(&format!("checkpoint servers --join {address} --json"));
-            let all = rotation["servers"].as_array()?;
-            let has_checkpoint =
-                |it: &serde_json::Value| it["checkpoint"]["strategy"] == "independent";
-            let is_current = rotation["commit"] == rotation["newest"];
-            (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(rotation)
-        },
-    );
+    let rotation = wait_for("current checkpoints on all servers", || {
+        let rotation = json(&format!("checkpoint servers --join {address} --json"));
+        let all = rotation["servers"].as_array()?;
+        let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "independent";
+        let is_current = rotation["commit"] == rotation["newest"];
+        (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(rotation)
+    });
     assert!(rotation["commit"].as_u64() > Some(16), "{rotation}");
 
     let mut reader = Station::join(&address, Options::default()).unwrap();
@@ -66,8 +54,8 @@ fn replicas_rotate_checkpoints_and_serve_follower_reads() {
         };
         assert!(reader.transaction(read).unwrap(), "chunk at {at}");
     }
-    let metrics = ready.iter().map(|it| it["metrics"].as_str().unwrap());
-    let served: Vec<u64> = metrics.map(pages_served).collect();
+    let pages_served = |ready| metric(ready, "plurix_pages_served_total").unwrap_or(0.0) as u64;
+    let served: Vec<u64> = ready.iter().map(pages_served).collect();
     let by_followers = served.iter().sum::<u64>() - served.iter().max().unwrap();
     assert!(by_followers > 256, "{served:?}");
 }

@@ -1,43 +1,44 @@
 //! Tests of replicated page servers as real processes: failures and membership changes while a
 //! workload runs.
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::workload::Workload;
-use crate::common::{Member, assert_fails, flip_bit, json, output, text, wait_for, wait_until};
+use crate::common::{
+    Member, Scratch, TestPath, assert_contains, assert_fails, fails, files_in, flip_bit, join,
+    json, output, page_servers, status_json, text, verified, wait_for, wait_until,
+};
 
 /// Three replicated page servers, each with its own directory.
 pub(crate) struct Servers {
-    dir: PathBuf,
+    dir: TestPath,
     /// Additional command-line options for every server.
     options: String,
-    pub(crate) members: Vec<Option<Member>>,
+    pub(crate) members: [Option<Member>; 3],
 }
 
 impl Servers {
+    /// Starts all servers and waits until they have caught up.
     pub(crate) fn start(dir: &Path) -> Self {
-        let mut servers = Self::new(dir, "");
-        servers.start_all();
-        servers
+        Self::new(dir, "")
     }
 
     fn new(dir: &Path, options: &str) -> Self {
         let mut servers = Self {
-            dir: dir.to_owned(),
+            dir: TestPath(dir.to_owned()),
             options: options.to_owned(),
-            members: Vec::new(),
+            members: Default::default(),
         };
-        servers.members.resize_with(3, || None);
+        servers.start_all();
         servers
     }
 
     /// Starts all servers with `options`, and returns their ready messages.
     pub(crate) fn start_with(dir: &Path, options: &str) -> (Self, Vec<Value>) {
         let mut servers = Self::new(dir, &format!("{options} --json"));
-        servers.start_all();
         let members = servers.members.iter_mut().flatten();
         let ready = members.map(Member::next_json).collect();
         (servers, ready)
@@ -48,22 +49,17 @@ impl Servers {
     }
 
     pub(crate) fn addresses(&self) -> String {
-        let addresses: Vec<_> = (0..3).map(|index| self.address(index)).collect();
-        addresses.join(",")
+        [0, 1, 2].map(|index| self.address(index)).join(",")
     }
 
-    fn heap(&self, index: usize) -> PathBuf {
+    fn heap(&self, index: usize) -> TestPath {
         self.dir.join(index.to_string())
     }
 
-    fn command_line(&self, index: usize) -> String {
-        let (heap, listen, peers) = (self.heap(index), self.address(index), self.addresses());
-        let (heap, options) = (heap.display(), &self.options);
-        format!("page-server --dir {heap} --listen {listen} --peers {peers} {options}")
-    }
-
     pub(crate) fn launch(&mut self, index: usize) {
-        self.members[index] = Some(Member::start(&self.command_line(index)));
+        let (heap, listen, peers) = (self.heap(index), self.address(index), self.addresses());
+        let line = format!("page-server --dir {heap} --listen {listen} --peers {peers}");
+        self.members[index] = Some(Member::start(&format!("{line} {}", self.options)));
     }
 
     /// Starts all servers and waits until they have caught up.
@@ -74,8 +70,7 @@ impl Servers {
 
     /// Returns the leader's member list, which is empty if there is no leader.
     fn list(&self) -> Vec<Value> {
-        let list = output(&format!("members list --join {} --json", self.addresses()));
-        serde_json::from_slice(&list.stdout).unwrap_or_default()
+        page_servers(&self.addresses())
     }
 
     /// Waits until all three servers are voters and have replicated nearly the whole WAL.
@@ -84,10 +79,7 @@ impl Servers {
             let list = self.list();
             let is_caught_up = |server: &Value| server["lag"].as_u64().is_some_and(|it| it < 1000);
             let is_voter = |server: &Value| server["role"] == "voter" || server["role"] == "leader";
-            list.len() == 3
-                && list
-                    .iter()
-                    .all(|server| is_caught_up(server) && is_voter(server))
+            list.len() == 3 && list.iter().all(|it| is_caught_up(it) && is_voter(it))
         });
     }
 
@@ -106,12 +98,10 @@ impl Servers {
 
 #[test]
 fn workload_survives_page_server_failures() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let mut servers = Servers::start(&dir);
     let address = servers.addresses();
-    let stations: Vec<_> = (0..2)
-        .map(|_| Member::start_ready(&format!("station --join {address}")).0)
-        .collect();
+    let stations = [Member::station(&address), Member::station(&address)];
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(100);
 
@@ -134,17 +124,16 @@ fn workload_survives_page_server_failures() {
     // Kill all servers. Any two of the three have every commit.
     let leader = servers.leader();
     servers.members.iter_mut().for_each(|it| drop(it.take()));
-    let absent = leader;
-    (0..3)
-        .filter(|index| *index != absent)
-        .for_each(|index| servers.launch(index));
+    for index in (0..3).filter(|index| *index != leader) {
+        servers.launch(index);
+    }
     bank.wait_for_commits(100);
-    servers.launch(absent);
+    servers.launch(leader);
     bank.finish();
     // A server that has not rejoined yet would miss the shutdown.
     servers.wait_for_catch_up();
     for station in stations {
-        assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
+        station.terminate();
     }
     text(&format!("shutdown --join {address}"));
     for server in servers.members.into_iter().flatten() {
@@ -154,46 +143,38 @@ fn workload_survives_page_server_failures() {
 
 #[test]
 fn page_server_is_replaced_while_workload_runs() {
-    let dir = tempfile::tempdir().unwrap();
-    let servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let servers = Servers::start(&dir);
     let address = servers.addresses();
-    let (station, _) = Member::start_ready(&format!("station --join {address}"));
+    let station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(50);
-    let fourth = format!("unix:{}/3.socket", dir.path().display());
+    let (heap, fourth) = (servers.heap(3), servers.address(3));
     text(&format!("members add {fourth} --join {address}"));
-    let heap = dir.path().join("3");
-    let (new, _) = Member::start_ready(&format!(
-        "page-server --dir {} --listen {fourth} --peers {address},{fourth}",
-        heap.display()
-    ));
+    let line = format!("page-server --dir {heap} --listen {fourth} --peers {address},{fourth}");
+    let (new, _) = Member::start_ready(&line);
     wait_until("the fourth server to become a voter", || {
         let list = servers.list();
         list.len() == 4 && list.iter().all(|server| server["role"] != "learner")
     });
     let old = servers.leader();
-    text(&format!(
-        "members remove {} --join {address}",
-        servers.address(old)
-    ));
+    let removed = servers.address(old);
+    text(&format!("members remove {removed} --join {address}"));
     wait_until("the removal of the old leader", || {
         let list = servers.list();
-        list.len() == 3
-            && list
-                .iter()
-                .all(|it| it["address"] != servers.address(old).as_str())
+        list.len() == 3 && list.iter().all(|it| it["address"] != removed)
     });
     servers.signal(old, Signal::KILL);
     bank.wait_for_commits(50);
     bank.finish();
-    assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
-    assert_eq!(new.stop_with(Signal::TERM).0, Some(0));
+    station.terminate();
+    new.terminate();
 }
 
 #[test]
 fn removal_that_would_lose_quorum_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let mut servers = Servers::start(&dir);
     let all = servers.addresses();
     let members =
         |change: &str, server: &str| output(&format!("members {change} {server} --join {all}"));
@@ -201,7 +182,7 @@ fn removal_that_would_lose_quorum_is_rejected() {
     let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
     servers.members[failed] = None;
     // An unreachable server is only invited, and does not count toward the quorum.
-    let absent = format!("unix:{}/absent.socket", dir.path().display());
+    let absent = format!("unix:{dir}/absent.socket");
     assert!(members("add", &absent).status.success());
     for server in [healthy, leader] {
         let refused = members("remove", &servers.address(server));
@@ -212,79 +193,70 @@ fn removal_that_would_lose_quorum_is_rejected() {
         let removed = members("remove", &server);
         assert!(removed.status.success(), "{removed:?}");
     }
-    assert_fails(
-        &members("remove", &servers.address(leader)),
-        1,
-        &["last page server"],
-    );
+    let refused = members("remove", &servers.address(leader));
+    assert_fails(&refused, 1, &["last page server"]);
 }
 
 #[test]
 fn cluster_restarts_at_new_addresses() {
-    let dir = tempfile::tempdir().unwrap();
-    let before = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let before = Servers::start(&dir);
     drop(Workload::bank(&before.addresses(), None));
     text(&format!("shutdown --join {}", before.addresses()));
-    let moved = tempfile::tempdir().unwrap();
+    let moved = Scratch::new();
     for index in 0..3 {
-        fs::rename(before.heap(index), moved.path().join(index.to_string())).unwrap();
+        fs::rename(before.heap(index), moved.join(index.to_string())).unwrap();
     }
-    let after = Servers::start(moved.path());
+    let after = Servers::start(&moved);
     wait_until("the new addresses", || {
         let list = after.list();
-        (0..3).all(|index| {
-            list.iter()
-                .any(|it| it["address"] == after.address(index).as_str())
-        })
+        (0..3).all(|index| list.iter().any(|it| it["address"] == after.address(index)))
     });
-    let status = json(&format!("status --join {} --json", after.address(0)));
+    let status = status_json(&after.address(0));
     assert!(status["commit"].as_u64() > Some(0), "{status}");
 }
 
 #[test]
 fn standalone_server_grows_to_three_replicas() {
-    let dir = tempfile::tempdir().unwrap();
-    let (standalone, address) = Member::server(&dir.path().join("0"), "");
+    let dir = Scratch::new();
+    let (standalone, address) = Member::server(&dir.join("0"), "");
     drop(Workload::bank(&address, None));
-    let before = json(&format!("status --join {address} --json"))["commit"].as_u64();
-    assert_eq!(standalone.stop_with(Signal::TERM).0, Some(0));
-    let mut servers = Servers::start(dir.path());
+    let before = status_json(&address)["commit"].as_u64();
+    standalone.terminate();
+    let mut servers = Servers::start(&dir);
     // No replica restarts as standalone, including the two that received a snapshot.
     for index in [1, 2, 0] {
         drop(servers.members[index].take());
         servers.launch(index);
         servers.wait_for_catch_up();
-        let status = json(&format!("status --join {} --json", servers.addresses()));
+        let status = status_json(&servers.addresses());
         assert!(status["commit"].as_u64() >= before, "{status}");
     }
 }
 
 #[test]
 fn last_replica_can_be_forced_to_run_standalone() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let mut servers = Servers::start(&dir);
     drop(Workload::bank(&servers.addresses(), None));
-    let before = json(&format!("status --join {} --json", servers.addresses()));
+    let before = status_json(&servers.addresses());
     servers.members.iter_mut().for_each(|it| drop(it.take()));
 
-    let heap = servers.heap(2);
-    let line = format!(
-        "page-server --dir {} --listen {}",
-        heap.display(),
-        servers.address(2)
-    );
+    let (heap, listen) = (servers.heap(2), servers.address(2));
+    let line = format!("page-server --dir {heap} --listen {listen}");
     // Standalone mode must be forced, because the other replicas might still be running.
+    let refused = output(&line);
     assert_fails(
-        &output(&line),
+        &refused,
         1,
         &["replicated cluster", "--peers", "--force-new-cluster"],
     );
     let (standalone, _) = Member::start_ready(&format!("{line} --force-new-cluster"));
-    let now = json(&format!("status --join {} --json", servers.address(2)));
+    let now = status_json(&servers.address(2));
     // The generation increases, because commits that only the other replicas had may be lost.
     assert!(now["generation"].as_u64() > before["generation"].as_u64());
     assert!(now["commit"].as_u64() > Some(0), "{now}");
-    assert_eq!(standalone.stop_with(Signal::TERM).0, Some(0));
+    standalone.terminate();
 
     // If the other replicas return after all, this server does not found a competing cluster.
     (0..2).for_each(|index| servers.launch(index));
@@ -298,20 +270,17 @@ fn last_replica_can_be_forced_to_run_standalone() {
     (0..2).for_each(|index| fs::remove_dir_all(servers.heap(index)).unwrap());
     fs::rename(servers.heap(0).with_extension("kept"), servers.heap(0)).unwrap();
     servers.start_all();
-    let later = json(&format!("status --join {} --json", servers.addresses()));
-    assert!(
-        later["commit"].as_u64() >= now["commit"].as_u64(),
-        "{later}"
-    );
+    let later = status_json(&servers.addresses());
+    let commit = |status: &Value| status["commit"].as_u64();
+    assert!(commit(&later) >= commit(&now), "{later}");
 }
 
 #[test]
 fn run_with_three_page_servers_survives_leader_kills() {
-    let summary = json(
+    verified(
         "run bank --stations 3 --page-servers 3 --transfers 3000 --json --timeout 60s \
          --kill leader@20ms --kill 1@50ms --kill leader@400ms",
     );
-    assert_eq!(summary["verified"], true, "{summary}");
     let line = "run jacobi --stations 2 --side 130 --iterations 400 --timeout 60s --json";
     let reference = json(line);
     let with_failure = json(&format!("{line} --page-servers 3 --kill leader@100ms"));
@@ -322,38 +291,34 @@ fn run_with_three_page_servers_survives_leader_kills() {
 
 #[test]
 fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let mut servers = Servers::start(&dir);
     let address = servers.addresses();
-    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let _station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(100);
     let damaged = servers.leader();
     drop(servers.members[damaged].take());
-    let segment = fs::read_dir(servers.heap(damaged).join("log")).unwrap();
-    let segment = segment.map(|entry| entry.unwrap().path()).min().unwrap();
-    flip_bit(&segment, |_| 8000);
+    let segments = files_in(&servers.heap(damaged).join("log"));
+    flip_bit(&segments[0], |_| 8000);
     bank.wait_for_commits(100);
     servers.launch(damaged);
     servers.wait_for_catch_up();
     bank.wait_for_commits(100);
     bank.finish();
     let server = servers.members[damaged].take().unwrap();
-    let (code, errors) = server.stop_with(Signal::TERM);
-    assert_eq!(code, Some(0), "{errors}");
-    assert!(
-        errors.contains("damaged") && errors.contains("a snapshot from another"),
-        "{errors}"
-    );
+    let errors = server.terminate();
+    assert_contains(&errors, "damaged");
+    assert_contains(&errors, "a snapshot from another");
 }
 
 #[test]
 fn any_page_server_serves_read_only_snapshots() {
-    let dir = tempfile::tempdir().unwrap();
-    let servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let servers = Servers::start(&dir);
     let address = servers.addresses();
-    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
-    let standalone = dir.path().join("alone");
+    let _station = Member::station(&address);
+    let standalone = dir.join("alone");
     let (_without, no_checkpoint_address) = Member::server(&standalone, "--checkpoint none");
     let none = output(&format!("inspect roots --snapshot {no_checkpoint_address}"));
     assert_fails(&none, 1, &["no checkpoint yet"]);
@@ -374,11 +339,7 @@ fn any_page_server_serves_read_only_snapshots() {
     let before = reader.snapshot();
     bank.wait_for_commits(100);
     reader.latest().unwrap();
-    assert_eq!(
-        reader.snapshot(),
-        before,
-        "a snapshot reader must not advance"
-    );
+    assert_eq!(reader.snapshot(), before, "the snapshot has advanced");
     let roots = reader.roots().unwrap();
     assert!(!roots.is_empty());
     let error = reader.transaction(|tx| tx.alloc(1u64)).unwrap_err();
@@ -389,8 +350,8 @@ fn any_page_server_serves_read_only_snapshots() {
 
 #[test]
 fn two_page_servers_and_witness_tolerate_one_failure() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
+    let dir = Scratch::new();
+    let path = |name: &str| dir.join(name).to_string();
     let addresses = ["one", "two", "three"].map(|name| format!("unix:{}.socket", path(name)));
     let both = format!("{},{}", addresses[0], addresses[1]);
     let start = |index: usize| {
@@ -398,10 +359,7 @@ fn two_page_servers_and_witness_tolerate_one_failure() {
         let line = format!("page-server --dir {heap} --listen {listen} --peers {both}");
         Member::start(&line)
     };
-    let list = || {
-        let list = output(&format!("members list --join {both} --json")).stdout;
-        serde_json::from_slice::<Vec<Value>>(&list).unwrap_or_default()
-    };
+    let list = || page_servers(&both);
     let wait_for_members = |count: usize| {
         wait_until("all members to catch up", || {
             let list = list();
@@ -422,87 +380,62 @@ fn two_page_servers_and_witness_tolerate_one_failure() {
     };
     let mut third = witness();
     wait_for_members(3);
-    let (station, _) = Member::start_ready(&format!("station --join {both}"));
+    let station = Member::station(&both);
     let mut bank = Workload::bank(&both, None);
     bank.wait_for_commits(100);
 
-    let leader = list().iter().position(|it| it["role"] == "leader").unwrap();
-    let leader = addresses
-        .iter()
-        .position(|it| list()[leader]["address"] == **it);
-    let leader = leader.unwrap();
+    let leader = list().into_iter().find(|it| it["role"] == "leader");
+    let leader = usize::from(leader.unwrap()["address"] == addresses[1]);
     servers[leader] = None;
     bank.wait_for_commits(100);
     servers[leader] = Some(start(leader));
     wait_until("the failed server to rejoin", || {
-        list().len() == 3 && {
-            let mut all = list().into_iter();
-            all.all(|it| it["role"] != "unreachable")
-        }
+        let list = list();
+        list.len() == 3 && list.iter().all(|it| it["role"] != "unreachable")
     });
     drop(third);
     bank.wait_for_commits(100);
     third = witness();
     bank.finish();
-    let witness_bytes: u64 = fs::read_dir(path("three"))
-        .unwrap()
-        .map(|entry| entry.unwrap().metadata().unwrap().len())
-        .sum();
-    assert!(
-        witness_bytes < 64 << 10,
-        "the witness stores {witness_bytes} bytes, more than its votes need"
-    );
+    let files = files_in(&dir.join("three"));
+    let bytes: u64 = files.iter().map(|it| it.metadata().unwrap().len()).sum();
+    assert!(bytes < 64 << 10, "the witness stores {bytes} bytes");
     for member in [station, third] {
-        assert_eq!(member.stop_with(Signal::TERM).0, Some(0));
+        member.terminate();
     }
 }
 
 #[test]
 fn invalid_replication_options_are_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path().display();
+    let dir = Scratch::new();
     let server = format!("page-server --dir {dir}/heap --listen unix:{dir}/a");
+    let others = format!("--peers unix:{dir}/b,unix:{dir}/c");
     let peers = format!("--peers unix:{dir}/a,unix:{dir}/b,unix:{dir}/c");
-    for (line, code, parts) in [
+    for (peers, options, parts) in [
+        (&*others, "", ["--peers", "listen"]),
         (
-            format!("{server} --peers unix:{dir}/b,unix:{dir}/c"),
-            2,
-            ["--peers", "listen"],
-        ),
-        (
-            format!("{server} {peers} --checkpoint none"),
-            2,
+            &peers,
+            "--checkpoint none",
             ["--checkpoint", "one page server"],
         ),
-        (
-            format!("{server} {peers} --restore 1"),
-            2,
-            ["--restore", "--peers"],
-        ),
-        (
-            format!("{server} --durability replicated"),
-            2,
-            ["--durability", "--peers"],
-        ),
-        (
-            "run bank --page-servers 3 --kill server4@1s".to_owned(),
-            2,
-            ["page server 4", "server3"],
-        ),
+        (&peers, "--restore 1", ["--restore", "--peers"]),
+        ("", "--durability replicated", ["--durability", "--peers"]),
     ] {
-        assert_fails(&output(&line), code, &parts);
+        fails(&format!("{server} {peers} {options}"), 2, &parts);
     }
-    let (_server, address) = Member::server(&Path::new(&dir.to_string()).join("alone"), "");
+    let line = "run bank --page-servers 3 --kill server4@1s";
+    fails(line, 2, &["page server 4", "server3"]);
+    let (_server, address) = Member::server(&dir.join("alone"), "");
     let standalone = output(&format!("members list --join {address}"));
     assert_fails(&standalone, 1, &["standalone", "--peers"]);
 }
 
 #[test]
 fn leader_without_quorum_steps_down_until_follower_returns() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut servers = Servers::start(dir.path());
+    let dir = Scratch::new();
+    let mut servers = Servers::start(&dir);
     let address = servers.addresses();
-    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let _station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(50);
     let leader = servers.leader();
@@ -527,9 +460,8 @@ fn slow_fsync_neither_causes_nor_prevents_election() {
         return;
     }
     for durability in ["replicated", "replicated-durable"] {
-        let dir = tempfile::tempdir().unwrap();
-        let (mut servers, _) =
-            Servers::start_with(dir.path(), &format!("--durability {durability}"));
+        let dir = Scratch::new();
+        let (mut servers, _) = Servers::start_with(&dir, &format!("--durability {durability}"));
         let address = servers.addresses();
         let status = || -> Value {
             let status = format!("status --join {address} --json");
@@ -537,14 +469,10 @@ fn slow_fsync_neither_causes_nor_prevents_election() {
                 serde_json::from_slice(&output(&status).stdout).ok()
             })
         };
-        let mut station = crate::common::join(&address);
+        let mut station = join(&address);
         let (leader, term) = (servers.leader(), status()["term"].clone());
-        let _tracers: Vec<_> = servers
-            .members
-            .iter()
-            .flatten()
-            .map(Member::delay_fsync)
-            .collect();
+        let members = servers.members.iter().flatten();
+        let _tracers: Vec<_> = members.map(Member::delay_fsync).collect();
         station.transaction(|tx| tx.alloc(7u64)).unwrap();
         text(&format!("checkpoint now --join {address}"));
         assert_eq!(status()["term"], term, "{durability}");

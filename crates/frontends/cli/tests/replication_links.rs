@@ -84,13 +84,10 @@ fn links_return_after_a_one_way_partition_and_after_a_reboot() {
     };
     let leader = cluster.leader();
     let others = [(leader + 1) % 3, (leader + 2) % 3];
-    others
-        .iter()
-        .for_each(|other| cluster.network.block(*other, leader));
+    let network = &cluster.network;
+    others.iter().for_each(|it| network.block(*it, leader));
     cluster.wait_until_failed(leader);
-    others
-        .iter()
-        .for_each(|other| cluster.network.unblock(*other, leader));
+    others.iter().for_each(|it| network.unblock(*it, leader));
     cluster.wait_until_healthy();
 
     // The others still have half-open connections to the host when it returns.

@@ -1,20 +1,19 @@
 //! Tests of `plurix run` with real processes: the built-in apps, with stations, page servers and
 //! the supervisor killed mid-run.
 use std::fs;
-use std::path::Path;
 use std::process::Stdio;
 
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    self, Member, assert_fails, json, members_of, output, plurix, stderr_text, wait_for,
-    wait_for_members, wait_until,
+    Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, fails, find_member,
+    items, json, members_of, output, plurix, stderr_text, verified, wait_for_members, wait_until,
+    write_file,
 };
 
 /// Renders an image with enough tiles that a kill always occurs mid-run.
-fn raytrace(out: &Path, extra_args: &str) -> Value {
-    let out = out.display();
+fn raytrace(out: &TestPath, extra_args: &str) -> Value {
     json(&format!(
         "run raytrace --size 2 --width 160 --height 160 --samples 2 --tile 8 --out {out} --json \
          --timeout 60s {extra_args}"
@@ -27,22 +26,20 @@ fn failure_count(summary: &Value) -> usize {
 
 #[test]
 fn bank_preserves_total_despite_kills() {
-    let summary = json(
+    let summary = verified(
         "run bank --stations 3 --transfers 1500 --json --timeout 60s \
          --kill 1@0s --kill server@20ms --kill 3@40ms --kill 2@60ms",
     );
-    assert_eq!(summary["verified"], true);
     assert!(failure_count(&summary) >= 1, "{summary}");
 }
 
 #[test]
 fn message_logging_spares_survivors_from_recomputing() {
     for model in ["weak", "sequential"] {
-        let summary = json(&format!(
+        let summary = verified(&format!(
             "run jacobi --side 300 --iterations 4000 --stations 3 --model {model} --message-logging \
              --checkpoint-interval 300ms --json --timeout 60s --kill 2@600ms"
         ));
-        assert_eq!(summary["verified"], true, "{summary}");
         let kept = summary["facts"]["phases_not_repeated"].as_u64();
         assert!(failure_count(&summary) == 0 || kept > Some(0), "{summary}");
     }
@@ -50,8 +47,8 @@ fn message_logging_spares_survivors_from_recomputing() {
 
 #[test]
 fn invalidate_mode_rolls_back_and_finishes_correctly() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let run = |extra_args: &str| {
         json(&format!(
             "run bank --stations 2 --transfers 1000 --coherence invalidate --checkpoint-interval 50ms \
@@ -60,36 +57,25 @@ fn invalidate_mode_rolls_back_and_finishes_correctly() {
     };
     let independent = run("--station-checkpoints independent --kill 1@100ms");
     assert_eq!(independent["verified"], true);
-    let summary = run(&format!(
-        "--kill 1@100ms --kill server@300ms --dir {}",
-        heap.display()
-    ));
+    let summary = run(&format!("--kill 1@100ms --kill server@300ms --dir {heap}"));
     assert_eq!(summary["verified"], true);
     assert!(failure_count(&summary) >= 1, "{summary}");
     // The shutdown was clean, so no commit is lost.
-    let checkpoints = json(&format!("checkpoint list --json --dir {}", heap.display()));
-    let checkpoints = checkpoints.as_array().unwrap();
-    let snooped = checkpoints.iter().map(|it| it["snooped_percent"].as_u64());
-    assert!(
-        snooped.flatten().all(|share| share <= 100),
-        "{checkpoints:?}"
-    );
-    let again = json(&format!(
-        "run bank --stations 2 --transfers 1000 --json --dir {}",
-        heap.display()
-    ));
+    let checkpoints = json(&format!("checkpoint list --json --dir {heap}"));
+    let mut snooped = items(&checkpoints).filter_map(|it| it["snooped_percent"].as_u64());
+    assert!(snooped.all(|share| share <= 100), "{checkpoints}");
+    let line = format!("run bank --stations 2 --transfers 1000 --json --dir {heap}");
+    let again = json(&line);
     assert_eq!(again["facts"]["transfers"], summary["facts"]["transfers"]);
 }
 
 #[test]
 fn raytrace_output_is_identical_despite_kills() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name);
+    let dir = Scratch::new();
+    let path = |name: &str| dir.join(name);
     let reference = raytrace(&path("alone.png"), "--stations 1");
-    assert_eq!(
-        (failure_count(&reference), reference.get("verified")),
-        (0, None)
-    );
+    assert_eq!(failure_count(&reference), 0);
+    assert_eq!(reference.get("verified"), None);
     let expected = fs::read(path("alone.png")).unwrap();
     for (name, kills) in [
         ("station", "--stations 3 --kill 2@0s --kill 3@30ms"),
@@ -101,31 +87,22 @@ fn raytrace_output_is_identical_despite_kills() {
     ] {
         let summary = raytrace(&path(name), kills);
         assert!(failure_count(&summary) >= 1, "{name}: {summary}");
-        assert!(
-            fs::read(path(name)).unwrap() == expected,
-            "{name}: the image differs"
-        );
+        assert!(fs::read(path(name)).unwrap() == expected, "{name} differs");
     }
 }
 
 #[test]
 fn wordcount_matches_shell_pipeline() {
-    let dir = tempfile::tempdir().unwrap();
-    let words: Vec<_> = (0..20_000u32)
-        .map(|n| format!("word{}", n * n % 977))
-        .collect();
-    let text = common::write_file(dir.path(), "text", words.join(" ").as_bytes());
-    let (text, out) = (text.display(), dir.path().join("counts"));
-    let summary = json(&format!(
-        "run wordcount {text} --chunk-bytes 4096 --out {} --stations 2 --kill 1@0s --json",
-        out.display()
+    let dir = Scratch::new();
+    let word = |n: u32| format!("word{}", n * n % 977);
+    let words: Vec<_> = (0..20_000).map(word).collect();
+    let text = write_file(&dir, "text", words.join(" ").as_bytes());
+    let out = dir.join("counts");
+    verified(&format!(
+        "run wordcount {text} --chunk-bytes 4096 --out {out} --stations 2 --kill 1@0s --json"
     ));
-    assert_eq!(summary["verified"], true);
     let shell = format!("LC_ALL=C; tr -s '[:space:]' '\\n' <{text} | sed '/^$/d' | sort | uniq -c");
-    let expected = std::process::Command::new("sh")
-        .args(["-c", &shell])
-        .output()
-        .unwrap();
+    let expected = assert_succeeds(std::process::Command::new("sh").args(["-c", &shell]));
     assert_eq!(fs::read(out).unwrap(), expected.stdout);
 }
 
@@ -142,31 +119,19 @@ fn killed_station_restarts_with_same_number() {
 #[test]
 fn kill_scheduled_after_end_is_reported_as_skipped() {
     let summary = json("run bank --stations 1 --transfers 10 --json --kill 1@59min");
-    assert_eq!(
-        (
-            failure_count(&summary),
-            summary["kills_skipped"].as_array().unwrap().len()
-        ),
-        (0, 1)
-    );
+    assert_eq!(failure_count(&summary), 0);
+    assert_eq!(items(&summary["kills_skipped"]).count(), 1);
 }
 
 #[test]
 fn usage_errors_are_reported() {
-    assert_fails(
-        &output("run fly"),
-        2,
-        &["fly", "raytrace", "wordcount", "bank"],
-    );
-    assert_fails(&output("run bank --wings 2"), 2, &["--wings"]);
-    assert_fails(&output("run bank --stations 0"), 2, &["stations"]);
-    assert_fails(
-        &output("run bank --kill 3@1s --stations 2"),
-        2,
-        &["station 3", "1 to 2"],
-    );
-    assert_fails(&output("run bank --kill soon"), 2, &["soon", "2@1s"]);
-    assert_fails(&output("run wordcount /nonexistent"), 1, &["/nonexistent"]);
+    fails("run fly", 2, &["fly", "raytrace", "wordcount", "bank"]);
+    fails("run bank --wings 2", 2, &["--wings"]);
+    fails("run bank --stations 0", 2, &["stations"]);
+    let refused = output("run bank --kill 3@1s --stations 2");
+    assert_fails(&refused, 2, &["station 3", "1 to 2"]);
+    fails("run bank --kill soon", 2, &["soon", "2@1s"]);
+    fails("run wordcount /nonexistent", 1, &["/nonexistent"]);
 }
 
 #[test]
@@ -177,10 +142,9 @@ fn run_fails_after_timeout() {
 
 #[test]
 fn page_server_startup_failure_ends_run() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = common::write_file(dir.path(), "file", b"no directory");
-    let failed = output(&format!("run bank --dir {}", dir.display()));
-    assert_fails(&failed, 1, &["not a directory"]);
+    let dir = Scratch::new();
+    let dir = write_file(&dir, "file", b"no directory");
+    fails(&format!("run bank --dir {dir}"), 1, &["not a directory"]);
 }
 
 #[test]
@@ -191,67 +155,54 @@ fn repeatedly_failing_station_ends_run() {
     let run = Member::start(&format!(
         "run bank --transfers 1000000000 --timeout 60s --secret-file {path}"
     ));
-    let running = wait_for("the stations", || {
-        let members = members_of(run.pid());
-        (members.len() == 3).then_some(members)
-    });
+    wait_for_members(run.pid(), 3);
+    let station = find_member(run.pid(), "--station=1").unwrap();
     // From now on, a newly started station fails to read the secret.
     fs::write(secret.path(), "short").unwrap();
-    let station = running
-        .iter()
-        .find(|(_, line)| line.contains("--station=1"))
-        .unwrap()
-        .0;
     // If the station had not read the secret yet, it has already exited.
     let _ = rustix::process::kill_process(station, Signal::KILL);
     let (code, errors) = run.wait();
     assert_eq!(code, Some(1), "{errors}");
     let last = errors.lines().last().unwrap();
-    assert!(
-        last.contains("station ") && last.contains("secret"),
-        "{errors}"
-    );
+    assert_contains(last, "station ");
+    assert_contains(last, "secret");
 }
 
 #[test]
 fn interrupted_run_leaves_no_processes_and_can_resume() {
-    let temporary = tempfile::tempdir().unwrap();
-    let heap = temporary.path().join("heap");
-    let line = format!("run bank --transfers 3000 --dir {}", heap.display());
+    let temporary = Scratch::new();
+    let heap = temporary.join("heap");
+    let line = format!("run bank --transfers 3000 --dir {heap}");
     let run = Member::start(&line);
     wait_for_members(run.pid(), 3);
     let pid = run.pid();
     let (code, errors) = run.stop_with(Signal::INT);
     assert_eq!(code, Some(130), "{errors}");
     assert_eq!(members_of(pid), []);
-    let first = json(&format!("{line} --json"));
-    let again = json(&format!("{line} --json"));
-    assert_eq!(
-        (&first["verified"], &again["verified"]),
-        (&true.into(), &true.into())
-    );
+    let first = verified(&format!("{line} --json"));
+    let again = verified(&format!("{line} --json"));
     assert_eq!(first["facts"]["transfers"], again["facts"]["transfers"]);
 }
 
 #[test]
 fn interrupted_run_removes_temporary_directory() {
-    let temporary = tempfile::tempdir().unwrap();
+    let temporary = Scratch::new();
     let mut command = plurix("run bank --transfers 1000000000 --quiet");
-    let mut run = command.env("TMPDIR", temporary.path()).spawn().unwrap();
+    let mut run = command.env("TMPDIR", &*temporary).spawn().unwrap();
     let pid = rustix::process::Pid::from_child(&run);
     wait_for_members(pid, 3);
     rustix::process::kill_process(pid, Signal::INT).unwrap();
     assert_eq!(run.wait().unwrap().code(), Some(130));
-    assert_eq!(fs::read_dir(temporary.path()).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(&*temporary).unwrap().count(), 0);
 }
 
 #[test]
 fn next_run_removes_only_stale_temporary_directories() {
-    let temporary = tempfile::tempdir().unwrap();
-    let count_dirs = || fs::read_dir(temporary.path()).unwrap().count();
+    let temporary = Scratch::new();
+    let count_dirs = || fs::read_dir(&*temporary).unwrap().count();
     let command = |transfers: u64| {
         let mut command = plurix(&format!("run bank --stations 1 --transfers {transfers}"));
-        command.env("TMPDIR", temporary.path());
+        command.env("TMPDIR", &*temporary);
         command
     };
     let begin = || {
@@ -275,27 +226,22 @@ fn next_run_removes_only_stale_temporary_directories() {
 
 #[test]
 fn members_exit_when_supervisor_is_killed() {
-    let temporary = tempfile::tempdir().unwrap();
-    let heap = temporary.path().join("heap");
-    let run = Member::start(&format!(
-        "run bank --transfers 3000 --dir {}",
-        heap.display()
-    ));
+    let temporary = Scratch::new();
+    let heap = temporary.join("heap");
+    let run = Member::start(&format!("run bank --transfers 3000 --dir {heap}"));
     wait_for_members(run.pid(), 3);
     let pid = run.pid();
     run.stop_with(Signal::KILL);
     wait_for_members(pid, 0);
-    let line = format!("run bank --transfers 3000 --dir {} --json", heap.display());
-    assert_eq!(json(&line)["verified"], true);
+    let line = format!("run bank --transfers 3000 --dir {heap} --json");
+    verified(&line);
 }
 
 #[test]
 fn closed_output_pipes_do_not_fail_run() {
-    let mut run = plurix("run bank --transfers 10 --json")
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut command = plurix("run bank --transfers 10 --json");
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut run = command.spawn().unwrap();
     drop((run.stdout.take(), run.stderr.take()));
     assert!(run.wait().unwrap().success());
     let help = plurix("run --help").output().unwrap();

@@ -10,29 +10,24 @@
 use std::time::Duration;
 
 use plurix::team::CheckpointPolicy;
-use plurix_apps::AppCommand;
-use plurix_apps::team::{Placement, TeamAppArgs, TeamArguments};
-use plurix_apps::water::WaterOptions;
+use plurix_apps::team::Placement;
 use serde_json::Value;
 
 use crate::common::namespace::{Kind, Namespace};
-use crate::common::workload::Workload;
-use crate::common::{Member, assert_fails, json, output, write_file};
+use crate::common::workload::{Workload, parse_app};
+use crate::common::{
+    Member, Scratch, assert_fails, fails, items, json, output, verified, write_file,
+};
 
 #[test]
 fn snooped_pages_are_not_uploaded_for_checkpoints() {
     let line = "run water --molecules 500 --steps 12 --json --timeout 60s --stations 3";
     let expected = json(&format!("{line} --checkpoint none"));
     for extra_args in ["", "--kill 2@200ms", "--kill 1@250ms --kill server@150ms"] {
-        let run = json(&format!(
-            "{line} --checkpoint-interval 20ms --snoop multicast {extra_args}"
-        ));
-        assert_eq!(run["verified"], true, "{extra_args}: {run}");
-        let facts = &run["facts"];
-        assert_eq!(
-            facts["checksum"], expected["facts"]["checksum"],
-            "{extra_args}"
-        );
+        let options = format!("--checkpoint-interval 20ms --snoop multicast {extra_args}");
+        let run = verified(&format!("{line} {options}"));
+        let (facts, checksum) = (&run["facts"], &expected["facts"]["checksum"]);
+        assert_eq!(&facts["checksum"], checksum, "{extra_args}");
         let [snooped, all] = ["snooped_pages", "checkpoint_pages"].map(|fact| facts[fact].as_u64());
         assert!(snooped <= all, "{extra_args}: {run}");
         assert!(snooped > Some(0) || !extra_args.is_empty(), "{run}");
@@ -41,18 +36,14 @@ fn snooped_pages_are_not_uploaded_for_checkpoints() {
 
 #[test]
 fn insecure_or_invalid_snoop_options_are_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    let secret = write_file(dir.path(), "secret", b"a secret of sixteen bytes or more\n");
-    let server = format!("page-server --dir {}/heap", dir.path().display());
-    let secret = format!("--secret-file {}", secret.display());
+    let dir = Scratch::new();
+    let secret = write_file(&dir, "secret", b"a secret of sixteen bytes or more\n");
+    let server = format!("page-server --dir {dir}/heap");
+    let secret = format!("--secret-file {secret}");
     let refused = output(&format!("{server} --snoop multicast {secret}"));
     assert_fails(&refused, 2, &["--snoop", "secret", "--insecure-plain"]);
     for mode in ["multicast=10.0.0.1:7000", "capture=", "loudly"] {
-        assert_fails(
-            &output(&format!("{server} --snoop {mode}")),
-            2,
-            &["--snoop"],
-        );
+        fails(&format!("{server} --snoop {mode}"), 2, &["--snoop"]);
     }
     let unknown_device = output(&format!("{server} --snoop capture=nowhere0"));
     assert_fails(&unknown_device, 1, &["nowhere0"]);
@@ -76,10 +67,9 @@ fn capture_snoops_pages_between_hosts() {
     server.run("ip", "addr add 10.78.0.1/24 dev br0");
     server.run("ip", "link set br0 up");
 
-    let dir = tempfile::tempdir().unwrap();
-    let secret = write_file(dir.path(), "secret", b"a secret of sixteen bytes or more\n");
-    let credentials = format!("--insecure-plain --secret-file {}", secret.display());
-    let dir = dir.path().display();
+    let dir = Scratch::new();
+    let secret = write_file(&dir, "secret", b"a secret of sixteen bytes or more\n");
+    let credentials = format!("--insecure-plain --secret-file {secret}");
     let address = format!("unix:{dir}/socket");
     let (_server, _) = Member::spawn_ready(server.plurix(&format!(
         "page-server --dir {dir}/heap --listen 10.78.0.1:7700 --listen {address} {credentials} --checkpoint-interval 20ms --keep-checkpoints 1000 \
@@ -87,34 +77,13 @@ fn capture_snoops_pages_between_hosts() {
     )));
     let join = format!("station --join 10.78.0.1:7700 {credentials}");
     let _stations = [first, second].map(|host| (Member::spawn_ready(host.plurix(&join)), host));
-    let command = AppCommand::Water(TeamAppArgs {
-        program: WaterOptions {
-            molecules: 500,
-            steps: 12,
-            ..WaterOptions::default()
-        },
-        team: TeamArguments::default(),
-    });
     let placement = Placement {
         checkpoints: Some(CheckpointPolicy::every(Duration::from_millis(20))),
         ..Placement::new(2)
     };
-    Workload::start(
-        command.into_app(placement).unwrap(),
-        &address,
-        Some(&secret),
-    )
-    .finish();
+    let app = parse_app("water --molecules 500 --steps 12", placement);
+    Workload::start(app, &address, Some(&secret)).finish();
     let checkpoints = json(&format!("checkpoint list --json --dir {dir}/heap"));
-    let percent = |it: &Value| it["snooped_percent"].as_u64();
-    let percents: Vec<_> = checkpoints
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter_map(percent)
-        .collect();
-    assert!(
-        percents.iter().any(|percent| *percent > 0),
-        "{percents:?}: {checkpoints}"
-    );
+    let has_snooped = |it: &Value| it["snooped_percent"].as_u64() > Some(0);
+    assert!(items(&checkpoints).any(has_snooped), "{checkpoints}");
 }

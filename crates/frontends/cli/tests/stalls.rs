@@ -6,14 +6,16 @@ use plurix_apps::wordcount::{self, Wordcount};
 use rustix::process::Signal;
 
 use crate::common::workload::Workload;
-use crate::common::{Member, json, members_of, plurix, stations, wait_for, wait_until, write_file};
+use crate::common::{
+    Member, Scratch, find_member, members_of, plurix, stations, status_json, wait_for,
+    wait_for_members, wait_until, write_file,
+};
 
 #[test]
 fn station_rejoins_after_exceeding_failure_timeout() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "--failure-timeout 300ms");
+    let (_server, address) = Member::temporary_server("--failure-timeout 300ms");
     let (stopped, ready) = Member::start_ready(&format!("station --join {address} --station 1"));
-    let (_other, _) = Member::start_ready(&format!("station --join {address} --station 2"));
+    let _other = Member::station(&format!("{address} --station 2"));
     let old = ready["incarnation"].as_u64().unwrap();
     stopped.signal(Signal::STOP);
     wait_until("the station's removal", || stations(&address).len() == 1);
@@ -22,31 +24,29 @@ fn station_rejoins_after_exceeding_failure_timeout() {
         stations(&address).into_iter().find(|s| s.0 == 1)
     });
     assert!(rejoined.1 > old);
-    assert_eq!(stopped.stop_with(Signal::TERM).0, Some(0));
+    stopped.terminate();
 }
 
 #[test]
 fn page_server_does_not_block_on_full_stdout() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     // A supervised page server reports every checkpoint on standard output.
-    let supervised = format!(
-        "--checkpoint-interval 10ms --supervisor {}",
-        std::process::id()
-    );
+    let pid = std::process::id();
+    let supervised = format!("--checkpoint-interval 10ms --supervisor {pid}");
     let (server, address) = Member::server(&heap, &supervised);
     server.shrink_stdout_pipe();
-    let (station, _) = Member::start_ready(&format!("station --join {address}"));
+    let station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);
     wait_until("enough checkpoint reports to fill the pipe", || {
         bank.wait_for_commits(10);
-        let status = json(&format!("status --join {address} --json"));
+        let status = status_json(&address);
         status["checkpoint"]["id"].as_u64() > Some(100)
     });
     bank.wait_for_commits(100);
     bank.finish();
-    assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
-    assert_eq!(server.stop_with(Signal::TERM).0, Some(0));
+    station.terminate();
+    server.terminate();
 }
 
 #[test]
@@ -54,14 +54,8 @@ fn stopped_station_does_not_block_others() {
     let run = Member::start(
         "run bank --stations 3 --transfers 5000 --failure-timeout 300ms --timeout 60s",
     );
-    let stopped = wait_for("the stations", || {
-        let members = members_of(run.pid());
-        let first = members
-            .iter()
-            .find(|(_, line)| line.contains("--station=1"))?
-            .0;
-        (members.len() == 4).then_some(first)
-    });
+    wait_for_members(run.pid(), 4);
+    let stopped = find_member(run.pid(), "--station=1").unwrap();
     rustix::process::kill_process(stopped, Signal::STOP).unwrap();
     let pid = run.pid();
     let (code, errors) = run.wait();
@@ -71,10 +65,9 @@ fn stopped_station_does_not_block_others() {
 
 #[test]
 fn station_works_again_after_30_second_stop() {
-    let dir = tempfile::tempdir().unwrap();
-    let (server, address) = Member::server(&dir.path().join("heap"), "");
-    let station =
-        |number| Member::start_ready(&format!("station --join {address} --station {number}")).0;
+    let dir = Scratch::new();
+    let (server, address) = Member::server(&dir.join("heap"), "");
+    let station = |number| Member::station(&format!("{address} --station {number}"));
     let (stopped, others) = (station(1), [station(2), station(3)]);
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(100);
@@ -97,17 +90,15 @@ fn station_works_again_after_30_second_stop() {
 
     // Stop the other stations, so that the rejoined station must do all further work.
     for other in others {
-        assert_eq!(other.stop_with(Signal::TERM).0, Some(0));
+        other.terminate();
     }
-    let words = write_file(dir.path(), "words", b"one two two three three three");
-    let mut options = wordcount::Options::new(vec![words]);
-    options.out = Some(dir.path().join("counts"));
+    let words = write_file(&dir, "words", b"one two two three three three");
+    let mut options = wordcount::Options::new(vec![words.0]);
+    options.out = Some(dir.join("counts").0);
     let count = Wordcount::new(options).unwrap();
     Workload::start(Box::new(count), &address, None).finish();
-    assert_eq!(
-        (server.stop_with(Signal::TERM).0, stopped.wait().0),
-        (Some(0), Some(0))
-    );
+    server.terminate();
+    assert_eq!(stopped.wait().0, Some(0));
 }
 
 #[test]
@@ -119,10 +110,7 @@ fn run_replaces_stopped_station_and_page_server() {
     let has_logged = |text: &str| std::fs::read_to_string(&log).unwrap().contains(text);
     wait_until("progress", || has_logged("commits/s"));
     for (argument, name) in [("--station=2", "station 2"), ("page-server", "page server")] {
-        let find = || {
-            let members = members_of(supervisor);
-            Some(members.iter().find(|it| it.1.contains(argument))?.0)
-        };
+        let find = || find_member(supervisor, argument);
         let stopped = wait_for(name, find);
         rustix::process::kill_process(stopped, Signal::STOP).unwrap();
         wait_until("a new process", || find().is_some_and(|it| it != stopped));

@@ -1,7 +1,7 @@
 //! Checks that every subcommand has examples, shell completions, a man page and `--json` output.
 use std::fs;
 
-use crate::common::{json, output, text};
+use crate::common::{Scratch, assert_contains, json, output, text};
 
 /// Commands that have no output of their own, or whose output is input for another program.
 const WITHOUT_JSON: [&str; 3] = ["completions", "shutdown", "cancel"];
@@ -58,21 +58,18 @@ fn completions_cover_every_command() {
 
 #[test]
 fn every_command_has_a_man_page() {
-    let dir = tempfile::tempdir().unwrap();
-    let man_dir = dir.path().join("man1");
-    let written = json(&format!("man {} --json", man_dir.display()));
+    let dir = Scratch::new();
+    let man_dir = dir.join("man1");
+    let written = json(&format!("man {man_dir} --json"));
     assert!(written["pages"].as_array().unwrap().len() > 20, "{written}");
     let main = fs::read_to_string(man_dir.join("plurix.1")).unwrap();
     for command in subcommands("") {
         let page = fs::read_to_string(man_dir.join(format!("plurix-{command}.1"))).unwrap();
-        assert!(page.contains(".SH SYNOPSIS"), "{page}");
+        assert_contains(&page, ".SH SYNOPSIS");
         assert!(main.contains(&command.replace('-', "\\-")), "{command}");
     }
     for command in subcommands("checkpoint") {
-        assert!(
-            man_dir
-                .join(format!("plurix-checkpoint-{command}.1"))
-                .exists()
-        );
+        let page = man_dir.join(format!("plurix-checkpoint-{command}.1"));
+        assert!(page.exists(), "{page}");
     }
 }

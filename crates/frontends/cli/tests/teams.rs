@@ -2,7 +2,7 @@
 //! killed mid-run.
 use std::fs;
 
-use crate::common::{assert_fails, json, output};
+use crate::common::{Scratch, assert_fails, fails, json, output, verified};
 
 #[test]
 fn jacobi_result_is_unchanged_by_station_failures() {
@@ -40,17 +40,14 @@ fn jacobi_resumes_from_last_checkpoint() {
         "--stations 3 --kill 1@150ms --kill 3@250ms --on-failure shrink",
         "--stations 2 --workers 2 --kill 2@200ms --on-failure shrink",
     ] {
-        let run = json(&format!("{line} --checkpoint-interval 20ms {extra_args}"));
-        assert_eq!(run["verified"], true, "{extra_args}: {run}");
+        let run = verified(&format!("{line} --checkpoint-interval 20ms {extra_args}"));
         let found = &run["facts"]["checksum"];
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");
         let failures = run["failures"].as_array().unwrap();
         let shrinks = extra_args.ends_with("--on-failure shrink");
         let is_not_restarted = |failure: &serde_json::Value| failure["ready_after_ms"].is_null();
-        assert!(
-            !shrinks || failures.iter().all(is_not_restarted),
-            "{extra_args}: {run}"
-        );
+        let is_consistent = !shrinks || failures.iter().all(is_not_restarted);
+        assert!(is_consistent, "{extra_args}: {run}");
         resumed += u64::from(run["facts"]["first_phase"].as_u64() > Some(0));
     }
     assert!(resumed >= 1, "no team lost a station after a checkpoint");
@@ -58,16 +55,14 @@ fn jacobi_resumes_from_last_checkpoint() {
 
 #[test]
 fn timed_out_run_resumes_from_last_checkpoint() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     // Retry with a longer run if a run finishes, or takes no checkpoint, before its timeout.
     for (iterations, ms) in [(8_000, 700), (16_000, 1_500), (48_000, 4_000)] {
         let line = format!("run jacobi --side 400 --iterations {iterations} --no-verify --json");
-        let heap = dir.path().join(iterations.to_string());
-        let persistent = format!("{line} --checkpoint-interval 20ms --dir {}", heap.display());
-        if output(&format!("{persistent} --timeout {ms}ms"))
-            .status
-            .success()
-        {
+        let heap = dir.join(iterations.to_string());
+        let persistent = format!("{line} --checkpoint-interval 20ms --dir {heap}");
+        let first = output(&format!("{persistent} --timeout {ms}ms"));
+        if first.status.success() {
             continue;
         }
         let (run, expected) = (json(&persistent), json(&line));
@@ -81,8 +76,8 @@ fn timed_out_run_resumes_from_last_checkpoint() {
 
 #[test]
 fn app_results_are_unchanged_by_station_failures() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
+    let dir = Scratch::new();
+    let path = |name: &str| dir.join(name).to_string();
     let (keys, sorted) = (path("keys"), path("sorted"));
     for app in [
         "sor --side 300 --iterations 800".to_owned(),
@@ -109,8 +104,8 @@ fn app_results_are_unchanged_by_station_failures() {
 
 #[test]
 fn rerun_of_finished_job_reports_stored_result() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
+    let dir = Scratch::new();
+    let path = |name: &str| dir.join(name).to_string();
     let (keys, sorted, heap) = (path("keys"), path("sorted"), path("heap"));
     let line =
         format!("run sort {keys} --generate 10000 --out {sorted} --dir {heap} --stations 2 --json");
@@ -123,6 +118,6 @@ fn rerun_of_finished_job_reports_stored_result() {
 
 #[test]
 fn invalid_team_options_are_rejected_up_front() {
-    assert_fails(&output("run jacobi --side 2"), 1, &["2 for --side", "3 to"]);
-    assert_fails(&output("run jacobi --workers 0"), 2, &["workers"]);
+    fails("run jacobi --side 2", 1, &["2 for --side", "3 to"]);
+    fails("run jacobi --workers 0", 2, &["workers"]);
 }

@@ -5,7 +5,9 @@ use std::path::Path;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{Member, assert_fails, json, output, wait_for_members};
+use crate::common::{
+    Member, Scratch, assert_contains, assert_fails, fails, output, text, verified, wait_for_members,
+};
 
 /// Reads the events of a trace, and asserts that each has the fields that its type requires.
 fn events(file: &Path) -> Vec<Value> {
@@ -32,14 +34,12 @@ fn count(events: &[Value], phase: &str, name: &str) -> usize {
 
 #[test]
 fn trace_shows_incarnations_failures_terms_and_replays() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("run.json");
-    let summary = json(&format!(
+    let dir = Scratch::new();
+    let file = dir.join("run.json");
+    verified(&format!(
         "run bank --stations 2 --seconds 1 --kill 1@200ms --kill server@400ms --json \
-         --timeout 60s --timeline {}",
-        file.display()
+         --timeout 60s --timeline {file}"
     ));
-    assert_eq!(summary["verified"], true, "{summary}");
     let events = events(&file);
     for (phase, name, expected) in [
         ("M", "process_name", 4),
@@ -60,68 +60,52 @@ fn trace_shows_incarnations_failures_terms_and_replays() {
 
 #[test]
 fn svg_and_html_timelines_are_complete() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = Scratch::new();
     for (name, end) in [("run.svg", "</svg>\n"), ("run.html", "</html>\n")] {
-        let file = dir.path().join(name);
-        let line = format!(
-            "run bank --seconds 0.3 --kill 1@100ms --timeline {}",
-            file.display()
-        );
-        assert!(output(&line).status.success());
-        let text = fs::read_to_string(&file).unwrap();
-        assert!(
-            text.ends_with(end) && text.contains("station 1: kill -9"),
-            "{text}"
-        );
+        let file = dir.join(name);
+        text(&format!(
+            "run bank --seconds 0.3 --kill 1@100ms --timeline {file}"
+        ));
+        let chart = fs::read_to_string(&file).unwrap();
+        assert!(chart.ends_with(end), "{chart}");
+        assert_contains(&chart, "station 1: kill -9");
     }
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    assert_eq!(fs::read_dir(&*dir).unwrap().count(), 2);
 }
 
 #[test]
 fn failed_or_interrupted_run_writes_timeline() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("failed.json");
-    let line = format!(
-        "run bank --transfers 1000000000 --timeout 700ms --timeline {}",
-        file.display()
-    );
-    assert_fails(&output(&line), 1, &["700.0 ms"]);
+    let dir = Scratch::new();
+    let file = dir.join("failed.json");
+    let line = format!("run bank --transfers 1000000000 --timeout 700ms --timeline {file}");
+    fails(&line, 1, &["700.0 ms"]);
     assert_eq!(count(&events(&file), "X", "term 1"), 1);
 
-    let file = dir.path().join("interrupted.json");
+    let file = dir.join("interrupted.json");
     let run = Member::start(&format!(
-        "run bank --chaos 59min --chaos-interval 100ms --timeline {}",
-        file.display()
+        "run bank --chaos 59min --chaos-interval 100ms --timeline {file}"
     ));
     wait_for_members(run.pid(), 3);
     std::thread::sleep(std::time::Duration::from_millis(500));
     let (code, errors) = run.stop_with(Signal::INT);
     assert_eq!(code, Some(130), "{errors}");
-    assert!(errors.contains("one injection every 100.0 ms"), "{errors}");
+    assert_contains(&errors, "one injection every 100.0 ms");
     assert!(count(&events(&file), "i", "kill") > 0);
 }
 
 #[test]
 fn page_server_and_station_write_own_timelines() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = |name: &str| dir.path().join(name);
+    let dir = Scratch::new();
+    let file = |name: &str| dir.join(name);
     let (server, station) = (file("server.json"), file("station.json"));
-    let options = format!("--timeline {}", server.display());
+    let options = format!("--timeline {server}");
     let (page_server, address) = Member::server(&file("heap"), &options);
-    let line = format!("station --join {address} --timeline {}", station.display());
+    let line = format!("station --join {address} --timeline {station}");
     let (member, _) = Member::start_ready(&line);
-    for member in [member, page_server] {
-        let (code, errors) = member.stop_with(Signal::TERM);
-        assert_eq!(code, Some(0), "{errors}");
-    }
-    let server_events = events(&server);
-    assert_eq!(
-        (
-            count(&server_events, "X", "term 1"),
-            count(&server_events, "X", "replay")
-        ),
-        (1, 1)
-    );
+    member.terminate();
+    page_server.terminate();
+    assert_eq!(count(&events(&server), "X", "term 1"), 1);
+    assert_eq!(count(&events(&server), "X", "replay"), 1);
     assert_eq!(count(&events(&station), "X", "running"), 1);
 }
 

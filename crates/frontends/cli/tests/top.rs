@@ -2,7 +2,10 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{Member, assert_fails, json, output, plurix, text, wait_for};
+use crate::common::{
+    Member, Scratch, assert_contains, fails, json, output, plurix, status_json, text, verified,
+    wait_for, wait_until,
+};
 
 /// Returns the totals of each station of the first team, once all stations have reported.
 fn totals(overview: &Value) -> Option<Vec<Value>> {
@@ -15,9 +18,8 @@ fn totals(overview: &Value) -> Option<Vec<Value>> {
 
 #[test]
 fn running_team_counters_increase() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
-    let heap = heap.display();
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     // This job runs until the test ends.
     let line = format!(
         "run jacobi --side 300 --iterations 100000000 --stations 2 --workers 2 --no-verify --dir {heap}"
@@ -44,22 +46,13 @@ fn running_team_counters_increase() {
         let counts = totals.iter().map(|total| total[field].as_u64().unwrap());
         counts.sum::<u64>()
     };
-    for field in [
-        "phases",
-        "faults",
-        "fetches",
-        "pages",
-        "write_notices",
-        "messages",
-        "bytes",
-    ] {
-        wait_for(field, || {
-            let (later, _) = poll()?;
-            (sum(&later, field) > sum(&first, field)).then_some(())
+    for field in "phases faults fetches pages write_notices messages bytes".split(' ') {
+        wait_until(field, || {
+            poll().is_some_and(|(later, _)| sum(&later, field) > sum(&first, field))
         });
     }
     let table = text(&format!("top unix:{heap}/socket --once"));
-    assert!(table.contains("jacobi: running"), "{table}");
+    assert_contains(&table, "jacobi: running");
     let teams = text(&format!("top unix:{heap}/socket --once --view teams"));
     // A title, and tables of two stations and two regions with their headers.
     assert_eq!(teams.lines().count(), 8, "{teams}");
@@ -68,17 +61,13 @@ fn running_team_counters_increase() {
 
 #[test]
 fn station_local_statistics_are_shown() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let (_server, address) = Member::temporary_server("");
+    let _station = Member::station(&address);
     let overview = wait_for("station statistics", || {
         let overview = json(&format!("top {address} --once --json"));
         let has_reported = |station: &Value| station["attempts"].as_u64() > Some(0);
-        let stations = overview["stations"].as_array()?;
-        stations
-            .iter()
-            .any(has_reported)
-            .then_some(overview.clone())
+        let is_ready = overview["stations"].as_array()?.iter().any(has_reported);
+        is_ready.then_some(overview)
     });
     let stations = overview["stations"].as_array().unwrap();
     let station = stations.iter().find(|s| s["observer"] == false).unwrap();
@@ -86,50 +75,39 @@ fn station_local_statistics_are_shown() {
     for field in ["cache_bytes", "restarts", "misses", "waited_us"] {
         assert!(station[field].is_u64(), "{field} in {overview}");
     }
-    assert!(
-        station["miss_latency"]["p99_us"].as_f64() > Some(0.0),
-        "{overview}"
-    );
+    let latency = station["miss_latency"]["p99_us"].as_f64();
+    assert!(latency > Some(0.0), "{overview}");
     assert!(overview["heap"]["term"].as_u64() > Some(0), "{overview}");
     assert_eq!(overview["teams"], serde_json::json!([]));
     let table = text(&format!("top {address} --once --view stations"));
     assert!(table.starts_with("heap: 1 stations"), "{table}");
-    assert!(table.contains("running"), "{table}");
-    let status = json(&format!("status --join {address} --json"));
+    assert_contains(&table, "running");
+    let status = status_json(&address);
     let stats = &status["stations"][0]["stats"];
     assert!(stats["miss_latency"]["p50_us"].is_f64(), "{status}");
 }
 
 #[test]
 fn finished_team_is_shown_as_finished() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
-    let line = format!(
-        "run jacobi --side 100 --iterations 20 --stations 2 --json --dir {}",
-        heap.display()
-    );
-    assert_eq!(json(&line)["verified"], true);
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
+    let line = format!("run jacobi --side 100 --iterations 20 --stations 2 --json --dir {heap}");
+    verified(&line);
     let (_server, address) = Member::server(&heap, "");
     let overview = json(&format!("top {address} --once --json"));
     let team = &overview["teams"][0];
-    assert_eq!(
-        (&team["state"], &team["phases"]),
-        (&"finished".into(), &22.into()),
-        "{overview}"
-    );
+    assert_eq!(team["state"], "finished", "{overview}");
+    assert_eq!(team["phases"], 22, "{overview}");
     assert_eq!(team["stations"][1]["state"], "done", "{overview}");
-    assert!(
-        team["recent"]["faults_per_s"].as_f64().unwrap() > 0.0,
-        "{overview}"
-    );
+    let faults = team["recent"]["faults_per_s"].as_f64();
+    assert!(faults > Some(0.0), "{overview}");
 }
 
 #[test]
 fn top_without_teams_runs_until_page_server_exits() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
+    let (_server, address) = Member::temporary_server("");
     let printed = text(&format!("top --join {address} --once"));
-    assert!(printed.contains("no team"), "{printed}");
+    assert_contains(&printed, "no team");
 
     let watch = format!("top {address} --interval 250ms");
     let (interrupted, first) = Member::start_ready(&watch);
@@ -137,29 +115,18 @@ fn top_without_teams_runs_until_page_server_exits() {
     assert_eq!(interrupted.stop_with(Signal::INT).0, Some(130));
 
     let (watching, _) = Member::start_ready(&watch);
-    assert!(
-        output(&format!("shutdown --join {address}"))
-            .status
-            .success()
-    );
+    text(&format!("shutdown --join {address}"));
     let (code, errors) = watching.wait();
     assert_eq!(code, Some(0), "{errors}");
-    assert_fails(
-        &output(&format!("top {address}")),
-        1,
-        &["page server", &address],
-    );
+    fails(&format!("top {address}"), 1, &["page server", &address]);
 }
 
 #[test]
 fn top_exits_when_stdout_is_closed() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "");
+    let (_server, address) = Member::temporary_server("");
     let mut command = plurix(&format!("top {address} --interval 250ms"));
-    let mut child = command
-        .stdout(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
+    command.stdout(std::process::Stdio::piped());
+    let mut child = command.spawn().unwrap();
     drop(child.stdout.take());
     let status = wait_for("top to exit", || child.try_wait().unwrap());
     assert!(status.success());

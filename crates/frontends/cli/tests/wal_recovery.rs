@@ -1,13 +1,13 @@
 //! Tests a page server's recovery of its WAL after a crash, a power failure or corruption.
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::common::{
-    Member, assert_fails, crc32, flip_bit, join, output, server_args, stations, wait_for,
+    Member, Scratch, TestPath, assert_fails, fails, files_in, flip_bit, join, modify_file, output,
+    server_args, socket_address, stations, wait_until,
 };
 
 /// Offset of the first record in a segment; see `docs/file-format.md`.
@@ -16,15 +16,15 @@ const RECORD_HEADER_BYTES: usize = 40;
 
 /// The heap of a killed page server, and the number of commits that the server acknowledged.
 struct CrashedHeap {
-    dir: TempDir,
+    dir: Scratch,
     durability: &'static str,
     acked: u64,
 }
 
 impl CrashedHeap {
     fn new(durability: &'static str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let heap = dir.path().join("heap");
+        let dir = Scratch::new();
+        let heap = dir.join("heap");
         let (server, address) = Member::server(&heap, &format!("--durability {durability}"));
         let mut station = join(&address);
         let created = station.transaction(|tx| {
@@ -35,10 +35,7 @@ impl CrashedHeap {
         let counter = created.unwrap();
         let acked = 20;
         for _ in 0..acked {
-            let incremented = station.transaction(|tx| {
-                *tx.get_mut(counter)? += 1;
-                Ok(())
-            });
+            let incremented = station.transaction(|tx| tx.get_mut(counter).map(|it| *it += 1));
             incremented.unwrap();
         }
         // Kill the server while the station is connected, so that the WAL ends with a commit
@@ -51,20 +48,31 @@ impl CrashedHeap {
         }
     }
 
-    fn heap(&self) -> PathBuf {
-        self.dir.path().join("heap")
+    fn heap(&self) -> TestPath {
+        self.dir.join("heap")
     }
 
-    fn segment(&self) -> PathBuf {
+    fn segment(&self) -> TestPath {
         self.heap().join("log/0000000000000001.log")
     }
 
     /// Edits the WAL segment. The callback also receives the result of [`record_offsets`].
     fn change(&self, change: impl FnOnce(&mut Vec<u8>, &[usize])) {
-        let mut log = fs::read(self.segment()).unwrap();
-        let records = record_offsets(&log);
-        change(&mut log, &records);
-        fs::write(self.segment(), log).unwrap();
+        modify_file(&self.segment(), |log| {
+            let records = record_offsets(log);
+            change(log, &records);
+        });
+    }
+
+    /// Appends a torn record, which has only a header. Returns its offset.
+    fn append_torn_record(&self) -> usize {
+        let mut end = 0;
+        self.change(|log, records| {
+            let last = records[records.len() - 2];
+            end = records[records.len() - 1];
+            log.copy_within(last..last + RECORD_HEADER_BYTES, end);
+        });
+        end
     }
 
     /// Changes the boot ID recorded for the last term, so that the next start assumes a power
@@ -74,16 +82,13 @@ impl CrashedHeap {
         let mut identity = fs::read(&file).unwrap();
         identity[48] ^= 0xff;
         let covered = [&identity[..12], &identity[16..]].concat();
-        identity[12..16].copy_from_slice(&crc32(&covered).to_le_bytes());
+        identity[12..16].copy_from_slice(&crc32fast::hash(&covered).to_le_bytes());
         fs::write(file, identity).unwrap();
     }
 
     fn command_line(&self) -> String {
-        format!(
-            "{} --durability {}",
-            server_args(&self.heap()),
-            self.durability
-        )
+        let (line, durability) = (server_args(&self.heap()), self.durability);
+        format!("{line} --durability {durability}")
     }
 
     /// Restarts the page server, and returns its ready message and the counter's value.
@@ -118,12 +123,6 @@ fn record_offsets(segment: &[u8]) -> Vec<usize> {
     }
 }
 
-/// Simulates a torn write at `at` by copying only the header of the record at `from`.
-fn write_torn_record(log: &mut [u8], at: usize, from: usize) {
-    let header: Vec<u8> = log[from..from + RECORD_HEADER_BYTES].to_vec();
-    log[at..at + RECORD_HEADER_BYTES].copy_from_slice(&header);
-}
-
 #[track_caller]
 fn assert_truncated(ready: &Value, segment: &Path, at: usize) {
     let torn = ready["torn"].as_str().unwrap_or_default();
@@ -134,11 +133,7 @@ fn assert_truncated(ready: &Value, segment: &Path, at: usize) {
 #[test]
 fn torn_record_after_power_loss_is_truncated() {
     let crashed = CrashedHeap::new("durable");
-    let mut end = 0;
-    crashed.change(|log, records| {
-        end = records[records.len() - 1];
-        write_torn_record(log, end, records[records.len() - 2]);
-    });
+    let end = crashed.append_torn_record();
     crashed.simulate_power_loss();
     let (ready, value) = crashed.restart();
     assert_truncated(&ready, &crashed.segment(), end);
@@ -152,12 +147,8 @@ fn torn_record_after_power_loss_is_truncated() {
 #[test]
 fn torn_record_without_power_loss_is_corruption() {
     let crashed = CrashedHeap::new("durable");
-    let mut end = 0;
-    crashed.change(|log, records| {
-        end = records[records.len() - 1];
-        write_torn_record(log, end, records[records.len() - 2]);
-    });
-    let segment = crashed.segment().display().to_string();
+    let end = crashed.append_torn_record();
+    let segment = crashed.segment().to_string();
     let refused = output(&crashed.command_line());
     assert_fails(&refused, 1, &["damaged", &segment, &format!("byte {end},")]);
 }
@@ -166,7 +157,7 @@ fn torn_record_without_power_loss_is_corruption() {
 fn losing_unsynced_commits_rolls_back_all_stations() {
     let crashed = CrashedHeap::new("memory");
     let heap = crashed.heap();
-    let address = format!("unix:{}.socket", heap.display());
+    let address = socket_address(&heap);
     // This station stands for one on another host, which survives the power failure.
     let (server, _) = Member::server(&heap, "");
     let (station, ready) = Member::start_ready(&format!("station --join {address}"));
@@ -181,29 +172,21 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
     crashed.simulate_power_loss();
     let (_server, ready) = Member::start_ready(&crashed.command_line());
     assert_truncated(&ready, &crashed.segment(), at);
-    assert_eq!(
-        (&ready["rolled_back"], &ready["generation"]),
-        (&Value::from(true), &Value::from(1))
-    );
+    assert_eq!(ready["rolled_back"], true);
+    assert_eq!(ready["generation"], 1);
     assert_eq!(read_counter(&address), crashed.acked - 5);
-    let rejoined = wait_for("the station", || {
-        let new = |one: &(u64, u64)| one.1 > old;
-        stations(&address).into_iter().find(new)
+    wait_until("the station to rejoin", || {
+        stations(&address).iter().any(|station| station.1 > old)
     });
-    assert!(rejoined.1 > old);
-    assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
+    station.terminate();
 }
 
 /// Returns the offset of the `from_end`-th commit record from the end, counting from 1.
 fn commit_offset(log: &[u8], records: &[usize], from_end: usize) -> usize {
     let is_commit = |at: &&usize| log[**at + 8] == 1;
     let (_, starts) = records.split_last().unwrap();
-    *starts
-        .iter()
-        .rev()
-        .filter(is_commit)
-        .nth(from_end - 1)
-        .unwrap()
+    let mut commits = starts.iter().rev().filter(is_commit);
+    *commits.nth(from_end - 1).unwrap()
 }
 
 #[test]
@@ -216,29 +199,23 @@ fn missing_synced_commit_is_corruption_after_power_loss() {
         log[at..next].fill(0);
     });
     crashed.simulate_power_loss();
-    let segment = crashed.segment().display().to_string();
+    let segment = crashed.segment().to_string();
     let refused = output(&crashed.command_line());
     assert_fails(&refused, 1, &["damaged", &segment, &format!("byte {at},")]);
 }
 
 #[test]
 fn corrupt_wal_is_reported_and_not_loaded() {
-    let dir = tempfile::tempdir().unwrap();
-    let heap = dir.path().join("heap");
+    let dir = Scratch::new();
+    let heap = dir.join("heap");
     let (server, address) = Member::server(&heap, "");
-    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let _station = Member::station(&address);
     server.stop_with(Signal::TERM);
-    let segment = fs::read_dir(heap.join("log"))
-        .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .path();
+    let segment = files_in(&heap.join("log")).remove(0);
     // Corrupt the middle of the WAL, so that valid records follow.
     flip_bit(&segment, |bytes| {
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         (end / 2..end).find(|at| bytes[*at] != 0).unwrap()
     });
-    let failed = output(&server_args(&heap));
-    assert_fails(&failed, 1, &["damaged", "nothing was loaded"]);
+    fails(&server_args(&heap), 1, &["damaged", "nothing was loaded"]);
 }

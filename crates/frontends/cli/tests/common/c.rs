@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use super::stderr_text;
+use super::assert_succeeds;
 
 /// Compiles `source` with `-DPLURIX` and links it with Plurix. Reports a skip and returns `None`
 /// if there is no C compiler.
@@ -35,14 +35,4 @@ fn install() -> PathBuf {
     command.args(arguments.split(' ')).arg(&prefix);
     assert_succeeds(command.current_dir(env!("CARGO_MANIFEST_DIR")));
     prefix
-}
-
-#[track_caller]
-fn assert_succeeds(command: &mut Command) {
-    let output = command.output().unwrap();
-    assert!(
-        output.status.success(),
-        "{command:?}: {}",
-        stderr_text(&output)
-    );
 }

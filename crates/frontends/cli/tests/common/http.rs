@@ -18,3 +18,10 @@ pub(crate) fn get(address: &str, path: &str) -> (u16, String) {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     send_request(address, &request)
 }
+
+/// Returns the value of the metric `name` of the page server that sent the message `ready`.
+pub(crate) fn metric(ready: &serde_json::Value, name: &str) -> Option<f64> {
+    let (_, page) = get(ready["metrics"].as_str().unwrap(), "/metrics");
+    let mut lines = page.lines();
+    lines.find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}

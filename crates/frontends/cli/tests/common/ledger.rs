@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use plurix::{Options, Ptr, Result, Station};
 
-use super::wait_for;
+use super::wait_until;
 
 const CELLS_PER_PAGE: usize = 512;
 /// Size of the array in pages. The later pages never change, so they are read from the oldest
@@ -58,18 +58,11 @@ impl Ledger {
     #[track_caller]
     pub(crate) fn check(&mut self) -> Result<u64> {
         self.station.latest()?;
-        let cells = self
-            .station
-            .transaction(|tx| Ok(tx.get(self.cells)?.to_vec()))?;
-        let mismatch = cells
-            .iter()
-            .zip(expected(cells[0]))
-            .position(|(a, b)| *a != b);
-        assert_eq!(
-            mismatch, None,
-            "a cell has the wrong value after change {}",
-            cells[0]
-        );
+        let read = |tx: &mut plurix::Transaction<'_>| Ok(tx.get(self.cells)?.to_vec());
+        let cells = self.station.transaction(read)?;
+        let changes = cells[0];
+        let mismatch = std::iter::zip(&cells, expected(changes)).position(|(a, b)| *a != b);
+        assert_eq!(mismatch, None, "a cell is wrong after change {changes}");
         Ok(cells[0])
     }
 }
@@ -79,13 +72,14 @@ pub(crate) fn status(address: &str) -> plurix::Status {
     plurix::status(&address.parse().unwrap(), None).unwrap()
 }
 
-/// Waits until a checkpoint contains the latest commit.
+/// Returns whether a checkpoint contains the latest commit.
+pub(crate) fn is_checkpointed(address: &str) -> bool {
+    let status = status(address);
+    status.checkpoint.map(|it| it.commit) == Some(status.commit)
+}
+
 pub(crate) fn wait_for_checkpoint(address: &str) {
-    wait_for("a checkpoint", || {
-        let status = status(address);
-        let newest = status.checkpoint?;
-        (newest.commit == status.commit).then_some(())
-    });
+    wait_until("a checkpoint", || is_checkpointed(address));
 }
 
 fn apply_change(cells: &mut [u64], number: u64) {
@@ -98,10 +92,8 @@ fn apply_change(cells: &mut [u64], number: u64) {
 
 /// Computes the cells after `changes` changes.
 fn expected(changes: u64) -> Vec<u64> {
-    let mut cells: Vec<u64> = (0..)
-        .map(|cell| mix(7, cell))
-        .take(PAGES * CELLS_PER_PAGE)
-        .collect();
+    let count = (PAGES * CELLS_PER_PAGE) as u64;
+    let mut cells: Vec<u64> = (0..count).map(|cell| mix(7, cell)).collect();
     cells[0] = 0;
     (1..=changes).for_each(|number| apply_change(&mut cells, number));
     cells

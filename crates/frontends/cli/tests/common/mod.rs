@@ -11,18 +11,19 @@ pub(crate) mod http;
 pub(crate) mod ledger;
 pub(crate) mod namespace;
 pub(crate) mod network;
+mod scratch;
 pub(crate) mod workload;
 
 use std::fs;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use plurix::{Options, Station};
 use rustix::process::{Pid, Signal, kill_process};
+pub(crate) use scratch::{Scratch, TestPath};
 use serde_json::Value;
-use tempfile::TempDir;
 
 /// Timeout for all waits. It is generous, because it only serves to end a failed test.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,10 +37,25 @@ pub(crate) fn plurix(arguments: &str) -> Command {
 }
 
 fn with_arguments(mut command: Command, arguments: &str) -> Command {
+    command.args(arguments.split_whitespace());
+    command.stdin(Stdio::null());
     command
-        .args(arguments.split_whitespace())
-        .stdin(Stdio::null());
-    command
+}
+
+/// Returns a `plurix` command that runs after the shell command `setup`, such as `ulimit -n 32`.
+pub(crate) fn after_shell_setup(setup: &str, arguments: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("{setup} && exec \"$@\""), "sh", PLURIX]);
+    with_arguments(command, arguments)
+}
+
+/// Runs `command` to completion, and asserts success.
+#[track_caller]
+pub(crate) fn assert_succeeds(command: &mut Command) -> Output {
+    let output = command.output().unwrap();
+    let errors = stderr_text(&output);
+    assert!(output.status.success(), "{command:?}: {errors}");
+    output
 }
 
 /// Runs `plurix` to completion.
@@ -50,9 +66,7 @@ pub(crate) fn output(arguments: &str) -> Output {
 /// Runs `plurix`, asserts success, and returns its standard output.
 #[track_caller]
 pub(crate) fn text(arguments: &str) -> String {
-    let output = output(arguments);
-    assert!(output.status.success(), "{arguments}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    String::from_utf8(assert_succeeds(&mut plurix(arguments)).stdout).unwrap()
 }
 
 /// Runs `plurix`, asserts success, and parses its standard output as JSON.
@@ -62,24 +76,44 @@ pub(crate) fn json(arguments: &str) -> Value {
 
 /// Like [`json`], for a prepared command.
 pub(crate) fn json_of(mut command: Command) -> Value {
-    let output = command.output().unwrap();
-    assert!(
-        output.status.success(),
-        "{command:?}: {}",
-        stderr_text(&output)
-    );
-    serde_json::from_slice(&output.stdout).unwrap()
+    serde_json::from_slice(&assert_succeeds(&mut command).stdout).unwrap()
 }
 
-/// The connected stations, as (number, incarnation).
-pub(crate) fn stations(address: &str) -> Vec<(u64, u64)> {
-    let status = json(&format!("status --join {address} --json"));
-    let stations = status["stations"].as_array().unwrap().iter();
-    let connected = stations.filter(|station| station["connected"] == true);
+/// Runs `plurix run --json`, asserts that it has verified its result, and returns the summary.
+#[track_caller]
+pub(crate) fn verified(arguments: &str) -> Value {
+    let summary = json(arguments);
+    assert_eq!(summary["verified"], true, "{arguments}: {summary}");
+    summary
+}
+
+/// Iterates over a JSON array.
+#[track_caller]
+pub(crate) fn items(array: &Value) -> std::slice::Iter<'_, Value> {
+    array.as_array().unwrap().iter()
+}
+
+/// Returns the number and incarnation of each station in `status` whose `field` has this `value`.
+pub(crate) fn stations_with(status: &Value, field: &str, value: bool) -> Vec<(u64, u64)> {
     let number = |value: &Value| value.as_u64().unwrap();
-    connected
-        .map(|s| (number(&s["station"]), number(&s["incarnation"])))
-        .collect()
+    let identify = |it: &Value| (number(&it["station"]), number(&it["incarnation"]));
+    let stations = items(&status["stations"]).filter(|it| it[field] == value);
+    stations.map(identify).collect()
+}
+
+/// Returns the number and incarnation of each connected station.
+pub(crate) fn stations(address: &str) -> Vec<(u64, u64)> {
+    stations_with(&status_json(address), "connected", true)
+}
+
+pub(crate) fn status_json(address: &str) -> Value {
+    json(&format!("status --join {address} --json"))
+}
+
+/// Returns the leader's list of page servers, which is empty if there is no leader.
+pub(crate) fn page_servers(address: &str) -> Vec<Value> {
+    let list = output(&format!("members list --join {address} --json"));
+    serde_json::from_slice(&list.stdout).unwrap_or_default()
 }
 
 pub(crate) fn stderr_text(output: &Output) -> String {
@@ -90,32 +124,49 @@ pub(crate) fn stderr_text(output: &Output) -> String {
 /// contains all of `parts`.
 #[track_caller]
 pub(crate) fn assert_fails(output: &Output, code: i32, parts: &[&str]) {
-    let errors = stderr_text(output);
-    assert_eq!(output.status.code(), Some(code), "{errors}");
-    let line = errors
-        .lines()
-        .find(|line| line.starts_with("error: "))
-        .unwrap_or_default();
-    assert!(
-        parts.iter().all(|part| line.contains(part)),
-        "{parts:?} in {errors}"
-    );
+    assert_error(output.status.code(), &stderr_text(output), code, parts);
+}
+
+/// Runs `plurix`, and checks its failure like [`assert_fails`].
+#[track_caller]
+pub(crate) fn fails(arguments: &str, code: i32, parts: &[&str]) {
+    assert_fails(&output(arguments), code, parts);
+}
+
+#[track_caller]
+fn assert_error(found: Option<i32>, errors: &str, code: i32, parts: &[&str]) {
+    assert_eq!(found, Some(code), "{errors}");
+    let line = errors.lines().find(|line| line.starts_with("error: "));
+    let is_named = |part: &&str| line.unwrap_or_default().contains(part);
+    assert!(parts.iter().all(is_named), "{parts:?} in {errors}");
     assert!(!errors.contains("panicked"), "{errors}");
+}
+
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "no '{part}' in: {text}");
 }
 
 /// Calls `poll` until it returns a value. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
-pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
+pub(crate) fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    poll_every(Duration::from_millis(5), what, poll)
+}
+
+/// Like [`wait_for`], with a pause of `period` between two calls.
+#[track_caller]
+pub(crate) fn poll_every<T>(
+    period: Duration,
+    what: &str,
+    mut poll: impl FnMut() -> Option<T>,
+) -> T {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = poll() {
             return value;
         }
-        assert!(
-            begin.elapsed() < WAIT_TIMEOUT,
-            "timed out waiting for {what}"
-        );
-        std::thread::sleep(Duration::from_millis(5));
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(period);
     }
 }
 
@@ -157,6 +208,11 @@ pub(crate) fn server_args(dir: &Path) -> String {
     format!("page-server --dir {dir} --listen unix:{dir}.socket")
 }
 
+/// Returns the address of the page server that [`server_args`] starts in `dir`.
+pub(crate) fn socket_address(dir: &Path) -> String {
+    format!("unix:{}.socket", dir.display())
+}
+
 /// Extracts the TCP port from a page server's ready message.
 pub(crate) fn port(ready: &Value) -> u16 {
     let address = ready["addresses"].as_array().unwrap().last().unwrap();
@@ -164,9 +220,20 @@ pub(crate) fn port(ready: &Value) -> u16 {
     port.parse().unwrap()
 }
 
+/// A child process that is killed on drop.
+pub(crate) struct KillOnDrop(pub(crate) Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // The process may already have exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// A background process, usually a cluster member, that is killed on drop.
 pub(crate) struct Member {
-    child: Child,
+    child: KillOnDrop,
     stdout: BufReader<ChildStdout>,
 }
 
@@ -176,12 +243,9 @@ impl Member {
     }
 
     pub(crate) fn spawn(mut command: Command) -> Self {
-        let mut child = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let stdout = BufReader::new(child.stdout.take().unwrap());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = KillOnDrop(command.spawn().unwrap());
+        let stdout = BufReader::new(child.0.stdout.take().unwrap());
         Self { child, stdout }
     }
 
@@ -209,7 +273,19 @@ impl Member {
     /// Starts a page server in `dir`, and returns it with the address of its Unix socket.
     pub(crate) fn server(dir: &Path, extra_args: &str) -> (Self, String) {
         let (member, _) = Self::start_ready(&format!("{} {extra_args}", server_args(dir)));
-        (member, format!("unix:{}.socket", dir.display()))
+        (member, socket_address(dir))
+    }
+
+    /// Starts a page server in a temporary directory, which lasts as long as the first value.
+    pub(crate) fn temporary_server(extra_args: &str) -> ((Self, Scratch), String) {
+        let dir = Scratch::new();
+        let (server, address) = Self::server(&dir.join("heap"), extra_args);
+        ((server, dir), address)
+    }
+
+    /// Starts a station with `--join` and the given `arguments`, and waits until it has joined.
+    pub(crate) fn station(arguments: &str) -> Self {
+        Self::start_ready(&format!("station --join {arguments}")).0
     }
 
     /// Shrinks the standard output pipe to 4 KiB, so that unread output fills it quickly.
@@ -218,7 +294,7 @@ impl Member {
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        Pid::from_child(&self.child)
+        Pid::from_child(&self.child.0)
     }
 
     /// Delays each `fsync` of this process by two seconds, until the returned `strace` is dropped.
@@ -229,8 +305,7 @@ impl Member {
             format!("-f -o/dev/null -etrace={calls} -einject={calls}:delay_enter=2s -p{pid}");
         let strace = Self::spawn(with_arguments(Command::new("strace"), &line));
         wait_until("strace to attach", || {
-            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            !status.contains("TracerPid:\t0\n")
+            proc_status(self.pid(), "TracerPid:") > Some(0)
         });
         strace
     }
@@ -240,7 +315,7 @@ impl Member {
     }
 
     pub(crate) fn has_exited(&mut self) -> bool {
-        self.child.try_wait().unwrap().is_some()
+        self.child.0.try_wait().unwrap().is_some()
     }
 
     /// Sends `signal`, then [waits](Self::wait) for the process to exit.
@@ -249,83 +324,115 @@ impl Member {
         self.wait()
     }
 
+    /// Sends SIGTERM, asserts that the process exits successfully, and returns its standard error.
+    #[track_caller]
+    pub(crate) fn terminate(self) -> String {
+        self.signal(Signal::TERM);
+        self.wait_with_output().1
+    }
+
     /// Waits for the process to exit, and returns its exit code and standard error.
     pub(crate) fn wait(mut self) -> (Option<i32>, String) {
-        let status = wait_for("a process to exit", || self.child.try_wait().unwrap());
+        let status = wait_for("a process to exit", || self.child.0.try_wait().unwrap());
         (status.code(), self.read_stderr())
     }
 
+    /// Waits for the process to exit, and checks its failure like [`assert_fails`].
+    #[track_caller]
+    pub(crate) fn assert_fails(self, code: i32, parts: &[&str]) {
+        let (found, errors) = self.wait();
+        assert_error(found, &errors, code, parts);
+    }
+
     /// Waits for the process to exit successfully, and returns its standard output and error.
+    #[track_caller]
     pub(crate) fn wait_with_output(mut self) -> (String, String) {
-        let status = wait_for("a process to exit", || self.child.try_wait().unwrap());
+        let status = wait_for("a process to exit", || self.child.0.try_wait().unwrap());
         let errors = self.read_stderr();
-        assert!(status.success(), "{errors}");
-        let mut text = String::new();
-        self.stdout.read_to_string(&mut text).unwrap();
-        (text, errors)
+        assert!(status.success(), "{status}: {errors}");
+        (io::read_to_string(&mut self.stdout).unwrap(), errors)
     }
 
     fn read_stderr(&mut self) -> String {
-        let mut text = String::new();
-        let stderr = self.child.stderr.as_mut().unwrap();
-        stderr.read_to_string(&mut text).unwrap();
-        text
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        io::read_to_string(self.child.0.stderr.as_mut().unwrap()).unwrap()
     }
 }
 
 /// Creates a certificate authority and one machine's keys, for the address `0.0.0.0`. That address
 /// reaches this host but has no corresponding Unix socket, so connections to it use TLS.
-pub(crate) fn issue_keys() -> (TempDir, PathBuf) {
-    let dir = tempfile::tempdir().unwrap();
-    let authority = dir.path().join("authority");
+pub(crate) fn issue_keys() -> (Scratch, TestPath) {
+    let dir = Scratch::new();
+    let authority = dir.join("authority");
     json(&format!("keys init {} --json", authority.display()));
     let node = issue_machine_keys(&authority, "node-1", "--host 0.0.0.0");
     (dir, node)
 }
 
 /// Issues keys for the machine `name`, and returns their directory.
-pub(crate) fn issue_machine_keys(authority: &Path, name: &str, extra_args: &str) -> PathBuf {
-    let authority_text = authority.display();
-    json(&format!(
-        "keys issue {authority_text} --name {name} {extra_args} --json"
-    ));
+pub(crate) fn issue_machine_keys(authority: &TestPath, name: &str, options: &str) -> TestPath {
+    text(&format!("keys issue {authority} --name {name} {options}"));
     authority.join(name)
+}
+
+/// Lists all processes of this machine.
+pub(crate) fn all_processes() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").unwrap();
+    entries.filter_map(|it| Pid::from_raw(it.ok()?.file_name().to_str()?.parse().ok()?))
+}
+
+/// Reads the file `/proc/PID/NAME`. The result is empty if the process has exited.
+pub(crate) fn proc_file(pid: Pid, name: &str) -> String {
+    let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_nonzero()));
+    String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
+}
+
+/// Returns a numeric field of `/proc/PID/status`, such as `VmHWM:`. Sizes are in KiB.
+pub(crate) fn proc_status(pid: Pid, field: &str) -> Option<u64> {
+    let status = proc_file(pid, "status");
+    let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+    value.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the PID and command line of each running process that `supervisor` started.
 pub(crate) fn members_of(supervisor: Pid) -> Vec<(Pid, String)> {
     let marker = format!("--supervisor={}", supervisor.as_raw_nonzero());
-    let processes = fs::read_dir("/proc").unwrap().filter_map(|entry| {
-        let path = entry.ok()?.path();
-        let pid = Pid::from_raw(path.file_name()?.to_str()?.parse().ok()?)?;
-        let line = fs::read(path.join("cmdline")).ok()?;
-        let line = String::from_utf8_lossy(&line).replace('\0', " ");
-        line.contains(&marker).then_some((pid, line))
-    });
-    processes.collect()
+    let all = all_processes().map(|pid| (pid, proc_file(pid, "cmdline").replace('\0', " ")));
+    all.filter(|(_, line)| line.contains(&marker)).collect()
+}
+
+/// Returns the process that `supervisor` started with `argument`.
+pub(crate) fn find_member(supervisor: Pid, argument: &str) -> Option<Pid> {
+    let mut members = members_of(supervisor).into_iter();
+    members.find_map(|(pid, line)| line.contains(argument).then_some(pid))
 }
 
 /// Writes `text` to the file `name` in `dir`, and returns its path.
-pub(crate) fn write_file(dir: &Path, name: &str, text: &[u8]) -> PathBuf {
-    let path = dir.join(name);
+pub(crate) fn write_file(dir: &Path, name: &str, text: &[u8]) -> TestPath {
+    let path = TestPath(dir.join(name));
     fs::write(&path, text).unwrap();
     path
 }
 
+/// Returns the entries of a directory in sorted order.
+pub(crate) fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap();
+    let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    paths
+}
+
+pub(crate) fn modify_file(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(file).unwrap();
+    change(&mut bytes);
+    fs::write(file, bytes).unwrap();
+}
+
 /// Flips one bit of a file, in the byte at the offset that `at` returns.
 pub(crate) fn flip_bit(file: &Path, at: impl FnOnce(&[u8]) -> usize) {
-    let mut bytes = fs::read(file).unwrap();
-    let at = at(&bytes);
-    bytes[at] ^= 0x10;
-    fs::write(file, bytes).unwrap();
+    modify_file(file, |bytes| {
+        let at = at(bytes);
+        bytes[at] ^= 0x10;
+    });
 }
 
 /// Copies a directory non-atomically, like `cp -r`. Files that disappear meanwhile are skipped.
@@ -342,14 +449,4 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
             _ => {}
         }
     }
-}
-
-/// CRC-32 as in IEEE 802.3.
-pub(crate) fn crc32(bytes: &[u8]) -> u32 {
-    let crc = bytes.iter().fold(!0, |crc, byte| {
-        (0..8).fold(crc ^ u32::from(*byte), |crc: u32, _| {
-            (crc >> 1) ^ (0xedb8_8320 & 0u32.wrapping_sub(crc & 1))
-        })
-    });
-    !crc
 }

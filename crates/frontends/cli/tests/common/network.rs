@@ -12,15 +12,14 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
 
 use super::namespace::{Kind, Namespace};
-use super::{WAIT_TIMEOUT, issue_machine_keys, json, wait_until};
+use super::{Scratch, TestPath, WAIT_TIMEOUT, all_processes, issue_machine_keys, json, wait_until};
 
 const SWITCH_IP: &str = "10.78.0.254";
 
@@ -31,7 +30,7 @@ const UNUSED_MAC: &str = "02:00:00:00:00:01";
 pub(crate) struct Network {
     hosts: Vec<Host>,
     switch: Host,
-    dir: TempDir,
+    dir: Scratch,
 }
 
 /// A network namespace with an address on the bridge, and a certificate for that address.
@@ -40,7 +39,7 @@ pub(crate) struct Host {
     /// The IPv4 address, such as `10.78.0.1`.
     pub(crate) ip: String,
     /// The directory to pass to `--keys`.
-    pub(crate) keys: PathBuf,
+    pub(crate) keys: TestPath,
 }
 
 impl Network {
@@ -50,9 +49,9 @@ impl Network {
         let switch = Namespace::new(Kind::Network)?;
         let bridge = switch.try_run("ip", "link add bridge0 up type bridge");
         plurix_skip::or_skip("bridge", bridge)?;
-        let dir = tempfile::tempdir().unwrap();
-        let authority = dir.path().join("authority");
-        json(&format!("keys init {} --json", authority.display()));
+        let dir = Scratch::new();
+        let authority = dir.join("authority");
+        json(&format!("keys init {authority} --json"));
         let host = |namespace: Namespace, name: &str, ip: String, device: &str| {
             namespace.run("ip", "link set lo up");
             namespace.run("ip", &format!("addr add {ip}/24 dev {device}"));
@@ -70,10 +69,8 @@ impl Network {
         for number in 0..count {
             let namespace = switch.add_veth_peer(&format!("port{number}"))?;
             // Without ARP, a detached host cannot reach the bridge's own address through its port.
-            switch.run(
-                "ip",
-                &format!("link set port{number} arp off master bridge0 up"),
-            );
+            let attach = format!("link set port{number} arp off master bridge0 up");
+            switch.run("ip", &attach);
             let ip = format!("10.78.0.{}", number + 1);
             hosts.push(host(namespace, &format!("host-{number}"), ip, "uplink"));
         }
@@ -95,8 +92,8 @@ impl Network {
     }
 
     /// A temporary directory that all hosts see. It holds the certificate authority in `authority`.
-    pub(crate) fn dir(&self) -> &Path {
-        self.dir.path()
+    pub(crate) fn dir(&self) -> &TestPath {
+        &self.dir
     }
 
     /// Crashes a host silently: no FIN or RST reaches its peers. [`attach`](Self::attach) brings
@@ -121,9 +118,8 @@ impl Network {
     pub(crate) fn block(&self, from: usize, to: usize) {
         // A blackhole route or an output filter would give the sender an immediate error.
         let ip = &self.host(to).ip;
-        self.host(from).ip(&format!(
-            "neigh replace {ip} lladdr {UNUSED_MAC} nud permanent dev uplink"
-        ));
+        let entry = format!("{ip} lladdr {UNUSED_MAC} nud permanent dev uplink");
+        self.host(from).ip(&format!("neigh replace {entry}"));
     }
 
     /// Reverses [`block`](Self::block).
@@ -136,12 +132,6 @@ impl Network {
     pub(crate) fn partition(&self, one: usize, other: usize) {
         self.block(one, other);
         self.block(other, one);
-    }
-
-    /// Reverses [`partition`](Self::partition).
-    pub(crate) fn heal(&self, one: usize, other: usize) {
-        self.unblock(one, other);
-        self.unblock(other, one);
     }
 
     /// Limits a host's link to `megabits` per second in each direction, with a 100 ms queue.
@@ -188,11 +178,8 @@ impl Host {
         let Some(own) = inode(holder) else {
             return Vec::new();
         };
-        let all = fs::read_dir("/proc")
-            .unwrap()
-            .filter_map(|entry| Pid::from_raw(entry.ok()?.file_name().to_str()?.parse().ok()?));
-        all.filter(|pid| *pid != holder && inode(*pid) == Some(own))
-            .collect()
+        let is_own = |pid: &Pid| *pid != holder && inode(*pid) == Some(own);
+        all_processes().filter(is_own).collect()
     }
 
     /// Stops all processes with SIGSTOP. The host's kernel still answers and acknowledges packets.

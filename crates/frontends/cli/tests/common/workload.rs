@@ -4,12 +4,26 @@
 use std::path::Path;
 use std::time::Duration;
 
+use clap::Parser;
 use plurix::Station;
 use plurix::net::Secret;
 use plurix_apps::bank::{self, BankApp, Options};
-use plurix_apps::{App, Progress, Report};
+use plurix_apps::team::Placement;
+use plurix_apps::{App, AppCommand, Progress, Report};
 
 use super::wait_for;
+
+/// Builds a built-in app from the arguments that would follow `plurix run`.
+pub(crate) fn parse_app(arguments: &str, placement: Placement) -> Box<dyn App> {
+    #[derive(Parser)]
+    #[command(no_binary_name = true)]
+    struct CommandLine {
+        #[command(subcommand)]
+        app: AppCommand,
+    }
+    let line = CommandLine::try_parse_from(arguments.split_whitespace());
+    line.unwrap().app.into_app(placement).unwrap()
+}
 
 /// A running app and the observer station that monitors it. Any station may execute its work.
 pub(crate) struct Workload {

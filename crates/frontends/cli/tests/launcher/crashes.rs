@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use plurix::net::Credentials;
 use plurix::{Options, Station};
-use plurix_apps::AppCommand;
 use plurix_apps::team::Placement;
 use serde_json::Value;
 
 use super::sshd::{Cluster, HOSTS};
 use super::{JACOBI, assert_clean, iterations_for, processes_using, start_long_job};
+use crate::common::assert_contains;
+use crate::common::workload::parse_app;
 
 /// Time that the computation takes without a fault.
 const WORK: Duration = Duration::from_secs(3);
@@ -80,16 +80,10 @@ fn run_scenario(scenario: Scenario, iterations: u64) -> Value {
 /// Joins the job from the switch, and returns the times at which its phase count changed. Teams
 /// publish that count every 100 ms.
 fn observe(cluster: &Cluster, iterations: u64, is_done: &AtomicBool) -> Vec<Instant> {
-    #[derive(Parser)]
-    struct CommandLine {
-        #[command(subcommand)]
-        app: AppCommand,
-    }
     let namespace = File::open(cluster.network.switch().namespace_path()).unwrap();
     rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
-    let line = format!("plurix jacobi --iterations {iterations}");
-    let app = CommandLine::parse_from(line.split(' ')).app;
-    let mut app = app.into_app(Placement::new(HOSTS as u32)).unwrap();
+    let line = format!("jacobi --iterations {iterations}");
+    let mut app = parse_app(&line, Placement::new(HOSTS as u32));
     let (mut changes, mut done, mut station) = (Vec::new(), 0, None);
     while !is_done.load(Ordering::Relaxed) {
         sleep(Duration::from_millis(20));
@@ -132,7 +126,7 @@ fn a_job_survives_the_host_of_its_leader_and_launcher() {
     network.crash(LEADER);
     let mut second = cluster.run(network.switch(), &line);
     second.summary();
-    assert!(second.log().contains("attaching"), "{}", second.log());
+    assert_contains(&second.log(), "attaching");
     (1..HOSTS).for_each(|survivor| assert_clean(&cluster.tmp(survivor)));
 }
 
@@ -142,10 +136,8 @@ fn a_job_survives_the_host_of_its_leader_and_launcher() {
 #[ignore = "takes about 15 minutes"]
 fn a_job_survives_any_host_at_any_moment() {
     let variable = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
-    let (runs, first): (u64, u64) = (
-        variable("PLURIX_CRASH_RUNS", 100),
-        variable("PLURIX_CRASH_SEED", 0),
-    );
+    let runs: u64 = variable("PLURIX_CRASH_RUNS", 100);
+    let first = variable("PLURIX_CRASH_SEED", 0);
     let Some(sample) = undisturbed(200) else {
         return;
     };

@@ -8,15 +8,17 @@ mod sshd;
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
-use crate::common::{wait_for, wait_until, write_file};
+use crate::common::{
+    KillOnDrop, TestPath, all_processes, proc_file, wait_for, wait_until, write_file,
+};
 
 /// A team that is small enough for a busy machine. The iteration count follows.
 const JACOBI: &str = "jacobi --side 64 --json --iterations";
@@ -25,7 +27,7 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A launcher process whose output can be read while it runs.
 struct Launcher {
-    child: Child,
+    child: KillOnDrop,
     output: NamedTempFile,
     log: NamedTempFile,
 }
@@ -35,7 +37,7 @@ impl Launcher {
         let [output, log] = [(); 2].map(|()| NamedTempFile::new().unwrap());
         let append = |file: &NamedTempFile| File::options().append(true).open(file).unwrap();
         command.stdout(append(&output)).stderr(append(&log));
-        let child = command.spawn().unwrap();
+        let child = KillOnDrop(command.spawn().unwrap());
         Self { child, output, log }
     }
 
@@ -46,7 +48,7 @@ impl Launcher {
     #[track_caller]
     fn wait_for_log(&mut self, text: &str) {
         wait_until(text, || {
-            let has_exited = self.child.try_wait().unwrap().is_some();
+            let has_exited = self.child.0.try_wait().unwrap().is_some();
             let log = self.log();
             assert!(log.contains(text) || !has_exited, "no '{text}' in: {log}");
             log.contains(text)
@@ -54,22 +56,18 @@ impl Launcher {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
     }
 
     /// Waits for the exit code, which is `None` after a signal.
     #[track_caller]
     fn wait(&mut self) -> Option<i32> {
-        let started = Instant::now();
+        let deadline = Instant::now() + RUN_TIMEOUT;
         loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
+            if let Some(status) = self.child.0.try_wait().unwrap() {
                 return status.code();
             }
-            assert!(
-                started.elapsed() < RUN_TIMEOUT,
-                "the run timed out: {}",
-                self.log()
-            );
+            assert!(Instant::now() < deadline, "timed out: {}", self.log());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -81,14 +79,6 @@ impl Launcher {
         let summary: Value = serde_json::from_slice(&fs::read(&self.output).unwrap()).unwrap();
         assert_eq!(summary["verified"], true, "{summary}");
         summary
-    }
-}
-
-impl Drop for Launcher {
-    fn drop(&mut self) {
-        // The process has usually exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -106,7 +96,7 @@ fn start_long_job(start: impl Fn(&str) -> Launcher) -> (Launcher, String) {
         let arguments = format!("--dir job{iterations} {JACOBI} {iterations}");
         let mut run = start(&arguments);
         let done = wait_for("progress", || {
-            if run.child.try_wait().unwrap().is_some() {
+            if run.child.0.try_wait().unwrap().is_some() {
                 return Some(iterations);
             }
             let log = run.log();
@@ -122,7 +112,7 @@ fn start_long_job(start: impl Fn(&str) -> Launcher) -> (Launcher, String) {
 }
 
 /// Creates an executable shell script.
-fn script(dir: &Path, name: &str, body: &str) -> PathBuf {
+fn script(dir: &Path, name: &str, body: &str) -> TestPath {
     let path = write_file(dir, name, format!("#!/bin/sh\n{body}\n").as_bytes());
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     path
@@ -135,17 +125,14 @@ fn path_with(dir: &Path) -> String {
 
 /// Reads a file in `/proc/PID` that holds NUL-separated words.
 fn words_of(pid: Pid, name: &str) -> Vec<String> {
-    let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_nonzero())).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
+    let text = proc_file(pid, name);
     text.split('\0').map(str::to_owned).collect()
 }
 
 /// The `plurix` processes whose `TMPDIR` is `dir`, with their command lines.
 fn processes_using(dir: &Path) -> Vec<(Pid, Vec<String>)> {
     let variable = format!("TMPDIR={}", dir.display());
-    let pids = fs::read_dir("/proc").unwrap();
-    let pids = pids.filter_map(|it| Pid::from_raw(it.ok()?.file_name().to_str()?.parse().ok()?));
-    let ours = pids.filter(|pid| words_of(*pid, "comm") == ["plurix\n"]);
+    let ours = all_processes().filter(|pid| proc_file(*pid, "comm") == "plurix\n");
     let ours = ours.filter(|pid| words_of(*pid, "environ").contains(&variable));
     ours.map(|pid| (pid, words_of(pid, "cmdline"))).collect()
 }

@@ -2,13 +2,11 @@
 //! executes its arguments directly.
 
 use std::fs;
-use std::path::PathBuf;
 
 use rustix::process::{Signal, kill_process};
-use tempfile::TempDir;
 
 use super::{JACOBI, Launcher, assert_clean, processes_using, script, start_long_job};
-use crate::common::{assert_fails, output, plurix, wait_for};
+use crate::common::{Scratch, TestPath, assert_contains, fails, plurix, text, wait_for};
 
 /// Host `down` refuses connections, and host `vax` has another architecture.
 const SHELL: &str = r#"host=$1; shift
@@ -22,23 +20,23 @@ exec "$@""#;
 const ENDLESS: &str = "bank --clients 1 --seconds 600";
 
 struct Hosts {
-    dir: TempDir,
-    tmp: PathBuf,
+    dir: Scratch,
+    tmp: TestPath,
 }
 
 impl Hosts {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let tmp = dir.path().join("tmp");
+        let dir = Scratch::new();
+        let tmp = dir.join("tmp");
         fs::create_dir(&tmp).unwrap();
-        script(dir.path(), "shell", SHELL);
+        script(&dir, "shell", SHELL);
         Self { dir, tmp }
     }
 
     fn run(&self, arguments: &str) -> Launcher {
         let mut command = plurix(&format!("run {arguments}"));
         command.args(["--ssh", "sh shell"]);
-        command.current_dir(&self.dir).env("TMPDIR", &self.tmp);
+        command.current_dir(&*self.dir).env("TMPDIR", &self.tmp);
         Launcher::spawn(command)
     }
 }
@@ -64,7 +62,7 @@ fn options_that_cannot_work_on_several_hosts_are_refused() {
         ("--hostfile /no/such/file", "/no/such/file"),
         ("--ssh rsh", "--hosts"),
     ] {
-        assert_fails(&output(&format!("run jacobi {options}")), 2, &[named]);
+        fails(&format!("run jacobi {options}"), 2, &[named]);
     }
 }
 
@@ -74,13 +72,13 @@ fn unusable_hosts_are_reported_and_only_a_minority_is_tolerated() {
     let mut run = hosts.run(&format!("--hosts a,down,vax {JACOBI} 10"));
     assert_eq!(run.wait(), Some(1));
     for part in ["down: connection refused", "vax: its platform is Linux vax"] {
-        assert!(run.log().contains(part), "{}", run.log());
+        assert_contains(&run.log(), part);
     }
     assert_clean(&hosts.tmp);
 
     let mut run = hosts.run(&format!("--hosts a,down,b {JACOBI} 10"));
     assert_eq!(run.summary()["stations"], 3);
-    assert!(run.log().contains("without host down"), "{}", run.log());
+    assert_contains(&run.log(), "without host down");
     assert_clean(&hosts.tmp);
 }
 
@@ -101,10 +99,7 @@ fn a_job_survives_its_launcher_and_its_agents() {
     second.wait_for_log("commits/s");
     let find = |argument: &str| {
         let mut all = processes_using(&hosts.tmp).into_iter();
-        Some(
-            all.find(|(_, line)| line.iter().any(|it| it == argument))?
-                .0,
-        )
+        all.find_map(|(pid, line)| line.iter().any(|it| it == argument).then_some(pid))
     };
     for (argument, signal, message) in [
         ("--station=2", Signal::STOP, "station 2 recovered"),
@@ -128,10 +123,22 @@ fn job_finished_without_launcher_is_collected_from_other_hosts() {
 
     let mut second = hosts.run(&format!("--hosts x,y,z {line}"));
     assert_eq!(second.summary()["commits"], 0, "{}", second.log());
-    assert!(second.log().contains("resuming"), "{}", second.log());
-    let dir = hosts.dir.path().join(line.split(' ').nth(1).unwrap());
+    assert_contains(&second.log(), "resuming");
+    let dir = hosts.dir.join(line.split(' ').nth(1).unwrap());
     assert_eq!(fs::read_dir(dir).unwrap().count(), 3, "old replicas remain");
     assert_clean(&hosts.tmp);
+}
+
+#[test]
+fn failed_final_backup_fails_the_run() {
+    let hosts = Hosts::new();
+    let line = format!("--hosts a,b {JACOBI} 10 --backup-to");
+    let mut run = hosts.run(&format!("{line} /dev/null/backup"));
+    assert_eq!(run.wait(), Some(1), "{}", run.log());
+    assert_contains(&run.log(), "final backup failed");
+    let backup = hosts.dir.join("backup");
+    hosts.run(&format!("{line} {backup}")).summary();
+    text(&format!("restore --from {backup} --verify"));
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use plurix_skip::{require_program, skip};
@@ -11,13 +11,13 @@ use serde_json::Value;
 
 use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
 use crate::common::network::{Host, Network};
-use crate::common::{PLURIX, wait_until, write_file};
+use crate::common::{KillOnDrop, PLURIX, TestPath, assert_succeeds, wait_until, write_file};
 
 const NODES: usize = 4;
 
 struct Slurm {
     network: Network,
-    daemons: Vec<Child>,
+    daemons: Vec<KillOnDrop>,
 }
 
 impl Slurm {
@@ -71,7 +71,7 @@ impl Slurm {
         Some(slurm)
     }
 
-    fn tmp(&self) -> PathBuf {
+    fn tmp(&self) -> TestPath {
         self.network.dir().join("tmp")
     }
 
@@ -91,17 +91,7 @@ impl Slurm {
         let host = node.map_or(self.network.switch(), |it| self.network.host(it));
         let mut command = self.command(host, program, arguments);
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        self.daemons.push(command.spawn().unwrap());
-    }
-}
-
-impl Drop for Slurm {
-    fn drop(&mut self) {
-        for daemon in &mut self.daemons {
-            // The daemon of a crashed node has already exited.
-            let _ = daemon.kill();
-            let _ = daemon.wait();
-        }
+        self.daemons.push(KillOnDrop(command.spawn().unwrap()));
     }
 }
 
@@ -127,19 +117,11 @@ fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     assert_clean(&slurm.tmp());
 
     let allocate = format!("--nodes={NODES} --no-kill --no-shell");
-    assert!(
-        slurm
-            .client("salloc", &allocate)
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
+    assert_succeeds(&mut slurm.client("salloc", &allocate));
     let launch = |line: &str| {
         let mut command = slurm.client(PLURIX, &format!("run {line}"));
-        command
-            .env("SLURM_JOB_ID", "2")
-            .env("SLURM_JOB_NODELIST", "node[0-3]");
+        command.env("SLURM_JOB_ID", "2");
+        command.env("SLURM_JOB_NODELIST", "node[0-3]");
         Launcher::spawn(command)
     };
     let (first, line) = start_long_job(launch);

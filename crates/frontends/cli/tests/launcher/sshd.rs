@@ -1,14 +1,13 @@
 //! Four hosts in network namespaces, each with a real `sshd`.
 
 use std::fs;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use plurix_skip::{require_program, skip};
 
 use super::{JACOBI, Launcher, assert_clean, path_with, script, start_long_job};
 use crate::common::network::{Host, Network};
-use crate::common::{PLURIX, wait_until, write_file};
+use crate::common::{KillOnDrop, PLURIX, TestPath, wait_until, write_file};
 
 pub(super) const HOSTS: usize = 4;
 const SSHD: &str = "/usr/sbin/sshd";
@@ -16,7 +15,7 @@ const SSHD: &str = "/usr/sbin/sshd";
 /// Hosts that `ssh` knows as `node0` to `node3`. These names do not resolve.
 pub(super) struct Cluster {
     pub(super) network: Network,
-    daemons: Vec<Child>,
+    daemons: Vec<KillOnDrop>,
 }
 
 impl Cluster {
@@ -37,7 +36,7 @@ impl Cluster {
             daemons: Vec::new(),
         };
         let dir = cluster.network.dir().to_owned();
-        let key = dir.join("key").display().to_string();
+        let key = dir.join("key").to_string();
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &key]);
         assert!(keygen.status().unwrap().success());
@@ -48,20 +47,17 @@ impl Cluster {
             fs::create_dir(&tmp).unwrap();
             // HOME keeps out the user's login scripts, which may be slow or not survive a crash.
             let config = format!(
-                "HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile {}\n\
-                 SetEnv HOME={} TMPDIR={}\n",
-                pid_file.display(),
-                dir.display(),
-                tmp.display()
+                "HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile {pid_file}\n\
+                 SetEnv HOME={dir} TMPDIR={tmp}\n"
             );
             let config = write_file(&dir, &format!("sshd{number}.conf"), config.as_bytes());
-            let mut start = format!("exec {SSHD} -D -f {}", config.display());
+            let mut start = format!("exec {SSHD} -D -f {config}");
             if bare == Some(number) {
                 start = format!("mount --bind /dev/null '{PLURIX}' && {start}");
             }
             let mut command = host.command("unshare", "--mount sh -c");
             let daemon = command.arg(start).stdout(Stdio::null()).spawn();
-            cluster.daemons.push(daemon.unwrap());
+            cluster.daemons.push(KillOnDrop(daemon.unwrap()));
             wait_until("sshd", || pid_file.exists());
             aliases += &format!("Host node{number}\nHostName {}\n", host.ip);
         }
@@ -70,13 +66,13 @@ impl Cluster {
              LogLevel ERROR\n{aliases}"
         );
         let config = write_file(&dir, "ssh.conf", config.as_bytes());
-        let ssh = format!("PATH=${{PATH#*:}} exec ssh -F {} \"$@\"", config.display());
+        let ssh = format!("PATH=${{PATH#*:}} exec ssh -F {config} \"$@\"");
         script(&dir, "ssh", &ssh);
         Some(cluster)
     }
 
     /// The temporary directory of a host.
-    pub(super) fn tmp(&self, number: usize) -> PathBuf {
+    pub(super) fn tmp(&self, number: usize) -> TestPath {
         self.network.dir().join(format!("tmp{number}"))
     }
 
@@ -88,16 +84,6 @@ impl Cluster {
         command.current_dir(dir).env("PATH", path_with(dir));
         command.env("TMPDIR", dir);
         Launcher::spawn(command)
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for daemon in &mut self.daemons {
-            // The daemon of a crashed host has already exited.
-            let _ = daemon.kill();
-            let _ = daemon.wait();
-        }
     }
 }
 

@@ -1,15 +1,14 @@
 //! Page servers and stations with default settings, each on a host of its own.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::common::WAIT_TIMEOUT;
 use crate::common::network::Network;
+use crate::common::{KillOnDrop, TestPath, poll_every, stations_with};
 
 const PORT: u16 = 7700;
 /// Each poll starts a process and a TLS handshake, which must not crowd out the cluster.
@@ -26,7 +25,7 @@ pub(super) enum Outage {
 pub(super) struct Cluster {
     pub(super) network: Network,
     servers: usize,
-    children: Vec<Child>,
+    children: Vec<KillOnDrop>,
 }
 
 impl Cluster {
@@ -43,7 +42,6 @@ impl Cluster {
                 1 => format!("--listen {}", cluster.unix_address()),
                 _ => format!("--peers {}", cluster.addresses()),
             };
-            let dir = dir.display();
             let line =
                 format!("page-server --dir {dir}/heap-{host} --listen {ip}:{PORT} {extra_args}");
             cluster.spawn(host, &line);
@@ -67,7 +65,7 @@ impl Cluster {
     fn start_station(&mut self, host: usize) {
         let line = format!("station --join {} --station {host}", self.addresses());
         self.spawn(host, &line);
-        self.wait_until("a new station", || self.incarnation(host).is_some());
+        wait_until("a new station", || self.incarnation(host).is_some());
     }
 
     fn spawn(&mut self, host: usize, arguments: &str) {
@@ -75,10 +73,10 @@ impl Cluster {
         let mut command = self.network.host(host).plurix_with_keys(arguments);
         command.env("PLURIX_LOG", "warn,plurix::team=info,plurix::session=info");
         command.stdout(log.try_clone().unwrap()).stderr(log);
-        self.children.push(command.spawn().unwrap());
+        self.children.push(KillOnDrop(command.spawn().unwrap()));
     }
 
-    fn log_path(&self, host: usize) -> PathBuf {
+    fn log_path(&self, host: usize) -> TestPath {
         self.network.dir().join(format!("host-{host}.log"))
     }
 
@@ -106,7 +104,7 @@ impl Cluster {
 
     /// The JSON output of a client command, which is retried during an election.
     pub(super) fn query(&self, command: &str) -> Value {
-        self.wait_for(command, || {
+        wait_for(command, || {
             let output = self.client(command, "--json").output().unwrap();
             serde_json::from_slice(&output.stdout).ok()
         })
@@ -114,13 +112,7 @@ impl Cluster {
 
     /// The number and incarnation of every station that is a member, including job workers.
     pub(super) fn members(&self) -> Vec<(u64, u64)> {
-        let status = self.query("status");
-        let stations = status["stations"].as_array().unwrap().iter();
-        let number = |value: &Value| value.as_u64().unwrap();
-        stations
-            .filter(|station| station["observer"] != true)
-            .map(|station| (number(&station["station"]), number(&station["incarnation"])))
-            .collect()
+        stations_with(&self.query("status"), "observer", false)
     }
 
     fn incarnation(&self, host: usize) -> Option<u64> {
@@ -130,7 +122,7 @@ impl Cluster {
 
     /// Returns the host of the leader.
     pub(super) fn leader(&self) -> usize {
-        self.wait_for("a leader", || {
+        wait_for("a leader", || {
             let members = self.query("members list");
             let mut members = members.as_array()?.iter();
             let leader = members.find(|member| member["role"] == "leader")?;
@@ -150,9 +142,7 @@ impl Cluster {
 
     /// Waits until the cluster has declared the station on `host` failed.
     pub(super) fn wait_for_removal(&self, host: usize) {
-        self.wait_until("the removal of a station", || {
-            self.incarnation(host).is_none()
-        });
+        wait_until("a station's removal", || self.incarnation(host).is_none());
     }
 
     /// Ends the outage of `host`, and waits until its station has joined again.
@@ -161,9 +151,7 @@ impl Cluster {
             Outage::Pause => self.network.host(host).resume(),
             Outage::Partition => self.network.attach(host),
         }
-        self.wait_until("the return of a station", || {
-            self.incarnation(host).is_some()
-        });
+        wait_until("a station's return", || self.incarnation(host).is_some());
     }
 
     /// Suspends every host for much longer than the failure timeout, as a batch system does.
@@ -171,29 +159,20 @@ impl Cluster {
         let hosts = self.network.hosts();
         hosts.iter().for_each(|host| host.pause());
         sleep(Duration::from_secs(5));
-        // The page servers run first, and find that every station has been silent.
+        // Resume the page servers first, so that they see that every station has been silent.
         hosts.iter().for_each(|host| host.resume());
     }
+}
 
-    #[track_caller]
-    pub(super) fn wait_for<T>(&self, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-        let start = Instant::now();
-        loop {
-            if let Some(value) = poll() {
-                return value;
-            }
-            assert!(
-                start.elapsed() < WAIT_TIMEOUT,
-                "timed out waiting for {what}"
-            );
-            sleep(POLL_INTERVAL);
-        }
-    }
+/// Like [`crate::common::wait_for`], but polls only every [`POLL_INTERVAL`].
+#[track_caller]
+pub(super) fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    poll_every(POLL_INTERVAL, what, poll)
+}
 
-    #[track_caller]
-    pub(super) fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) {
-        self.wait_for(what, || holds().then_some(()));
-    }
+#[track_caller]
+pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    wait_for(what, || holds().then_some(()));
 }
 
 impl Drop for Cluster {
@@ -203,11 +182,6 @@ impl Drop for Cluster {
                 eprintln!("--- host {number} ({})\n{}", host.ip, self.log(number));
             }
             host.kill_all();
-        }
-        for child in &mut self.children {
-            // A child that has not entered its namespace yet is not on any host.
-            let _ = child.kill();
-            let _ = child.wait();
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use super::cluster::{Cluster, Outage};
+use super::cluster::{Cluster, Outage, wait_for, wait_until};
 use crate::common::{Member, c, concurrently, json_of, write_file};
 
 /// The stencil's executable, which is linked once for all tests, and the output of a serial run.
@@ -39,11 +39,7 @@ impl Job {
         let cluster = Cluster::start(servers)?;
         let dir = cluster.network.dir();
         write_file(dir, "slow", b"");
-        let arguments = format!(
-            "--json --workers 2 {} 2 {}",
-            program.display(),
-            dir.display()
-        );
+        let arguments = format!("--json --workers 2 {} 2 {dir}", program.display());
         json_of(cluster.client("submit", &arguments));
         let number = &cluster.query("jobs")[0]["number"];
         let follower = Member::spawn(cluster.client("logs", &format!("{number} --follow")));
@@ -71,7 +67,7 @@ impl Job {
         };
         // One checkpoint may be complete already, but not counted yet.
         let goal = count() + 2;
-        self.cluster.wait_until("a checkpoint", || count() >= goal);
+        wait_until("a checkpoint", || count() >= goal);
     }
 
     /// Lets the job run at full speed, and checks its exit code and that all output appears once.
@@ -80,7 +76,7 @@ impl Job {
         fs::remove_file(cluster.network.dir().join("slow")).unwrap();
         let mut checkpoints = None;
         // The time limit applies to each checkpoint, not to the whole job.
-        while cluster.wait_for("progress of the job", || {
+        while wait_for("progress of the job", || {
             let job = &cluster.query("jobs")[0];
             let is_running = job["state"] == "running";
             assert!(is_running || job["exit_code"] == 0, "{job}");
@@ -134,22 +130,20 @@ fn one_of_two_hosts_that_cannot_reach_each_other_is_excluded() {
 
 #[test]
 fn a_host_that_returns_is_fenced_from_a_job() {
-    concurrently(
-        [(Outage::Pause, 0), (Outage::Partition, 1)],
-        |(outage, victim)| {
-            let Some(job) = Job::start(1) else { return };
-            let victim = job.cluster.workers()[victim];
-            job.cluster.begin_outage(outage, victim);
-            job.cluster.wait_for_removal(victim);
-            job.wait_for_checkpoints();
-            job.cluster.end_outage(outage, victim);
-            job.cluster.wait_until("the exit of the fenced worker", || {
-                job.cluster.network.host(victim).processes().len() == 1
-            });
-            job.wait_for_checkpoints();
-            job.finish();
-        },
-    );
+    let cases = [(Outage::Pause, 0), (Outage::Partition, 1)];
+    concurrently(cases, |(outage, victim)| {
+        let Some(job) = Job::start(1) else { return };
+        let victim = job.cluster.workers()[victim];
+        job.cluster.begin_outage(outage, victim);
+        job.cluster.wait_for_removal(victim);
+        job.wait_for_checkpoints();
+        job.cluster.end_outage(outage, victim);
+        wait_until("the exit of the fenced worker", || {
+            job.cluster.network.host(victim).processes().len() == 1
+        });
+        job.wait_for_checkpoints();
+        job.finish();
+    });
 }
 
 #[test]

@@ -2,23 +2,22 @@
 
 use std::time::Duration;
 
-use plurix::team::{CheckpointPolicy, Consistency};
-use plurix_apps::jacobi::JacobiOptions;
-use plurix_apps::team::{Placement, TeamAppArgs, TeamArguments};
-use plurix_apps::{AppCommand, Report};
+use plurix::team::CheckpointPolicy;
+use plurix_apps::Report;
+use plurix_apps::team::Placement;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use super::cluster::{Cluster, Outage};
-use crate::common::workload::Workload;
-use crate::common::{Member, concurrently, members_of, output, wait_for};
+use crate::common::workload::{Workload, parse_app};
+use crate::common::{Member, Scratch, concurrently, find_member, output, wait_for, wait_until};
 
-/// Each consistency model, and whether stations log messages.
-const MODELS: [(Consistency, bool); 4] = [
-    (Consistency::Weak, false),
-    (Consistency::Sequential, false),
-    (Consistency::Transactional, false),
-    (Consistency::Weak, true),
+/// The options for each consistency model, and for message logging.
+const MODELS: [&str; 4] = [
+    "--model weak",
+    "--model sequential",
+    "--model transactional",
+    "--model weak --message-logging",
 ];
 
 /// Iteration counts to try, until a run is still in progress when the fault is injected.
@@ -27,31 +26,21 @@ const ITERATIONS: [u64; 5] = [200, 1_000, 5_000, 25_000, 125_000];
 /// Runs a team, starts `fault` in the middle of it, and then calls `recover`. The result is
 /// compared with that of a serial run.
 fn run_team(
-    (model, message_logging): (Consistency, bool),
+    options: &str,
     fault: impl Fn(&mut Cluster),
     recover: impl Fn(&mut Cluster),
 ) -> Option<Report> {
     for iterations in ITERATIONS {
         let mut cluster = Cluster::start(1)?;
-        let team = TeamArguments {
-            model,
-            message_logging,
-            ..TeamArguments::default()
-        };
-        let program = JacobiOptions {
-            side: 64,
-            iterations,
-        };
         let placement = Placement {
             checkpoints: Some(CheckpointPolicy::every(Duration::from_millis(20))),
             ..Placement::new(2)
         };
-        let app = AppCommand::Jacobi(TeamAppArgs { program, team }).into_app(placement);
+        let line = format!("jacobi --side 64 --iterations {iterations} {options}");
+        let app = parse_app(&line, placement);
         let secret = cluster.network.dir().join("authority/secret");
-        let mut program = Workload::start(app.unwrap(), &cluster.unix_address(), Some(&secret));
-        wait_for("the first phases", || {
-            (program.progress().done > 0).then_some(())
-        });
+        let mut program = Workload::start(app, &cluster.unix_address(), Some(&secret));
+        wait_until("the first phases", || program.progress().done > 0);
         let mut is_running = || {
             let progress = program.progress();
             progress.done + 1 < progress.total
@@ -114,8 +103,7 @@ fn a_suspended_team_continues_without_recovery() {
 /// Runs `plurix run jacobi` and stops one station permanently. Returns whether the run was still in
 /// progress at that time.
 fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path().display();
+    let dir = Scratch::new();
     let mut run = Member::start(&format!(
         "run jacobi --side {side} --iterations {iterations} --stations 2 --dir {dir} --json"
     ));
@@ -125,14 +113,10 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
         let is_running = top["teams"][0]["state"] == "running";
         (is_running || run.has_exited()).then_some(is_running)
     });
-    let members = members_of(run.pid());
-    let station = members
-        .iter()
-        .find(|(_, line)| line.contains("--station=2"));
-    let Some((pid, _)) = station.filter(|_| is_running) else {
+    let Some(pid) = find_member(run.pid(), "--station=2").filter(|_| is_running) else {
         return false;
     };
-    let _ = kill_process(*pid, Signal::STOP);
+    let _ = kill_process(pid, Signal::STOP);
     let summary: Value = serde_json::from_str(&run.wait_with_output().0).unwrap();
     assert_eq!(summary["verified"], true, "{summary}");
     let is_replaced = summary["failures"][0]["member"] == "station 2";
