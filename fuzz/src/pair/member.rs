@@ -191,7 +191,8 @@ impl Member {
         }
     }
 
-    /// Records the station's current generation.
+    /// Records the heap generation that the station currently reports. It also becomes the
+    /// generation of the pending commit, if the station's current incarnation sent that commit.
     pub(super) fn update_generation(&mut self) {
         self.generation = self.station.generation().unwrap_or(self.generation);
         let commit_id = self.commit_id.map(|commit_id| commit_id.incarnation);

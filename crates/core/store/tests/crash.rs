@@ -150,7 +150,7 @@ fn lost_generation_is_not_reused() {
     drop(store);
     machine.kill();
     let pending = |boot| open_leader(&machine, Memory, boot).recovered.new_generation;
-    // Generation 1 is still pending on the same boot.
+    // Without a reboot, no further records are lost, so recovery proposes generation 1 again.
     assert_eq!(pending(2), Some(Generation(1)));
     lose_unsynced(&machine);
     // Generation 1 was started, so it must not be reused.

@@ -249,7 +249,8 @@ fn verify_distinguishes_damaged_from_removed_files() {
     machine.flip_bit("images/0000000002.image", 8 * 5000);
     assert_matches!(states()[..], [Intact, Damaged(_), Intact]);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
-    // A page server continues to run and removes obsolete files.
+    // Simulate a page server that keeps running while `inspector` is open. Its new checkpoints
+    // remove files that `inspector` has listed.
     let restored = reopen(&machine, Memory, 1).unwrap();
     let first = taken[0].0.id;
     take_checkpoints(restored, 40);

@@ -56,7 +56,8 @@ pub(crate) struct Record {
     pub(crate) memory: Ptr<[Page]>,
     pub(crate) malloc_bytes: u64,
     pub(crate) shared_bytes: u64,
-    /// The models of the `malloc` arena and the shared arena, as indices into [`Consistency::ALL`].
+    /// The consistency models of the `malloc` arena and the shared (`G_MALLOC`) arena, as indices
+    /// into [`Consistency::ALL`].
     pub(crate) models: [u64; 2],
     /// 1 if stations on the same host must not use host-shared memory.
     pub(crate) no_shared_memory: u64,

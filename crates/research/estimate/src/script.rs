@@ -51,7 +51,8 @@ struct WorkRate {
     without_access: u64,
 }
 
-/// Returns the work rate of each segment of a worker's trace.
+/// Returns the compute time per accessed cache line for each segment of a worker's trace. A segment
+/// ends at an `Event::Compute`.
 fn work_rates(events: &[Event]) -> Vec<WorkRate> {
     let (mut rates, mut cache_lines) = (Vec::new(), 0);
     for event in events {

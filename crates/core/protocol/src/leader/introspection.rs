@@ -29,7 +29,7 @@ fn range_info(range: PageRange, sessions: &Sessions, cx: &Context) -> PageRangeI
     let mut result = PageRangeInfo::default();
     let mut holders = BTreeSet::new();
     for page in range.pages() {
-        // Commits that are not logged yet must not be revealed.
+        // Commits that are not logged yet must not be visible to clients.
         let version = cx.pages.version(page).min(cx.log.logged());
         result.version = result.version.max(version.0);
         let page_holders = cx.pages.holders(page);

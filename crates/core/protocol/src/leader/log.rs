@@ -14,7 +14,7 @@ use crate::state_hash::Unhashed;
 pub(super) struct Log {
     /// The current generation and term, and the latest commit.
     stamp: Stamp,
-    /// The latest commit that may be revealed to stations.
+    /// The latest commit that the leader may send to stations.
     logged: CommitNumber,
     /// The latest commit that the driver has reported as on disk.
     pub(super) synced: CommitNumber,

@@ -318,7 +318,7 @@ impl Cluster {
         self.run();
     }
 
-    /// Notifies the leader that all commits up to and including `number` may be revealed.
+    /// Notifies the leader that it may send all commits up to and including `number` to stations.
     pub(crate) fn mark_logged(&mut self, number: u64) {
         self.handle_event(Event::Logged(CommitNumber(number)));
         self.run();

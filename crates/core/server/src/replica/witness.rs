@@ -282,7 +282,9 @@ impl Witness {
                 Command::Committed { records, .. } => self.replica.on_checkpoint(records, false),
                 Command::Restart => return self.truncate(),
                 Command::RequestSnapshot(_) => {
-                    // Until the new position arrives, votes are based on the old one.
+                    // A witness stores no pages, so it requests the leader's log position instead
+                    // of a snapshot. Until the reply arrives, it votes based on its current log
+                    // position.
                     self.needs_position = true;
                     let hard_state = self.store.hard_state()?.unwrap_or_default();
                     return self.restart_replica(hard_state);

@@ -215,9 +215,9 @@ impl Plan {
             interval,
             changed_bytes: u64::MAX,
         });
-        // Exclude bit flips, because recovery cannot fall back to an older checkpoint when the log
-        // has no data. Exclude rogue clients, because the pages that they request may be dirty at a
-        // station.
+        // Exclude bit flips: in invalidate mode the WAL does not contain the written data, so
+        // recovery cannot fall back to an older checkpoint. Exclude rogue clients, because the
+        // pages that they request may be dirty at a station.
         let is_possible = |fault| !matches!(fault, Fault::FlipBits | Fault::RogueClient);
         self.faults.retain(|(fault, _)| is_possible(*fault));
     }

@@ -77,7 +77,8 @@ pub(super) struct HeapCheckpoints {
     retry_at: Unhashed<Time>,
     /// Number of page servers ahead of this one in the checkpoint rotation.
     rotation_index: Unhashed<u64>,
-    /// Number of dirty pages at the time of another page server's latest checkpoint.
+    /// This server's dirty-page count when another page server last took a checkpoint in the
+    /// rotation. Only pages dirtied since then count toward the `changed_bytes` trigger.
     dirty_baseline: Unhashed<u64>,
 }
 

@@ -38,7 +38,7 @@ pub(super) struct Sessions {
     /// Number of joins in this term.
     join_count: u32,
     /// Members that were removed at a commit that is not logged yet. They are still members in
-    /// every snapshot that may be revealed.
+    /// every snapshot that stations may read.
     leaving: Vec<(CommitNumber, Member)>,
 }
 
@@ -99,7 +99,8 @@ impl Sessions {
         same_process.filter(|other| *other != slot).collect()
     }
 
-    /// Returns the members whose departure may not be revealed yet, each with its last commit.
+    /// Returns the removed members whose departure must not be sent to stations yet. Each is paired
+    /// with the commit that must be logged first.
     pub(super) fn leaving(&self) -> &[(CommitNumber, Member)] {
         &self.leaving
     }
@@ -197,7 +198,8 @@ impl Sessions {
         cx.append(Body::Left(member.incarnation));
     }
 
-    /// Forgets the departures that may be revealed now that the log has commit `through`.
+    /// Drops the entries of `leaving` whose commits are logged, now that the WAL contains commit
+    /// `through`.
     pub(super) fn on_logged(&mut self, through: CommitNumber) {
         self.leaving.retain(|(number, _)| *number > through);
     }

@@ -56,7 +56,7 @@ pub(crate) struct UpdateStream {
 pub(crate) struct BatchContext {
     pub(crate) term: Term,
     pub(crate) generation: Generation,
-    /// The latest commit that may be revealed.
+    /// The latest commit that the leader may send to stations.
     pub(crate) logged: CommitNumber,
     /// The latest commit that will survive a power failure.
     pub(crate) durable: CommitNumber,

@@ -37,8 +37,8 @@ impl Watch {
         }
         let is_new = |delta: &&Delta| arrived.installed_at.is_none_or(|at| delta.number > at);
         let mut unseen = arrived.page.deltas.iter().filter(is_new);
-        // If this copy was never installed, the transaction read a different copy, so assume a
-        // change.
+        // If the fetched page was never installed in the cache, the transaction read some other
+        // version of the page. The differences are unknown, so assume a change.
         arrived.installed_at.is_none() || unseen.any(|delta| self.overlaps(&delta.writes))
     }
 }

@@ -169,9 +169,10 @@ fn host(station: &Address) -> Option<Ipv4Addr> {
 /// Page datagrams that this station has received.
 struct ReceiveBuffer {
     receiver: PageReceiver,
-    /// For each page, the versions that no message has claimed yet, in order of arrival.
+    /// For each page, the received versions in order of arrival. A version is removed when a
+    /// protocol message refers to it by its digest.
     pages: BTreeMap<PageNumber, Vec<Bytes>>,
-    /// Arrival order, for eviction. It includes pages that have been claimed since.
+    /// Arrival order, for eviction. It includes versions that were already removed from `pages`.
     order: VecDeque<PageNumber>,
 }
 
