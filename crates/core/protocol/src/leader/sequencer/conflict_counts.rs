@@ -67,8 +67,11 @@ impl ConflictCounts {
     fn count(&mut self, page: PageNumber, line: usize) -> &mut CacheLineConflicts {
         let number = CacheLineNumber::new(page, line as u32);
         let at = self.index.get(&number).copied();
-        let at = at.unwrap_or_else(|| self.allocate());
-        self.index.insert(number, at);
+        let at = at.unwrap_or_else(|| {
+            let at = self.allocate();
+            self.index.insert(number, at);
+            at
+        });
         let counted = &mut self.lines[at];
         (counted.page, counted.cache_line) = (page, line as u8);
         counted.count += 1;
