@@ -119,7 +119,7 @@ fn check_crash_recovery(
             None => machine.kill(),
             Some(granularity) => {
                 let mut draws = 0;
-                machine.power_cut(granularity, |_, _| {
+                machine.power_failure(granularity, |_, _| {
                     draws += 1;
                     mix(steps, draws).is_multiple_of(2)
                 });

@@ -118,7 +118,7 @@ fn power_failure_at_any_step_preserves_synced_records() {
             let machine = Machine::new();
             machine.kill_after(step);
             let result = run(&machine, durability);
-            machine.power_cut(granularity, |_, offset| mix(step, offset).is_multiple_of(2));
+            machine.power_failure(granularity, |_, offset| mix(step, offset).is_multiple_of(2));
             let leader = open_leader(&machine, durability, 2);
             let (count, recovered) = (leader.records.len(), leader.recovered);
             assert!(count >= result.durable, "step {step}: {recovered:?}");

@@ -189,7 +189,7 @@ impl Model {
     fn power_failure(&mut self, granularity: Granularity, seed: u64) {
         self.store = None;
         self.machine
-            .power_cut(granularity, |_, offset| mix(seed, offset).is_multiple_of(3));
+            .power_failure(granularity, |_, offset| mix(seed, offset).is_multiple_of(3));
         self.boot += 1;
     }
 

@@ -249,7 +249,7 @@ fn power_failure_during_repair_does_not_change_result() {
         store.sync().unwrap();
         fill(&mut store, 25, 700);
         drop(store);
-        machine.power_cut(Granularity::Word, |_, offset| {
+        machine.power_failure(Granularity::Word, |_, offset| {
             !mix(seed, offset).is_multiple_of(100)
         });
         let reference = clone_machine(&machine);
@@ -260,7 +260,7 @@ fn power_failure_during_repair_does_not_change_result() {
             let machine = clone_machine(&machine);
             machine.kill_after(reference.steps().saturating_sub(steps_early));
             drop(read(&machine, 2));
-            machine.power_cut(Granularity::Word, |_, offset| {
+            machine.power_failure(Granularity::Word, |_, offset| {
                 mix(!seed, offset).is_multiple_of(2)
             });
             let context = format!("seed {seed}, {steps_early} steps early");

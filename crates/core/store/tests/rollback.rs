@@ -94,7 +94,7 @@ fn rollback_is_atomic_under_crash_at_any_step() {
             drop(store);
             match power {
                 None => machine.kill(),
-                Some(granularity) => machine.power_cut(granularity, |_, offset| {
+                Some(granularity) => machine.power_failure(granularity, |_, offset| {
                     mix(steps, offset).is_multiple_of(2)
                 }),
             }

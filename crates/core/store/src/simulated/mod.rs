@@ -3,7 +3,7 @@
 //!
 //! A [`Machine`] outlives its processes, and each [`SimulatedDisk`] is one process's view of it.
 //! Every file has cached contents, which processes see, and on-disk contents. [`Machine::kill`]
-//! ends the processes without losing data. [`Machine::power_cut`] also loses unsynced data as
+//! ends the processes without losing data. [`Machine::power_failure`] also loses unsynced data as
 //! the caller chooses. All randomness comes from the caller.
 //!
 //! A [failed sync](Machine::fail_syncs) behaves as on Linux: the affected pages are marked clean.
@@ -270,7 +270,7 @@ impl Machine {
 
     /// Allows `steps` more operations in total (word writes, syncs, file creations, …), after which
     /// all processes act as killed. The caller then drops them and calls [`kill`](Self::kill) or
-    /// [`power_cut`](Self::power_cut).
+    /// [`power_failure`](Self::power_failure).
     pub fn kill_after(&self, steps: u64) {
         self.state().steps_left = Some(steps);
     }
@@ -295,7 +295,7 @@ impl Machine {
     /// Simulates a power failure, which kills all processes and loses unsynced data. `keep`
     /// receives the file name and offset of each unsynced piece, and returns whether the piece
     /// reached the disk.
-    pub fn power_cut(&self, granularity: Granularity, mut keep: impl FnMut(&str, u64) -> bool) {
+    pub fn power_failure(&self, granularity: Granularity, mut keep: impl FnMut(&str, u64) -> bool) {
         self.kill();
         let granule = granularity as usize;
         for (name, contents) in &mut self.state().files {

@@ -142,7 +142,7 @@ pub(crate) fn open_store(machine: &Machine, mode: Durability, boot: u8) -> Store
 
 /// Simulates a power failure that loses all unsynced data.
 pub(crate) fn lose_unsynced(machine: &Machine) {
-    machine.power_cut(Granularity::Word, |_, _| false);
+    machine.power_failure(Granularity::Word, |_, _| false);
 }
 
 /// Appends `count` commits of `length` bytes, preparing segments as needed, and returns them.

@@ -68,7 +68,7 @@ pub(crate) enum Fault {
         /// The leader's process is killed in the middle of a disk write.
         KillLeaderWriting = "kill-leader-writing",
         /// The leader's machine loses power, and with it any unsynced data.
-        PowerCut = "power-cut",
+        PowerFailure = "power-cut",
         /// The leader is paused temporarily without being aware of it.
         FreezeLeader = "freeze-leader",
         /// The leader temporarily handles every event slowly.
@@ -100,9 +100,9 @@ pub(crate) enum Fault {
     TEAM {
         /// A connection between two stations of a team breaks. Both survive, but the team must
         /// re-form.
-        CutTeamLink = "cut-team-link",
+        BreakTeamLink = "cut-team-link",
         /// The connection on which a station uploads its checkpoint shard breaks.
-        CutCheckpointLink = "cut-checkpoint-link",
+        BreakCheckpointLink = "cut-checkpoint-link",
         /// A station aborts and notifies its team.
         GiveUp = "give-up",
         /// A station receives a message from a peer that violates the protocol.
@@ -209,7 +209,7 @@ impl World {
                 let steps = self.rng.log_uniform(1..256);
                 self.server.kill_after(steps);
             }
-            Fault::PowerCut => {
+            Fault::PowerFailure => {
                 self.end_leader(server::ExitCause::PowerFailure);
                 // The heap state that the team's stations have observed may have been lost.
                 if !self.has_silent_faults() {

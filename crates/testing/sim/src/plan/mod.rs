@@ -518,7 +518,7 @@ mod tests {
             match plan.scenario {
                 Some(Scenario::LostLogTail) => {
                     assert_eq!(plan.leader.durability, Durability::Memory);
-                    assert!(has(Fault::PowerCut));
+                    assert!(has(Fault::PowerFailure));
                 }
                 Some(Scenario::FalseSuspicion) => {
                     assert_eq!(plan.library, Some(library::Kind::Tasks));
@@ -530,7 +530,7 @@ mod tests {
                 }
                 Some(Scenario::TornCheckpoint) => {
                     assert!(plan.leader.checkpoint.is_some());
-                    assert!(has(Fault::KillLeaderWriting) && has(Fault::PowerCut));
+                    assert!(has(Fault::KillLeaderWriting) && has(Fault::PowerFailure));
                 }
                 Some(Scenario::CheckpointFallback) => {
                     assert!(plan.leader.checkpoint.is_some());

@@ -90,7 +90,7 @@ fn lost_log_tail(plan: &mut Plan, random: &mut Random) {
         plan.faults.clear();
     }
     let mean = Span::from_millis(random.within(50..300));
-    plan.set_fault(Fault::PowerCut, mean);
+    plan.set_fault(Fault::PowerFailure, mean);
     if random.chance(50) {
         // A partitioned station then returns after the lost commit numbers have been reused.
         plan.set_fault(Fault::PartitionLeader, Span(mean.0 / 2));
@@ -145,7 +145,7 @@ fn torn_checkpoint(plan: &mut Plan, random: &mut Random) {
     plan.faults.clear();
     let mean = Span::from_millis(random.within(10..40));
     plan.set_fault(Fault::KillLeaderWriting, mean);
-    plan.set_fault(Fault::PowerCut, mean);
+    plan.set_fault(Fault::PowerFailure, mean);
 }
 
 /// When the newer of two checkpoints is corrupted, recovery replays the log from the older one. For

@@ -72,11 +72,11 @@ impl Plan {
         // Exclude all other faults, because they end the team's epoch without a detection, or stall
         // the team for a time that the liveness oracles cannot bound.
         let compatible = [
-            Fault::CutCheckpointLink,
-            Fault::CutTeamLink,
+            Fault::BreakCheckpointLink,
+            Fault::BreakTeamLink,
             Fault::CrashStation,
             Fault::KillLeader,
-            Fault::PowerCut,
+            Fault::PowerFailure,
         ];
         let is_compatible = |fault: Fault| !is_single && compatible.contains(&fault);
         let timed_faults = &mut self.team.timed_faults;

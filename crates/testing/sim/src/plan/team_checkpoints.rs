@@ -42,15 +42,15 @@ enum CheckpointScenario {
 
 /// The faults to inject around checkpoint uploads, where most failure cases arise.
 const CHECKPOINT_FAULTS: [Fault; 10] = [
-    Fault::PowerCut,
+    Fault::PowerFailure,
     Fault::CrashStation,
     Fault::CrashStation,
     Fault::KillLeader,
     Fault::KillLeader,
-    Fault::CutCheckpointLink,
-    Fault::CutCheckpointLink,
-    Fault::CutTeamLink,
-    Fault::CutTeamLink,
+    Fault::BreakCheckpointLink,
+    Fault::BreakCheckpointLink,
+    Fault::BreakTeamLink,
+    Fault::BreakTeamLink,
     Fault::DiskFull,
 ];
 
@@ -128,11 +128,11 @@ impl CheckpointScenario {
 
     /// Returns the kinds of faults to inject during checkpoint uploads.
     fn fault_kinds(self) -> &'static [Fault] {
-        use Fault::{CrashStation, CutTeamLink, KillLeader, PowerCut};
+        use Fault::{BreakTeamLink, CrashStation, KillLeader, PowerFailure};
         match self {
             Self::Any => &CHECKPOINT_FAULTS,
-            Self::SlowShards => &[CutTeamLink],
-            Self::PowerFailure => &[CrashStation, KillLeader, PowerCut, PowerCut],
+            Self::SlowShards => &[BreakTeamLink],
+            Self::PowerFailure => &[CrashStation, KillLeader, PowerFailure, PowerFailure],
         }
     }
 

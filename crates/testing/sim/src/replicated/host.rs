@@ -220,7 +220,7 @@ impl World {
             let percent = self.rng.pick(&[0, 50, 95]);
             let chance = &mut self.rng;
             host.machine
-                .power_cut(Granularity::Word, |_, _| chance.chance(percent));
+                .power_failure(Granularity::Word, |_, _| chance.chance(percent));
             host.boots += 1;
             host.options.boot = BootId([host.boots as u8; 16]);
         } else {

@@ -253,7 +253,7 @@ impl World {
             let (disk, machine) = (&mut self.disk_rng, &self.server.machine);
             let granularity = disk.pick(&[Block, Word, Word]);
             let percent = disk.pick(&[0, 50, 90, 97, 100]);
-            machine.power_cut(granularity, |_, _| disk.chance(percent));
+            machine.power_failure(granularity, |_, _| disk.chance(percent));
             if self.server.last_termination != Termination::Graceful
                 || self.server.process.is_some()
             {

@@ -335,7 +335,7 @@ impl World {
     pub(crate) fn inject_team_fault(&mut self, fault: Fault) -> Result<()> {
         let station = self.rng.index(self.members.len());
         match fault {
-            Fault::CutCheckpointLink => self.break_checkpoint_connection(),
+            Fault::BreakCheckpointLink => self.break_checkpoint_connection(),
             Fault::GiveUp => {
                 self.team.epoch.aborted_by = Some(station);
                 self.team.epoch.stations[station].peer.abort();
