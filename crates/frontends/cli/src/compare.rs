@@ -377,7 +377,7 @@ impl Runner {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .context("cannot start a run")?;
+            .with_context(|| format!("cannot execute {}", self.plurix.display()))?;
         self.child_pid.store(child.id() as i32, Ordering::SeqCst);
         if self.is_stopped.load(Ordering::SeqCst) {
             // The signal handler may have run before the process id was stored.

@@ -180,7 +180,9 @@ fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result
 fn with_option_hint(error: ServerError) -> anyhow::Error {
     match error {
         ServerError::OwnAddressUnknown => UsageError(format!("--peers: {error}")).into(),
-        ServerError::ReplicatedHeap => anyhow::anyhow!("{error} (--peers, --force-new-cluster)"),
+        ServerError::ReplicatedHeap => anyhow::anyhow!(
+            "{error}; pass --peers to rejoin the cluster, or --force-new-cluster to start a new one"
+        ),
         error => error.into(),
     }
 }

@@ -54,7 +54,8 @@ impl Hosts {
             return Err(UsageError(text).into());
         }
         let dir = options.dir.take().map(std::path::absolute).transpose();
-        let dir = dir.context("cannot resolve --dir")?;
+        let dir = dir
+            .context("cannot resolve --dir against the working directory; use an absolute path")?;
         Ok(Some(Self {
             names,
             slots,

@@ -386,7 +386,10 @@ impl Startup<'_> {
             self.run.view().announce(text);
         } else if replica(0).is_some() {
             let host = self.names(&[infos[0].0]).concat();
-            bail!("cannot resume: host {host} has the heap, but not all hosts can connect to it");
+            bail!(
+                "cannot resume: host {host} has the heap, but not all hosts can connect to it; \
+                 check its firewall, or copy --dir to a host that all others can reach"
+            );
         }
         let mut servers = Vec::new();
         for (number, (at, address)) in (1..).zip(chosen) {

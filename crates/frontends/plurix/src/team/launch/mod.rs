@@ -11,7 +11,7 @@
 //! after which the team rolls back and `main` gets the result again.
 
 mod adapter;
-mod console;
+mod job_output;
 mod process;
 
 use std::fmt::{self, Debug};

@@ -23,7 +23,7 @@ use plurix_protocol::team::Error as ProtocolError;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
-use super::console::Console;
+use super::job_output::Console;
 use crate::error::{Error, ErrorKind, Result, SessionRejection, is_station_error};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
