@@ -108,6 +108,7 @@ pub(crate) fn check(bytes: &[u8]) {
                 }
                 Command::Send(to, _) => assert!(to != rank && to.0 < TEAM_SIZE, "{to} is no peer"),
                 Command::Load(range) => world.loads.push(range),
+                Command::AbandonCheckpoint(_) => unreachable!("the buffer is unbounded"),
                 Command::Checkpoint { barrier, .. } => world.checkpoint_barrier = Some(barrier),
             }
         }

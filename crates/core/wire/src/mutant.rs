@@ -192,6 +192,8 @@ mutants! {
         KeepCopy = "keep-copy", one in 5;
         /// Copy-on-write is skipped for a page that a team checkpoint has not collected yet.
         SkipCheckpointCopy = "skip-checkpoint-copy", one in 5;
+        /// A write fault adds pages to a full copy-on-write buffer instead of waiting.
+        IgnoreBufferLimit = "ignore-buffer-limit", one in 5;
         /// A team checkpoint includes diffs that were made after its barrier.
         LateCheckpointBarrier = "late-checkpoint-barrier", one in 1;
         /// A page that migrated to a station is not marked as modified since the last team

@@ -35,6 +35,7 @@ mod station;
 mod status;
 mod table;
 mod tasks;
+mod team_checkpoints;
 mod threads;
 mod timeline;
 mod timestamp;

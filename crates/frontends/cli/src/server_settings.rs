@@ -14,6 +14,7 @@ use plurix::{
 
 use crate::UsageError;
 use crate::client::args::SecurityArgs;
+use crate::team_checkpoints::AUTO;
 use crate::units::{one_of, parse_bytes, parse_duration, parse_pages_in};
 
 /// The failures that an acknowledged commit survives.
@@ -98,9 +99,10 @@ pub(crate) struct ServerSettings {
     /// checkpoints and never truncate the log.
     #[arg(long, global = true, default_value = CheckpointStrategy::NonBlocking.name(), value_parser = checkpoint_mode_parser())]
     checkpoint: CheckpointMode,
-    /// Interval between checkpoints: a time such as 1s or 5min, or an amount of changed pages such
-    /// as 256MiB. No checkpoint is taken if nothing has changed.
-    #[arg(long, global = true, value_name = "TIME|SIZE", default_value = "1s", value_parser = parse_interval)]
+    /// Interval between checkpoints: a time such as 5min, an amount of changed pages such as
+    /// 256MiB, or `auto`. With `auto`, a team adapts its interval to the cost of its checkpoints,
+    /// and the page server uses 1s. The page server takes no checkpoint if nothing has changed.
+    #[arg(long, global = true, value_name = "TIME|SIZE", default_value = AUTO, value_parser = parse_interval)]
     pub(crate) checkpoint_interval: CheckpointInterval,
     /// Number of checkpoints to retain, from 2 to 1000. The heap can be rolled back to any of them.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..=1000))]
@@ -173,6 +175,7 @@ fn checkpoint_mode_parser() -> impl TypedValueParser<Value = CheckpointMode> {
 /// Parsed value of `--checkpoint-interval`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckpointInterval {
+    Auto,
     Time(Duration),
     ChangedBytes(u64),
 }
@@ -185,6 +188,9 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const SIZE_MODE_INTERVAL: Duration = Duration::from_secs(3600);
 
 fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
+    if text == AUTO {
+        return Ok(CheckpointInterval::Auto);
+    }
     // `5m` is five minutes and `5M` is five megabytes, although both parsers accept both.
     if text.ends_with(char::is_uppercase) {
         return match parse_bytes(text)? {
@@ -193,7 +199,7 @@ fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
         };
     }
     let interval = parse_duration(text)
-        .map_err(|_| "expected a time such as 500ms or 5min, or a size such as 64MiB".to_owned())?;
+        .map_err(|_| "expected auto, a time such as 5min, or a size such as 64MiB".to_owned())?;
     if interval < MIN_INTERVAL {
         return Err("expected at least 10ms".to_owned());
     }
@@ -286,6 +292,7 @@ impl ServerSettings {
     fn checkpoint_options(&self) -> Option<CheckpointOptions> {
         let mut options = CheckpointOptions::new(self.checkpoint.0?);
         match self.checkpoint_interval {
+            CheckpointInterval::Auto => {}
             CheckpointInterval::Time(interval) => options.interval = interval,
             CheckpointInterval::ChangedBytes(bytes) => {
                 (options.interval, options.changed_bytes) = (SIZE_MODE_INTERVAL, bytes);

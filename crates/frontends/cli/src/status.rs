@@ -1,6 +1,6 @@
 //! `plurix status`: shows the status of a page server and its stations.
 
-use plurix::Status;
+use plurix::{CheckpointTiming, Status};
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
@@ -88,6 +88,7 @@ fn print_text(status: &Status) {
     });
     let header = "station|incarnation|state|commits|conflicts|pages|backlog";
     table::print(header, rows);
+    checkpoint_timings(status).for_each(|it| output::print_line(describe_timing(it)));
     let stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
     for team in stats.map(|stats| &stats.team) {
         let Some(warning) = &team.warning else {
@@ -99,4 +100,20 @@ fn print_text(status: &Status) {
         };
         output::print_line(format_args!("warning   {warning}{age}"));
     }
+}
+
+/// Returns the checkpoint timing of each running team, with the station that has rank 0.
+pub(crate) fn checkpoint_timings(status: &Status) -> impl Iterator<Item = (u32, CheckpointTiming)> {
+    let stations = status.stations.iter();
+    stations.filter_map(|it| Some((it.station, it.stats.as_ref()?.team.checkpoints?)))
+}
+
+/// Describes an item of [`checkpoint_timings`] in one line.
+pub(crate) fn describe_timing((station, timing): (u32, CheckpointTiming)) -> String {
+    format!(
+        "team of station {station}: checkpoint interval {}, cost {}; a failure now would lose {}",
+        format_millis(timing.interval_ms),
+        format_millis(timing.cost_ms),
+        format_millis(timing.at_risk_ms),
+    )
 }

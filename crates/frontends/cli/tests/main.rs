@@ -37,6 +37,7 @@ mod silent_failures;
 mod snoop;
 mod stalls;
 mod subcommands;
+mod team_checkpoints;
 mod teams;
 mod timeline;
 mod top;

@@ -12,6 +12,14 @@ run jacobi --message-logging --on-failure shrink: --message-logging --on-failure
 run jacobi --checkpoint log: --checkpoint --model
 run --checkpoint independent ./a: --checkpoint --model
 run jacobi --checkpoint-interval 64KiB: --checkpoint-interval --team-checkpoint-interval
+run bank --checkpoint-overhead 5: --checkpoint-overhead team
+run jacobi --model transactional --checkpoint-buffer 1GiB: --checkpoint-buffer --model
+run jacobi --checkpoint none --mtbf 24h: --mtbf none
+run jacobi --checkpoint-interval 5s --mtbf 24h: --mtbf fixed
+run jacobi --checkpoint-overhead 5% --mtbf 24h: --checkpoint-overhead --mtbf
+run jacobi --checkpoint-overhead 0: --checkpoint-overhead 0.1%
+run jacobi --checkpoint blocking --checkpoint-buffer 1GiB: --checkpoint-buffer blocking
+submit --join unix:x --checkpoint-interval 1s --checkpoint-overhead 5 ./a: --checkpoint-overhead fixed
 run bank --team-checkpoint-interval 1s: --team-checkpoint-interval team
 run bank --checkpoint none --checkpoint-interval 1s: none --checkpoint-interval
 run bank --checkpoint none --backup-to x: none --backup-to

@@ -13,7 +13,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
-use plurix::{CheckpointStrategy, Incarnation, Ptr, Result, Station, Transaction, plain};
+use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
 use crate::submit::Invocation;
@@ -61,10 +61,8 @@ pub(crate) struct Record {
     pub(crate) models: [u64; 2],
     /// 1 if stations on the same host must not use host-shared memory.
     pub(crate) no_shared_memory: u64,
-    /// The checkpoint interval, or zero for no checkpoints.
-    pub(crate) checkpoint_interval_ns: u64,
-    /// 1 if checkpoints are blocking.
-    pub(crate) checkpoint_blocking: u64,
+    /// The result of [`CheckpointPolicy::to_words`].
+    pub(crate) checkpoint_policy: [u64; 2],
     /// The progress counter that the job's team updates.
     pub(crate) progress: Ptr<u64>,
     /// The output printed after the last checkpoint.
@@ -183,15 +181,6 @@ impl Record {
         slots.filter(|slot| is_free(self.claims[*slot])).collect()
     }
 
-    fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
-        let strategy = match self.checkpoint_blocking {
-            0 => CheckpointStrategy::NonBlocking,
-            _ => CheckpointStrategy::Blocking,
-        };
-        let interval = Duration::from_nanos(self.checkpoint_interval_ns);
-        (!interval.is_zero()).then(|| CheckpointPolicy::every(interval).strategy(strategy))
-    }
-
     /// Returns the settings with which the worker processes of a Rust job form their team.
     pub(crate) fn rust_settings(&self) -> job::Settings {
         job::Settings {
@@ -199,7 +188,7 @@ impl Record {
             stations: self.workers as u16,
             consistency: Consistency::ALL.get(self.models[1] as usize).copied(),
             share_host_memory: self.no_shared_memory == 0,
-            checkpoints: self.checkpoint_policy(),
+            checkpoints: CheckpointPolicy::from_words(self.checkpoint_policy),
             progress: self.progress,
         }
     }
@@ -305,7 +294,7 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         memory: (!record.memory.is_null()).then_some(record.memory),
         models: record.models.map(|index| model(index).unwrap_or_default()),
         no_shared_memory: record.no_shared_memory != 0,
-        checkpoint_policy: record.checkpoint_policy(),
+        checkpoint_policy: CheckpointPolicy::from_words(record.checkpoint_policy),
         epoch: record.epoch,
         progress: record.progress,
     })
@@ -407,5 +396,16 @@ impl Job {
     #[must_use]
     pub fn team_name(&self) -> String {
         team_name(self.number, self.epoch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn record_has_the_fingerprint_that_existing_heaps_contain() {
+        assert_eq!(
+            <super::Record as plurix::Plain>::LAYOUT.0,
+            0x14de_2d7e_c1fc_35f7
+        );
     }
 }

@@ -161,11 +161,7 @@ pub fn submit_with(
         on_create(tx, number)
     };
     record.no_shared_memory = submission.no_shared_memory.into();
-    if let Some(policy) = submission.checkpoints {
-        // Store at least 1 ns, because an interval of zero would disable checkpoints.
-        record.checkpoint_interval_ns = policy.interval.as_nanos().max(1) as u64;
-        record.checkpoint_blocking = policy.is_blocking().into();
-    }
+    record.checkpoint_policy = CheckpointPolicy::to_words(submission.checkpoints);
     record.submitted_ns = since_epoch().as_nanos() as u64;
     let invocation = Invocation::encode(submission, &path);
     let files = [&bytes[..], &invocation, &submission.input];

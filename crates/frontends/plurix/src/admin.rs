@@ -9,7 +9,7 @@ use plurix_wire::PageNumber;
 pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
 use plurix_wire::message::PageRange;
 pub use plurix_wire::message::introspection::{
-    CacheLineConflicts, Conflicts, PageRangeInfo, StationConflicts, StationStats,
+    CacheLineConflicts, CheckpointTiming, Conflicts, PageRangeInfo, StationConflicts, StationStats,
 };
 use plurix_wire::message::introspection::{Query, QueryResponse};
 pub use plurix_wire::message::{CheckpointStatus, ServerStatus, StationStatus, Status};

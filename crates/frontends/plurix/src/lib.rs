@@ -76,9 +76,9 @@ mod threading;
 mod transaction;
 
 pub use admin::{
-    CacheLineConflicts, CheckpointStatus, Conflicts, LatencyHistogram, PageRangeInfo, Percentiles,
-    ServerStatus, StationConflicts, StationStats, StationStatus, Status, change_servers,
-    checkpoint, conflicts, page_holders, shutdown, status,
+    CacheLineConflicts, CheckpointStatus, CheckpointTiming, Conflicts, LatencyHistogram,
+    PageRangeInfo, Percentiles, ServerStatus, StationConflicts, StationStats, StationStatus,
+    Status, change_servers, checkpoint, conflicts, page_holders, shutdown, status,
 };
 #[cfg(feature = "page-server")]
 pub use cluster::{Cluster, ClusterOptions};

@@ -251,6 +251,10 @@ pub enum CoveragePoint {
         TeamCheckpointTaken = "team checkpoint taken",
         /// A shard of a team checkpoint was rejected.
         ShardRejected = "checkpoint shard rejected",
+        /// A station's copy-on-write buffer was full.
+        CheckpointBufferFull = "copy-on-write buffer full",
+        /// A team checkpoint was abandoned, because its stalled upload blocked the workers.
+        UploadStalled = "checkpoint upload stalled",
         /// Pages of a team checkpoint were loaded.
         TeamCheckpointPagesLoaded = "team checkpoint pages loaded",
         /// The page server had snooped all pages that a station referenced in its shard.

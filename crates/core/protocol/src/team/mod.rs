@@ -44,7 +44,7 @@ use plurix_wire::{Interval, PageNumber, Rank, RankSet};
 use crate::Time;
 use checkpoint::CheckpointState;
 pub use checkpoint::{
-    CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
+    BufferLimits, CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
     CheckpointRequest, UnexpectedReply,
 };
 use hold_window::HoldWindow;
@@ -85,6 +85,9 @@ pub enum Command {
         /// The flags and counters to save with the checkpoint. `Some` only at the coordinator.
         sync_state: Option<SyncState>,
     },
+    /// The upload of this checkpoint has stalled, and its pages were discarded so that the workers
+    /// can continue. Submit [`CheckpointRequest::Abandon`].
+    AbandonCheckpoint(CheckpointBarrier),
 }
 
 /// An error that stops a station from continuing in its team.

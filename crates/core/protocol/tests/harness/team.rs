@@ -117,6 +117,7 @@ impl Team {
                         self.links.entry((from, to)).or_default().push_back(message);
                     }
                     Command::OpenBarrier => peer.open_barrier().expect("no team error"),
+                    Command::AbandonCheckpoint(_) => unreachable!("the buffer is unbounded"),
                     Command::Load(range) => self.loads[index].push_back(range),
                     Command::Checkpoint {
                         barrier,

@@ -1,5 +1,8 @@
 //! Tests of one station at a checkpoint barrier. The test simulates the other stations.
-use plurix_protocol::team::{Access, BarrierKind, Command, Peer, Placement, Settings};
+use plurix_protocol::team::{
+    Access, BarrierKind, BufferLimits, Command, Peer, Placement, Settings,
+};
+use plurix_protocol::{Span, Time};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{FromCoordinator, Release, ToPeer, WeakMessage, WeakRelease};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
@@ -27,6 +30,63 @@ fn store(peer: &mut Peer<MockView>, page: u32) {
 fn arrive_at_checkpoint(peer: &mut Peer<MockView>) {
     let kind = BarrierKind::Checkpoint(CheckpointBase::Incremental(CommitNumber(0)));
     peer.arrive(None, kind).expect("no team error");
+}
+
+/// Returns a station whose buffer of four pages is full, and its checkpoint of all pages.
+fn with_full_buffer() -> (Peer<MockView>, CheckpointBarrier) {
+    let mut solo = coordinator(1);
+    let (pages, stall_timeout) = (4, Span(100));
+    solo.limit_checkpoint_buffer(BufferLimits {
+        pages,
+        stall_timeout,
+    });
+    (0..PAGES).for_each(|page| store(&mut solo, page));
+    arrive_at_checkpoint(&mut solo);
+    assert_eq!(solo.poll(), Some(Command::OpenBarrier));
+    solo.open_barrier().expect("no team error");
+    let Some(Command::Checkpoint { barrier, .. }) = solo.poll() else {
+        panic!("expected a checkpoint command");
+    };
+    // These pages do not form a sequential stream, so each fault saves one page.
+    [6, 4, 2, 0]
+        .into_iter()
+        .for_each(|page| store(&mut solo, page));
+    assert_eq!(solo.checkpoint_buffer_pages(), 4);
+    (solo, barrier)
+}
+
+#[test]
+fn writes_wait_until_half_of_a_full_buffer_is_uploaded() {
+    let (mut solo, barrier) = with_full_buffer();
+    let page = PageNumber(7);
+    for _ in 0..2 {
+        assert_eq!(solo.access(page, Access::Read), Ok(true));
+        assert_eq!(solo.access(page, Access::Write), Ok(false));
+        assert_eq!(solo.access_range(page.into(), Access::Write), Ok(false));
+        solo.collect(barrier, 1).expect("the checkpoint is current");
+    }
+    store(&mut solo, page.0);
+}
+
+#[test]
+fn stalled_upload_is_abandoned_and_never_completes() {
+    let (mut solo, barrier) = with_full_buffer();
+    let tick = |solo: &mut Peer<MockView>, now| {
+        solo.tick(Time(now)).expect("no team error");
+        solo.poll()
+    };
+    assert_eq!(tick(&mut solo, 1000), None);
+    assert_eq!(solo.next_timeout(), Time(1100));
+    // Progress restarts the timeout.
+    solo.collect(barrier, 1).expect("the checkpoint is current");
+    assert_eq!(tick(&mut solo, 1100), None);
+    assert_eq!(
+        tick(&mut solo, 1200),
+        Some(Command::AbandonCheckpoint(barrier))
+    );
+    (0..PAGES).for_each(|page| store(&mut solo, page));
+    assert_eq!(solo.checkpoint_buffer_pages(), 0);
+    assert_eq!(solo.collect(barrier, 100), Some((Vec::new(), false)));
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub struct StationStats {
     pub team: TeamHealth,
 }
 
-/// What a station reports about its team. The default value means that there is no problem.
+/// What a station reports about its team. The default value means that it has nothing to report.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct TeamHealth {
     /// What the team is waiting for. The text stays the same while the cause does, so that the
@@ -54,6 +54,21 @@ pub struct TeamHealth {
     /// Milliseconds since the team's last checkpoint if the next one is overdue, otherwise 0. Only
     /// rank 0 reports it.
     pub checkpoint_overdue_ms: u64,
+    /// The timing of the team's checkpoints, if it takes any. Only rank 0 reports it.
+    pub checkpoints: Option<CheckpointTiming>,
+}
+
+/// The timing of a team's checkpoints. Times are in milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct CheckpointTiming {
+    /// The current time between two checkpoints.
+    pub interval_ms: u64,
+    /// The expected time from the next checkpoint's barrier until it has committed.
+    pub cost_ms: u64,
+    /// The run time that a failure would lose now.
+    pub at_risk_ms: u64,
+    /// The number of the latest request for a checkpoint that the team has served, or zero.
+    pub served_request: u64,
 }
 
 /// An introspection query about the heap. Requires no session.

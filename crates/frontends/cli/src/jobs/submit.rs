@@ -1,15 +1,14 @@
 //! `plurix submit`: stores an executable in the heap as a job for the stations to run.
 
 use std::ffi::OsString;
-use std::time::Duration;
 
 use clap::Args;
-use plurix::team::{CheckpointPolicy, Consistency, TeamOptions};
+use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamOptions};
 
 use super::join_observer;
 use crate::client::args::ConnectArgs;
 use crate::executable::StartOptions;
-use crate::units::parse_duration;
+use crate::team_checkpoints::{TeamCheckpointArgs, parse_schedule};
 use crate::{Exit, UsageError, output};
 
 const EXAMPLES: &str = "\
@@ -26,9 +25,12 @@ pub(crate) struct SubmitOptions {
     server: ConnectArgs,
     #[command(flatten)]
     start: StartOptions,
-    /// Interval between the job's checkpoints [default: 1s].
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    checkpoint_interval: Option<Duration>,
+    /// Interval between the job's checkpoints: a time, or `auto` to adapt it to their cost
+    /// [default: auto].
+    #[arg(long, value_name = "TIME", value_parser = parse_schedule)]
+    checkpoint_interval: Option<Schedule>,
+    #[command(flatten)]
+    checkpoints: TeamCheckpointArgs,
     /// Print the job number as JSON.
     #[arg(long)]
     json: bool,
@@ -41,8 +43,10 @@ pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
     let mut team = TeamOptions::new("");
     team.consistency = options.start.model;
     let needs_checkpoints = team.consistency != Some(Consistency::Transactional);
-    let default = needs_checkpoints.then_some(Duration::from_secs(1));
-    team.checkpoints = (options.checkpoint_interval.or(default)).map(CheckpointPolicy::every);
+    let mut policy = CheckpointPolicy::default();
+    policy.schedule = options.checkpoint_interval.unwrap_or_default();
+    let is_enabled = needs_checkpoints || options.checkpoint_interval.is_some();
+    team.checkpoints = options.checkpoints.apply(is_enabled.then_some(policy))?;
     team.validate().map_err(UsageError::new)?;
     let mut station = join_observer(&options.server)?;
     let stations = station.members().clamp(1, 64) as u16;

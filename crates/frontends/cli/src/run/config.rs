@@ -10,7 +10,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use plurix::ServerOptions;
 use plurix::net::Address;
-use plurix::team::{CheckpointPolicy, Consistency, TeamError, TeamOptions};
+use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamError, TeamOptions};
 use plurix_apps::App;
 use plurix_apps::team::{Placement, TeamArguments};
 
@@ -72,6 +72,8 @@ pub(super) fn resolve(
         placement.checkpoints = team_checkpoints(options, &server, team.model)?;
         check_team(team, team_size, placement)?;
     }
+    placement.checkpoints = options.team_checkpoints.apply(placement.checkpoints)?;
+    options.has_team_checkpoints = placement.checkpoints.is_some();
 
     let exchanges_pages = team.is_some_and(|team| team.model != Consistency::Transactional);
     let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
@@ -108,13 +110,16 @@ fn team_checkpoints(
     let Some(heap) = server.checkpoint else {
         return Ok(None);
     };
-    let interval = match (
+    let mut policy = CheckpointPolicy::default().strategy(heap.strategy);
+    policy.schedule = match (
         options.team_checkpoint_interval,
         options.settings.checkpoint_interval,
     ) {
         // A transactional team commits to the heap, so the page server's checkpoints cover it.
         (None, _) if model == Consistency::Transactional => return Ok(None),
-        (Some(interval), _) | (None, CheckpointInterval::Time(interval)) => interval,
+        (Some(schedule), _) => schedule,
+        (None, CheckpointInterval::Auto) => Schedule::default(),
+        (None, CheckpointInterval::Time(interval)) => Schedule::Every(interval),
         (None, CheckpointInterval::ChangedBytes(bytes)) => {
             return Err(UsageError(format!(
                 "--checkpoint-interval {bytes}B cannot apply to a team, because no station knows \
@@ -122,7 +127,6 @@ fn team_checkpoints(
             )));
         }
     };
-    let policy = CheckpointPolicy::every(interval).strategy(heap.strategy);
     Ok(Some(policy))
 }
 

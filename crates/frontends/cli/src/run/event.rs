@@ -26,8 +26,12 @@ pub(super) enum Event {
     },
     /// A status request failed for this reason.
     ProbeFailed(String),
-    /// SIGINT or SIGTERM.
-    Stop,
+    /// SIGINT or SIGTERM. Only SIGTERM counts as a preemption.
+    Stop {
+        is_preemption: bool,
+    },
+    /// The final checkpoint after a preemption has committed or failed.
+    FinalCheckpoint(anyhow::Result<()>),
 }
 
 #[derive(Debug)]

@@ -69,7 +69,12 @@ Examples:
   plurix run sor --stations 3 --iterations 5000 --kill 2@2s --on-failure shrink
       The two surviving stations take over the work of the killed one
 
-Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted.";
+Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted,
+85 stopped by SIGTERM after a final checkpoint (requires --dir).";
+
+/// Exit code of a job that has taken a final checkpoint and can be resumed. HTCondor's examples use
+/// the same code for this.
+const EXIT_PREEMPTED: u8 = 85;
 
 /// Runs `app` on a new cluster. `matches` are those that `options` were parsed from.
 pub(crate) fn run(
@@ -84,8 +89,10 @@ pub(crate) fn run(
     let json = options.json;
     let Config { app, hosts, chaos } = config::resolve(app, &mut options, matches)?;
     let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
-    let Outcome::Finished(summary, backup_error) = outcome else {
-        return Ok(Exit::Interrupted);
+    let (summary, backup_error) = match outcome {
+        Outcome::Finished(summary, backup_error) => (summary, backup_error),
+        Outcome::Interrupted => return Ok(Exit::Interrupted),
+        Outcome::Preempted => return Ok(Exit::Code(EXIT_PREEMPTED)),
     };
     if json {
         output::print_line(serde_json::to_string_pretty(&summary)?);

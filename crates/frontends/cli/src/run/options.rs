@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
+use plurix::team::Schedule;
 
 use super::chaos::ChaosOptions;
 use super::kill_spec::KillSpec;
@@ -16,6 +17,7 @@ use crate::client::args::SecurityArgs;
 use crate::logging::LogArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
+use crate::team_checkpoints::{TeamCheckpointArgs, parse_schedule};
 use crate::timeline::TimelineFile;
 use crate::units::{parse_bytes, parse_duration};
 
@@ -26,6 +28,9 @@ pub(crate) struct Options {
     /// Name of the app.
     #[arg(skip)]
     pub(super) app_name: &'static str,
+    /// Whether the app runs a team that takes its own checkpoints.
+    #[arg(skip)]
+    pub(super) has_team_checkpoints: bool,
     #[arg(skip)]
     pub(super) forwarded: ForwardedArgs,
     /// Number of stations. With several hosts, the default is one per host.
@@ -67,8 +72,10 @@ pub(crate) struct Options {
     pub(super) station_cache_bytes: Option<u64>,
     /// Interval between the checkpoints of a team or an executable, if it should differ from that
     /// of the page server [default: as --checkpoint-interval].
-    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
-    pub(super) team_checkpoint_interval: Option<Duration>,
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_schedule)]
+    pub(super) team_checkpoint_interval: Option<Schedule>,
+    #[command(flatten)]
+    pub(super) team_checkpoints: TeamCheckpointArgs,
     /// Abort the run after this time.
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub(super) timeout: Option<Duration>,

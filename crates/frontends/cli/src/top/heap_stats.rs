@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use plurix::{LatencyHistogram, Percentiles, ServerStatus, StationStats, StationStatus, Status};
+use plurix::{
+    CheckpointTiming, LatencyHistogram, Percentiles, ServerStatus, StationStats, StationStatus,
+    Status,
+};
 use serde::Serialize;
 
 use crate::checkpoint::age_ms;
@@ -31,6 +34,8 @@ pub(crate) struct HeapSummary {
     pub(crate) checkpoint_age_ms: Option<u64>,
     /// The replicated page servers. Empty for a standalone server.
     pub(crate) servers: Vec<ServerStatus>,
+    /// The checkpoint timing of each running team, with the station that has rank 0.
+    pub(crate) team_checkpoints: Vec<(u32, CheckpointTiming)>,
     pub(crate) recent: Rates,
     pub(crate) commit_latency: Percentiles,
     pub(crate) miss_latency: Percentiles,
@@ -147,6 +152,7 @@ impl HeapView {
             checkpoint_commit: latest.map(|checkpoint| checkpoint.commit),
             checkpoint_age_ms: latest.map(age_ms),
             servers: now.servers.clone(),
+            team_checkpoints: crate::status::checkpoint_timings(now).collect(),
             recent: Rates::total(before, now, &stations, seconds),
             commit_latency: all(|n| &n.commit_latency),
             miss_latency: all(|n| &n.miss_latency),

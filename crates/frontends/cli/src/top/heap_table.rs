@@ -70,6 +70,8 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         line(LineKind::Plain, text)
     });
     lines.extend(servers);
+    let teams = heap.team_checkpoints.iter();
+    lines.extend(teams.map(|it| line(LineKind::Plain, crate::status::describe_timing(*it))));
     lines
 }
 

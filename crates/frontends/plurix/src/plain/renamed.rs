@@ -10,7 +10,7 @@ use super::Layout;
 const RENAMED: &[(u64, u64)] = &[
     (0x52b3_02a7_e99c_a448, 0xd6b1_0e6f_06b3_b184), // the seed of task fingerprints
     (0xc373_b4fc_b9f2_5c80, 0x84e2_01a9_f120_26a7), // the task name "bank.client"
-    (0x157f_be8f_4447_690d, 0x14de_2d7e_c1fc_35f7), // plurix_jobs::Record
+    (0xbc98_cd25_de0e_9b8f, 0x14de_2d7e_c1fc_35f7), // plurix_jobs::Record
     (0xba5b_bb04_879a_6375, 0xea73_35d2_3419_2c58), // team::Counts
     (0x1d01_c4c0_5106_b1ec, 0xce18_3213_8e47_b33c), // team::RegionRecord
     (0xd40f_9ead_38c6_e002, 0xa0d1_5950_0a74_54ef), // team::Slot
@@ -32,7 +32,7 @@ const RENAMED: &[(u64, u64)] = &[
     (0x042e_b103_044c_9b99, 0x649d_a567_fb79_dcdf), // sort::PartitionSummary
     (0x0457_7596_d16a_af0c, 0x51f0_6795_b5a6_11d6), // sort::Outcome
     (0xf095_2f8f_05ec_ce9f, 0x9a30_fbea_790a_f654), // sort::Regions
-    (0x8bc6_fcf9_87b0_0b7b, 0x2417_323c_7c9d_efe0), // team::TeamRecord
+    (0x2cfa_e02d_7fc9_34fb, 0x2417_323c_7c9d_efe0), // team::TeamRecord
     (0xa33b_ba39_cd76_906b, 0x3e17_49d5_5464_d25e), // tsp::CityMap
     (0xb439_d08d_27a5_37cf, 0x96f8_8b03_6b38_0775), // tsp::BestTour
     (0x153e_a27e_f095_be96, 0xd166_709b_ccb6_aaf9), // tsp::Regions

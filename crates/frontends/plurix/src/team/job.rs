@@ -13,11 +13,10 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::time::Duration;
 
+use plurix_wire::Incarnation;
 use plurix_wire::handshake::VERSION;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
-use plurix_wire::{CheckpointStrategy, Incarnation};
 use zerocopy::FromZeros;
 
 use super::record::lifecycle::take_root;
@@ -89,12 +88,10 @@ pub struct Settings {
 impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let model = self.consistency.map_or("-".into(), |it| it.to_string());
-        let interval = self.checkpoints.map(|policy| policy.interval);
-        let interval_ns = interval.map_or(0, |interval| interval.as_nanos().max(1));
-        let is_blocking = self.checkpoints.is_some_and(CheckpointPolicy::is_blocking);
+        let [schedule, flags] = CheckpointPolicy::to_words(self.checkpoints);
         write!(
             f,
-            "{} {} {model} {} {interval_ns} {is_blocking} {}",
+            "{} {} {model} {} {schedule} {flags} {}",
             self.name,
             self.stations,
             self.share_host_memory,
@@ -108,22 +105,15 @@ impl FromStr for Settings {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let words: Vec<&str> = text.split(' ').collect();
-        let [name, stations, model, shares, interval, blocking, progress] = words[..] else {
+        let [name, stations, model, shares, schedule, flags, progress] = words[..] else {
             return Err("expected seven fields".into());
         };
-        let strategy = if blocking.parse()? {
-            CheckpointStrategy::Blocking
-        } else {
-            CheckpointStrategy::NonBlocking
-        };
-        let interval = Duration::from_nanos(interval.parse()?);
         Ok(Self {
             name: name.to_owned(),
             stations: stations.parse()?,
             consistency: (model != "-").then(|| model.parse()).transpose()?,
             share_host_memory: shares.parse()?,
-            checkpoints: (!interval.is_zero())
-                .then(|| CheckpointPolicy::every(interval).strategy(strategy)),
+            checkpoints: CheckpointPolicy::from_words([schedule.parse()?, flags.parse()?]),
             progress: Ptr::at(progress.parse()?),
         })
     }
@@ -257,8 +247,7 @@ mod tests {
 
     #[test]
     fn settings_round_trip_through_a_string() {
-        let blocking = CheckpointPolicy::every(Duration::from_millis(5))
-            .strategy(CheckpointStrategy::Blocking);
+        let blocking = CheckpointPolicy::default().strategy(crate::CheckpointStrategy::Blocking);
         for consistency in Consistency::ALL.iter().copied().map(Some).chain([None]) {
             let settings = Settings {
                 name: "program-1-0".to_owned(),

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use plurix::team::{CheckpointPolicy, Consistency, Report};
-use plurix::{CheckpointStrategy, Plain, Ptr, Result, Transaction, plain};
+use plurix::{Plain, Ptr, Result, Transaction, plain};
 
 use super::{Placement, TeamArguments};
 use crate::run_record::{Fingerprint, element};
@@ -30,10 +30,8 @@ pub(super) struct TeamRecord {
     block_kib: u64,
     pub(super) progress: Ptr<u64>,
     pub(super) reports: Ptr<[StationReport]>,
-    /// Checkpoint interval in nanoseconds, or 0 if checkpoints are disabled.
-    checkpoint_interval_ns: u64,
-    /// 1 if workers block while a checkpoint is written.
-    blocking_checkpoints: u64,
+    /// The result of [`CheckpointPolicy::to_words`].
+    checkpoint_policy: [u64; 2],
     /// 1 if message logging is enabled.
     pub(super) message_logging: u64,
     /// 1 if failed stations are not replaced.
@@ -94,10 +92,8 @@ impl TeamRecord {
         arguments: TeamArguments,
         placement: Placement,
     ) -> Result<Self> {
-        let policy = placement.checkpoints;
         Ok(Self {
-            checkpoint_interval_ns: policy.map_or(0, |policy| ns(policy.interval).max(1)),
-            blocking_checkpoints: policy.is_some_and(CheckpointPolicy::is_blocking).into(),
+            checkpoint_policy: CheckpointPolicy::to_words(placement.checkpoints),
             message_logging: arguments.message_logging.into(),
             shrink_on_failure: placement.shrink_on_failure.into(),
             fingerprint,
@@ -126,14 +122,9 @@ impl TeamRecord {
 
     /// Returns the team's checkpoint policy, or `None` if checkpoints are disabled.
     pub(super) fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
-        let policy = CheckpointPolicy::every(Duration::from_nanos(self.checkpoint_interval_ns));
-        // Transactional teams take no checkpoints, but earlier versions stored an interval anyway.
-        (self.checkpoint_interval_ns > 0 && self.model() != Consistency::Transactional).then(|| {
-            policy.strategy(match self.blocking_checkpoints {
-                0 => CheckpointStrategy::NonBlocking,
-                _ => CheckpointStrategy::Blocking,
-            })
-        })
+        // Transactional teams take no checkpoints, but earlier versions stored a policy anyway.
+        let is_page_based = self.model() != Consistency::Transactional;
+        CheckpointPolicy::from_words(self.checkpoint_policy).filter(|_| is_page_based)
     }
 
     /// Returns the program's output, if a worker has stored it.
@@ -238,5 +229,10 @@ mod tests {
         assert_eq!((record.output(), record.mismatches), (Some([1_u64, 2]), 0));
         record.add_output(&[1_u64, 3]);
         assert_eq!((record.output(), record.mismatches), (Some([1_u64, 2]), 1));
+    }
+
+    #[test]
+    fn record_has_the_fingerprint_that_existing_heaps_contain() {
+        assert_eq!(<TeamRecord as Plain>::LAYOUT.0, 0x2417_323c_7c9d_efe0);
     }
 }

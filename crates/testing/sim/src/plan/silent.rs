@@ -51,6 +51,10 @@ impl Plan {
         self.station.heartbeat_interval = heartbeat;
         self.station.leader_timeout = timeout;
         self.network.slow_ns_per_byte = self.network.slow_ns_per_byte.min(SLOW_NS_MAX);
+        if let Some(buffer) = &mut self.team.checkpoints.buffer {
+            // As in the library, only a fault stalls an upload for this long.
+            buffer.stall_timeout = Span(timeout.0 * 3 / 2);
+        }
 
         // Swarm testing: some seeds have a single kind of fault.
         let mut kinds = Fault::SILENT.to_vec();

@@ -95,6 +95,8 @@ impl Plan {
         self.network = draw_network(random);
         self.disk.commit_bytes_max = 4096;
         self.draw_team_checkpoints(&mut Random::new(seed, RandomStream::Team(5)));
+        let checkpoints = &mut self.team.checkpoints;
+        checkpoints.draw_buffer(&mut Random::new(seed, RandomStream::Team(15)));
         self.team.snoop = SnoopPlan::draw(&mut Random::new(seed, RandomStream::Team(10)));
         self.team.share_host_memory =
             Random::new(seed, RandomStream::Team(9)).chance(HOST_MEMORY_PERCENT);

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use plurix_protocol::Span;
 use plurix_protocol::leader::CheckpointSettings;
+use plurix_protocol::team::BufferLimits;
 use plurix_wire::CheckpointStrategy;
 
 use super::Plan;
@@ -24,6 +25,8 @@ pub(crate) struct TeamCheckpointPlan {
     pub(crate) collect_us: Range<u64>,
     /// Whether workers wait until a checkpoint is on disk.
     pub(crate) is_blocking: bool,
+    /// The limits of each station's copy-on-write buffer, or `None` if it is unbounded.
+    pub(crate) buffer: Option<BufferLimits>,
     /// Faults to inject after the checkpoint clients have sent a given number of messages, in
     /// ascending order.
     pub(crate) triggers: Vec<(u64, Fault)>,
@@ -92,6 +95,7 @@ impl Plan {
             pages_per_batch: random.pick(&[1, 2, 64]),
             collect_us: random.pick(&[1..5, 10..200, 100..3_000]),
             is_blocking: random.chance(25),
+            buffer: None,
             triggers,
         };
         let count = random.pick(&[0, 1, 2, 4]);
@@ -103,6 +107,16 @@ impl Plan {
         self.team.timed_faults.extend(timed_faults);
         scenario.apply(self);
         self.team.intervals = self.team.checkpoints.phase_ends.len();
+    }
+}
+
+impl TeamCheckpointPlan {
+    /// Draws a copy-on-write buffer that is small enough to fill.
+    pub(super) fn draw_buffer(&mut self, random: &mut Random) {
+        self.buffer = random.chance(50).then(|| BufferLimits {
+            pages: random.pick(&[1, 2, 4]),
+            stall_timeout: Span::from_micros(random.pick(&[300, 10_000, 100_000])),
+        });
     }
 }
 

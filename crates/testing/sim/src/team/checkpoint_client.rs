@@ -128,6 +128,15 @@ impl World {
         self.schedule_client_poll(station);
     }
 
+    /// Abandons a station's stalled upload, after its peer has discarded the pages.
+    pub(super) fn abandon_upload(&mut self, station: usize, barrier: CheckpointBarrier) {
+        self.stats.cover(CoveragePoint::UploadStalled);
+        let requests = &mut self.checkpointing(station).requests;
+        requests.push_back(CheckpointRequest::Abandon(barrier));
+        self.schedule_client_poll(station);
+        self.wake_workers(station);
+    }
+
     /// Requests `range` from the checkpoint that the team was restored from.
     pub(super) fn load_from_checkpoint(&mut self, station: usize, range: PageRange) {
         let local = self.checkpointing(station);
@@ -246,6 +255,7 @@ impl World {
         let Some(barrier) = local.checkpointing.client.wants_pages() else {
             return Ok(false);
         };
+        let was_full = local.peer.is_checkpoint_buffer_full();
         let collected = local
             .peer
             .collect(barrier, self.plan.team.checkpoints.pages_per_batch);
@@ -257,6 +267,11 @@ impl World {
             model.check_collected(id, page, bytes, raced, station)?;
         }
         local.checkpointing.client.on_collected(collected);
+        if was_full {
+            self.stats.cover(CoveragePoint::CheckpointBufferFull);
+            self.wake_workers(station);
+            self.flush_peer(station)?;
+        }
         self.run_client_commands(station)?;
         Ok(true)
     }
@@ -345,6 +360,14 @@ impl World {
             liveness.checkpoint_ended(local.started, number.is_some())?;
         }
         local.chain.finish(barrier, number);
+        let was_full = peer.is_checkpoint_buffer_full();
+        if number.is_none() {
+            peer.abandon_checkpoint(barrier);
+        }
+        if was_full {
+            self.wake_workers(station);
+        }
+        let local = self.checkpointing(station);
         if local.chain.is_in_progress() {
             return Ok(());
         }

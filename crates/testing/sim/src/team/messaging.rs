@@ -120,6 +120,7 @@ impl World {
                     let context = format_args!("station {station} cannot open a barrier");
                     expect_accepted(opened, context)?;
                 }
+                Command::AbandonCheckpoint(barrier) => self.abandon_upload(station, barrier),
                 Command::Load(range) => self.load_from_checkpoint(station, range),
                 Command::Checkpoint {
                     barrier,

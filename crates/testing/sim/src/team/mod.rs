@@ -214,6 +214,9 @@ impl Epoch {
 
 /// Adds the team's regions to `peer`, and restores its state if the epoch starts from a checkpoint.
 fn add_regions(peer: &mut Peer<View>, plan: &TeamPlan, start: &RestorePoint) {
+    if let Some(limits) = plan.checkpoints.buffer {
+        peer.limit_checkpoint_buffer(limits);
+    }
     if let Some(sync_state) = &start.sync_state {
         peer.restore(sync_state.clone());
     }

@@ -20,7 +20,7 @@ use plurix_wire::SyncId;
 use super::oracle::rejections::expect_accepted;
 use super::race_detector;
 use super::script::{Address, Step};
-use crate::oracle::{Result, require};
+use crate::oracle::{Result, Violation, require};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
@@ -277,9 +277,19 @@ impl World {
         at: Address,
         need: Access,
     ) -> Result<bool> {
-        let is_accessible = self.call_peer(index, step, |peer| {
-            Ok(peer.view().access(at.page) >= need || peer.access(at.page, need)?)
+        let (is_accessible, before, after) = self.call_peer(index, step, |peer| {
+            let before = peer.checkpoint_buffer_pages();
+            let is_accessible =
+                peer.view().access(at.page) >= need || peer.access(at.page, need)?;
+            Ok((is_accessible, before, peer.checkpoint_buffer_pages()))
         })?;
+        if let Some(limits) = self.plan.team.checkpoints.buffer
+            && after > before
+            && before >= limits.pages
+        {
+            let message = format!("worker {index} added to a full buffer of {before} pages");
+            return Err(Violation::new("bounded copy-on-write", message));
+        }
         self.stats.misses += u64::from(!is_accessible);
         Ok(is_accessible)
     }

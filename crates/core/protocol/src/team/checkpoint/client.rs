@@ -71,6 +71,8 @@ pub enum CheckpointRequest {
         /// The team state to save with the pages. Only the coordinator sends it.
         state: TeamCheckpointState,
     },
+    /// Abandon the upload for this barrier, because the station has discarded its pages.
+    Abandon(CheckpointBarrier),
 }
 
 /// An action that the driver must perform for a [`CheckpointClient`].
@@ -184,7 +186,7 @@ impl CheckpointClient {
         self.commands.pop_front()
     }
 
-    /// Starts a load or an upload.
+    /// Starts a load or an upload, or abandons an upload.
     pub fn submit(&mut self, request: CheckpointRequest) {
         match request {
             CheckpointRequest::Load { checkpoint, range } => {
@@ -208,6 +210,13 @@ impl CheckpointClient {
                     snooped_pages: 0,
                 });
                 self.send_header();
+            }
+            CheckpointRequest::Abandon(barrier) => {
+                if self.shard.as_ref().is_some_and(|it| it.barrier == barrier) {
+                    self.abandon_shard();
+                    let header = self.shard_header(barrier);
+                    self.send(TeamCheckpointRequest::AbortShard(header));
+                }
             }
         }
     }

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! [`CheckpointChain`] decides when the next checkpoint may start and what it is based on. The page
-//! protocols select its pages, [`CheckpointState`] preserves their contents, and
-//! [`CheckpointClient`] uploads them to the page server.
+//! protocols select its pages, [`CheckpointState`] preserves their contents in a bounded
+//! [`buffer`], and [`CheckpointClient`] uploads them to the page server.
 //!
 //! Each page is checkpointed by exactly one station, its home or owner. Remote writes reach that
 //! station before the barrier opens, and writes of the next interval are not applied until it has
@@ -26,10 +26,9 @@
 //! The leader checkpoints the heap in the same way. The copy-on-write scheme is from Li, Naughton
 //! and Plank, "Real-time, concurrent checkpoint for parallel programs", PPoPP 1990.
 
+mod buffer;
 mod chain;
 mod client;
-
-use std::collections::VecDeque;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
@@ -38,7 +37,10 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, PageNumber};
 
 use super::{Command, Context, Peer, View};
+use crate::Time;
 use crate::page_set::PageSet;
+use buffer::Buffer;
+pub use buffer::BufferLimits;
 pub use chain::CheckpointChain;
 pub use client::{
     CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest,
@@ -59,7 +61,9 @@ pub(super) struct CheckpointState {
     /// Lower bound of the pages in `pending`.
     cursor: PageNumber,
     /// Before-images of pages that were written before they were collected.
-    saved: VecDeque<Pages>,
+    buffer: Buffer,
+    /// Set if the checkpoint of `barrier` cannot commit, so that its pages need not be preserved.
+    is_abandoned: bool,
 }
 
 impl CheckpointState {
@@ -80,8 +84,22 @@ impl CheckpointState {
         let pending = pages.iter().copied().filter(|page| {
             !mutant::triggers(Mutant::SkipCheckpointCopy) && self.pending.remove(*page)
         });
-        self.saved.extend(copy_pages(pending, view));
+        for copied in copy_pages(pending, view) {
+            self.buffer.push(copied);
+        }
         pages.iter().for_each(|page| self.mark_dirty(*page));
+    }
+
+    /// Saves the before-image of a page, for a protocol that tracks the pending pages itself.
+    pub(super) fn save(&mut self, page: PageNumber, view: &impl View) {
+        if !self.is_abandoned {
+            self.buffer.push(copy_pages([page], view).remove(0));
+        }
+    }
+
+    /// Returns when [`Peer::check_upload`] must next be called.
+    pub(super) fn next_timeout(&self, now: Time) -> Time {
+        self.buffer.next_timeout(now)
     }
 
     /// Must be called before a page moves to another station and its local contents are discarded.
@@ -90,28 +108,18 @@ impl CheckpointState {
         self.dirty.remove(page);
     }
 
-    /// Returns the next pages of the shard, about `max_pages` of them, and whether they are the
-    /// last.
+    /// Copies up to `max_pages` pending pages, and returns whether they are the last.
     fn collect(&mut self, max_pages: usize, view: &impl View) -> (Vec<Pages>, bool) {
-        let mut chunks = Vec::new();
-        let mut remaining = max_pages;
-        while remaining > 0
-            && let Some(saved) = self.saved.pop_front()
-        {
-            remaining = remaining.saturating_sub(saved.range.count as usize);
-            chunks.push(saved);
-        }
         let next: Vec<PageNumber> = self
             .pending
             .iter_from(self.cursor)
-            .take(remaining)
+            .take(max_pages)
             .collect();
         for page in &next {
             self.pending.remove(*page);
             self.cursor = *page;
         }
-        chunks.extend(copy_pages(next, view));
-        (chunks, self.saved.is_empty() && self.pending.is_empty())
+        (copy_pages(next, view), self.pending.is_empty())
     }
 }
 
@@ -127,7 +135,7 @@ impl<V: View> Peer<V> {
 
     /// Returns the next pages of this station's shard for `barrier`, and whether they are the last.
     /// The result may slightly exceed `max_pages`. With host-shared memory it may be empty although
-    /// more pages follow later.
+    /// more pages follow later. An abandoned shard never returns its last page.
     ///
     /// Returns `None` if a later checkpoint has superseded this one.
     pub fn collect(
@@ -138,13 +146,64 @@ impl<V: View> Peer<V> {
         if self.context.checkpoint.barrier != Some(barrier) {
             return None;
         }
-        if let Some(collected) = self.find_in_protocols(|it| it.collect(max_pages)) {
-            return Some(collected);
+        if self.context.checkpoint.is_abandoned {
+            return Some((Vec::new(), false));
         }
+        let (mut pages, max_pages) = self.context.checkpoint.buffer.take(max_pages);
+        let collected = self.find_in_protocols(|it| it.collect(max_pages));
         let Context {
             checkpoint, view, ..
         } = &mut self.context;
-        Some(checkpoint.collect(max_pages, view))
+        let (copied, is_last) = collected.unwrap_or_else(|| checkpoint.collect(max_pages, view));
+        pages.extend(copied);
+        Some((pages, is_last && checkpoint.buffer.pages() == 0))
+    }
+
+    /// Bounds the copy-on-write buffer for this membership epoch. By default it is unbounded.
+    pub fn limit_checkpoint_buffer(&mut self, limits: BufferLimits) {
+        self.context.checkpoint.buffer.limits = Some(limits);
+    }
+
+    /// Returns the number of pages in the copy-on-write buffer.
+    #[must_use]
+    pub fn checkpoint_buffer_pages(&self) -> u64 {
+        self.context.checkpoint.buffer.pages()
+    }
+
+    /// Returns whether write faults are waiting for [`collect`](Self::collect) to drain the
+    /// copy-on-write buffer.
+    #[must_use]
+    pub fn is_checkpoint_buffer_full(&self) -> bool {
+        self.context.checkpoint.buffer.is_full()
+    }
+
+    /// Returns the number of pages that this station would upload for an incremental checkpoint.
+    #[must_use]
+    pub fn dirty_pages(&self) -> u64 {
+        let tracked_by_protocols: u64 = self.protocols.states().map(|it| it.dirty_pages()).sum();
+        self.context.checkpoint.dirty.len() + tracked_by_protocols
+    }
+
+    /// Stops preserving pages for the checkpoint of `barrier`, whose upload has failed. Does
+    /// nothing if a later checkpoint has started.
+    pub fn abandon_checkpoint(&mut self, barrier: CheckpointBarrier) {
+        let checkpoint = &mut self.context.checkpoint;
+        if checkpoint.barrier == Some(barrier) {
+            checkpoint.is_abandoned = true;
+            checkpoint.pending = PageSet::default();
+            checkpoint.buffer.clear();
+        }
+    }
+
+    /// Abandons the current checkpoint if its stalled upload blocks the workers.
+    pub(super) fn check_upload(&mut self) {
+        if self.context.checkpoint.buffer.is_stalled(self.context.now)
+            && let Some(barrier) = self.context.checkpoint.barrier
+        {
+            self.abandon_checkpoint(barrier);
+            let command = Command::AbandonCheckpoint(barrier);
+            self.context.commands.push_back(command);
+        }
     }
 
     /// Starts a checkpoint at the barrier that has just opened.
@@ -162,7 +221,8 @@ impl<V: View> Peer<V> {
         self.each_protocol(|it| pages += it.begin_checkpoint(dirty));
         let checkpoint = &mut self.context.checkpoint;
         checkpoint.cursor = PageNumber(0);
-        checkpoint.saved.clear();
+        checkpoint.buffer.clear();
+        checkpoint.is_abandoned = false;
         checkpoint.barrier = Some(barrier);
         let coordinator = self.sync.coordinator.as_mut();
         let sync_state = coordinator.map(|coordinator| coordinator.take_checkpoint_state());

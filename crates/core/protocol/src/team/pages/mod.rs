@@ -48,6 +48,7 @@ pub use plurix_wire::Consistency;
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
+use plurix_wire::mutant::{self, Mutant};
 
 use super::{Command, Context, Error, Peer};
 use crate::Time;
@@ -57,6 +58,10 @@ use protocol::{Bound, PageProtocol, ProtocolState, register_protocols};
 pub(super) use regions::Regions;
 pub use view::{Access, View};
 pub(super) use weak::WriteNotices;
+
+/// Number of pages of a range that are made writable between two checks of the copy-on-write
+/// buffer. It exceeds the default number of requests in flight, so that fetches stay pipelined.
+const WRITE_CHUNK_PAGES: u32 = 1024;
 
 // A region belongs to the first protocol that claims its consistency model.
 register_protocols! {
@@ -159,14 +164,36 @@ impl<V: View> Peer<V> {
     }
 
     /// Handles a page fault and returns whether the access can proceed. If not, retry after a
-    /// message has been [handled](Self::handle).
+    /// message has been [handled](Self::handle), pages have been [collected](Self::collect), or a
+    /// timeout has expired.
     pub fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error> {
+        if self.must_wait_for_upload(access) {
+            return Ok(false);
+        }
         self.with_protocol_of(page, |it| it.access(page, access))?
     }
 
     /// Like [`access`](Self::access), for a range of pages within one region.
     pub fn access_range(&mut self, range: PageRange, access: Access) -> Result<bool, Error> {
-        self.with_protocol_of(range.first, |it| it.access_range(range, access))?
+        if access != Access::Write {
+            return self.with_protocol_of(range.first, |it| it.access_range(range, access))?;
+        }
+        for chunk in range.chunks(WRITE_CHUNK_PAGES) {
+            if self.must_wait_for_upload(access)
+                || !self.with_protocol_of(chunk.first, |it| it.access_range(chunk, access))??
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether an access must wait, because it may add pages to a full copy-on-write
+    /// buffer.
+    fn must_wait_for_upload(&self, access: Access) -> bool {
+        access == Access::Write
+            && self.is_checkpoint_buffer_full()
+            && !mutant::triggers(Mutant::IgnoreBufferLimit)
     }
 
     /// Prefetches the missing pages of `range` for use in this interval, up to
@@ -189,6 +216,7 @@ impl<V: View> Peer<V> {
     pub fn tick(&mut self, now: Time) -> Result<(), Error> {
         self.context.now = now;
         self.poll_hold_window();
+        self.check_upload();
         self.each_protocol(|it| it.tick());
         self.drain_loopback()
     }
@@ -197,13 +225,16 @@ impl<V: View> Peer<V> {
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let timeouts = self.protocols.states().map(|it| it.next_timeout());
-        timeouts.fold(self.context.hold_window.next_check, Time::min)
+        let upload = self.context.checkpoint.next_timeout(self.context.now);
+        timeouts.fold(self.context.hold_window.next_check.min(upload), Time::min)
     }
 
     /// Returns whether the protocol currently depends on the time.
     #[must_use]
     pub fn needs_clock(&self) -> bool {
-        self.sync.has_locks() || self.protocols.states().any(|it| it.needs_clock())
+        self.sync.has_locks()
+            || self.is_checkpoint_buffer_full()
+            || self.protocols.states().any(|it| it.needs_clock())
     }
 
     /// Sends the program's stores in `range` to the pages' homes, so that other stations see them

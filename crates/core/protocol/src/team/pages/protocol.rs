@@ -37,6 +37,12 @@ pub(in crate::team) trait ProtocolState {
         false
     }
 
+    /// Returns the number of pages modified since the last checkpoint, if the protocol tracks them
+    /// itself instead of reporting them to the [checkpoint state](crate::team::checkpoint).
+    fn dirty_pages(&self) -> u64 {
+        0
+    }
+
     /// Returns the sharing state of a page if this station is its home or owner.
     fn sharing(&self, _page: PageNumber) -> Option<Sharing> {
         None
@@ -132,8 +138,8 @@ pub(in crate::team) trait PageProtocol {
     /// the [checkpoint state](crate::team::checkpoint) is notified before one of them changes.
     fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64;
 
-    /// Implements [`Peer::collect`] for a protocol that tracks the whole shard itself. By default
-    /// the checkpoint state collects the pages.
+    /// Copies up to `max_pages` unmodified pages of the shard, and returns whether they are the
+    /// last. Only a protocol that tracks the whole shard itself implements this.
     fn collect(&mut self, _max_pages: usize) -> Option<(Vec<Pages>, bool)> {
         None
     }

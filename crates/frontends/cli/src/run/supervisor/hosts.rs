@@ -22,7 +22,11 @@ impl Launcher for Supervisor {
     }
 
     fn check_continue(&self) -> anyhow::Result<()> {
-        if self.inbox.try_iter().any(|it| matches!(it, Event::Stop)) {
+        if self
+            .inbox
+            .try_iter()
+            .any(|it| matches!(it, Event::Stop { .. }))
+        {
             return Err(Interrupted.into());
         }
         self.check_timeout()

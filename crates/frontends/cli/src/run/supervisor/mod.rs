@@ -9,11 +9,12 @@
 mod fault_injection;
 mod hosts;
 mod members;
+mod preemption;
 mod summarize;
 mod teardown;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -43,6 +44,7 @@ use crate::run::timeline_recorder::TimelineRecorder;
 use crate::units::format_duration;
 use crate::{output, signals};
 use fault_injection::StoppedProcess;
+use preemption::Preemption;
 
 /// Maximum time that the event loop sleeps between timer checks.
 const TICK: Duration = Duration::from_millis(100);
@@ -54,6 +56,8 @@ pub(super) enum Outcome {
     /// The program has ended. The text is the error of a final backup that failed.
     Finished(Box<Summary>, Option<String>),
     Interrupted,
+    /// The job was stopped by SIGTERM, after a final checkpoint.
+    Preempted,
 }
 
 pub(super) struct Supervisor {
@@ -75,6 +79,7 @@ pub(super) struct Supervisor {
     stopped: Option<StoppedProcess>,
     /// Polls the cluster's status once the page servers are ready.
     probe: Option<Probe>,
+    preemption: Preemption,
     stall: StallDetector,
     active_clock: ActiveClock,
     /// When [`check_health`](Self::check_health) is next due, on `active_clock`.
@@ -124,7 +129,10 @@ impl Supervisor {
         let (events, inbox) = channel();
         let stop = events.clone();
         // The supervisor may already have exited.
-        signals::on_stop(move || drop(stop.send(Event::Stop)))?;
+        signals::on_signal(move |signal| {
+            let is_preemption = signal == signal_hook::consts::SIGTERM;
+            drop(stop.send(Event::Stop { is_preemption }));
+        })?;
         let timeout = options.settings.failure_timeout;
         let remote = hosts.map(|hosts| Connections::connect(hosts, timeout));
         // With `--on-failure shrink`, failed stations are not expected to rejoin.
@@ -137,6 +145,7 @@ impl Supervisor {
             repeat_kills: Vec::new(),
             stopped: None,
             probe: None,
+            preemption: Preemption::default(),
             stall: StallDetector::new(expected.unwrap_or(0)),
             active_clock: ActiveClock::new(),
             next_health_check: Duration::ZERO,
@@ -186,14 +195,22 @@ impl Supervisor {
             self.recorder.write(summary.title(), Some(text));
             return Ok(Outcome::Finished(summary, self.backup_error));
         }
-        let local = self.run_dir.is_persistent.then_some(&*self.run_dir.heap);
-        if let Some(heap) = self.remote.as_ref().map_or(local, Connections::dir) {
+        if let Some(heap) = self.persistent_dir() {
             let heap = heap.display();
             self.view.info(format_args!(
                 "interrupted; the heap is in {heap}, run the same command to resume"
             ));
         }
-        Ok(Outcome::Interrupted)
+        Ok(match self.preemption.is_saved {
+            true => Outcome::Preempted,
+            false => Outcome::Interrupted,
+        })
+    }
+
+    /// The data directory, if it outlives the run.
+    fn persistent_dir(&self) -> Option<&Path> {
+        let local = self.run_dir.is_persistent.then_some(&*self.run_dir.heap);
+        self.remote.as_ref().map_or(local, Connections::dir)
     }
 
     /// Prints the chaos report and writes the timeline of a run that failed or was interrupted.
@@ -230,7 +247,16 @@ impl Supervisor {
         }
         loop {
             match self.inbox.recv_timeout(self.until_due()).ok() {
-                Some(Event::Stop) => return Ok(None),
+                Some(Event::Stop { is_preemption }) => {
+                    let is_saving = is_preemption && self.start_final_checkpoint();
+                    if !is_saving {
+                        return Ok(None);
+                    }
+                }
+                Some(Event::FinalCheckpoint(result)) => {
+                    self.on_final_checkpoint(&result);
+                    return Ok(None);
+                }
                 Some(Event::Coordinator(CoordinatorEvent::Finished(result))) => {
                     self.is_coordinator_running = false;
                     return Ok(Some(result.map_err(with_hint)?));
@@ -299,6 +325,7 @@ impl Supervisor {
         }
         let probe = Probe::spawn(&address, &self.credentials, period, &self.events)?;
         self.probe = Some(probe);
+        self.preemption.address = Some(address);
         Ok(())
     }
 

@@ -27,7 +27,11 @@ impl Supervisor {
             self.wait(COORDINATOR_GRACE, |run| !run.is_coordinator_running);
         }
         if let Some(remote) = &mut self.remote {
-            let should_abort = || self.inbox.try_iter().any(|it| matches!(it, Event::Stop));
+            let should_abort = || {
+                self.inbox
+                    .try_iter()
+                    .any(|it| matches!(it, Event::Stop { .. }))
+            };
             for host in remote.shut_down(should_abort) {
                 self.view.info(format_args!(
                     "host {host} is unreachable; if it is still running, its agent will exit after \
@@ -77,7 +81,7 @@ impl Supervisor {
             let remaining = limit.saturating_sub(begin.elapsed());
             match self.inbox.recv_timeout(remaining) {
                 Err(_) => return false,
-                Ok(Event::Stop) if limit < Duration::MAX => return false,
+                Ok(Event::Stop { .. }) if limit < Duration::MAX => return false,
                 Ok(Event::Coordinator(CoordinatorEvent::Finished(_))) => {
                     self.is_coordinator_running = false;
                 }

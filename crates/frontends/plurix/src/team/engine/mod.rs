@@ -220,6 +220,9 @@ impl Engine {
     ) {
         // The result is irrelevant if the team has failed.
         let _ = self.wait(|core| {
+            if number.is_none() {
+                core.peer.abandon_checkpoint(barrier);
+            }
             core.checkpoints.end(barrier, number, snooped);
             core.peer.truncate_log(core.checkpoints.committed_phase);
             Ok(Some(()))
@@ -305,12 +308,20 @@ impl Core {
         }
         let LocalBarrier { contributions, .. } = std::mem::take(local);
         let contributions = (!contributions.is_empty()).then_some(contributions);
-        let is_coordinator = self.peer.rank() == Rank(0);
         let kind = match next_phase {
-            Some(phase) => self.checkpoints.barrier_kind(phase, is_coordinator),
+            Some(phase) => {
+                let is_due = self.is_checkpoint_due();
+                self.checkpoints.barrier_kind(phase, is_due)
+            }
             None => BarrierKind::WithinPhase,
         };
         Ok(self.peer.arrive(contributions, kind)?)
+    }
+
+    /// Returns whether this station should start a checkpoint. Only the coordinator (rank 0) does,
+    /// so the other stations do not read the clock.
+    pub(super) fn is_checkpoint_due(&self) -> bool {
+        self.peer.rank() == Rank(0) && self.checkpoints.is_due(self.peer.dirty_pages())
     }
 
     /// Returns whether all peers are on this host and connected through the shm transport.
@@ -456,6 +467,7 @@ impl Core {
                     self.peer.open_barrier()?;
                     barrier_released = true;
                 }
+                Command::AbandonCheckpoint(barrier) => self.checkpoints.abandon(barrier),
                 Command::Load(range) => self.checkpoints.load(range),
                 Command::Checkpoint {
                     barrier,

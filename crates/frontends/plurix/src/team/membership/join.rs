@@ -20,8 +20,9 @@ use crate::station::Station;
 use crate::team::engine::datagram_transport::DatagramTransport;
 use crate::team::engine::{Engine, EpochResources};
 use crate::team::record::{self, Epoch};
-use crate::team::recovery::checkpoint::{CheckpointPolicy, Checkpoints};
+use crate::team::recovery::checkpoint::Checkpoints;
 use crate::team::recovery::checkpoint_client::{CheckpointConnector, Mailbox};
+use crate::team::recovery::schedule::CheckpointPolicy;
 use crate::team::{TeamError, TeamOptions};
 
 /// Interval at which a joining station checks for membership changes.
@@ -226,7 +227,7 @@ pub(crate) fn checkpoint_connector(
             digest: snoops.then_some(digest),
         },
         delay: policy.map_or(Duration::ZERO, |policy| {
-            policy.interval / SNOOP_DELAY_DIVISOR
+            policy.schedule.interval(Duration::ZERO) / SNOOP_DELAY_DIVISOR
         }),
     })
 }

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 use super::engine::{Core, Engine, ParkedWorkers};
 use super::record::{self, Epoch};
 use super::recovery::checkpoint_client::{self, CheckpointConnector};
-use super::recovery::message_logging;
+use super::recovery::{message_logging, request};
 use super::region::{RegionRecord, any_region_is};
 use super::run::type_erasure::ErasedProgram;
 use super::run::worker_threads::Supervisor;
@@ -181,6 +181,12 @@ impl<'t> Membership<'t> {
                 }
                 checkpoint = Some(bytes);
             }
+            if station
+                .transaction(|tx| record::regions(tx, name))?
+                .is_some()
+            {
+                engine.with(|core| core.checkpoints.on_restart());
+            }
             set_up(station, team, program, &|_| Ok(()))?;
         }
         engine.station_barrier(checkpoint)?;
@@ -193,6 +199,8 @@ impl<'t> Membership<'t> {
         let phase = engine.with(Core::resume_from_checkpoint)?;
         host_memory::negotiate(engine, epoch, team, &regions)?;
         let are_disjoint = engine.with(|core| {
+            let limits = core.checkpoints.buffer_limits();
+            core.peer.limit_checkpoint_buffer(limits);
             regions.iter().all(|region| {
                 core.regions.add(region.range());
                 core.peer.add_region(region.to_protocol())
@@ -237,6 +245,14 @@ impl Supervisor for Membership<'_> {
                 Some(TeamError::PeerFailed { .. }) => {}
                 _ => rejoined?,
             }
+        }
+        Ok(())
+    }
+
+    fn poll(&mut self, station: &mut Station) -> Result<()> {
+        if self.epoch.rank == 0 && self.team.checkpoints.is_some() {
+            let number = station.transaction(|tx| request::latest(tx))?;
+            self.engine.with(|core| core.checkpoints.on_request(number));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use plurix_net::Address;
 use plurix_protocol::Time;
 use plurix_protocol::team::liveness::{FailureDetector, Participant, PeerAction, Verdict};
 use plurix_wire::Rank;
-use plurix_wire::message::introspection::TeamHealth;
+use plurix_wire::message::introspection::{CheckpointTiming, TeamHealth};
 use tracing::warn;
 
 use crate::error::Result;
@@ -41,6 +41,8 @@ pub(crate) struct Warnings {
     team: String,
     /// Since when the team has been incomplete, as far as this station has checked.
     incomplete_since: Option<Instant>,
+    /// Published with the next call of [`set`](Self::set).
+    checkpoints: Option<CheckpointTiming>,
     current: TeamHealth,
 }
 
@@ -50,6 +52,7 @@ impl Warnings {
             session,
             team: team.to_owned(),
             incomplete_since: None,
+            checkpoints: None,
             current: TeamHealth::default(),
         }
     }
@@ -71,6 +74,7 @@ impl Warnings {
         let health = TeamHealth {
             warning: warning.map(|text| format!("team {}: {text}", self.team)),
             checkpoint_overdue_ms: overdue.map_or(0, |age| age.as_millis() as u64),
+            checkpoints: self.checkpoints,
         };
         if health == self.current {
             return;
@@ -87,6 +91,7 @@ impl Warnings {
 
 impl Drop for Warnings {
     fn drop(&mut self) {
+        self.checkpoints = None;
         self.set(None, None);
     }
 }
@@ -156,8 +161,13 @@ impl Watchdog {
                 engine_due = Instant::now() + ENGINE_PERIOD;
                 self.forget_departed(engine);
                 self.exchange_heartbeats(engine, &mut received);
-                let overdue = (self.rank == Rank(0)).then(|| checkpoints.overdue(engine));
-                let (warning, age) = overdue.flatten().unzip();
+                let mut overdue = None;
+                if self.rank == Rank(0) {
+                    overdue = checkpoints.overdue(engine);
+                    self.warnings.checkpoints =
+                        engine.with(|core| core.checkpoints.timing(core.peer.dirty_pages()));
+                }
+                let (warning, age) = overdue.unzip();
                 let warning = self.partition().or(warning);
                 self.warnings.set(warning, age);
             }
@@ -283,7 +293,7 @@ impl CheckpointClock {
             if std::mem::replace(&mut self.taken, core.checkpoints.taken) != self.taken {
                 self.age = Duration::ZERO;
             }
-            let interval = core.checkpoints.interval()?;
+            let interval = core.checkpoints.interval(core.peer.dirty_pages())?;
             let limit = interval.saturating_mul(2).saturating_add(OVERDUE_GRACE);
             let reason = (self.age > limit).then(|| core.checkpoints.overdue_reason())?;
             Some((format!("a checkpoint is overdue: {reason}"), self.age))

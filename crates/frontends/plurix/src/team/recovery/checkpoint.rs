@@ -1,49 +1,33 @@
-//! Team checkpoints: the policy that schedules them, and the engine's state of those in progress.
+//! The engine's state of a team's checkpoints: when the next one is due, and which are in progress.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use plurix_protocol::team::{BarrierKind, CheckpointChain};
+use plurix_protocol::Span;
+use plurix_protocol::team::{BarrierKind, BufferLimits, CheckpointChain, CheckpointRequest};
 use plurix_wire::message::PageRange;
+use plurix_wire::message::introspection::CheckpointTiming;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, SyncState};
-use plurix_wire::{CheckpointStrategy, CommitNumber};
+use plurix_wire::{CommitNumber, PAGE_BYTES};
 use tracing::debug;
 
 use super::checkpoint_client::Mailbox;
+use super::schedule::{CheckpointPolicy, CostModel};
 
-/// How often a team takes checkpoints, and whether its workers wait for them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CheckpointPolicy {
-    /// Minimum time between two checkpoints. Checkpoints are taken only at the end of a phase.
-    pub interval: Duration,
-    /// With [`CheckpointStrategy::Blocking`], workers wait until the checkpoint is on disk. With
-    /// [`CheckpointStrategy::NonBlocking`], they continue to compute. Teams support no others.
-    pub strategy: CheckpointStrategy,
-}
+/// Time for which a full copy-on-write buffer may block the workers while the page server accepts
+/// no pages. The checkpoint is then abandoned.
+const STALL_TIMEOUT: Span = Span::from_millis(3_000);
 
-impl CheckpointPolicy {
-    /// Creates a policy that takes non-blocking checkpoints at the given interval.
-    #[must_use]
-    pub fn every(every: Duration) -> Self {
-        Self {
-            interval: every,
-            strategy: CheckpointStrategy::NonBlocking,
-        }
-    }
-
-    /// Returns whether workers wait for checkpoints to complete.
-    #[must_use]
-    pub fn is_blocking(self) -> bool {
-        self.strategy == CheckpointStrategy::Blocking
-    }
-
-    /// Sets the checkpoint strategy.
-    #[must_use]
-    pub fn strategy(mut self, strategy: CheckpointStrategy) -> Self {
-        self.strategy = strategy;
-        self
-    }
+/// A checkpoint whose result is not known yet.
+#[derive(Debug)]
+struct Pending {
+    /// Size of this station's shard.
+    pages: u64,
+    /// The phase that follows the checkpoint barrier.
+    phase: u64,
+    started: Instant,
+    /// The latest request that this checkpoint satisfies, or zero.
+    request: u64,
 }
 
 /// The engine's checkpoint state.
@@ -54,8 +38,17 @@ pub(crate) struct Checkpoints {
     /// Start of the current interval: the last checkpoint barrier, or the end of the last blocking
     /// checkpoint.
     interval_start: Instant,
+    /// When the team was in the state that a failure would restore.
+    saved_at: Instant,
+    costs: CostModel,
     /// Set if the next checkpoint should not wait for the interval to expire.
     is_urgent: bool,
+    /// The latest [request](super::request) that was seen, or `None` before the first poll.
+    seen_request: Option<u64>,
+    /// The latest request since this epoch began that no checkpoint has started to serve, or zero.
+    open_request: u64,
+    /// The latest request that a committed checkpoint satisfies, or zero.
+    served_request: u64,
     /// The most recent checkpoint was abandoned.
     has_failed: bool,
     chain: CheckpointChain,
@@ -67,9 +60,9 @@ pub(crate) struct Checkpoints {
     pub(crate) snooped: u64,
     /// The phase that follows the last committed checkpoint.
     pub(crate) committed_phase: u64,
-    /// Page count and phase of each unfinished checkpoint, by barrier ordinal. Several can be
-    /// pending if rank 0 learned of a result before this station did.
-    pending: BTreeMap<u32, (u64, u64)>,
+    /// The unfinished checkpoints by barrier ordinal. There are several if rank 0 learned of a
+    /// result before this station did.
+    pending: BTreeMap<u32, Pending>,
 }
 
 impl Checkpoints {
@@ -78,7 +71,12 @@ impl Checkpoints {
             policy,
             mailbox,
             interval_start: Instant::now(),
+            saved_at: Instant::now(),
+            costs: CostModel::default(),
             is_urgent: false,
+            seen_request: None,
+            open_request: 0,
+            served_request: 0,
             has_failed: false,
             chain: CheckpointChain::default(),
             taken: 0,
@@ -106,23 +104,34 @@ impl Checkpoints {
         self.interval_start = Instant::now();
     }
 
+    /// Records that the team has run before, which brings its next checkpoint forward.
+    pub(crate) fn on_restart(&mut self) {
+        self.costs.is_recovering = true;
+    }
+
+    /// The limits of the copy-on-write buffer.
+    pub(crate) fn buffer_limits(&self) -> BufferLimits {
+        let bytes = u64::from(self.policy.unwrap_or_default().buffer_kib) << 10;
+        BufferLimits {
+            pages: bytes / PAGE_BYTES as u64,
+            stall_timeout: STALL_TIMEOUT,
+        }
+    }
+
     pub(crate) fn mailbox(&self) -> &Mailbox {
         &self.mailbox
     }
 
-    /// Returns the kind of barrier that this station proposes before `phase`. Only the coordinator
-    /// (rank 0) initiates checkpoints, so the other stations do not read the clock.
-    pub(crate) fn barrier_kind(&mut self, phase: u64, is_coordinator: bool) -> BarrierKind {
-        let wants_checkpoint = is_coordinator && self.is_due();
-        self.chain.barrier_kind(phase, wants_checkpoint)
+    /// Returns the kind of barrier that this station proposes before `phase`.
+    pub(crate) fn barrier_kind(&mut self, phase: u64, is_due: bool) -> BarrierKind {
+        self.chain.barrier_kind(phase, is_due)
     }
 
-    /// Returns whether a checkpoint is due and none is in progress.
-    pub(crate) fn is_due(&self) -> bool {
-        let is_due = |policy: CheckpointPolicy| {
-            self.is_urgent || self.interval_start.elapsed() >= policy.interval
-        };
-        !self.chain.is_in_progress() && self.policy.is_some_and(is_due)
+    /// Returns whether a checkpoint of `dirty_pages` is due and none is in progress.
+    pub(crate) fn is_due(&self, dirty_pages: u64) -> bool {
+        let is_urgent = self.is_urgent || self.open_request > 0;
+        let is_due = |interval| is_urgent || self.interval_start.elapsed() >= interval;
+        !self.chain.is_in_progress() && self.interval(dirty_pages).is_some_and(is_due)
     }
 
     /// Requests a checkpoint before the interval expires, unless one is in progress. Used when a
@@ -131,9 +140,38 @@ impl Checkpoints {
         self.is_urgent |= !self.chain.is_in_progress();
     }
 
-    /// The checkpoint interval, or `None` if the team takes no checkpoints.
-    pub(crate) fn interval(&self) -> Option<Duration> {
-        self.policy.map(|policy| policy.interval)
+    /// Records the number of the latest request in the heap. A new request makes a checkpoint due.
+    pub(crate) fn on_request(&mut self, number: u64) {
+        if self
+            .seen_request
+            .replace(number)
+            .is_some_and(|seen| number > seen)
+        {
+            self.open_request = number;
+        }
+    }
+
+    /// The current checkpoint interval, or `None` if the team takes no checkpoints.
+    pub(crate) fn interval(&self, dirty_pages: u64) -> Option<Duration> {
+        let pages = self.expected_pages(dirty_pages);
+        Some(self.costs.interval(self.policy?.schedule, pages))
+    }
+
+    /// The figures that `plurix status` shows, or `None` if the team takes no checkpoints.
+    pub(crate) fn timing(&self, dirty_pages: u64) -> Option<CheckpointTiming> {
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        Some(CheckpointTiming {
+            interval_ms: ms(self.interval(dirty_pages)?),
+            cost_ms: ms(self.costs.cost(self.expected_pages(dirty_pages))),
+            at_risk_ms: ms(self.saved_at.elapsed()),
+            served_request: self.served_request,
+        })
+    }
+
+    /// The size of the checkpoint in progress or of the next one, whichever is larger.
+    fn expected_pages(&self, dirty_pages: u64) -> u64 {
+        let pending = self.pending.values().map(|it| it.pages);
+        pending.fold(dirty_pages, u64::max)
     }
 
     /// Describes why an overdue checkpoint has not completed.
@@ -166,9 +204,19 @@ impl Checkpoints {
     ) {
         self.interval_start = Instant::now();
         self.is_urgent = false;
-        self.pending
-            .insert(barrier.ordinal, (pages, self.chain.phase()));
+        let pending = Pending {
+            pages,
+            phase: self.chain.phase(),
+            started: self.interval_start,
+            request: std::mem::take(&mut self.open_request),
+        };
+        self.pending.insert(barrier.ordinal, pending);
         self.mailbox.post(self.chain.begin(barrier, sync_state));
+    }
+
+    /// Abandons the stalled upload of a checkpoint.
+    pub(crate) fn abandon(&self, barrier: CheckpointBarrier) {
+        self.mailbox.post(CheckpointRequest::Abandon(barrier));
     }
 
     /// Records the result of a checkpoint: its commit number, or `None` if it was aborted.
@@ -193,10 +241,15 @@ impl Checkpoints {
         }
         let pending = self.pending.remove(&barrier.ordinal);
         self.pending.retain(|ordinal, _| *ordinal > barrier.ordinal);
-        if let Some((pages, phase)) = pending.filter(|_| number.is_some()) {
-            self.committed_phase = self.committed_phase.max(phase);
+        let Some(pending) = pending else { return };
+        let cost = number.map(|_| pending.started.elapsed());
+        self.costs.record(cost, pending.pages);
+        if number.is_some() {
+            self.committed_phase = self.committed_phase.max(pending.phase);
+            self.saved_at = pending.started;
+            self.served_request = self.served_request.max(pending.request);
             self.taken += 1;
-            self.pages += pages;
+            self.pages += pending.pages;
             self.snooped += snooped;
         }
     }

@@ -350,6 +350,14 @@ impl<'e> CheckpointDriver<'e> {
     /// Collects the next batch of pages of this station's shard. Returns whether it made progress.
     fn collect(&mut self) -> bool {
         let wanted = self.machine.wants_pages();
+        if self.remaining_delay().is_some()
+            && self
+                .engine
+                .with(|core| core.peer.is_checkpoint_buffer_full())
+        {
+            // Workers are waiting, so the upload cannot wait for the snooper any longer.
+            self.collect_at = Instant::now();
+        }
         let Some(barrier) = wanted.filter(|_| self.remaining_delay().is_none()) else {
             return false;
         };

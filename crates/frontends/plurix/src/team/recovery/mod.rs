@@ -3,3 +3,5 @@
 pub(super) mod checkpoint;
 pub(super) mod checkpoint_client;
 pub(super) mod message_logging;
+pub(super) mod request;
+pub(super) mod schedule;

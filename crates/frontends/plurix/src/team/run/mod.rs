@@ -22,7 +22,7 @@ use super::membership::watchdog::Warnings;
 use super::membership::{Membership, is_recoverable};
 use super::record::fingerprint::Fingerprint;
 use super::record::lifecycle;
-use super::recovery::checkpoint::CheckpointPolicy;
+use super::recovery::schedule::CheckpointPolicy;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
 use super::worker::{CurrentSection, Memory, PageBackend, select_synchronizer};

@@ -28,6 +28,11 @@ pub(crate) trait Supervisor {
         Ok(())
     }
 
+    /// Called periodically while the workers run.
+    fn poll(&mut self, _station: &mut Station) -> Result<()> {
+        Ok(())
+    }
+
     /// Stops the workers after the station has failed.
     fn abort(&mut self);
 }

@@ -121,6 +121,7 @@ impl Reporter<'_> {
             if now >= last.statistics_due {
                 last.statistics_due = now + STATISTICS_PERIOD;
                 ignore_unless_fatal(self.report_statistics(station, &mut last))?;
+                ignore_unless_fatal(supervisor.poll(station))?;
                 if let Some(warnings) = &mut warnings {
                     ignore_unless_fatal(warnings.check_vacancies(station, team.stations))?;
                 }

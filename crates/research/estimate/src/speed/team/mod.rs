@@ -282,6 +282,7 @@ impl Machines for Team {
                     self.last_checkpoint.set(self.network.now());
                     self.upload_next_batch(rank, &mut peer, barrier);
                 }
+                Command::AbandonCheckpoint(_) => unreachable!("the buffer is unbounded"),
                 Command::Load(_) => unreachable!("a simulated team never loads a checkpoint"),
             }
         }

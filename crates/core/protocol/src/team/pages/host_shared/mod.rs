@@ -24,7 +24,6 @@
 
 mod table;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
@@ -82,8 +81,6 @@ struct Checkpoint {
     pages: PageSet,
     /// Lower bound of `pages`.
     cursor: PageNumber,
-    /// Before-images of pages that a local worker was about to write.
-    saved: VecDeque<Pages>,
 }
 
 impl ProtocolState for HostSharedPages {
@@ -109,6 +106,10 @@ impl ProtocolState for HostSharedPages {
 
     fn next_timeout(&self) -> Time {
         self.retry_at
+    }
+
+    fn dirty_pages(&self) -> u64 {
+        self.written.len()
     }
 }
 
@@ -260,16 +261,8 @@ impl<V: View> PageProtocol for HostShared<'_, V> {
     fn collect(&mut self, max_pages: usize) -> Option<(Vec<Pages>, bool)> {
         let pages = &mut *self.pages;
         let checkpoint = &mut pages.checkpoint;
-        let mut chunks = Vec::new();
-        let mut remaining = max_pages;
-        while remaining > 0
-            && let Some(saved) = checkpoint.saved.pop_front()
-        {
-            remaining = remaining.saturating_sub(saved.range.count as usize);
-            chunks.push(saved);
-        }
         let next = checkpoint.pages.iter_from(checkpoint.cursor);
-        let next: Vec<PageNumber> = next.take(remaining).collect();
+        let next: Vec<PageNumber> = next.take(max_pages).collect();
         for page in &next {
             checkpoint.pages.remove(*page);
             checkpoint.cursor = *page;
@@ -280,12 +273,12 @@ impl<V: View> PageProtocol for HostShared<'_, V> {
             pages.needs_copy(page_state) && pages.transition(*page, page_state, copying)
         };
         let claimed: Vec<PageNumber> = next.into_iter().filter(try_claim).collect();
-        chunks.extend(copy_pages(claimed.iter().copied(), &self.context.view));
+        let chunks = copy_pages(claimed.iter().copied(), &self.context.view);
         for page in claimed {
             pages.increment(Counter::Copied);
             pages.set_state(page, PageState::Copied(pages.epoch));
         }
-        let is_shard_done = pages.checkpoint.saved.is_empty() && pages.checkpoint.pages.is_empty();
+        let is_shard_done = pages.checkpoint.pages.is_empty();
         Some((chunks, is_shard_done && pages.is_checkpoint_copied()))
     }
 
@@ -419,8 +412,7 @@ impl<V: View> HostShared<'_, V> {
                         continue;
                     }
                     if !mutant::triggers(Mutant::SkipCheckpointCopy) {
-                        let copied = copy_pages([page], &self.context.view);
-                        self.pages.checkpoint.saved.extend(copied);
+                        self.context.checkpoint.save(page, &self.context.view);
                     }
                     self.pages.increment(Counter::Copied);
                     self.pages.increment(Counter::Written);

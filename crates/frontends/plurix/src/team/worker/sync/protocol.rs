@@ -1,6 +1,6 @@
 //! Locks, barriers, flags and counters through the team protocol and its coordinator.
 
-use plurix_wire::{Rank, SyncId};
+use plurix_wire::SyncId;
 
 use super::Synchronizer;
 use crate::error::Result;
@@ -21,7 +21,7 @@ pub(super) struct ProtocolSync<'t> {
 impl Engine {
     /// Returns whether this station is the coordinator and a checkpoint is due.
     pub(in crate::team) fn is_checkpoint_due(&self) -> bool {
-        self.with(|core| core.peer.rank() == Rank(0) && core.checkpoints.is_due())
+        self.with(|core| core.is_checkpoint_due())
     }
 }
 

@@ -1,0 +1,67 @@
+//! Tests of the schedule of team checkpoints, the copy-on-write buffer, and preemption.
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::{Member, Scratch, items, json, output, text, verified, wait_for};
+
+/// Waits until the checkpoint timing of the team at `address` satisfies `condition`.
+fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    wait_for("the checkpoint timing of a team", || {
+        let status = output(&format!("status --join {address} --json"));
+        let status: Value = serde_json::from_slice(&status.stdout).ok()?;
+        let mut timings = items(&status["stations"]).map(|it| &it["stats"]["team"]["checkpoints"]);
+        timings.find(|it| it.is_object() && condition(it)).cloned()
+    })
+}
+
+#[test]
+fn full_buffer_does_not_change_the_result() {
+    // Each station modifies 8 MB between two checkpoints.
+    let line = "run jacobi --side 1000 --iterations 300 --json --timeout 3min \
+                --checkpoint-interval 10ms --checkpoint-buffer 1MiB --kill 2@300ms";
+    for options in ["", "--model sequential", "--message-logging"] {
+        verified(&format!("{line} {options}"));
+    }
+}
+
+#[test]
+fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
+    let dir = Scratch::new();
+    let address = format!("unix:{}", dir.join("socket"));
+    let line = "run jacobi --side 400 --iterations 60000 --no-verify --json";
+    let heap = dir.join("heap");
+    // At this interval, only the final checkpoint can save any work.
+    let persistent = format!("{line} --dir {heap} --listen {address} --checkpoint-interval 60min");
+    let run = Member::start(&persistent);
+    let timing = wait_for_timing(&address, |_| true);
+    assert_eq!(timing["interval_ms"], 3_600_000);
+    let (code, errors) = run.stop_with(Signal::TERM);
+    assert_eq!(code, Some(85), "{errors}");
+    let (resumed, expected) = (json(&persistent), json(line));
+    assert_eq!(resumed["facts"]["checksum"], expected["facts"]["checksum"]);
+    assert!(
+        resumed["facts"]["first_phase"].as_u64() > Some(0),
+        "{resumed}"
+    );
+}
+
+#[test]
+fn automatic_interval_follows_the_cost_and_is_shown() {
+    let dir = Scratch::new();
+    let address = format!("unix:{}", dir.join("socket"));
+    let run = Member::start(&format!(
+        "run jacobi --side 2000 --iterations 100000000 --listen {address} --checkpoint-overhead 1%"
+    ));
+    let timing = wait_for_timing(&address, |it| it["cost_ms"].as_u64() > Some(10));
+    assert_eq!(
+        timing["interval_ms"].as_u64().unwrap() / 100,
+        timing["cost_ms"]
+    );
+    for command in ["status", "top --once"] {
+        let shown = text(&format!("{command} --join {address}"));
+        assert!(shown.contains("a failure now would lose"), "{shown}");
+    }
+    // Without --dir there is nothing to resume, so SIGTERM takes no checkpoint.
+    assert_eq!(run.stop_with(Signal::TERM).0, Some(130));
+}

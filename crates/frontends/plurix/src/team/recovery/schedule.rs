@@ -1,0 +1,275 @@
+//! The checkpoint policy of a team, and the choice of the interval from the cost of a checkpoint.
+//!
+//! The *cost* of a checkpoint is the time from its barrier until it has committed. Workers compute
+//! during part of that time, which offsets the page server's work after the commit.
+
+use std::time::Duration;
+
+use plurix_wire::CheckpointStrategy;
+
+/// Lower bound of a computed interval. More frequent checkpoints would save too little work.
+pub(crate) const MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// Assumed cost of each page that the previous checkpoint did not have to upload, in nanoseconds.
+/// It corresponds to 256 MB/s per station.
+const ASSUMED_PAGE_COST_NS: u64 = 16_000;
+/// After a failure, the first checkpoint is taken no later than this multiple of its cost.
+/// Otherwise a job that fails more often than its interval would never make progress.
+const RECOVERY_INTERVAL_FACTOR: u32 = 4;
+
+/// How the time between two checkpoints of a team is chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Schedule {
+    /// A fixed interval, regardless of the cost of a checkpoint.
+    Every(Duration),
+    /// The shortest interval, but at least one second, at which checkpoints take no more than this
+    /// share of the run time, in thousandths.
+    OverheadPermille(u16),
+    /// The interval, but at least one second, that minimizes the expected run time for this mean
+    /// time between failures of the whole team (Daly, "A higher order estimate of the optimum
+    /// checkpoint interval for restart dumps", FGCS 22(3), 2006).
+    Mtbf(Duration),
+}
+
+impl Default for Schedule {
+    /// An overhead of 3 %.
+    fn default() -> Self {
+        Self::OverheadPermille(30)
+    }
+}
+
+impl Schedule {
+    /// Returns the time between the starts of two checkpoints that each take `cost`.
+    #[must_use]
+    pub fn interval(self, cost: Duration) -> Duration {
+        let seconds = match self {
+            Self::Every(interval) => return interval,
+            Self::OverheadPermille(permille) => {
+                cost.as_secs_f64() * 1000.0 / f64::from(permille.max(1))
+            }
+            Self::Mtbf(mtbf) if cost / 2 >= mtbf => mtbf.as_secs_f64() + cost.as_secs_f64(),
+            Self::Mtbf(mtbf) => {
+                let (cost, mtbf) = (cost.as_secs_f64(), mtbf.as_secs_f64());
+                let ratio = cost / (2.0 * mtbf);
+                (2.0 * cost * mtbf).sqrt() * (1.0 + ratio.sqrt() / 3.0 + ratio / 9.0)
+            }
+        };
+        Duration::try_from_secs_f64(seconds).map_or(Duration::MAX, |it| it.max(MIN_INTERVAL))
+    }
+}
+
+/// When a team takes checkpoints, and how they affect its workers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckpointPolicy {
+    /// Determines the minimum time between two checkpoints. Checkpoints are taken only at the end
+    /// of a phase. Default: an overhead of 3 %.
+    pub schedule: Schedule,
+    /// With [`CheckpointStrategy::Blocking`], workers wait until the checkpoint is on disk. With
+    /// [`CheckpointStrategy::NonBlocking`], the default, they continue. Teams support no others.
+    pub strategy: CheckpointStrategy,
+    /// Size of each station's copy-on-write buffer in KiB. While it is full, a worker that writes
+    /// to a protected page waits for the upload. Default: 64 MiB.
+    pub buffer_kib: u32,
+}
+
+impl Default for CheckpointPolicy {
+    fn default() -> Self {
+        Self {
+            schedule: Schedule::default(),
+            strategy: CheckpointStrategy::NonBlocking,
+            buffer_kib: 64 << 10,
+        }
+    }
+}
+
+impl CheckpointPolicy {
+    /// Creates a policy that takes non-blocking checkpoints at a fixed interval.
+    #[must_use]
+    pub fn every(interval: Duration) -> Self {
+        Self {
+            schedule: Schedule::Every(interval),
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether workers wait for checkpoints to complete.
+    #[must_use]
+    pub fn is_blocking(self) -> bool {
+        self.strategy == CheckpointStrategy::Blocking
+    }
+
+    /// Sets the checkpoint strategy.
+    #[must_use]
+    pub fn strategy(mut self, strategy: CheckpointStrategy) -> Self {
+        self.strategy = strategy;
+        self
+    }
+
+    /// Encodes a policy for storage in the heap.
+    ///
+    /// The first word is the parameter of the schedule, or zero for no checkpoints. The second has
+    /// the blocking flag in bit 0, the kind of schedule in bits 1 and 2, and the buffer size in the
+    /// upper half, where zero selects the default.
+    #[must_use]
+    pub fn to_words(policy: Option<Self>) -> [u64; 2] {
+        let Some(policy) = policy else { return [0; 2] };
+        let ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        let (kind, parameter) = match policy.schedule {
+            Schedule::Every(interval) => (0, ns(interval)),
+            Schedule::OverheadPermille(permille) => (1, permille.into()),
+            Schedule::Mtbf(mtbf) => (2, ns(mtbf)),
+        };
+        let buffer = u64::from(policy.buffer_kib.max(1));
+        let flags = buffer << 32 | kind << 1 | u64::from(policy.is_blocking());
+        [parameter.max(1), flags]
+    }
+
+    /// Decodes the result of [`to_words`](Self::to_words).
+    #[must_use]
+    pub fn from_words([parameter, flags]: [u64; 2]) -> Option<Self> {
+        (parameter > 0).then(|| Self {
+            schedule: match flags >> 1 & 3 {
+                1 => Schedule::OverheadPermille(parameter as u16),
+                2 => Schedule::Mtbf(Duration::from_nanos(parameter)),
+                _ => Schedule::Every(Duration::from_nanos(parameter)),
+            },
+            strategy: match flags & 1 {
+                0 => CheckpointStrategy::NonBlocking,
+                _ => CheckpointStrategy::Blocking,
+            },
+            buffer_kib: match (flags >> 32) as u32 {
+                0 => Self::default().buffer_kib,
+                kib => kib,
+            },
+        })
+    }
+}
+
+/// Predicts the cost of the next checkpoint from the previous ones. Page counts are those of one
+/// station.
+#[derive(Debug, Default)]
+pub(crate) struct CostModel {
+    /// Cost and size in pages of the two latest committed checkpoints, latest first.
+    samples: [Option<(Duration, u64)>; 2],
+    /// Size of the largest checkpoint that was abandoned since the latest commit. The next
+    /// checkpoint has to upload those pages again.
+    abandoned_pages: u64,
+    /// Set from a failure of the team until the next checkpoint has ended.
+    pub(crate) is_recovering: bool,
+}
+
+impl CostModel {
+    /// Records a checkpoint of `pages` pages. `cost` is `None` if it was abandoned, in which case
+    /// its duration reflects a timeout and not the work of a checkpoint.
+    pub(crate) fn record(&mut self, cost: Option<Duration>, pages: u64) {
+        self.is_recovering = false;
+        self.abandoned_pages = self.abandoned_pages.max(pages);
+        if let Some(cost) = cost {
+            self.samples = [Some((cost, pages)), self.samples[0]];
+            self.abandoned_pages = 0;
+        }
+    }
+
+    /// Returns the expected cost of a checkpoint of `pages` modified pages.
+    pub(crate) fn cost(&self, pages: u64) -> Duration {
+        let pages = pages.max(self.abandoned_pages);
+        let extrapolate = |(cost, sampled): (Duration, u64)| {
+            cost + Duration::from_nanos(pages.saturating_sub(sampled) * ASSUMED_PAGE_COST_NS)
+        };
+        // The smaller of two samples ignores a single checkpoint that a pause has delayed.
+        let predictions = self.samples.into_iter().flatten().map(extrapolate);
+        let predicted = predictions.min();
+        predicted.unwrap_or_else(|| extrapolate((Duration::ZERO, 0)))
+    }
+
+    /// Returns the time from the previous checkpoint to the next, which has `pages` modified pages.
+    pub(crate) fn interval(&self, schedule: Schedule, pages: u64) -> Duration {
+        let cost = self.cost(pages);
+        let interval = schedule.interval(cost);
+        match schedule {
+            Schedule::OverheadPermille(_) if self.is_recovering => {
+                interval.min(MIN_INTERVAL.max(cost * RECOVERY_INTERVAL_FACTOR))
+            }
+            _ => interval,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const GIGABYTE: u64 = 250_000;
+
+    #[test]
+    fn interval_follows_the_cost() {
+        let mtbf = Schedule::Mtbf(86_400 * SECOND);
+        for (schedule, cost_ms, interval_s) in [
+            (Schedule::Every(5 * SECOND), 60_000, 5),
+            (Schedule::default(), 2, 1),
+            (Schedule::default(), 3000, 100),
+            (Schedule::OverheadPermille(100), 3000, 30),
+            (mtbf, 0, 1),
+            // Young's first-order estimate is 7200 s.
+            (mtbf, 300_000, 7301),
+            (Schedule::Mtbf(10 * SECOND), 30_000, 40),
+        ] {
+            let interval = schedule.interval(Duration::from_millis(cost_ms));
+            assert_eq!(interval.as_secs(), interval_s, "{schedule:?}, {cost_ms} ms");
+        }
+    }
+
+    #[test]
+    fn cost_is_predicted_for_pages_without_a_measurement() {
+        let mut model = CostModel::default();
+        assert_eq!(model.cost(GIGABYTE), 4 * SECOND);
+        model.record(Some(SECOND), GIGABYTE);
+        assert_eq!(model.cost(GIGABYTE), SECOND);
+        assert_eq!(model.cost(2 * GIGABYTE), 5 * SECOND);
+    }
+
+    #[test]
+    fn one_slow_checkpoint_is_ignored_but_two_are_not() {
+        let mut model = CostModel::default();
+        let costs = [1, 9, 1, 9, 9].map(|seconds| {
+            model.record(Some(seconds * SECOND), 10);
+            model.cost(10).as_secs()
+        });
+        assert_eq!(costs, [1, 1, 1, 1, 9]);
+    }
+
+    #[test]
+    fn abandoned_checkpoint_is_not_retried_sooner_than_its_size_allows() {
+        let mut model = CostModel::default();
+        model.record(None, GIGABYTE);
+        assert_eq!(model.cost(0), 4 * SECOND);
+    }
+
+    #[test]
+    fn first_checkpoint_after_a_failure_is_early() {
+        let mut model = CostModel {
+            is_recovering: true,
+            ..CostModel::default()
+        };
+        assert_eq!(model.interval(Schedule::default(), GIGABYTE), 16 * SECOND);
+        model.record(Some(3 * SECOND), GIGABYTE);
+        assert_eq!(model.interval(Schedule::default(), GIGABYTE), 100 * SECOND);
+    }
+
+    #[test]
+    fn policies_round_trip_and_old_records_decode() {
+        let every = CheckpointPolicy::every(SECOND).strategy(CheckpointStrategy::Blocking);
+        let mtbf = CheckpointPolicy {
+            schedule: Schedule::Mtbf(3600 * SECOND),
+            buffer_kib: u32::MAX,
+            ..every
+        };
+        for policy in [None, Some(every), Some(mtbf), Some(Default::default())] {
+            let words = CheckpointPolicy::to_words(policy);
+            assert_eq!(CheckpointPolicy::from_words(words), policy);
+        }
+        let old = [1_000_000_000, 1];
+        assert_eq!(CheckpointPolicy::from_words(old), Some(every));
+    }
+}
