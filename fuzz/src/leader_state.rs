@@ -74,7 +74,8 @@ fn exercise(leader: &mut Leader, state: &[u8]) {
     }
 }
 
-/// Returns the last eight bytes of `state`, which are usually the commit number of an outcome.
+/// Returns the last eight bytes of `state`, which are usually the commit number that the leader
+/// stored as the outcome of a member's request.
 fn tail(state: &[u8]) -> [u8; 8] {
     *state.last_chunk().expect("a state has a header")
 }

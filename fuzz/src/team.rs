@@ -64,7 +64,8 @@ pub(crate) fn check(bytes: &[u8]) {
     let bytes = u64::from(FIRST_PAGE + pages + 2) * PAGE_BYTES as u64;
     let view = View::reserve(bytes, Some(Mechanism::Emulated)).expect("the view can be allocated");
     let mut peer = Peer::new(rank, TEAM_SIZE, settings, view);
-    // Use a small message log, so that the station logs received determinants until it overflows.
+    // Enable message logging with a small limit, so that the peers' determinants can overflow the
+    // log.
     peer.enable_message_log(MessageLog::new(300));
     peer.resume(0, 0..1, None);
     if input.rarely(3) {

@@ -243,7 +243,8 @@ fn open(machine: &Machine, options: Options) -> Option<Vec<Record>> {
     Some(records)
 }
 
-/// Appends the record for the new generation `due`, if any, and a commit if it fits.
+/// Appends a record that starts generation `due`, if one is given, and then a commit record if the
+/// WAL has space for it.
 fn append(
     store: &mut Store<SimulatedDisk>,
     due: Option<Generation>,

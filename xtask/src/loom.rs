@@ -20,7 +20,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let rustflags = std::env::var("RUSTFLAGS").unwrap_or_default();
     let mut command = cargo(root, "test --quiet --lib");
     command.args(PACKAGES.iter().flat_map(|name| ["--package", name]));
-    // Each model uses one CPU and prints a one-line result.
+    // Run only the loom tests. Each uses one CPU and prints a one-line result.
     command.args(["--", "models::"]);
     command
         .env("RUSTFLAGS", format!("{rustflags} --cfg loom"))

@@ -337,9 +337,9 @@ struct CommandResult {
 /// Runs a command and captures the first lines of its output.
 fn run(claimed: &ClaimedJob) -> Result<CommandResult> {
     let (mut output, writer) = io::pipe()?;
-    // If this process dies, the guard's stdin closes and the guard kills its process group. The
-    // command runs in that group, so none of its processes survive while another worker retries the
-    // job. The guard must therefore start first.
+    // Start a guard shell that kills its process group when its stdin closes, which happens if this
+    // worker dies. The command joins that group, so none of its processes survive while another
+    // worker retries the job.
     let mut guard = Command::new("sh")
         .args(["-c", "read never; kill -9 0"])
         .stdin(Stdio::piped())

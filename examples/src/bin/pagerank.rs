@@ -79,9 +79,9 @@ struct PageRank {
 }
 
 impl Program for PageRank {
-    /// Even iterations, and odd ones.
+    /// Double buffer: one entry for even iterations and one for odd iterations.
     type Data = [Iteration; 2];
-    /// The number of iterations, and the last change.
+    /// The number of iterations, and the total change of the ranks in the last one.
     type Output = (usize, f64);
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Self::Data> {
@@ -165,7 +165,7 @@ fn parse_edge(line: &str) -> Option<(u64, u64)> {
 }
 
 impl Graph {
-    /// The rank that the links to `node` carry.
+    /// Sums `rank / out-degree` over the nodes that link to `node`.
     fn incoming_rank(&self, node: usize, ranks: &[f64]) -> f64 {
         let links = self.starts[node] as usize..self.starts[node + 1] as usize;
         let sources = self.sources[links].iter().map(|&source| source as usize);

@@ -49,7 +49,7 @@ fn child_processes_are_killed_with_their_worker() {
     let processes = std::fs::read_to_string(&file).unwrap();
     assert_eq!(processes.split_whitespace().count(), 2);
     for process in processes.split_whitespace() {
-        // A zombie process has an empty command line.
+        // Wait until the process is gone or is a zombie, which has an empty command line.
         let cmdline = format!("/proc/{process}/cmdline");
         while std::fs::read(&cmdline).is_ok_and(|cmdline| !cmdline.is_empty()) {
             std::thread::yield_now();

@@ -121,8 +121,8 @@ impl World {
     }
 }
 
-/// Adjusts `range` to exclude the weak pages, by moving it beyond the heap or by ending it before
-/// them.
+/// Adjusts `range` to exclude the `WEAK_PAGES` pages that only team checkpoints write, by moving it
+/// beyond the heap or by ending it before them.
 fn without_weak_pages(range: PageRange) -> PageRange {
     let end = u64::from(range.first.0) + u64::from(range.count);
     match range.first.0 {

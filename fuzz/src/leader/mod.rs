@@ -24,8 +24,8 @@ use crate::input::Input;
 use model::{History, Link};
 
 const PAGES: u32 = 12;
-/// Number of pages after the first [`PAGES`]. Only team checkpoints write them, and no station
-/// holds them.
+/// Number of heap pages, after the first [`PAGES`], that stand for a team's weakly consistent
+/// memory. Only team checkpoints write them, and no station caches them.
 const WEAK_PAGES: u32 = 4;
 const TERM: Term = Term(3);
 const STEPS_MAX: usize = 150;
@@ -71,7 +71,7 @@ struct World {
     incarnations: Vec<Incarnation>,
     /// The membership epoch that the leader last assigned to a team.
     epoch: u64,
-    /// The last commit that the running sync covers.
+    /// The last commit that the WAL sync in progress will make durable.
     syncing: Option<CommitNumber>,
     /// The last commit that was reported to the leader as durable.
     durable: CommitNumber,
@@ -205,7 +205,8 @@ impl World {
             let sequence = commit.sequence;
             self.history.requests.record(id, commit);
             let link = self.links.get_mut(&connection).expect("an open connection");
-            // Track only consecutive sequence numbers, so that a valid one follows a bogus one.
+            // Ignore out-of-order sequence numbers, so that the generator can still produce the
+            // valid next one after a bogus request.
             if Some(sequence.0) == link.sequence.checked_add(1) {
                 link.sequence = sequence.0;
             }
@@ -396,7 +397,7 @@ impl World {
 }
 
 pub(crate) fn seeds() -> Seeds {
-    // The settings, followed by the steps: connect, join, and requests.
+    // The prefix of each seed: a settings byte, then the steps that connect and join a station.
     let begin = |settings: u8| vec![settings, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1, 0, 1, 0, 1];
     let busy = |settings: u8| {
         let mut bytes = begin(settings);

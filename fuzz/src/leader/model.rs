@@ -31,7 +31,8 @@ impl Link {
 pub(super) struct History {
     commits: Vec<WriteSet>,
     pub(super) requests: RequestModel,
-    /// The last commit that the leader may reveal to stations.
+    /// The last commit that counts as written to the WAL. No message to a station may expose a
+    /// later one.
     pub(super) logged: u64,
 }
 
@@ -47,7 +48,7 @@ impl History {
         self.commits.push(writes.clone());
     }
 
-    /// Appends a team checkpoint, which only writes pages that no station holds.
+    /// Appends a team checkpoint, which only writes pages that no station caches.
     pub(super) fn team_checkpoint(&mut self, number: CommitNumber) {
         assert_eq!(number.0, self.newest() + 1, "gap in commit numbers");
         self.commits.push(WriteSet::default());

@@ -102,7 +102,7 @@ impl World {
     }
 }
 
-/// Returns a range of weak pages, which may extend beyond the heap.
+/// Returns a range of the pages reserved for team checkpoints. It may extend beyond the heap.
 fn weak_range(input: &mut Input<'_>) -> PageRange {
     let first = u64::from(PAGES) + input.below(WEAK_PAGES as usize) as u64;
     let first = input.near(first) as u32;

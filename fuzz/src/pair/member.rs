@@ -49,7 +49,7 @@ pub(super) struct Member {
     /// The write set that is being committed.
     writes: WriteSet,
     commit_id: Option<CommitId>,
-    /// The generation in which the commit's outcome applies.
+    /// The heap generation against whose history the pending commit's outcome is checked.
     commit_generation: Generation,
     /// Offsets that the current transaction has written, whose reads cannot be checked against the
     /// WAL.

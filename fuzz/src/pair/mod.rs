@@ -139,7 +139,8 @@ impl World {
         }
     }
 
-    /// Does what the library does after every event on a station.
+    /// Sends a station's queued messages and reacts to its session state, as the `plurix` crate's
+    /// driver does after every event.
     fn drive(&mut self, index: usize) {
         self.cluster.send_from_station(index, Member::on_sent);
         let member = &mut self.cluster.stations[index];

@@ -19,8 +19,8 @@ use crate::pair::Progress;
 use hostile_leader::HostileLeader;
 
 const PAGES: u32 = 12;
-/// Maximum heap size. A larger heap is treated as impossible to map, which makes the library give
-/// up.
+/// Maximum heap size in bytes. If the leader announces a larger heap, the run ends as if the heap
+/// could not be mapped.
 const HEAP_BYTES_MAX: u64 = 1 << 20;
 const STEPS_MAX: usize = 200;
 
@@ -136,7 +136,8 @@ impl World {
         (session, cache, updates, pipeline, cluster, has_result)
     }
 
-    /// Does what the library does after every event.
+    /// Drains the station's outgoing messages and reacts to its session state, as the `plurix`
+    /// crate's driver does after every event.
     fn drive(&mut self) {
         while let Some(message) = self.station.poll() {
             if let ToLeader::Request(_, Request::Fetch { range, .. }) = message {
@@ -180,7 +181,7 @@ impl World {
         self.drain_outcomes();
     }
 
-    /// Consumes the outcomes of submitted commits, as the library does.
+    /// Consumes the outcomes of submitted commits, as the `plurix` crate's driver does.
     fn drain_outcomes(&mut self) {
         while let Some((sequence, outcome)) = self.station.poll_outcome() {
             let oldest = self.submitted.pop_front();

@@ -1,5 +1,5 @@
-//! Tests that a submitted job survives the failure of all stations. In update mode, where the page
-//! server has all the data, the page server is killed as well.
+//! Tests that a submitted job survives the failure of all stations. With `--coherence update`,
+//! where the page server has all the data, the page server is killed as well.
 
 use std::fs;
 use std::path::Path;
@@ -133,8 +133,8 @@ pub(super) fn job_survives_restart(harness: &Harness, coherence: &str) -> Result
     Ok(())
 }
 
-/// Checks that a worker that rolls back after another worker's failure keeps its committed
-/// transactions, although in invalidate mode only its own station has their data.
+/// Checks that a worker keeps its committed transactions when it rolls back after another worker's
+/// failure. This uses `--coherence invalidate`, where only the worker's own station has their data.
 pub(super) fn commits_survive_rollback(harness: &Harness, ledger: &Path) -> Result<()> {
     let cluster = TestCluster::new(harness, "invalidate")?;
     let marker = harness.work_dir.join("ledger.died");

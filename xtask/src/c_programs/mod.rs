@@ -191,7 +191,7 @@ impl Harness {
                 _ => install_c::flags(&self.work_dir),
             };
             let compiled = Command::new("cc")
-                // The alignment of a short loop can change its run time by up to 40%.
+                // Align functions, because a short loop's alignment can change its run time by 40%.
                 .args(["-O2", "-falign-functions=64", "-g", "-w", "-o"])
                 .arg(self.work_dir.join(format!("{name}.{variant}")))
                 .arg(&file)

@@ -142,7 +142,7 @@ fn measure_checkpoints(harness: &Harness, options: &Options) -> Result<()> {
     let marker_file = harness.work_dir.join("death");
     for model in models(&shortest, options) {
         let times = repeat_after_warmup(options.rounds, || {
-            // The file does not exist before the first run.
+            // Remove the previous run's marker file. Ignore errors, because the first run has none.
             let _ = std::fs::remove_file(&marker_file);
             let marker = Some(marker_file.as_path());
             time_on_stations(harness, &shortest, model, CHECKPOINT_EVERY_BARRIER, marker)

@@ -17,7 +17,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 24] = [
     ("sys", ""),
     ("wire", ""),
     ("protocol", "wire"),
-    // Implements the protocol's page access traits.
+    // `memory` needs `protocol` because it implements that crate's page access traits.
     ("memory", "sys wire protocol"),
     ("store", "sys wire"),
     ("backup", "wire store"),
@@ -25,15 +25,15 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 24] = [
     ("server", "sys wire protocol memory store net"),
     ("derive", ""),
     ("plurix", "sys wire derive protocol memory net server"),
-    // Shared by stations and the jobs that they run.
+    // `jobs` is shared by stations and the jobs that they run.
     ("jobs", "plurix"),
-    // Linked into C programs, so it must not include the page server or the CLI.
+    // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix jobs"),
     ("trace", "plurix"),
     ("apps", "plurix trace"),
-    // Replays recorded traces directly on the protocol state machines.
+    // `estimate` replays recorded traces directly on the protocol state machines.
     ("estimate", "plurix protocol wire"),
-    // Plans runs and evaluates their results, but starts no processes.
+    // `compare` plans runs and evaluates their results, but starts no processes.
     ("compare", "estimate"),
     ("cli", "plurix jobs apps backup compare estimate trace"),
     // Examples may use only the public API.

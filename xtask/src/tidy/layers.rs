@@ -9,7 +9,8 @@ use crate::violation::Violation;
 
 const LIBRARY: &str = "crates/frontends/plurix/src/";
 
-/// The top-level modules, lowest first. Modules below `station` work with transactions only.
+/// The top-level modules of the `plurix` crate, lowest layer first. The layers below `station` use
+/// only transactions, not the `Station` type.
 const LAYERS: [&str; 16] = [
     "error",
     "threading",

@@ -37,9 +37,9 @@ pub enum BackupEvent {
     /// Number of backups that cannot be repaired, because their missing checkpoint files are no
     /// longer in the data directory either.
     Incomplete(u64),
-    /// The round succeeded.
+    /// The backup round succeeded.
     Succeeded,
-    /// The round failed. The next one tries again.
+    /// The backup round failed with this error. The next round tries again.
     Failed(String),
 }
 
@@ -51,7 +51,8 @@ pub struct BackupAgent {
 }
 
 impl BackupAgent {
-    /// Starts the first round immediately, and reports to `notify`.
+    /// Starts the backup thread, which runs its first backup round immediately and passes each
+    /// event to `notify`.
     pub fn start(
         options: BackupOptions,
         mut notify: impl FnMut(BackupEvent) + Send + 'static,
@@ -66,8 +67,8 @@ impl BackupAgent {
                     Ok(()) => BackupEvent::Succeeded,
                     Err(error) => BackupEvent::Failed(error.to_string()),
                 });
-                // If the location has just timed out, skip the last round, which would delay the
-                // shutdown by another timeout.
+                // When stopping, skip the final backup round if this round timed out, because it
+                // would delay the shutdown by another timeout.
                 let is_stopping = stopped.try_recv() == Err(TryRecvError::Disconnected);
                 if is_last || is_stopping && result.as_ref().is_err_and(is_timeout) {
                     return result;
@@ -79,7 +80,7 @@ impl BackupAgent {
         Ok(Self { stop, thread })
     }
 
-    /// Runs a last round and stops the thread.
+    /// Runs a final backup round and stops the thread.
     ///
     /// # Errors
     /// If the latest checkpoint could not be backed up.

@@ -28,7 +28,8 @@ pub(crate) fn position(description: &CheckpointDescriptor) -> Position {
 pub(crate) struct BackupName {
     pub(crate) timeline: Timeline,
     pub(crate) position: Position,
-    /// The highest timeline number in the location when the description was uploaded.
+    /// The highest timeline number in the backup location when this backup was uploaded. Used to
+    /// detect a timeline that was still written to after a newer one had started.
     pub(crate) highest_seen: u64,
 }
 
@@ -106,14 +107,14 @@ impl Backup {
     }
 }
 
-/// Lists the names of all descriptions, oldest first, with their lengths in bytes.
+/// Lists the name and the length in bytes of each backup's description object, oldest first.
 pub(crate) fn list_names(target: &Target) -> Result<BTreeMap<BackupName, u64>, BackupError> {
     let objects = target.list(DESCRIPTIONS_FOLDER)?.into_iter();
     let names = objects.filter_map(|(object, bytes)| Some((BackupName::parse(&object)?, bytes)));
     Ok(names.collect())
 }
 
-/// Downloads one description. Returns `None` if it no longer exists.
+/// Downloads the description object of the backup `name`. Returns `None` if it no longer exists.
 pub(crate) fn read(target: &Target, name: BackupName) -> Result<Option<Backup>, BackupError> {
     let mut bytes = Vec::new();
     match target.objects.get(&name.object_name(), &mut bytes) {

@@ -71,9 +71,9 @@ pub enum BackupError {
          --checkpoint {latest}"
     )]
     LegacyOutOfOrder {
-        /// The checkpoint that is last by generation and term.
+        /// The checkpoint with the highest generation and term.
         last: u64,
-        /// The checkpoint that is last by time.
+        /// The checkpoint with the latest timestamp.
         latest: u64,
     },
     /// The selected backup is incomplete or corrupt.

@@ -90,8 +90,8 @@ impl Selection {
         };
         let timeline = newest.timeline();
         let is_conflicting = |other: &&Backup| match self.checkpoint {
-            // Equal timestamps are no conflict, because a restored directory uploads its source
-            // checkpoint again in a new timeline.
+            // Backups with equal timestamps hold the same checkpoint, so they do not conflict. This
+            // happens because a restored directory uploads its checkpoint again in a new timeline.
             Some(_) => taken_at_ms(other).is_none() || taken_at_ms(other) != taken_at_ms(newest),
             None => other.name.highest_seen >= timeline.number,
         };
@@ -112,7 +112,8 @@ impl Selection {
                 None => BackupError::Diverged(timelines),
             });
         }
-        // Backups that predate timelines may mix diverged heaps. Only their times reveal that.
+        // Backups made before Plurix supported timelines may come from heaps that have diverged.
+        // Detect that by comparing their order with their timestamps.
         if timeline == Timeline::LEGACY && newest.description.is_some() {
             let latest = matching.iter().max_by_key(|backup| taken_at_ms(backup));
             let latest = latest.copied().unwrap_or(newest);

@@ -56,8 +56,9 @@ impl Uploader {
                 own.push((name, description));
             }
         }
-        // A directory that was reset to a file system snapshot still has its timeline id, but is
-        // behind its own backups or contradicts them.
+        // Start a new timeline if the data directory is older than its own backups or contradicts
+        // them. This happens when it is reset to a file system snapshot, which keeps the timeline
+        // id.
         let has_forked = own.iter().any(|(name, description)| {
             let differs = |it: &CheckpointDescriptor| {
                 it.checkpoint().taken_at_ms != newest.checkpoint().taken_at_ms
@@ -262,8 +263,9 @@ impl Listing {
     }
 }
 
-/// Takes the first `count` positions of different checkpoints. Each restart uploads the latest
-/// checkpoint under a new term, and a crash loop must not expire the older checkpoints.
+/// Returns the first `count` of `positions` that have distinct checkpoint numbers. Each restart of
+/// the page server uploads the latest checkpoint again under a new term. Counting those duplicates
+/// would let a crash loop expire the backups of older checkpoints.
 fn newest_distinct(positions: impl Iterator<Item = Position>, count: usize) -> BTreeSet<Position> {
     let mut seen = BTreeSet::new();
     let distinct = positions.filter(|[_, _, checkpoint]| seen.insert(*checkpoint));

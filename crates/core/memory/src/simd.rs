@@ -66,7 +66,8 @@ mod x86 {
                 *vector = load(chunk);
             }
         }
-        // This copy is never borrowed, so the compiler can keep it in registers.
+        // Accumulate in a copy that is never borrowed, so that the compiler can keep it in
+        // registers.
         let mut tile = before;
         for (a, b) in a.iter().zip(b) {
             let chunks = b.as_chunks::<4>().0;

@@ -172,7 +172,7 @@ fn attempt(
         let (address, outcomes) = (address.clone(), outcomes.clone());
         let spawned = client.spawn(move |client| {
             let outcome = connect_to(&address, client, caller);
-            // Another attempt may have succeeded in the meantime.
+            // Ignore a send error: the receiver is dropped once another attempt has succeeded.
             let _ = outcomes.send((address, outcome));
         });
         if spawned.is_ok() {

@@ -202,7 +202,7 @@ mod tests {
         for (address, remedy) in [
             (port, "stop that process"),
             (unix_address(&socket), "stop that process"),
-            // An address reserved for documentation (RFC 5737).
+            // No machine has this address, which is reserved for documentation (RFC 5737).
             ("192.0.2.1:0".to_owned(), "0.0.0.0"),
             (unix_address(&file), "move the file away"),
             (unix_address(&dir.path().join("x".repeat(200))), "107 bytes"),

@@ -146,7 +146,8 @@ impl Spinner {
     pub fn on_spin_timeout(&mut self, now: Instant) {
         self.lost_time = None;
         if std::mem::replace(&mut self.last_spin_timed_out, true) {
-            // This backoff never grows, because the next wait may be short.
+            // After two consecutive timeouts, stop spinning for the minimum backoff only, because
+            // the next wait may be short.
             self.backoff_until = now + MIN_BACKOFF;
         }
     }
@@ -155,7 +156,8 @@ impl Spinner {
     pub fn on_input(&mut self) {
         self.last_spin_timed_out = false;
         if let Some(lost_time) = self.lost_time.take() {
-            // The slow yield delayed this input.
+            // The last yield was slow and delayed this input, so stop spinning for a multiple of
+            // the time lost.
             self.back_off(Instant::now(), lost_time * BACKOFF_FACTOR);
         }
     }
@@ -198,13 +200,15 @@ impl Spinner {
         self.lost_time = (self.last_yield_slow && !previous_slow).then_some(elapsed);
         if self.last_yield_slow {
             self.polls_per_yield = 1;
-            // A spinning thread may be slow once, but a CPU-bound thread is slow every time.
+            // Back off only after two consecutive slow yields, which indicate a CPU-bound thread. A
+            // single slow yield can also be caused by another spinning thread.
             if previous_slow {
                 self.back_off(end, MIN_BACKOFF);
             }
             return !previous_slow;
         }
-        // Decay gradually, because the competing threads are not always on this CPU.
+        // After a fast yield, halve the backoff instead of resetting it, because a CPU-bound thread
+        // may return to this CPU.
         self.backoff /= 2;
         self.polls_per_yield = if elapsed >= CONTEXT_SWITCH_THRESHOLD {
             1

@@ -37,8 +37,8 @@ const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
 /// socket option.
 const READ_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Limit on unsent data in the kernel (`TCP_NOTSENT_LOWAT`). Data that stays in user space can
-/// still be rerouted: a page server with a saturated link lets other nodes send the pages.
+/// Limit on unsent data in the kernel (`TCP_NOTSENT_LOWAT`). A low limit lets a page server notice
+/// that its link is saturated and have other nodes send pages that it has not passed to the kernel.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// An idle TCP connection ends about two minutes after its peer's host has vanished.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
@@ -326,8 +326,8 @@ impl Transport {
     /// Returns the poll events to wait for on the socket.
     pub(super) fn interest(&self, is_sending: bool) -> PollFlags {
         let mut flags = PollFlags::IN;
-        // If TLS refuses data during its handshake, it is waiting for the peer's reply, not for a
-        // writable socket.
+        // With TLS, wait for a writable socket only if encrypted records are pending. Plaintext
+        // that is queued during the TLS handshake waits for the peer's reply instead.
         let needs_room = match &self.tls {
             Some(tls) => tls.is_sending(),
             None => is_sending && self.rings.is_none(),

@@ -39,8 +39,8 @@ pub(crate) fn connect_alias(address: SocketAddr, timeout: Duration) -> Option<Un
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
-    // While a server listens on the wildcard address, no other server can bind a specific address
-    // with the same port.
+    // Also try the alias of the wildcard address. It leads to the right server, because no other
+    // server can bind the same port while one listens on the wildcard address.
     let mut hosts = [address.ip(), wildcard].into_iter();
     hosts.find_map(|host| connect(&alias_path(host, address.port()), timeout).ok())
 }
@@ -171,7 +171,8 @@ mod tests {
         assert!(!has_alias("127.0.0.1", port), "the alias is not bound yet");
         let aliases = listener.bind_local_aliases();
         assert!(has_alias("127.0.0.1", port));
-        // Another server or a tunnel can use the same port on another loopback address.
+        // The alias must not apply to another loopback address, where a different server or a
+        // tunnel can bind the same port.
         drop(TcpListener::bind(("127.0.0.2", port)).unwrap());
         assert!(!has_alias("127.0.0.2", port));
         drop(aliases);

@@ -53,11 +53,11 @@ fn requests_during_a_sync_share_the_next_sync() {
         cluster.write(index, 3, index as u8);
         assert!(request_durable(&mut cluster, index, index as u64 + 1));
     }
-    // The first sync is in progress.
+    // Only the first request has started a sync, which covers commit 1.
     assert_eq!(cluster.server.syncs, (1, CommitNumber(1)));
     cluster.mark_durable(1);
     assert_eq!(durable_positions(&cluster), [1, 0, 0]);
-    // The other two requests share a second sync.
+    // The requests of stations 1 and 2 arrived during the first sync, so they share the second.
     assert_eq!(cluster.server.syncs, (2, CommitNumber(3)));
     cluster.mark_durable(3);
     assert_eq!(durable_positions(&cluster), [1, 3, 3]);
@@ -126,7 +126,8 @@ fn request_for_unknown_commit_is_rejected() {
     let mut cluster = Cluster::new(1, |_| {});
     assert!(!request_durable(&mut cluster, 0, 1));
     assert_eq!(cluster.server.syncs.0, 0);
-    // Sending the request anyway is a protocol violation.
+    // Bypass the station's check and request durability of the unknown commit. The leader treats
+    // this as a protocol violation.
     let incarnation = cluster.stations[0].incarnation().unwrap();
     let tag = IncarnationTag::new(incarnation, Generation(0));
     let through = CommitNumber(1);
@@ -137,8 +138,9 @@ fn request_for_unknown_commit_is_rejected() {
     assert_eq!(cluster.stations[0].state(), State::Rejected(rejection));
 }
 
-/// An operator restores a checkpoint that is not older than the station's snapshot. The durable
-/// position reported earlier refers to commits that were rolled back.
+/// An operator restores a checkpoint that is not older than the station's snapshot. The station
+/// must lower its durable commit number, because the old one refers to commits that were rolled
+/// back.
 #[test]
 fn durable_position_is_clamped_in_a_new_generation() {
     let mut station = Station::new(Settings::default());

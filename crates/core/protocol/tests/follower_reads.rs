@@ -111,7 +111,8 @@ fn later_updates_wait_for_redirected_page() {
     let last = PAGES - 1;
     cluster.write(0, last, 99);
     let response = follower_response(&cluster, cluster.server.log.len(), request);
-    // The follower's version of the page is newer than the requested one.
+    // The follower has replayed the later write, so its version of the page is too new for the
+    // running transaction, which must still read the old value.
     deliver(&mut cluster, response);
     while cluster.miss(1, last) == Miss::Pending {
         cluster.run();

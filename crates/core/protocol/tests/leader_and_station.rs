@@ -120,7 +120,7 @@ fn too_new_page_stays_pending_until_a_retry_can_succeed() {
     }
     assert_eq!(cluster.miss(1, 3), Miss::SnapshotTooOld);
     cluster.abort(1);
-    // A retry at the same snapshot would fail again.
+    // The retry must get a newer snapshot, or it would fail with `SnapshotTooOld` again.
     assert!(cluster.begin(1) > snapshot);
     assert_eq!(cluster.byte(1, 3), Some(7));
 }
@@ -136,7 +136,7 @@ fn queued_bytes_excludes_applied_and_discarded_entries() {
     cluster.abort(1);
     cluster.stations[1].disconnected();
     cluster.stations[1].connected(Time(1));
-    // The incomplete group was discarded.
+    // The disconnect discarded the incomplete batch group.
     assert_eq!(cluster.stations[1].queued_bytes(), 0);
 }
 
@@ -243,7 +243,8 @@ fn cache_is_trimmed_to_its_capacity() {
         assert_eq!(cluster.memories[0].pages(), held);
         cluster.abort(0);
         cluster.run();
-        // The leader knows of the evictions.
+        // The station has reported its evictions, so the leader's count of its cached pages
+        // matches.
         let held = cluster.stations[0].pages_held() as u64;
         assert_eq!(cluster.server.status().stations[0].pages, held);
     }
@@ -347,7 +348,8 @@ const ROLLED_BACK: Option<SessionRejection> = Some(SessionRejection::RolledBack 
     rollback_point: CommitNumber(0),
 });
 
-/// The log lost both the station's join and the commits that the station has seen.
+/// A resuming station is notified of a rollback even if the log lost its join record along with
+/// commits that the station has seen.
 #[test]
 fn resume_past_rollback_point_is_rejected_as_rolled_back() {
     let resumes = |through| {
@@ -412,7 +414,8 @@ fn commit_body(sequence: u64) -> Body {
     Body::commit(id, CommitSequence(0), write_byte(3, 1))
 }
 
-/// The station was removed before the rollback, so it has no incarnation to resume.
+/// A station that was removed before a rollback joins instead of resuming, and must still be
+/// notified of the rollback.
 #[test]
 fn rejoin_past_rollback_point_is_rejected_as_rolled_back() {
     let joins = |seen| {
@@ -436,7 +439,8 @@ fn prefetch_stops_at_end_of_heap() {
     assert_eq!(cluster.stations[0].pages_held(), 1);
 }
 
-/// A failed station's task claims are released at a snapshot that must include all of its commits.
+/// A failed station remains a member until its last commit is logged, because its tasks may be
+/// reassigned only at a snapshot that includes all of its commits.
 #[test]
 fn failed_station_stays_a_member_until_its_commit_is_logged() {
     let mut cluster = Cluster::new(1, |settings| settings.durability = Durability::Durable);

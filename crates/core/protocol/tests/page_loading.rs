@@ -114,7 +114,7 @@ fn announced_disconnect_keeps_membership() {
             server.fetch(0, 1);
         }
         server.request(0, Request::Disconnect);
-        // Without the disconnect message, the exit of the process would end the membership.
+        // The process exits, but the station stays a member because it sent `Disconnect` first.
         server.close(0, true);
         assert_eq!(server.status().stations.len(), 2, "{has_pending_fetch}");
     }

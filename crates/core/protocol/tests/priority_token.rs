@@ -165,7 +165,8 @@ fn reads_proceed_while_commits_are_deferred() {
 #[test]
 fn deferred_commit_bytes_are_bounded() {
     let mut cluster = with_deferred_commit(|settings| settings.token_bytes_max = 1);
-    // Exceeding the limit ends the lease.
+    // The deferred commit exceeds `token_bytes_max`, which ends the token's lease and lets the
+    // commit proceed.
     assert_eq!(outcome(&mut cluster, 1), committed(1));
 }
 

@@ -180,7 +180,8 @@ fn page_is_fetched_when_its_block_has_several_homes() {
     let one = PageRange::new(PageNumber(1), 1);
     team.stations[1].prefetch(one);
     while team.deliver(0) {}
-    // Station 0 manages all of these pages, so no incoming message triggers a retry of the request.
+    // Station 0 assigns the homes of all these pages itself and so receives no reply. The store
+    // must complete without an incoming message that triggers a retry.
     team.store(0, PageNumber(2), 0, 7);
     assert_eq!(team.load(0, PageNumber(2), 0), 7);
 }

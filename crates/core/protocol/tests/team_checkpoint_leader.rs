@@ -255,8 +255,8 @@ fn late_shard_of_aborted_checkpoint_is_rejected() {
 fn later_checkpoint_supersedes_incomplete_one() {
     let mut fixture = Fixture::new();
     fixture.begin_shard(1, 1, incremental(0), 5);
-    // Reuse the connection, as happens when rank 0's shard was lost and the team starts another
-    // checkpoint.
+    // Begin a second shard on the same connection before the first has ended. This happens when
+    // rank 0's shard was lost and the team starts another checkpoint.
     let cumulative = CheckpointBase::Cumulative(CommitNumber(0));
     fixture.begin_shard(1, 2, cumulative, 6);
     assert_eq!(
@@ -318,7 +318,8 @@ fn base_is_validated_for_each_shard() {
     assert_eq!(fixture.responses(SHARD[0]), vec![mismatch]);
     assert_eq!(fixture.responses(SHARD[1]), aborted());
     assert_eq!(fixture.checkpoint(3, none, 7), committed(2));
-    // Now that checkpoint exists.
+    // A checkpoint of the team exists again, so a shard that needs a base checkpoint is now
+    // accepted.
     fixture.begin_shard(1, 4, none, 8);
     fixture.end_shard(1);
     fixture.begin_shard(0, 4, lost, 8);
@@ -420,7 +421,8 @@ fn full_log_rejects_the_checkpoint() {
         (fixture.server.leader.last_commit(), fixture.first_byte(0)),
         (CommitNumber(0), 0)
     );
-    // The next checkpoint logs all of its pages.
+    // With log space available again, the next checkpoint commits, and all of its pages survive a
+    // restart.
     fixture.handle(Event::LogSpace(1 << 20));
     assert_eq!(fixture.checkpoint(2, incremental(0), 6), committed(1));
     let page = fixture.server.page(1);
@@ -455,7 +457,8 @@ fn checkpoint_waits_until_a_quorum_has_the_previous_one() {
     fixture.tick(after(5_300));
     assert_eq!(SHARD.map(|to| fixture.responses(to)), [2, 2].map(committed));
 
-    // Without a replication backlog, there is no pause.
+    // If the previous checkpoint is already replicated, the next one commits without pausing for a
+    // lease renewal.
     fixture.handle(Event::Logged(CommitNumber(2)));
     assert_eq!(fixture.checkpoint(3, incremental(2), 7), committed(3));
 }

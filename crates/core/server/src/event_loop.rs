@@ -177,7 +177,8 @@ impl PageServer {
                 self.peers
                     .send(connection, &ToStation::FollowerPages(pages));
             }
-            // Reject the reader, because serving it would open every file of the checkpoint.
+            // Reject a read-only station while file descriptors are scarce, because its session
+            // would open every file of the checkpoint.
             PeerEventKind::Reader(_) if self.peers.lacks_descriptors() => {
                 let reason = SessionRejection::Full(read_only::reader_count());
                 self.peers.send(connection, &ToStation::Rejected(reason));

@@ -427,7 +427,8 @@ impl StartupInfo {
         started: Instant,
         load_time: Duration,
     ) -> Self {
-        // An imported heap also starts a new generation, although it has lost no commits.
+        // A new generation implies possibly lost commits only if the store has had a leader. A
+        // freshly imported heap starts a new generation too, but has lost nothing.
         let may_have_lost = recovered.new_generation.is_some() && core.store().had_leader();
         Self {
             cluster: core.store().cluster(),

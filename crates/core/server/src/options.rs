@@ -57,7 +57,8 @@ pub struct ServerOptions {
     /// [`Coherence::Invalidate`] requires a standalone page server in memory mode, and a checkpoint
     /// strategy that collects pages.
     pub coherence: Coherence,
-    /// When stations write back their dirty pages in invalidate mode. Default: induced.
+    /// When stations write back their dirty pages under `Coherence::Invalidate`. Default:
+    /// `StationCheckpoints::Induced`.
     pub station_checkpoints: Option<StationCheckpoints>,
     /// How the server snoops on pages that the stations of a team exchange. Snooped pages need not
     /// be uploaded for a team checkpoint.
@@ -75,8 +76,8 @@ pub struct ServerOptions {
     /// Maximum size of the before- and after-images that are retained to serve older snapshots, in
     /// bytes. Default: 64 MiB.
     pub version_store_bytes: usize,
-    /// Maximum time for which other commits are deferred while a station holds the token. A station
-    /// requests the token when its transaction keeps losing conflicts. Default: 1 s.
+    /// Maximum time for which a station may hold the commit token, which defers the commits of all
+    /// other stations. A station requests it when its transaction keeps aborting. Default: 1 s.
     pub token_lease_max: Duration,
     /// Maximum size of the updates queued for a slow station before they are coalesced, in bytes.
     /// Default: 4 MiB.

@@ -23,7 +23,7 @@ use tracing::{debug, warn};
 
 use super::checkpoints;
 
-/// Id of the private leader's only connection.
+/// Id of the reader's connection, the only one that its session's `Leader` instance has.
 const READER: ConnectionId = ConnectionId(1);
 /// A reader is disconnected if it does not accept the queued data within this time.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -114,8 +114,8 @@ impl<'c> Session<'c> {
         debug!(target: "plurix::server", commit = stamp.number.0, "serving a snapshot");
         let mut leader = Leader::new(Settings::new(snapshot.heap_bytes(), Durability::Memory));
         leader.start_from(stamp, snapshot.state(), snapshot.pages())?;
-        // The private leader needs a term to serve requests. The WAL records that it emits are
-        // discarded.
+        // This session's own `Leader` instance handles requests only after a term has started. The
+        // WAL records that it emits are discarded.
         leader.start(Time(0), stamp.term.next(), None);
         let mut session = Self {
             connection,

@@ -21,7 +21,7 @@ pub fn start_leader(
     store: &mut Store<impl Disk>,
     settings: Settings,
 ) -> Result<(Leader, StoredPages), leader::ReplayError> {
-    // Load the base first, because the page index is empty until then.
+    // Call `base` before `stored_pages`, because it loads the checkpoint's page index.
     let base = store.base().clone();
     let stored = store.stored_pages();
     let mut leader = Leader::new(settings);

@@ -35,12 +35,14 @@ impl TemporaryDir {
             let random = u64::from_ne_bytes(random);
             let path = parent.join(format!("{prefix}{random:016x}"));
             DirBuilder::new().mode(0o700).create(&path)?;
-            // Until the directory is locked, another process may remove it as abandoned.
+            // Retry if the directory has disappeared. Until it is locked, another process may
+            // remove it as abandoned.
             let lock = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
             };
-            // If the file system does not support locks, no directory is ever considered abandoned.
+            // Ignore a locking error. On a file system without locks, other processes cannot lock
+            // the directory either, so they never remove it as abandoned.
             let _ = flock(&lock, FlockOperation::LockShared);
             if path.exists() {
                 return Ok(Self { path, _lock: lock });

@@ -71,14 +71,14 @@ pub(crate) fn truncate<D: Disk>(
     let opened = disk.open(&name, end.bytes, end.offset, !same_boot);
     let mut file = opened.map_err(|error| failed("open", error))?;
     let mut changed = zero_tail(&mut file, segment, end.offset as usize);
-    // An earlier recovery may have unsealed the segment and then failed to sync it.
+    // Clear the seal, which marks the segment as full. After a reboot, do so even if it appears
+    // clear, because an earlier recovery may have cleared it and then failed to sync.
     if sealed || (!same_boot && newest > end.index) {
         file.publish(SEAL_OFFSET as u64, 0);
         changed = true;
     }
-    // On the same boot, only an incomplete record is cleared, and its remains cannot pass for a
-    // valid record. In the other cases the cleared bytes may hold valid stale records, so the zeros
-    // must be synced.
+    // Sync the zeroed tail if it may have held valid records, so that they cannot reappear after a
+    // power failure. Otherwise it held only an incomplete record, which replay never accepts.
     if changed && (!same_boot || newest > end.index || hit_limit) {
         file.sync().map_err(|error| failed("sync", error))?;
     }

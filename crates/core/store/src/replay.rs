@@ -310,7 +310,8 @@ impl<'a> LogReader<'a> {
         let end = (offset + length).next_multiple_of(wal_record::ALIGN);
         let is_short = end > self.buffer.len() && end as u64 <= self.loaded_bytes;
         if is_short && length <= wal_record::RECORD_BYTES_MAX {
-            // The read omitted this record's trailing zeros.
+            // Pad the buffer to the end of this record, because `Directory::read` may omit trailing
+            // zeros.
             let mut bytes = Vec::from(mem::take(&mut self.buffer));
             bytes.resize(end, 0);
             self.buffer = Bytes::from(bytes);
@@ -385,7 +386,7 @@ impl<'a> LogReader<'a> {
         if same_boot {
             end.unsynced = self.frontier.unsynced((end.index, end.offset));
         } else {
-            // After a reboot, everything that was read came from the disk.
+            // After a reboot, all replayed records came from the disk, so they are durable.
             end.synced = end.last.number;
         }
         (end, self.buffer)

@@ -46,8 +46,9 @@ impl SyncFrontier {
         if position.0 > last.0 || position.1 >= last.1 + SAMPLE_INTERVAL_BYTES {
             self.samples.push_back((previous_commit, position));
         }
-        // A durable commit implies that all earlier records are durable. Control records that
-        // follow the commit may still be unsynced, so the comparison is strict.
+        // A sampled position is durable once a commit after it is synced. A sync of only
+        // `previous_commit` is not enough, because control records may lie between that commit and
+        // the position.
         while let Some(&(previous_commit, position)) = self.samples.front()
             && previous_commit < synced
         {

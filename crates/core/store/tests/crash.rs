@@ -153,7 +153,7 @@ fn lost_generation_is_not_reused() {
     // Without a reboot, no further records are lost, so recovery proposes generation 1 again.
     assert_eq!(pending(2), Some(Generation(1)));
     lose_unsynced(&machine);
-    // Generation 1 was started, so it must not be reused.
+    // The previous call started generation 1, so it must not be reused after the power failure.
     assert_eq!(pending(3), Some(Generation(2)));
 }
 

@@ -226,7 +226,8 @@ impl Model {
         } else {
             self.durable
         };
-        // An interrupted recovery may have appended its own term and generation records.
+        // The replayed records must match the model, except for trailing term and generation
+        // records that an interrupted recovery may have appended.
         let pairs = leader.records.iter().zip(&self.records);
         let matching = pairs.take_while(|(a, b)| a == b).count();
         let recovered = &leader.recovered;

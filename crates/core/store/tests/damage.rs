@@ -216,7 +216,8 @@ fn misplaced_segment_is_reported() {
     other.cluster = plurix_wire::ClusterId([2; 16]);
     drop(try_open_leader(foreign.disk(), other));
     foreign.put(SECOND, second);
-    // Segment 1 is unsealed, so the foreign segment is found by the scan past the end of the WAL.
+    // Segment 1 is not marked as full, so replay ends there. The scan for records past the end of
+    // the WAL must still detect the other cluster's segment.
     assert_matches!(replay_error(&foreign, 1), ReplayError::Foreign { .. });
 }
 

@@ -72,7 +72,7 @@ fn abandoned_checkpoint_is_a_valid_rollback_target() {
     let rolled_back = reopen(&machine, Memory, 1).unwrap();
     assert!(rolled_back.heap == *heap);
     assert_eq!(rolled_back.last, newest.stamp);
-    // Generation 1 was used after the rollback to the first checkpoint.
+    // The earlier rollback started generation 1, so this one must start generation 2.
     assert_eq!(rolled_back.generation, Some(Generation(2)));
 }
 
@@ -107,7 +107,8 @@ fn rollback_is_atomic_under_crash_at_any_step() {
                 assert!(restored.heap == taken[1].1, "{context}");
                 // Without a new generation, commit numbers would be reused.
                 assert!(restored.generation.is_some(), "{context}");
-                // Once the new WAL has started, each manifest alone records the rollback.
+                // Corrupting either manifest must not undo the rollback, because both record it by
+                // the time the new WAL has started.
                 for manifest in ["manifest.0", "manifest.1"] {
                     let damaged = clone_machine(&machine);
                     damaged.flip_bit(manifest, 999);
@@ -150,7 +151,7 @@ fn damage_never_revives_abandoned_history() {
             assert!(reason.contains(file), "{reason}");
         }
     }
-    // Each manifest alone records the rollback.
+    // Corrupting either manifest must not undo the rollback, because both record it.
     for manifest in ["manifest.0", "manifest.1"] {
         for boot in [1, 2] {
             let machine = clone_machine(&original);

@@ -41,7 +41,7 @@ impl SmallDisk {
     fn fill(&mut self, next: CheckpointEstimate) -> usize {
         let mut commits = 0;
         loop {
-            // The first call requests the next segment, and the second receives it.
+            // The first call starts creating the next WAL segment, and the second completes it.
             self.leader.store.maintain_for(self.now, Some(next));
             self.leader.store.maintain_for(self.now, Some(next));
             let record = self.leader.next_commit();

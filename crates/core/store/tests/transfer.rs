@@ -90,7 +90,7 @@ fn import_skips_generations_used_by_source() {
     imported(&file, &copy).unwrap();
     copy.kill();
     let restored = reopen(&copy, Memory, 1).unwrap();
-    // Generation 1 is already pending in the source store.
+    // The rollback reserved generation 1 in the source store, so the imported store must skip it.
     assert_eq!(restored.generation, Some(Generation(2)));
 }
 

@@ -68,7 +68,7 @@ mutants! {
         /// A fetched page is installed with changes that are newer than the running transaction's
         /// snapshot.
         InstallPastSnapshot = "install-past-snapshot", one in 20;
-        /// A station applies a group of batches before the last batch has arrived.
+        /// A station applies an atomic group of update batches before the last one has arrived.
         ApplyUnfinished = "apply-unfinished", one in 20;
         /// The version store serves a page that is newer than the reported snapshot.
         ServeNewer = "serve-newer", one in 20;
@@ -93,15 +93,18 @@ mutants! {
         StaleGeneration = "stale-generation", one in 1;
         /// A station keeps its cached pages in its next incarnation after a heap rollback.
         RollbackForgetsCache = "rollback-forgets-cache", one in 1;
-        /// A station's own writes are not restored after remote changes have been merged.
+        /// While its commit is in flight, a station applies remote changes and fails to reapply its
+        /// own writes on top.
         LoseMerge = "lose-merge", one in 20;
-        /// Collapsing a backlog loses a cache line.
+        /// The leader loses a cache line when it merges the updates queued for a lagging station.
         LoseCollapsedCacheLine = "lose-collapsed-cache-line", one in 20;
-        /// Collapsing a station's queue keeps changes that are older than a page served later.
+        /// When the leader merges the updates queued for a lagging station, it keeps changes that a
+        /// newer queued copy of the page supersedes.
         KeepOldChanges = "keep-old-changes", one in 1;
-        /// The item that fills a batch is lost.
+        /// The item that fills a batch of a station's update stream is lost.
         DropTail = "drop-tail", one in 20;
-        /// A batch is marked as the last one although more items are queued.
+        /// An update batch is marked as the last of its atomic group although more items are
+        /// queued.
         EarlyThrough = "early-through", one in 20;
         /// A rejected commit is acknowledged as committed.
         AcceptRejected = "accept-rejected", one in 20;
@@ -129,9 +132,9 @@ mutants! {
         IgnoreChecksum = "ignore-checksum", one in 1;
         /// An abort fails to restore a modified cache line.
         ForgetUndo = "forget-undo", one in 20;
-        /// A task's results are committed although another station has taken over its claim.
+        /// A station commits a task's results although the task was reassigned to another station.
         RunTwice = "run-twice", one in 1;
-        /// An outbox entry is delivered before it is durable.
+        /// An entry of a transactional outbox is delivered before its commit is durable.
         DeliverEarly = "deliver-early", one in 1;
         /// The allocator does not mark a block as used, so the block is allocated twice.
         DoubleAlloc = "double-alloc", one in 20;
@@ -181,7 +184,7 @@ mutants! {
         StaleHome = "stale-home", one in 5;
         /// A home omits a reader from a page's copyset.
         ForgetReader = "forget-reader", one in 20;
-        /// A home serves a fetch for an interval that it has not entered yet.
+        /// A page's home answers a fetch for a barrier interval that it has not entered yet.
         ServeEarly = "serve-early", one in 2;
         /// A home does not push an updated page to a subscriber.
         SkipPush = "skip-push", one in 5;
@@ -230,7 +233,8 @@ mutants! {
         GrantWithoutDeterminants = "grant-without-determinants", one in 1;
         /// A worker's writes since its last synchronization are not logged when a station fails.
         ForgetLastStores = "forget-last-stores", one in 1;
-        /// Borrowed bytes are logged although their page has not been fetched.
+        /// The message log records bytes that a worker borrowed as written, although their page was
+        /// never fetched.
         LogAbsentPage = "log-absent-page", one in 1;
         /// Surviving workers resume before replay has restored their memory.
         LiftReplayGuardEarly = "lift-replay-guard-early", one in 1;

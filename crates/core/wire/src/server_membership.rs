@@ -31,7 +31,7 @@ pub enum Role {
     Leaving,
 }
 
-/// Role code that marks an invited address in the encoding.
+/// Role code in the encoded membership for an address that may join but is not a member yet.
 const INVITED: usize = Role::ALL.len();
 
 impl Role {

@@ -55,7 +55,7 @@ impl StagedTeamCheckpoint {
     pub fn take(&mut self, team: TeamId, chunks: u32) -> Option<TeamCheckpointPages> {
         let mut staged = std::mem::take(self);
         if chunks == 0 {
-            // Any staged chunks belong to a different checkpoint.
+            // This checkpoint has no chunks, so drop any staged ones, which belong to another.
             staged = Self {
                 team,
                 ..Self::default()

@@ -44,8 +44,8 @@ pub(crate) unsafe fn save(layout: Layout, index: usize, stack_pointer: usize) {
     // SAFETY: guaranteed by the caller.
     unsafe { save_stack(layout, index, stack_pointer) };
     let state = field_ptr!(slot, SlotState, random);
-    // SAFETY: this buffer is the current state. Setting it again stores the generator's position in
-    // it.
+    // SAFETY: this buffer is the current state of `random`. Passing it to `setstate` again makes
+    // the C library store the generator's position in the buffer.
     unsafe { setstate(state.cast()) };
     let mut zero_seed = [0; 3];
     // SAFETY: `seed48` reads three values, which the array has.

@@ -73,7 +73,7 @@ extern "C" fn crashed(signal: c_int, info: *mut siginfo_t, _: *mut c_void) {
         if (stack_range.start.saturating_sub(1 << 20)..stack_range.start).contains(&address) {
             let stack_mib = stack_range.len() >> 20;
             text += &format!(", just below its {stack_mib} MiB stack: stack overflow");
-            // A backtrace of a full stack would take too long.
+            // Exit without a backtrace, which would take too long for an overflowed stack.
             exit::finish_job(128 + signal, Some(&text));
         }
     }

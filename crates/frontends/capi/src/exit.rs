@@ -178,8 +178,9 @@ fn record_exit(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
     Ok(true)
 }
 
-/// Closes all sessions of this process. `last` is the session that updated the job's record. It is
-/// closed last, so that no earlier commit of this process can be lost once that update is visible.
+/// Closes all sessions of this process. `last`, the session that updated the job's record, is
+/// closed after the others, so that no earlier commit of this process can be lost once that update
+/// is visible.
 fn leave_cluster(last: Station) {
     handles::leave_all();
     startup::leave_cluster();

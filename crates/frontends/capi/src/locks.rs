@@ -22,7 +22,8 @@ use crate::worker::{self, or_exit, with_worker};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Lock(u64);
 
-/// Tag for internal locks. The words at their address hold other data, not a lock word.
+/// Tag bit for the runtime's own locks, which protect PARMACS objects. Their address is that of the
+/// protected object, so there is no lock word at it.
 const IS_INTERNAL: u64 = 1 << 63;
 
 /// The locks that this worker holds.
@@ -48,7 +49,7 @@ impl Lock {
     /// Returns the lock word, if it is aligned and lies within `addresses`.
     #[inline]
     fn word_in(self, addresses: Range<usize>) -> Option<&'static LockWord> {
-        // The tag bit puts internal locks outside every range.
+        // For an internal lock, the `IS_INTERNAL` bit makes the range check below fail.
         let address = self.0 as usize;
         let is_word =
             addresses.contains(&address) && address.is_multiple_of(align_of::<LockWord>());
@@ -73,7 +74,8 @@ impl Lock {
     }
 
     /// Reacquires a lock that the worker held at the checkpoint, before any worker resumes. The
-    /// team may have used host-shared memory then but not now, or vice versa.
+    /// lock word is rewritten, because the team may have switched to or from host-shared memory
+    /// since the checkpoint.
     fn reacquire(self, worker: &mut Worker<'_>, layout: Layout) -> plurix::Result<()> {
         if let Some(word) = self.word_in(layout.full_range()) {
             word.restore(worker.shares_host_memory());

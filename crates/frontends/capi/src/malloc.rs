@@ -261,7 +261,8 @@ fn size_for_alignment(bytes: usize, align: usize) -> usize {
 /// Allocates zeroed memory from the shared arena. Blocks of 2 KiB or more are page-aligned, which
 /// reduces false sharing.
 pub(crate) fn allocate_shared(bytes: usize) -> *mut c_void {
-    // The size class of a whole number of pages is also a whole number of pages.
+    // Round up to whole pages. The size class is then a multiple of the page size too, which makes
+    // the block page-aligned.
     let size = match bytes {
         0..2048 => Some(bytes),
         _ => bytes.checked_next_multiple_of(4096),

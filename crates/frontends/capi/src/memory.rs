@@ -47,11 +47,13 @@ pub(crate) struct SlotState {
     /// Bytes used in the worker's output area. Must be the first field, where output readers expect
     /// it.
     pub(crate) output_bytes: u64,
-    /// The worker's status at the checkpoint: zeros if running, otherwise its rendezvous arrival.
+    /// The worker's status at the checkpoint: zeros if it was running, otherwise the `kind`,
+    /// `barrier` and `count` of the `Arrival` with which it was waiting.
     pub(crate) status: [u64; 3],
     /// The stack pointer of the saved stack.
     pub(crate) stack_pointer: u64,
-    /// Number of starts that the worker has handled.
+    /// Number of requests to start a function that the worker has handled. A request is pending
+    /// while this differs from the worker's entry in `Control::starts`.
     pub(crate) starts: u64,
     /// Number of wake-ups that the worker has handled.
     pub(crate) wakeups: u64,

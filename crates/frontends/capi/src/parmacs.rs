@@ -35,7 +35,8 @@ fn set(words: Word, index: usize, value: u64) {
     unsafe { memory::set(words.wrapping_add(index), value) }
 }
 
-/// Returns an initial flag value that is higher than any value used before.
+/// Returns the initial value of the team flag behind a new condition variable or barrier. It is
+/// higher than any value used before, because a flag's value never decreases.
 fn fresh_flag_value() -> u64 {
     with_worker(|worker| or_exit(worker.fetch_add(counters::CONDITIONS, 1)) + 1) << 32
 }
@@ -68,8 +69,8 @@ extern "C" fn plurix_barrier(barrier: Word, count: u64) {
         return rendezvous(AT_BARRIER, barrier.addr() as u64, count);
     }
     match count {
-        // A single worker does not have to wait. If no other worker is running, it can take a
-        // checkpoint here.
+        // A barrier for one worker never blocks. If a checkpoint is due and no other worker is
+        // running, take the checkpoint here.
         0 | 1 => {
             if with_worker(|worker| worker.checkpoint_due()) && are_all_running_workers(1) {
                 rendezvous(AT_BARRIER, barrier.addr() as u64, 1);
@@ -168,8 +169,8 @@ extern "C" fn plurix_condition_broadcast(condition: Word) {
 }
 
 fn wake(condition: Word, up_to: fn(u64, u64) -> u64) {
-    // Fast path without waiters. A waiter registers under the lock that the caller now holds, so
-    // the counts are current.
+    // Skip the internal lock if no worker is waiting. The wait and wake-up counts are current if
+    // the caller holds the program's lock, because waiters register under that lock.
     if locks::holds_any() && get(condition, 0) == get(condition, 1) {
         return;
     }
@@ -211,8 +212,8 @@ extern "C" fn plurix_event_wait(event: Word) {
     locks::release(Lock::internal(event));
 }
 
-/// Returns the next loop index of a shared subscript, or -1 if none is left. Its words are the next
-/// index, the number of workers that have finished, and a barrier.
+/// Returns the next index of a self-scheduled loop (a PARMACS shared subscript), or -1 if none is
+/// left. `subscripts` holds the next index, the number of finished workers, and a barrier.
 #[unsafe(no_mangle)]
 extern "C" fn plurix_subscript(subscripts: Word, max: i64, count: u64) -> i64 {
     locks::acquire(Lock::internal(subscripts));

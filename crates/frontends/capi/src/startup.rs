@@ -172,8 +172,9 @@ fn run(assignment: &Assignment, arguments: Arguments) -> Result<(), JobError> {
     team.share_host_memory = !job.no_shared_memory;
     team.join_timeout = TEAM_JOIN_TIMEOUT;
     team.progress = Some(job.progress);
-    // A constant fingerprint suffices, because a job's executable and input never change. The
-    // launcher tells the user when the job resumes from a checkpoint.
+    // The fingerprint detects a checkpoint of a different program or input. A constant suffices,
+    // because a job's executable and input never change. The team does not announce that it resumes
+    // from a checkpoint, because the launcher does.
     team.fingerprint = Some(0);
     team.announce_resume = false;
     team.checkpoints = job.checkpoint_policy;

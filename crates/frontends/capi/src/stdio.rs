@@ -81,7 +81,7 @@ pub(crate) fn publish_if_buffered() {
 }
 
 /// Appends the captured output to the worker's output area. Other workers see it after this
-/// worker's next release.
+/// worker's next release operation, such as an unlock or a barrier.
 pub(crate) fn publish(worker: &mut Worker<'_>, slot: *mut SlotState) {
     // SAFETY: this is the program's thread, and it is not inside a C library function.
     unsafe { plurix_files_flush() };

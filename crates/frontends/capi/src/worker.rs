@@ -128,8 +128,8 @@ pub(crate) fn free_lists(arena: usize) -> Option<*mut FreeLists> {
     slot_state().map(|slot| field_ptr!(slot, SlotState, free_lists[arena]))
 }
 
-/// Records that the program created a worker while no slot was free. The restart is deferred to the
-/// next synchronization, when the total number is known.
+/// Records that the program created a worker while no slot was free. The job restarts with more
+/// slots at the next synchronization, when the total number of workers is known.
 pub(crate) fn record_missing_worker() {
     // SAFETY: the closure only updates a field.
     unsafe { STATE.with(|state| state.missing_workers += 1) }

@@ -18,10 +18,11 @@ use crate::units::parse_duration;
 /// State of the backups, for metrics and operator warnings.
 #[derive(Debug, Default)]
 pub(crate) struct BackupStatus {
-    /// The latest backup of this timeline that was complete when the location was last listed.
+    /// The newest backup of this heap's current timeline (its history since the last restore) that
+    /// had all its objects when the backup location was last listed.
     pub(crate) newest: Option<CheckpointStatus>,
     pub(crate) is_failing: bool,
-    /// Number of objects that were uploaded again.
+    /// Number of objects that were uploaded again to repair a retained backup.
     pub(crate) repaired: u64,
     /// Number of retained backups that cannot be repaired.
     pub(crate) incomplete: u64,

@@ -36,7 +36,8 @@ const BROWSER_ARGS: &str = "--headless --disable-gpu --disable-background-networ
                             --disable-component-update --no-first-run --no-pdf-header-footer";
 /// Timeout for each run. Longer than any program in a plan should take.
 const RUN_TIMEOUT_ARG: &str = "--timeout=10min";
-/// Checkpoints and failures per trace-based estimate. The report's text repeats these numbers.
+/// Number of checkpoints (and, below, of failures) in each estimate that is computed from a trace.
+/// The report's text repeats both numbers.
 const CHECKPOINTS: u32 = 20;
 const FAILURES: u32 = 100;
 /// Network parameters that model stations on one machine: the raw round-trip time of a Unix socket
@@ -171,9 +172,9 @@ fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
     Ok(fs::write(file, text)?)
 }
 
-/// Returns the machine that takes the measurements in `out`, which is saved when the comparison
-/// starts. Returns `None` if no machine was saved, or if the comparison has been resumed with other
-/// hardware or another build.
+/// Returns the description of the machine that took the measurements in `out`, which is saved when
+/// the comparison starts. Returns `None` if none was saved, or if the comparison has been resumed
+/// with other hardware or another build.
 fn measuring_machine(
     out: &Path,
     plan: &Plan,
@@ -371,7 +372,7 @@ impl Runner {
     ) -> anyhow::Result<Result<Value, String>> {
         let child = Command::new(&self.plurix)
             .args(arguments)
-            // Comparisons run on this machine, also inside a Slurm allocation.
+            // Hide any Slurm allocation, so that `plurix run` uses only this machine.
             .env_remove("SLURM_JOB_ID")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

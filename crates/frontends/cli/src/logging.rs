@@ -36,7 +36,7 @@ enum Format {
 impl LogArgs {
     /// Installs the logger.
     pub(crate) fn init(&self) {
-        // Reports of what a process is waiting for are shown unless the user chooses a filter.
+        // Without `--log`, show only the warnings that say what a process is waiting for.
         let default_filter =
             || Filter(Targets::new().with_target("plurix::progress", LevelFilter::WARN));
         let filter = self.log.clone().unwrap_or_else(default_filter);

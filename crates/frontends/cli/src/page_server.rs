@@ -89,8 +89,9 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exit> {
-    // Use SIGTERM, so that the log is marked clean. An unclean log forces a rollback if the machine
-    // loses power before the next start.
+    // Shut down gracefully (SIGTERM) when the supervisor exits, so that the write-ahead log is
+    // marked clean. An unclean log forces a rollback if the machine loses power before the next
+    // start.
     options.supervised.exit_with_supervisor(Signal::TERM)?;
     let placeholder = Address::Unix(PathBuf::new());
     let mut config = ServerOptions::new(&options.dir, placeholder);
@@ -118,7 +119,8 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     let signal_stop = Arc::clone(&stop);
     signals::on_stop(move || match &*lock(&signal_stop) {
         Some(stop) => stop.stop(),
-        // The server is still reading its data and has written nothing, or it has already stopped.
+        // Exiting immediately is safe: the server is still reading its data and has written
+        // nothing, or it has already stopped.
         None => exit(0),
     })?;
     let monitor = Arc::new(OnceLock::new());
@@ -187,8 +189,8 @@ fn with_option_hint(error: ServerError) -> anyhow::Error {
     }
 }
 
-/// Reports the log replay as a span that ends now. The span's length is exact, but it is shifted by
-/// the time that starting the term and opening the sockets took.
+/// Reports the replay of the write-ahead log as a timeline span that ends now. The span's length is
+/// exact, but the replay really ended earlier, before the sockets were opened.
 fn report_replay(reporter: &Reporter, server: &PageServer) {
     let (started, end) = (server.startup_info(), Timestamp::now());
     let begin = end.before(started.replay_time);

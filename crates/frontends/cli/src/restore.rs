@@ -123,7 +123,7 @@ fn restore(
 struct Row<'a> {
     timeline: u64,
     timeline_id: String,
-    /// Absent if the description is unreadable.
+    /// The backed-up checkpoint, or `None` if the backup's descriptor is unreadable.
     #[serde(flatten)]
     status: Option<plurix::CheckpointStatus>,
     #[serde(skip)]

@@ -87,8 +87,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     config.station = options.station;
     config.connect_timeout = options.connect_timeout;
     config.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
-    // Wait indefinitely for a full log. Exiting would free no space, and the page server reports
-    // the problem.
+    // If the page server's write-ahead log is full, wait indefinitely for space. Exiting would free
+    // none, and the page server reports the problem.
     config.log_full_timeout = Duration::MAX;
     config.credentials = options.server.credentials()?;
     let stop = Arc::new(StopSignal::default());

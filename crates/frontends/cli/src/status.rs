@@ -102,7 +102,7 @@ fn print_text(status: &Status) {
     }
 }
 
-/// Returns the checkpoint timing of each running team, with the station that has rank 0.
+/// Returns, for each running team, the number of its rank-0 station and its checkpoint timing.
 pub(crate) fn checkpoint_timings(status: &Status) -> impl Iterator<Item = (u32, CheckpointTiming)> {
     let stations = status.stations.iter();
     stations.filter_map(|it| Some((it.station, it.stats.as_ref()?.team.checkpoints?)))

@@ -32,7 +32,8 @@ impl Site {
         format!("--segment-bytes 17MiB --backup-to {backup} --backup-interval 50ms")
     }
 
-    /// Runs a page server on `heap` until the ledger has `changes`, and shuts it down.
+    /// Runs a page server on `heap` until the test ledger has had `changes` updates, and shuts it
+    /// down.
     fn run_until(&self, heap: &str, changes: u64) {
         let (server, address) = Member::server(&self.path(heap), &self.options());
         let mut ledger = Ledger::join(&address).unwrap();
@@ -81,7 +82,8 @@ fn restore_skips_abandoned_timeline() {
     site.run_until("original", 4);
     let older = site.list().last().unwrap()["id"].clone();
     site.run_until("original", 5);
-    // Each start raises the term, so the abandoned timeline ends up with the highest term.
+    // Restore a copy, run it twice and abandon it. Each page server start raises the term, so this
+    // backup timeline gets the highest term, although it is not the latest one.
     text(&site.restore_command("abandoned", ""));
     site.run_until("abandoned", 5);
     site.run_until("abandoned", 5);
@@ -92,7 +94,7 @@ fn restore_skips_abandoned_timeline() {
         site.run_until("current", changes);
     }
     assert_eq!(site.restore("newest", ""), 40);
-    // Retention in the current timeline has left the others intact.
+    // Deleting old backups of the current timeline must not have damaged the other timelines.
     text(&site.command("--verify"));
     assert_eq!(site.restore("second", "--timeline 2"), 5);
 

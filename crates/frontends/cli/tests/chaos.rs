@@ -51,7 +51,8 @@ fn bank_preserves_total_under_chaos() {
         assert_eq!(chaos["seed"], seed);
         assert_eq!(chaos["rollbacks"], 0);
         assert_eq!(chaos["ended_early"], false);
-        // Some faults target a process that is already exiting.
+        // Expect fewer kills than intervals, because a fault is skipped if its victim is already
+        // exiting.
         assert!(kills(&summary).len() >= 10, "{chaos}");
         for kill in kills(&summary) {
             assert_valid_kill(kill, 2);
@@ -67,7 +68,8 @@ fn bank_preserves_total_under_chaos() {
 
 #[test]
 fn stopped_process_is_resumed_or_replaced() {
-    // The first fault of each seed: its kind, and whether it hits the page server.
+    // Each case is a seed, the kind of its first fault, and whether that fault hits the page
+    // server.
     let cases = [
         (68, "hang", false),
         (116, "hang", true),
@@ -86,7 +88,8 @@ fn stopped_process_is_resumed_or_replaced() {
         assert_eq!(stop["member"] == "page server", is_server, "{stop}");
         let is_resumed = stop["resumed_after_ms"].is_f64();
         let is_replaced = summary["failures"][0]["member"] == stop["member"];
-        // The run may end first if the victim is a station that has no task.
+        // A stopped page server must be resumed or replaced. A stopped station need not be: if it
+        // has no task, the run can finish without it.
         assert!(is_resumed || is_replaced || !is_server, "{summary}");
         assert!(!is_resumed || kind != "hang", "{summary}");
     });

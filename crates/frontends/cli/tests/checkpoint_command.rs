@@ -146,7 +146,7 @@ fn restore_rolls_back_heap_and_notifies_stations() {
     heap.kill();
     let mut fresh = heap.start("--restore 1");
     assert_eq!(increment(&mut fresh), 2);
-    // The old station has seen the value 3, which was rolled back.
+    // The station from before the restore must fail, because it saw the rolled-back value 3.
     let error = wait_for("the old station to fail", || station.latest().err());
     let is_rollback = matches!(error.kind(), ErrorKind::RolledBack { .. });
     assert!(is_rollback, "{error}");

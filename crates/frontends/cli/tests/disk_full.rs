@@ -137,7 +137,7 @@ fn leader_with_full_disk_exits_and_fails_over() {
     let Some(disk) = Disk::new(DISK_MIB) else {
         return;
     };
-    // Leave space for only one segment, so that no checkpoint can free any.
+    // Leave space for only one WAL segment, so that no checkpoint can free WAL space.
     disk.add_ballast(BALLAST_MIB + 10);
     let path = |name: &str| disk.temp_dir.join(name).to_string();
     let addresses = ["a", "b", "c"].map(|name| format!("unix:{}", path(name)));
@@ -291,7 +291,8 @@ fn run_waits_for_disk_space() {
     Counter::open(&mut station).increment_until_full(&mut station);
     drop(station);
     server.stop_with(Signal::TERM);
-    // Less than one counter commit of WAL space is left, and the bank needs several times that.
+    // Less than 1 MiB of WAL space is left. The `bank` app needs several times that, so it will
+    // fill the WAL.
     let (heap, address) = (disk.heap(), disk.address());
     let run = Member::spawn(disk.namespace.plurix(&format!(
         "run bank --transfers 5000 --dir {heap} --listen {address} {NO_CHECKPOINTS} --json"

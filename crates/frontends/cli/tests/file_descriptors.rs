@@ -78,7 +78,8 @@ fn cluster_with_witness_forms_despite_idle_connections() {
         let idle = open_idle_connections(|| UnixStream::connect(socket(name)));
         (member, idle)
     };
-    // Each member is flooded while it waits for its peers. The founder, `a`, starts last.
+    // Flood each member with idle connections while it waits for its peers. Server `a`, which
+    // creates the cluster, starts last.
     let members = [("witness", "w"), ("page-server", "b"), ("page-server", "a")];
     let _members = members.map(start_flooded);
     wait_until("all members", || {

@@ -54,8 +54,9 @@ fn script(blocks: &[Block], port: u16) -> String {
                 script += &format!("{{\n{text}}} > $OUT/{index} 2> >(tee -a $OUT/{index} >&2)\n");
             }
             kind if kind.starts_with("rust") => {
-                // This is the first chapter's program; other Rust blocks are doctests. The
-                // workspace's lock file avoids rebuilding the dependencies.
+                // If the session has created a cargo project, as in the first chapter, this Rust
+                // block is its `main.rs`. Copying the workspace's lock file avoids rebuilding the
+                // dependencies.
                 script += &format!(
                     "if test -d src; then cp $OUT/{index}.rs src/main.rs; cp ../plurix/Cargo.lock .; fi\n"
                 );

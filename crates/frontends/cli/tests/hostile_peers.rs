@@ -210,7 +210,8 @@ fn workload_progresses_despite_hostile_peers() {
         fixture.assert_rejects("too many commits in flight");
     }
 
-    // Check the timeout before the flood, which would evict the silent connections.
+    // Check the handshake timeout before the connection flood, which would evict the silent
+    // connections that are meant to time out.
     fixture.assert_rejects("no handshake within");
     check_connection_flood(&mut fixture);
     fixture.assert_rejects("has not read");
@@ -276,7 +277,8 @@ fn check_protocol_violations(fixture: &mut Fixture) {
         let mut peer = fixture.connect_tls();
         let own = peer.join();
         let other = IncarnationTag::new(Incarnation(own.incarnation.0 - 1), own.generation);
-        // A request with another incarnation's tag is ignored. The second one is rejected.
+        // Send the invalid request twice. The server ignores it with another incarnation's tag, and
+        // rejects it with the peer's own tag.
         for tag in [other, own] {
             peer.send(&ToLeader::Request(tag, request.clone()));
         }
@@ -321,7 +323,7 @@ fn version_mismatch_reports_both_versions() {
 fn unauthenticated_peers_are_dropped_and_block_no_station() {
     let dir = Scratch::new();
     let (_server, address) = plain_server(&dir);
-    // More connections than the limit on pending handshakes.
+    // Open more silent connections than the server's limit on pending handshakes.
     let connect = |_| TcpStream::connect(&address).unwrap();
     let silent: Vec<TcpStream> = (0..300).map(connect).collect();
     let _station = Member::station(&address);

@@ -84,7 +84,8 @@ fn workers_of(station: &Member) -> Vec<Pid> {
 #[test]
 fn worker_startup_failure_fails_job_with_cause() {
     let Some(program) = program() else { return };
-    // The station can map this heap once, but a worker cannot map it three times more.
+    // The `ulimit -v` below lets the station map the 16 GiB heap once. A worker needs three more
+    // mappings of it, so the worker fails to start.
     let line = format!("run --stations 1 --heap-bytes 16GiB --memory 1MiB {program} fill 4 x");
     let run = after_shell_setup("ulimit -v 20000000", &line).output();
     let run = run.unwrap();
@@ -278,7 +279,8 @@ impl Cgroup {
                 "limit_in_bytes",
                 "swappiness",
             ),
-            // In version 2, a cgroup that has processes cannot delegate a controller.
+            // With cgroup v2, create the cgroup under the root, because a cgroup that contains
+            // processes cannot delegate the memory controller.
             None => (name, "max", "swap.max"),
         };
         let cgroup = Self(Path::new("/sys/fs/cgroup").join(path));
@@ -384,7 +386,7 @@ fn run_jobs<const N: usize>(
 #[test]
 fn more_jobs_run_in_sequence_than_fit_into_the_heap() {
     for coherence in ["update", "invalidate"] {
-        // Three jobs fit at a time.
+        // The heap's address space fits only three jobs, so running eight requires reclaiming it.
         let options = format!("--heap-bytes 64GiB --coherence {coherence}");
         run_jobs([8], 256, &options);
     }

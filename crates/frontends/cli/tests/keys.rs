@@ -51,10 +51,10 @@ fn invalid_keys_are_diagnosed() {
         fs::copy(from.join(name), node.join(name)).unwrap();
         bytes
     };
-    // An authority's directory instead of a machine's.
+    // Passing the CA's directory instead of a machine's key directory is rejected.
     let refused = status(&dir.join("authority"));
     assert_fails(&refused, 1, &["machine.pem", "plurix keys issue"]);
-    // The private key of another machine.
+    // A private key that belongs to another machine is rejected.
     let original = replace_from(&other, "machine-key.pem");
     assert_fails(&status(&node), 1, &["machine-key.pem", "does not match"]);
     let key = node.join("machine-key.pem");
@@ -64,7 +64,7 @@ fn invalid_keys_are_diagnosed() {
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     assert_fails(&status(&node), 1, &["chmod 600"]);
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
-    // The certificate of another authority.
+    // A CA certificate that did not issue the machine's certificate is rejected.
     let elsewhere = dir.join("elsewhere");
     json(&format!("keys init {elsewhere} --json"));
     let original = replace_from(&elsewhere, "authority.pem");

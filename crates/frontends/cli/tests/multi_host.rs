@@ -108,7 +108,8 @@ fn check_kills_and_partition(auth: Auth) {
     let mut bank = Workload::bank(&hosts.address(), Some(&hosts.secret));
     bank.wait_for_commits(100);
 
-    // Kill a station. TCP cannot prove its failure, so its number is free only after a timeout.
+    // Kill and restart a station. A closed TCP connection does not prove that the station failed,
+    // so its number becomes free only after the failure timeout.
     let before = hosts.incarnation(1).unwrap();
     first.stop_with(Signal::KILL);
     let first = hosts.start_station(1);

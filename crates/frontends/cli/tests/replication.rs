@@ -181,7 +181,7 @@ fn removal_that_would_lose_quorum_is_rejected() {
     let leader = servers.leader();
     let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
     servers.members[failed] = None;
-    // An unreachable server is only invited, and does not count toward the quorum.
+    // Adding an unreachable server succeeds, but that server does not count toward the quorum.
     let absent = format!("unix:{dir}/absent.socket");
     assert!(members("add", &absent).status.success());
     for server in [healthy, leader] {
@@ -224,7 +224,8 @@ fn standalone_server_grows_to_three_replicas() {
     let before = status_json(&address)["commit"].as_u64();
     standalone.terminate();
     let mut servers = Servers::start(&dir);
-    // No replica restarts as standalone, including the two that received a snapshot.
+    // Restart each server. Each must rejoin as a replica instead of running standalone, including
+    // the two that were initialized from a snapshot.
     for index in [1, 2, 0] {
         drop(servers.members[index].take());
         servers.launch(index);
@@ -258,14 +259,15 @@ fn last_replica_can_be_forced_to_run_standalone() {
     assert!(now["commit"].as_u64() > Some(0), "{now}");
     standalone.terminate();
 
-    // If the other replicas return after all, this server does not found a competing cluster.
+    // If the lost replicas return after all, the server that was forced to run standalone must
+    // refuse to create a competing cluster.
     (0..2).for_each(|index| servers.launch(index));
     wait_until("the other replicas", || !servers.list().is_empty());
     let refounded = output(&format!("{line} --peers {}", servers.addresses()));
     assert_fails(&refounded, 1, &["already has a heap", "empty directory"]);
     servers.members.iter_mut().for_each(|it| drop(it.take()));
 
-    // The survivor founds a new cluster with empty replicas.
+    // The surviving server's heap can seed a new cluster whose other servers start empty.
     fs::rename(&heap, servers.heap(0).with_extension("kept")).unwrap();
     (0..2).for_each(|index| fs::remove_dir_all(servers.heap(index)).unwrap());
     fs::rename(servers.heap(0).with_extension("kept"), servers.heap(0)).unwrap();

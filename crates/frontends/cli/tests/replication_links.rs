@@ -90,7 +90,7 @@ fn links_return_after_a_one_way_partition_and_after_a_reboot() {
     others.iter().for_each(|it| network.unblock(*it, leader));
     cluster.wait_until_healthy();
 
-    // The others still have half-open connections to the host when it returns.
+    // Crash and restart the leader's host while its peers still have half-open connections to it.
     let leader = cluster.leader();
     cluster.network.crash(leader);
     cluster.network.attach(leader);

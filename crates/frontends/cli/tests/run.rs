@@ -159,7 +159,7 @@ fn repeatedly_failing_station_ends_run() {
     let station = find_member(run.pid(), "--station=1").unwrap();
     // From now on, a newly started station fails to read the secret.
     fs::write(secret.path(), "short").unwrap();
-    // If the station had not read the secret yet, it has already exited.
+    // Ignore errors: a station that had not read the secret yet has already exited.
     let _ = rustix::process::kill_process(station, Signal::KILL);
     let (code, errors) = run.wait();
     assert_eq!(code, Some(1), "{errors}");

@@ -31,7 +31,7 @@ fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
     let address = format!("unix:{}", dir.join("socket"));
     let line = "run jacobi --side 400 --iterations 60000 --no-verify --json";
     let heap = dir.join("heap");
-    // At this interval, only the final checkpoint can save any work.
+    // With a 60-minute interval, only the checkpoint that SIGTERM triggers can save any work.
     let persistent = format!("{line} --dir {heap} --listen {address} --checkpoint-interval 60min");
     let run = Member::start(&persistent);
     let timing = wait_for_timing(&address, |_| true);

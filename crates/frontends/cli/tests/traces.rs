@@ -126,7 +126,8 @@ fn rollback_cost_is_estimated_for_100_stations() {
     let [coordinated, independent, induced, logged] = [0, 1, 2, 3];
     let rolled_back = estimate(coordinated, "stations_rolled_back");
     assert_eq!(rolled_back, 100.0, "{found}");
-    // The extent of the cascading rollback depends on the recorded timing.
+    // Check only a lower bound, because the extent of the cascading rollback under independent
+    // checkpoints depends on the recorded timing.
     assert!(estimate(independent, "work_lost") > 1.0, "{found}");
     assert_eq!(estimate(induced, "restart_fraction"), 0.0, "{found}");
     assert_eq!(estimate(logged, "stations_rolled_back"), 1.0, "{found}");

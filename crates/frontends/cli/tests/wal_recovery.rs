@@ -139,7 +139,7 @@ fn torn_record_after_power_loss_is_truncated() {
     assert_truncated(&ready, &crashed.segment(), end);
     assert_eq!(ready["rolled_back"], false);
     assert_eq!(value, crashed.acked);
-    // The truncation is permanent.
+    // A second restart finds no torn record, because the first one truncated the WAL on disk.
     let (ready, value) = crashed.restart();
     assert_eq!((&ready["torn"], value), (&Value::Null, crashed.acked));
 }
@@ -158,7 +158,7 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
     let crashed = CrashedHeap::new("memory");
     let heap = crashed.heap();
     let address = socket_address(&heap);
-    // This station stands for one on another host, which survives the power failure.
+    // Keep a station running across the simulated power failure, as if it were on another host.
     let (server, _) = Member::server(&heap, "");
     let (station, ready) = Member::start_ready(&format!("station --join {address}"));
     let old = ready["incarnation"].as_u64().unwrap();

@@ -53,8 +53,8 @@ impl Job {
         let bytes = self.layout.full_range().len().next_power_of_two();
         let others_hold_memory =
             |tx: &mut Transaction<'_>| catalog::others_hold_memory(tx, self.number);
-        // Also check before the allocation, because another job may free its memory right after the
-        // allocation has failed. This job must then retry instead of failing.
+        // Check for other jobs' memory before the allocation as well as after it. Another job may
+        // free its memory right after the allocation fails, and this job must then retry.
         let can_wait = station.transaction(others_hold_memory)?;
         let block = match Block::reserve(station, bytes) {
             Err(error) if matches!(error.kind(), ErrorKind::OutOfMemory { .. }) => {

@@ -57,12 +57,14 @@ pub(crate) fn write<T: Plain>(tx: &mut Transaction<'_>, name: &str, values: &[T]
     tx.set_root(name, new)
 }
 
-/// Returns the numbers of the jobs that are running or not yet collected, in ascending order.
+/// Returns the numbers of the jobs that are running or whose memory has not been garbage-collected
+/// yet, in ascending order.
 pub(crate) fn active(tx: &Transaction<'_>) -> Result<Vec<u64>> {
     if let Some(active) = read(tx, ACTIVE)? {
         return Ok(active);
     }
-    // Earlier releases wrote no list and never collected a job, so every job is still active.
+    // A heap from an earlier version of Plurix has no list of active jobs. Those versions never
+    // freed a job's memory, so every job counts as active.
     Ok((1..=directory(tx)?.map_or(0, |directory| directory.last)).collect())
 }
 

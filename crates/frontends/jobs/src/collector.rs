@@ -25,7 +25,8 @@ use crate::{LauncherOptions, OutputReader, slots};
 pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
 /// Maximum total output of the retained jobs, in bytes. The latest job is retained regardless.
 pub const RETAINED_BYTES: u64 = 1 << 30;
-/// The root that holds the incarnation of the station that is collecting, or zero.
+/// Name of the heap root that holds the incarnation of the station that is currently
+/// garbage-collecting jobs, or zero.
 const CLAIM: &str = "programs/collector";
 /// Maximum time that an exiting station waits for its collector thread to finish.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
@@ -76,8 +77,8 @@ impl Collector {
         Ok(None)
     }
 
-    /// Delays the next collection and releases the claim, so that another station can collect.
-    /// Returns a warning that contains `error`.
+    /// Delays the next collection and gives up the collector role, so that another station can take
+    /// it. Returns a warning that contains `error`.
     fn fail(&mut self, station: &mut Station, error: &dyn Display) -> Result<Option<String>> {
         let doubled = |(_, last): (_, Duration)| BACKOFF_MAX.min(last * 2);
         let delay = self.backoff.map_or(BACKOFF_MIN, doubled);

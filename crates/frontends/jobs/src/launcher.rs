@@ -35,13 +35,14 @@ use crate::submit::Invocation;
 use crate::supervisor::{Channel, Exit, Supervisor};
 use crate::{EXIT_EXCLUDED, JobExit, catalog, finish, slots};
 
-/// Times after a station failure at which the other stations claim their share of its slots rounded
-/// down, rounded up, and all of them. The first delay lets a restarted station reclaim its slots.
+/// Delays after a station failure at which each surviving station's quota of a job's worker slots
+/// rises: first to an even share rounded down, then rounded up, and finally to all slots. The first
+/// delay gives a restarted station time to take its slots back.
 const TAKEOVER_DELAYS_MS: [u128; 3] = [150, 200, 300];
 /// Like [`TAKEOVER_DELAYS_MS`], for a new job whose stations may still be starting.
 const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
-/// A station that was excluded from a job claims one of its slots again only if the slot has been
-/// free for this long, which means that no other station is left.
+/// How long a worker slot must be free before a station that was excluded from the job takes it.
+/// After this delay, no other station is assumed to be available.
 const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
 /// Interval between calls of [`Launcher::poll`] while a deadline is pending.
 const BUSY_PERIOD: Duration = Duration::from_millis(10);
@@ -139,7 +140,8 @@ impl Launcher {
         self.collector.poll(station, &self.options)
     }
 
-    /// Ends the job of a worker that is not restarted, or leaves the job to other hosts.
+    /// Handles the exit of a worker that is not restarted. Ends its job or, if this host was
+    /// excluded from the job, releases this station's worker slots to other hosts.
     fn handle_exit(&mut self, station: &mut Station, event: WorkerExit) -> Result<()> {
         let WorkerExit {
             owner,
@@ -150,7 +152,8 @@ impl Launcher {
             if self.excluded.insert(number) {
                 warn!(target: "plurix::progress", "job {number}: {text}");
             }
-            // `stop_stale_workers` then kills the remaining workers of the job on this host.
+            // Release all of this station's slots in the job. `stop_stale_workers` then kills their
+            // workers.
             return station.transaction(|tx| {
                 if let Some(at) = record(tx, number)? {
                     let claims = tx.get_mut(at)?.claims.iter_mut();
@@ -168,8 +171,8 @@ impl Launcher {
             output_tail: &exit.output_tail,
         };
         match finish(station, number, &job_exit) {
-            // The worker failed while this host was partitioned, and the job has continued
-            // elsewhere.
+            // Ignore the exit: the worker failed while this host was partitioned from the cluster,
+            // and the job has continued elsewhere.
             Err(error) if matches!(error.kind(), ErrorKind::Team(_)) => Ok(()),
             finished => finished.map(drop),
         }
@@ -360,7 +363,8 @@ impl Drop for Launcher {
 }
 
 /// Returns how many of a job's `slots` one of `stations` may hold after a slot has been free for
-/// `free_for`. The last stage covers stations that are busy or run no jobs.
+/// `free_for`. After the last delay, one station may hold all slots, in case the other stations are
+/// busy or run no jobs.
 fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]) -> usize {
     let stations = stations.max(1);
     let stages = [

@@ -108,8 +108,8 @@ impl State {
 /// The result with which a job ends.
 #[derive(Debug, Clone, Copy)]
 pub struct JobExit<'a> {
-    /// The incarnation that observed the exit. The exit is rejected if the cluster has declared
-    /// that incarnation failed, because the job has then continued elsewhere.
+    /// The station incarnation that observed the exit. The exit is rejected if the cluster has
+    /// declared that incarnation failed, because the job has then continued elsewhere.
     pub observer: Incarnation,
     /// The exit code, or 128 plus the signal number if a signal terminated the program.
     pub exit_code: i32,
@@ -328,8 +328,9 @@ pub fn finish(station: &mut Station, number: u64, exit: &JobExit<'_>) -> Result<
         None => State::Ended,
     };
     let ended = end(station, number, state, |tx, record| {
-        // A station that takes over the observer's slot writes the record. This transaction then
-        // conflicts, and repeats the check when it is retried.
+        // Reject an exit that a station reports after it was declared failed. This cannot race with
+        // the takeover of its slot: the takeover writes the job's record, so this transaction would
+        // conflict and repeat the check.
         if !tx.is_alive(exit.observer) {
             return Err(TeamError::Fenced.into());
         }

@@ -90,7 +90,8 @@ mod tests {
     fn delays(cause: Cause, lifetime: Duration) -> Vec<Duration> {
         let mut restarts = Restarts::default();
         let next = || {
-            // Each attempt rolls back and reaches the same point again.
+            // Simulate a job that rolls back and then reaches the same progress count in every
+            // attempt.
             restarts.observe(0);
             restarts.observe(7);
             restarts.fail(cause, lifetime)

@@ -12,7 +12,7 @@ use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 use crate::SLOTS_MAX;
 use crate::record::{Record, record, root, running_record};
 
-/// Maximum length of a slot's note, in bytes.
+/// Maximum length, in bytes, of the note that explains why a slot's worker is not running.
 const NOTE_BYTES_MAX: usize = 1000;
 /// Minimum duration of a job's wait before it is reported, and minimum time between two reports.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
@@ -98,7 +98,7 @@ pub(crate) fn truncate(note: &mut String) {
     }
 }
 
-/// Replaces a slot's note.
+/// Replaces the note that explains why a slot's worker is not running.
 pub(crate) fn set_note(tx: &mut Transaction<'_>, slot: Ptr<Slot>, note: &str) -> Result<()> {
     let new = tx.alloc_slice_from(note.as_bytes())?;
     let old = std::mem::replace(&mut tx.get_mut(slot)?.note, new);
@@ -182,8 +182,8 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
             notes.push(format!("worker {slot_index}, which {note}"));
         }
     }
-    // Show several notes, because a worker that restarts only after a peer has failed does not know
-    // the original cause.
+    // Show the notes of several slots, because a worker that restarts after a peer's failure does
+    // not know the original cause.
     notes.truncate(4);
     Ok((!notes.is_empty()).then(|| notes.join("; and for ")))
 }

@@ -27,15 +27,17 @@ use crate::rust_job::Capture;
 use crate::slots::Session;
 use crate::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY};
 
-/// Number of trailing bytes of a process's messages that are retained.
+/// Maximum number of bytes of a worker process's diagnostic messages that are kept. The oldest
+/// bytes are dropped.
 const MESSAGES_BYTES_MAX: usize = 16 << 10;
 /// A process that a signal terminated is reported with this exit code plus the signal number.
 const SIGNAL_EXIT_BASE: i32 = 128;
 /// Time allowed for a process to exit on its own after it has left the cluster.
 const EXIT_GRACE: Duration = Duration::from_millis(100);
-/// A process that has not joined the cluster after this time is reported.
+/// Time after which a worker process that has not joined the cluster is reported as slow to start.
 const SLOW_START: Duration = Duration::from_secs(2);
-/// A restart loop is reported until a process has run for this long.
+/// How long a worker process must run before its slot stops being reported as restarting
+/// repeatedly.
 const STABLE: Duration = Duration::from_secs(30);
 
 /// How a worker process communicates with its supervisor.

@@ -75,7 +75,7 @@ fn join(paths: &Paths) -> Result<Station> {
 /// Makes payments and delivers their receipts until the worker is stopped or killed.
 fn work(paths: &Paths) -> Result<()> {
     let mut station = join(paths)?;
-    // The previous worker, which had the journal open, has been killed.
+    // The journal's file lock is free, because any previous worker has been killed.
     let mut journal = Journal::open(paths.receipts())?;
     loop {
         let is_last = paths.stop_file().exists();
@@ -83,9 +83,11 @@ fn work(paths: &Paths) -> Result<()> {
             .and_then(|()| station.deliver_to(OUTBOX, &mut journal));
         match result {
             Ok(Delivery::Done(_)) if is_last => return Ok(()),
-            // The page server has not yet noticed that the killed worker's claim is stale.
+            // On `Claimed`, retry: the killed worker still holds the outbox until the page server
+            // notices its failure.
             Ok(Delivery::Done(_) | Delivery::Claimed) => {}
-            // The heap reflects the outcome either way, and the next payment starts from it.
+            // It is unknown whether the last transaction committed. Continuing is safe, because the
+            // next payment reads the current state from the heap.
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {}
             Err(error) => return Err(error.into()),
         }

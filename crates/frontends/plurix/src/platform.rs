@@ -163,7 +163,7 @@ impl Link for Connection {
         } else {
             1
         };
-        // The next read reports any error.
+        // Ignore a connection error here, because the next read reports it.
         (0..times * polls).any(|_| Self::poll_input(self).unwrap_or(false))
     }
 

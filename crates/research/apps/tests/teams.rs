@@ -19,7 +19,8 @@ use plurix_apps::tsp::TspOptions;
 use plurix_apps::water::WaterOptions;
 use plurix_apps::{AppCommand, AppError, Report, raytrace, run_local};
 
-// The sort reads its input file directly into a region.
+// The `sort` application reads its input file directly into a region. System calls fail on
+// protected pages, so libc's I/O functions must be wrapped.
 plurix::interpose_libc_io!();
 
 /// The team sizes to test, as (stations, workers per station).

@@ -161,8 +161,8 @@ impl EchoBaseline {
         operation: impl FnMut() -> plurix::Result<()>,
     ) -> Result<(Latencies, Latencies)> {
         let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
-        // Let the server fall asleep before pausing it, and let it start polling again before the
-        // next request. Otherwise the server mistakes the pause for CPU contention.
+        // Wait until the page server stops busy-polling before pausing it, and wait again after
+        // resuming it. A server that is paused while polling mistakes the pause for CPU contention.
         std::thread::sleep(SETTLE_TIME);
         server.pause()?;
         self.process.resume()?;

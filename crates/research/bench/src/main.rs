@@ -35,7 +35,8 @@ use benchmarks::{BENCHMARKS, select_benchmarks};
 use measurement::Measurement;
 use timing::{Plan, Scale};
 
-// The sort reads its input file directly into a region.
+// The sample sort benchmark reads its input file directly into a region. System calls fail on
+// protected pages, so libc's I/O functions must be wrapped.
 plurix::interpose_libc_io!();
 
 /// Benchmark Plurix against baselines measured on this machine.

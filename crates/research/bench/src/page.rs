@@ -89,7 +89,8 @@ fn append_rows(
     scale: &str,
     limit_s: u32,
 ) -> Result<bool> {
-    // Use files, because a leftover process could keep a pipe open indefinitely.
+    // Capture the output in files rather than pipes, because a leftover helper process could keep a
+    // pipe open indefinitely.
     let directory = tempfile::tempdir()?;
     let [rows, errors] = ["rows", "errors"].map(|name| directory.path().join(name));
     // `timeout` kills the whole process group, including the helper processes.

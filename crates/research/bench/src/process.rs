@@ -23,7 +23,7 @@ use crate::server_events::{CheckpointEvent, ReadyEvent};
 #[derive(Debug)]
 pub(crate) struct Process {
     child: Child,
-    /// Closed to request a clean shutdown.
+    /// The child's stdin. Closing it requests a clean shutdown.
     input: Option<ChildStdin>,
     output: BufReader<ChildStdout>,
 }

@@ -210,7 +210,8 @@ impl CounterClient {
                 Ok(())
             };
             if self.submit {
-                // `flush` reports any errors.
+                // Discard the result of `submit`, because the `flush` at the end of the round
+                // reports any errors.
                 drop(station.submit(body));
                 Ok(())
             } else {

@@ -3,18 +3,20 @@
 use crate::plan::Program;
 use crate::random::Random;
 
-/// The models that use invalidate mode, each with its `--station-checkpoints` policy.
+/// The variants of the transactional model that run with `--coherence invalidate`, as pairs of the
+/// name in the plan and the `--station-checkpoints` policy.
 const INVALIDATE_MODELS: [(&str, &str); 2] = [
     ("invalidate", "induced"),
     ("invalidate-independent", "independent"),
 ];
-/// The strategies that are non-blocking checkpoints plus one option, each with that option.
+/// The checkpoint strategies that add a command-line flag to non-blocking checkpoints, as pairs of
+/// the name in the plan and the flag.
 const NONBLOCKING_VARIANTS: [(&str, &str); 2] = [
     ("logging", "--message-logging"),
     ("snooping", "--snoop=multicast"),
 ];
-/// The models in which stations exchange pages directly. Only these support block sizes and the
-/// non-blocking variants.
+/// The consistency models in which stations exchange pages directly. Only these support a block
+/// size, message logging and snooping.
 const PAGE_MODELS: [&str; 3] = ["weak", "sequential", "tso"];
 /// Time of a single failure, as a fraction of the failure-free running time.
 const FAILURE_AT: f64 = 0.5;
@@ -131,7 +133,8 @@ impl Configuration {
             arguments.push(format!("--block-size={kib}KiB"));
         }
         match &self.checkpoints {
-            // Invalidate mode requires checkpoints, so choose an interval that is never reached.
+            // `--coherence invalidate` cannot run with checkpoints disabled, so choose an interval
+            // that is longer than the run.
             None if station_checkpoints.is_some() => {
                 arguments.push("--checkpoint-interval=60min".to_owned())
             }

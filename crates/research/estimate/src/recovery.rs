@@ -89,7 +89,8 @@ pub fn estimate(
 impl Simulator {
     fn on_access(&mut self, station: u32, now: u64, access: &Access) {
         while let Some(failure_time) = self.failures.pop_if(|failure_time| *failure_time <= now) {
-            // Blocked stations also take their scheduled checkpoints.
+            // Take the due checkpoints of all stations before the failure, including stations that
+            // are blocked and therefore make no accesses.
             (0..self.due.len() as u32).for_each(|it| self.take_due_checkpoints(it, failure_time));
             self.simulate_failure(failure_time);
         }
@@ -127,8 +128,8 @@ impl Simulator {
         };
         for station in stations {
             let due = &mut self.due[station as usize];
-            // The station has made no visible access since its checkpoint became due, so only the
-            // latest due time matters.
+            // If several checkpoints have become due since the station's last access, take only the
+            // latest, because they would all save the same state.
             let last = *due + (now - *due) / self.period * self.period;
             *due = last + self.period;
             let ordinal = self.graph.ordinal(self.graph.current_interval(station)) + 1;
@@ -208,7 +209,8 @@ mod tests {
             let found = estimate(&workers, Strategy::Coordinated, settings);
             found.expect("all workers finish").work_lost
         };
-        // Running times of 0.2 seconds and of one hour.
+        // The estimate must not depend on the time scale: compare runs of 0.2 seconds and of one
+        // hour.
         let (short, long) = (work_lost(1000), work_lost(18_000_000));
         assert!(short > 0.0 && (short - long).abs() < 0.01, "{short} {long}");
     }

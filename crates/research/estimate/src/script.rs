@@ -7,8 +7,8 @@ use std::rc::Rc;
 use plurix::team::Event;
 
 const CACHE_LINE_BYTES: u64 = plurix_wire::CACHE_LINE_BYTES as u64;
-/// Accesses are split into pages, so that other workers and checkpoints can interleave with a large
-/// access.
+/// Page size in bytes. Accesses are split at page boundaries, so that other workers and checkpoints
+/// can interleave with a large access.
 pub(crate) const PAGE_BYTES: u64 = plurix_wire::PAGE_BYTES as u64;
 /// One microsecond in picoseconds, the unit of all simulated times.
 pub(crate) const MICROSECOND: u64 = 1_000_000;

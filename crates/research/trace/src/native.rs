@@ -222,8 +222,8 @@ fn event(record: &Record) -> Option<Event> {
     Some(match kind {
         kinds::READ => Event::Read(first, second),
         kinds::WRITE => Event::Write(first, second),
-        // The barrier includes all workers, so it can end a phase, which every consistency model
-        // supports.
+        // A recorded barrier always includes all workers, so convert it to the end of a phase,
+        // which can be replayed under every consistency model.
         kinds::BARRIER => Event::EndPhase,
         kinds::LOCK => Event::Lock(first as u32),
         kinds::UNLOCK => Event::Unlock(first as u32),

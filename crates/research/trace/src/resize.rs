@@ -64,8 +64,9 @@ fn merge_workers(workers: &[Vec<Event>], count: usize) -> Vec<Vec<Event>> {
         let Some(barrier) = current.iter().flatten().map(|(_, barrier)| *barrier).next() else {
             return merged;
         };
-        // Emit the synchronizing events of all workers before the trailing accesses of any worker.
-        // Transactional memory does not allow synchronization after such writes.
+        // Split each worker's events after its last synchronization event, and emit all `early`
+        // parts before any `late` part. The transactional model does not allow a worker to
+        // synchronize after it has written outside a lock.
         let current = current.into_iter().map(Option::unwrap_or_default);
         let split = current.map(|(events, _)| split_at_last_sync(events));
         let (mut early, late): (Vec<_>, Vec<_>) = split.unzip();
@@ -146,7 +147,8 @@ impl Splitter {
         let granularity = self.granularity;
         let extent = &extents[extents.partition_point(|it| it.end <= bytes.start / granularity)];
         let (count, blocks) = (self.events.len() as u64, extent.end - extent.start);
-        // Rotate the assignment, or the first worker would receive all small extents.
+        // If the extent has fewer blocks than there are workers, vary the first worker with the
+        // extent's address. Otherwise, worker 0 would receive all small extents.
         let shift = if blocks < count { extent.start } else { 0 };
         while !bytes.is_empty() {
             let chunk = (bytes.start / granularity - extent.start) * count / blocks;

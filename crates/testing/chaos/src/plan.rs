@@ -140,7 +140,8 @@ impl Scenario {
         let count = workers.unwrap_or(random.within(3..6) as usize);
         let transport = |index| {
             let drawn = random.pick(&[SharedMemory, Tcp, Unix]);
-            // Every run includes the two most important transports.
+            // The first two workers default to shared memory and TCP, the most important
+            // transports.
             match [SharedMemory, Tcp].get(index).copied().unwrap_or(drawn) {
                 // Workers and replicas use the same server addresses, so either all use TCP or none
                 // does.

@@ -202,7 +202,7 @@ impl Topology {
 
     fn stop_dropping(&self, node: Node) {
         for (host, _, route) in self.routes(node) {
-            // The route usually exists in only one direction, so errors are expected.
+            // The blackhole route usually exists in only one direction, so ignore errors.
             let _ = host.run("ip", &format!("route del blackhole {route}"));
         }
     }
@@ -214,7 +214,7 @@ impl Topology {
         [
             (hub, Direction::Inbound, format!("10.77.{number}.2/32")),
             (network, from, format!("10.77.{number}.1/32")),
-            // Takes precedence over the route through the hub, which has a higher metric.
+            // Metric 1 makes this blackhole route override the regular route through the hub.
             (network, from, "10.77.0.0/16 metric 1".to_owned()),
         ]
     }

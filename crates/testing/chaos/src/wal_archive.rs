@@ -58,7 +58,8 @@ impl WalArchive {
         let link = self.archive_dir.join(entry.file_name());
         match fs::metadata(&link) {
             Ok(old) if old.ino() == entry.metadata()?.ino() => return Ok(()),
-            // A spare segment was deleted after a kill and then recreated.
+            // Replace the stale link: the page server deleted this spare WAL segment after it was
+            // killed, and then created a new one with the same name.
             Ok(_) => fs::remove_file(&link)?,
             Err(_) => {}
         }

@@ -50,7 +50,8 @@ pub(crate) enum Scenario {
     OutcomeUnknown,
     /// A snapshot is no longer available in the version store.
     SnapshotTooOld,
-    /// Cache lines are refreshed after a backlog collapsed or a session was resumed.
+    /// The leader sends whole cache lines instead of deltas, because a station's backlog of deltas
+    /// grew too long or its session was resumed.
     CacheLineRefresh,
     /// A group of updates spans several batches.
     MultiBatchGroup,

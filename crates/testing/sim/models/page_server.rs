@@ -184,7 +184,8 @@ impl<P: Program> Cluster<P> {
             self.leader.get_mut().handle(self.clock, logged);
         }
         while let Some(connection) = self.leader.get_mut().flushable(self.clock) {
-            // The leader offers this connection again after the station has drained it.
+            // Skip a full connection. `flushable` returns it again after the station has drained
+            // it.
             if setup.backpressure && self.is_full(connection) {
                 continue;
             }
@@ -286,7 +287,7 @@ fn heartbeat_of(conn: &Connection) -> Option<(ConnectionId, ToLeader)> {
     (conn.leader_end == EndState::Open).then_some((conn.id, heartbeat))
 }
 
-/// Returns the latest commit that `batch` reveals.
+/// Returns the highest commit number that `batch` makes visible to its station.
 fn latest_commit_in(batch: &Batch) -> CommitNumber {
     let numbers = batch.items.iter().map(|item| match item {
         StreamItem::Committed { number, .. } => *number,

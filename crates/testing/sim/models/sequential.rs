@@ -208,7 +208,8 @@ impl Team {
             station.pending_barrier = Some(barrier);
             let result = station.peer.arrive(None, BarrierKind::WithinPhase);
             require!(self, result.is_ok(), NO_ERROR);
-            // The last arrival sets the final value, and no worker passes before that.
+            // Record how many stores precede this barrier. Each arrival overwrites the count, so it
+            // is final by the time that any worker passes.
             self.stores_at_barrier.resize(barrier + 1, 0);
             self.stores_at_barrier[barrier] = self.stores.len() as u8;
         }
@@ -381,7 +382,7 @@ fn sequential_consistency_holds_under_contention() {
     for (name, scripts, max_revocations) in [
         ("sequential, buffering", STORE_BUFFERING, 1),
         ("sequential, adding", ADDING, 1),
-        // This bound is high enough for a station to start pinning a page that it keeps losing.
+        // Twelve revocations are enough for a station to start pinning a page that it keeps losing.
         ("sequential, crossing", CROSSING, 12),
     ] {
         check::verify(name, &setup(scripts, 1, max_revocations));

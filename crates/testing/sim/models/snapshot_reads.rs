@@ -80,14 +80,15 @@ fn setup(durability: Durability, commits: u64, reads: u64, faults: FaultBudget) 
     setup
 }
 
-/// Makes every backlog collapse immediately, and limits a batch to one item.
+/// Makes the leader immediately collapse every backlog of deltas into whole cache lines, and limits
+/// a batch to one item.
 fn collapsing(mut setup: Setup<Role>) -> Setup<Role> {
     setup.leader.backlog_bytes_max = 0;
     setup.leader.batch_bytes = 1;
     setup
 }
 
-/// The scenarios that a model with a collapsing backlog must reach.
+/// The scenarios that a model must reach if its leader replaces queued deltas with cache lines.
 const COLLAPSE: &[Scenario] = &[CacheLineRefresh, MultiBatchGroup, SnapshotTooOld];
 
 /// Checks a model in which new commits arrive between the batches of a group. The group must still
@@ -108,7 +109,7 @@ fn snapshot_holds_across_refetch_and_backlog_collapse() {
     let memory = || setup(Memory, 3, 2, FaultBudget::NONE);
     check("snapshot, refetch", memory(), &[SnapshotTooOld]);
     check("snapshot, collapse", collapsing(memory()), COLLAPSE);
-    // In durable mode, commits wait for the WAL sync.
+    // Repeat the check in durable mode, in which commits wait for the WAL sync.
     let durable = collapsing(setup(Durable, 3, 1, FaultBudget::STALL));
     check("snapshot, collapse, durable", durable, &[MultiBatchGroup]);
     check_with_backpressure("snapshot, collapse, backpressure", collapsing(memory()));

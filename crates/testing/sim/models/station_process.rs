@@ -404,8 +404,8 @@ impl<P: Program> Cluster<P> {
                 require!(self, logged == Some(number), OUTCOME_MATCHES_WAL);
                 require!(self, serial, SERIALIZABILITY);
                 if setup.leader.durability == Durability::Durable {
-                    // Only durable mode needs this record, because a process crash loses no WAL
-                    // records.
+                    // Remember the acknowledged commit, to check that it survives a leader crash.
+                    // In memory mode, acknowledged commits may be lost.
                     let acknowledged = &mut self.observed.get_mut().acknowledged;
                     acknowledged.extend(id.map(|id| (id, number)));
                 }

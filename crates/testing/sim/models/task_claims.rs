@@ -97,7 +97,8 @@ impl Program for TaskRunner {
             (AttemptOutcome::ReadOnly | AttemptOutcome::Committed, Some(stage)) => stage,
             // The library retries a transaction that was lost when its incarnation ended.
             (AttemptOutcome::Retry | AttemptOutcome::Lost, _) => self.stage,
-            // Poll again. If the transaction made a claim, it belongs to a failed incarnation.
+            // Poll again. If the transaction did claim the task, that claim belongs to a failed
+            // incarnation and will be freed.
             (AttemptOutcome::Unknown, _) | (_, None) => Stage::Poll,
         };
     }

@@ -32,7 +32,7 @@ pub(crate) enum Event {
     Fault(Fault),
     /// The next planned silent fault is injected, unless the team epoch with this number has ended.
     SilentFault(u64),
-    /// A spare host may take over from a station whose host is unresponsive until this time.
+    /// A spare host may take over from this station, whose host is unresponsive until this time.
     Replace(usize, Time),
     /// The old host of a replaced station returns, with this incarnation.
     Zombie(usize, IncarnationTag),

@@ -234,7 +234,8 @@ impl World {
         let message = match frame::decode::<ToLeader>(bytes) {
             Ok(message) => message,
             Err(error) => {
-                // The driver closes such a connection without involving the leader.
+                // Like the real page server, close the connection on an undecodable frame without
+                // passing the frame to the leader.
                 self.note(format_args!("invalid frame on {connection:?}: {error}"));
                 self.stats.rogue_requests_rejected += 1;
                 self.close(connection, Side::Server, false);

@@ -329,9 +329,11 @@ impl World {
                     "station {index} was denied a station ID that it never requested"
                 );
                 process.rejections += 1;
-                // After a silent crash, the ID stays in use for a whole failure timeout.
+                // In seeds with silent faults, keep retrying: the station ID of a crashed host
+                // stays in use for a whole failure timeout.
                 if process.rejections > REJECTIONS_MAX && self.plan.team.silent.is_none() {
-                    // Another station took the ID while this one was down.
+                    // Another station took this station's ID while it was down, so restart and
+                    // accept any ID.
                     member.station_id = None;
                     self.crash_member(index);
                     return Ok(());

@@ -172,7 +172,7 @@ pub enum CoveragePoint {
         LogFull = "log full, commit rejected",
         /// The log had no space even for a join or leave record.
         NoSpaceForMembership = "no space for membership record",
-        /// A background sync was requested, and its completion was reported.
+        /// A station requested that a commit be made durable, and was notified after the log sync.
         DurableOnRequest = "durable on request",
         /// An append or a sync failed, and the leader exited.
         LogFailed = "log failed",

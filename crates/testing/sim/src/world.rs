@@ -196,7 +196,7 @@ impl World {
         self.queue.push(self.now, Event::StartLeader);
         for member in 0..self.members.len() {
             let span = self.rng.around(Span::from_millis(5));
-            // In a team, a masked station must still take part in barriers.
+            // A team needs every station at its barriers, so start even those that the mask omits.
             if self.has_team() || self.mask.has_station(member) {
                 self.queue.push(self.now + span, Event::StartMember(member));
             }
@@ -375,7 +375,7 @@ impl World {
         }
     }
 
-    /// Returns when the process that handles `event` stops being frozen, and its slowdown.
+    /// For the process that handles `event`, returns the end of its freeze and its slowdown state.
     fn target_process(&mut self, event: &Event) -> Option<(Time, &mut Slowdown)> {
         let lane = match *event {
             Event::Deliver(connection, side) | Event::Closed(connection, side) => {
@@ -454,7 +454,8 @@ impl World {
             return Ok(());
         };
         if self.network.has_input(connection, side) {
-            // The receiver must read its remaining input first. It is about to poll, or is frozen.
+            // Postpone the close until the receiver, which is frozen or about to poll, has read its
+            // remaining input.
             let later = self.now + CLOSE_RETRY_DELAY;
             self.queue.push(later, Event::Closed(connection, side));
             return Ok(());

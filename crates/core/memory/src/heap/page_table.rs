@@ -37,12 +37,12 @@ pub(super) struct PageTable {
     entries: ZeroedSlice<Entry>,
     pub(super) present: ZeroedSlice<Cell<u64>>,
     present_count: Cell<usize>,
-    /// Bitmap of the pages that were installed or accessed since the clock hand passed them. The
-    /// bit of an absent page is meaningless.
+    /// Reference bits for clock page replacement: the pages that were installed or accessed since
+    /// the clock hand passed them. The bit of an absent page is meaningless.
     pub(super) referenced: ZeroedSlice<Cell<u64>>,
     /// High-water mark of the `present` bitmap. Words from this index on have always been zero.
     pub(super) word_count: Cell<usize>,
-    /// Position of the clock hand, as a bitmap word index.
+    /// Position of the page replacement algorithm's clock hand, as a bitmap word index.
     pub(super) hand: usize,
     /// The pages with a nonzero entry, without duplicates.
     touched: RefCell<Vec<PageNumber>>,

@@ -43,8 +43,8 @@ impl PendingLine {
         self.first.1 | more
     }
 
-    /// Returns whether the oldest layer belongs to `sequence`. The oldest in-flight commit has a
-    /// layer unless the page was evicted in the meantime.
+    /// Returns whether this cache line's oldest layer of speculative writes belongs to commit
+    /// `sequence`. Evicting a page drops its layers, so an in-flight commit may have none.
     fn oldest_is(&self, sequence: CommitSequence) -> bool {
         self.first.0 == sequence
     }
@@ -58,8 +58,8 @@ impl PendingLine {
         false
     }
 
-    /// Returns the visible contents: `in_memory` where a layer covers a byte, and the base
-    /// elsewhere.
+    /// Returns the contents that transactions see: `in_memory` for bytes that an in-flight commit
+    /// has written, and the committed state (`base`) for all other bytes.
     fn merged(&self, in_memory: &CacheLine) -> CacheLine {
         let covered = self.covered();
         std::array::from_fn(|byte| match covered >> byte & 1 {
@@ -173,7 +173,8 @@ impl HeapMemory {
         self.assert_idle();
         for fragment in fragments(section) {
             let Some(entry) = self.pending.0.get_mut(&fragment.line) else {
-                // The page was evicted, and may have been fetched again without these bytes.
+                // The page was evicted while the commit was in flight. If it has been fetched
+                // again, it may lack the commit's bytes, so write them directly.
                 if apply_to_base && self.is_present(section.page()) {
                     // SAFETY: `&mut self` excludes every reference into the heap.
                     unsafe { self.memory.store(fragment.start(), fragment.bytes) };
@@ -219,7 +220,8 @@ impl HeapMemory {
         }
     }
 
-    /// Recomputes a cache line in memory from its base and layers. `base_only` ignores the layers.
+    /// Rewrites a cache line in memory as its committed state overlaid with the writes of in-flight
+    /// commits. With `base_only`, those writes are left out.
     fn refresh_line(&mut self, line: CacheLineNumber, base_only: bool) {
         let entry = &self.pending.0[&line];
         let start = line_offset(line);

@@ -203,8 +203,8 @@ fn only_short_gaps_in_read_cache_lines_are_filled() {
     }
     heap.overwrite(4096, &[2]).unwrap();
     heap.overwrite(4096 + 2, &[2]).unwrap();
-    // The gap begins in a cache line that was opened and reaches into one that was only
-    // overwritten.
+    // These two writes must stay separate extents, because the gap between them reaches into a
+    // cache line that was only written blindly.
     heap.open::<[u8; 64]>(2 * 4096).unwrap()[62] = 3;
     heap.overwrite(2 * 4096 + 65, &[3]).unwrap();
     assert_eq!(
@@ -338,7 +338,8 @@ fn take_writes_undoes_writes_and_keeps_read_set() {
     assert_eq!(heap.read::<u8>(2 * PAGE_BYTES as u64), Ok(&0));
     let reads = heap.read_set();
     let writes = heap.take_writes();
-    // The gap between the two changed bytes is not filled, although its cache line was read.
+    // `take_writes` returns exactly the changed bytes. Unlike `write_set`, it does not merge bytes
+    // 1 and 3 into one extent.
     let expected = [(0, 1, vec![2]), (0, 3, vec![2]), (1, 0, vec![3; 2])];
     assert_eq!(extents_of(&writes), expected);
     assert!(!heap.has_writes() && heap.write_set().is_empty());

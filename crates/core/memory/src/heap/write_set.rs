@@ -119,8 +119,8 @@ impl HeapMemory {
     /// Undoes the transaction's writes and returns them exactly, without filling gaps. The
     /// transaction continues with its read set intact.
     pub fn take_writes(&mut self) -> WriteSet {
-        // Remove the read set temporarily, because gaps are only filled in cache lines that were
-        // read.
+        // Remove the read set temporarily, so that `write_set` includes no unchanged bytes. It only
+        // fills the gaps between extents in cache lines that were read.
         let reads = self.table.take_reads();
         let writes = self.write_set();
         self.rollback();
@@ -157,7 +157,8 @@ impl HeapMemory {
 /// Fills gaps of up to [`GAP_BYTES_MAX`] bytes in the byte mask of a cache line.
 fn fill_gaps(bytes: u64) -> u64 {
     const { assert!(GAP_BYTES_MAX == 8) };
-    // Dilate the mask by eight bits, then erode it by eight bits.
+    // Extend each run of set bits by eight bits, then shrink each run by eight bits again. Runs
+    // that have merged in between stay merged.
     let mut wide = u128::from(bytes);
     wide |= wide << 1;
     wide |= wide << 2;

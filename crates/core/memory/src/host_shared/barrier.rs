@@ -104,7 +104,8 @@ impl HostMemory {
         self.gather(round, arrival)
     }
 
-    /// Returns the payload slot of `worker` for the given round.
+    /// Returns the payload slot of `worker` for barrier number `round`. Consecutive barriers
+    /// alternate between two sets of slots.
     fn slot(&self, round: u32, worker: usize) -> &[AtomicU64] {
         let index = round as usize % 2 * WORKERS_MAX + worker;
         let at = BARRIER_OFFSET + CONTROL_BYTES + index * SLOT_WORDS * WORD;

@@ -14,7 +14,8 @@ use super::{HostMemory, LOCKS_OFFSET, futex_wait, futex_wake};
 
 /// Number of slots in the lock table. Must be a power of two.
 pub(super) const SLOTS: usize = 1 << 17;
-/// Size of a slot. Two slots share a cache line, which matches the lock size in most programs.
+/// Size of a lock table slot. It is half a cache line, which is about the size of a lock in most
+/// programs.
 pub(super) const SLOT_BYTES: usize = 32;
 const SLOT_WORDS: usize = SLOT_BYTES / size_of::<AtomicU64>();
 /// Maximum number of slots probed for one lock.
@@ -118,7 +119,8 @@ impl HostMemory {
     /// an array of locks.
     fn probe_slots(&self, lock: u32) -> impl Iterator<Item = &AtomicU64> {
         let table = self.words::<AtomicU64>(LOCKS_OFFSET, SLOTS * SLOT_WORDS);
-        // Fibonacci hashing spreads lock arrays whose numbers are far apart.
+        // Offset the slot by a Fibonacci hash of the lock number's high bits, so that lock arrays
+        // that differ only in those bits do not collide.
         let array = (lock >> SLOTS.ilog2()).wrapping_mul(0x9e37_79b9);
         let first = (lock.wrapping_add(array)) as usize;
         (0..PROBES_MAX).map(move |probe| &table[(first + probe) % SLOTS * SLOT_WORDS])

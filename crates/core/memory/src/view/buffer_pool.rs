@@ -8,8 +8,8 @@ use plurix_wire::PAGE_BYTES;
 
 use super::{PageRange, View};
 
-/// Pages per pooled buffer. This matches the number of pages that are made writable together and
-/// copied for a checkpoint.
+/// Pages per pooled buffer. It equals the number of pages that are copied for a checkpoint and then
+/// made writable in one batch.
 const BUFFER_PAGES: usize = 64;
 /// Copies of fewer pages than this use a dedicated allocation instead of the pool.
 const POOLED_PAGES_MIN: usize = 16;

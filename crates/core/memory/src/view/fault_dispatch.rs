@@ -80,9 +80,9 @@ static SLOTS: [Slot; VIEWS_MAX] = [const {
 /// Whether the signal handler is installed. The lock also serializes changes to the slots.
 static HANDLER_INSTALLED: Mutex<bool> = Mutex::new(false);
 
-/// Keeps a view registered until it is dropped. It must live as long as the memory and not only the
-/// protocol, because a thread may trap just before the view is abandoned and enter the handler much
-/// later.
+/// Keeps a view registered for fault handling until it is dropped. It must live as long as the
+/// view's memory, which can outlive the `View`, because a thread may trap just before the view is
+/// abandoned and enter the signal handler much later.
 pub(super) struct Registration {
     slot: &'static Slot,
     entry: Arc<RegisteredView>,
@@ -219,7 +219,8 @@ fn dispatch_fault(trap: Trap, address: usize, is_store: Option<bool>) -> bool {
     let required = match is_store {
         Some(true) => Access::Write,
         Some(false) => Access::Read,
-        // A fault on a readable page must be a store.
+        // The CPU did not report the access type. Assume a load if the page is inaccessible. A
+        // fault on a readable page must be a store.
         None if inner.access_at(page) == Access::None => Access::Read,
         None => Access::Write,
     };
@@ -228,7 +229,8 @@ fn dispatch_fault(trap: Trap, address: usize, is_store: Option<bool>) -> bool {
     }
     let handler = entry.lock().clone();
     let Some(handler) = handler else {
-        // The `View` was dropped after the check above, and it unprotected all pages first.
+        // The `View` was dropped concurrently. It unprotected all pages before removing its
+        // handler, so the access can be retried.
         return inner.try_remap(page, required);
     };
     let call = AssertUnwindSafe(|| handler.fault(PageNumber(page as u32), required));

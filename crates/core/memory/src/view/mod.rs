@@ -385,8 +385,8 @@ impl View {
 
 impl Drop for View {
     fn drop(&mut self) {
-        // Faults can no longer be resolved. If unprotecting fails, the next fault kills the
-        // process, which is the only safe outcome.
+        // A dropped view can no longer resolve faults, so unprotect all pages. If that fails, the
+        // next fault kills the process, which is the only safe outcome.
         let _ = self.abandon();
         if let Some(registration) = self.inner.registration.get() {
             registration.set_handler(None);
@@ -489,9 +489,9 @@ impl Inner {
         })
     }
 
-    /// Resolves a spurious fault. If the recorded access level of `page` satisfies `required`,
-    /// remaps the page, together with neighbors of the same level where that is free. Returns
-    /// whether the fault was resolved.
+    /// Resolves a spurious fault by remapping `page` if its recorded access level satisfies
+    /// `required`. Neighbors with the same level are remapped too if the backend can do so in the
+    /// same call. Returns whether the fault was resolved.
     fn try_remap(&self, page: usize, required: Access) -> bool {
         let _guard = self.lock();
         if self.is_abandoned() {

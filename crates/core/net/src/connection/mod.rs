@@ -335,8 +335,8 @@ impl Connection {
 
     fn send_inner<M: Message>(&mut self, message: &M, deferrable: bool) -> Result<bool, NetError> {
         if self.is_sending() {
-            // The socket was full and is unlikely to accept everything, so append to the queue.
-            // That copies the message only once.
+            // Earlier output is still queued, so the socket is unlikely to accept this message now.
+            // Encode it directly into the send queue, which copies it only once.
             self.queue(message)?;
             return self.flush();
         }
@@ -415,8 +415,9 @@ impl Connection {
         before != self.traffic.received && !self.filled.is_empty()
     }
 
-    /// Makes the connection fail when the peer's host has acknowledged nothing for `timeout`. The
-    /// kernel of a busy or stopped peer keeps acknowledging, provided that little data is sent.
+    /// Makes the connection fail when the peer's host has sent no TCP acknowledgment for `timeout`.
+    /// A busy or stopped peer process does not trigger this, because its kernel keeps acknowledging
+    /// until its receive buffer is full.
     pub fn detect_host_failure(&self, timeout: Duration) -> io::Result<()> {
         if self.is_local() {
             return Ok(());

@@ -195,13 +195,14 @@ fn corrupted_ring_positions_are_rejected() {
         memory.write_all_at(&position, at).unwrap();
         (local, remote)
     };
-    // Offsets of the two write positions.
+    // Corrupt the write position of each shared-memory ring, at these byte offsets.
     for at in [0, 256] {
         let (mut local, mut remote) = corrupted(at);
         let errors = local.receive().err().or(remote.receive().err());
         assert!(matches!(errors, Some(NetError::Memory(_))), "{at}");
     }
-    // Offsets of the two read positions, which a writer checks only when its ring seems full.
+    // Corrupt the read position of each ring. A writer checks it only when the ring seems full, so
+    // send a large message.
     for at in [128, 384] {
         let (mut local, mut remote) = corrupted(at);
         let mut errors = Vec::new();
@@ -213,7 +214,8 @@ fn corrupted_ring_positions_are_rejected() {
     }
 }
 
-/// Both sides sleep whenever they have nothing to do, the writer on a full ring or socket.
+/// The reader sleeps whenever it has no input, and the writer whenever the ring or socket is full.
+/// Each must be woken by the other.
 #[test]
 fn sleeping_peers_wake_each_other() {
     const MESSAGES: u32 = 2000;

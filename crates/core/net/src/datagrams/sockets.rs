@@ -38,8 +38,8 @@ impl PageSender {
         })
     }
 
-    /// Sends a page to a multicast group or to one station, paced by the interface. Send errors are
-    /// treated as packet loss and ignored.
+    /// Sends a page to a multicast group or to one station. Blocks briefly if the socket buffer is
+    /// full. Send errors are treated as packet loss and ignored.
     pub fn send(
         &mut self,
         address: UdpAddress,
@@ -112,8 +112,8 @@ impl PageReceiver {
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if no datagram arrives before the timeout.
     pub fn receive(&mut self) -> io::Result<Option<PageDatagram>> {
-        // The extra byte detects oversized datagrams, which would otherwise be truncated to a valid
-        // length.
+        // Allocate one extra byte to detect oversized datagrams, which would otherwise be truncated
+        // to a valid length.
         let mut datagram = vec![0; DATAGRAM_BYTES + 1];
         let length = self.socket.read(&mut datagram)?;
         datagram.truncate(length);

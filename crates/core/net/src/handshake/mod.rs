@@ -316,8 +316,8 @@ fn await_reply(
     let handshake_error = |source| ConnectError::from_net_error(address, source);
     let mut memory = None;
     loop {
-        // A server closes the connection after a rejection, which can make the flush fail. Read
-        // first, because the rejection is the more useful error.
+        // Report a flush error only after reading. A server that rejects the client closes the
+        // connection, which can make the flush fail, and the rejection is the more useful error.
         let flushed = connection.flush();
         let received = connection.receive_with_fd();
         let received = received.map(|fd| memory = fd.or(memory.take()));

@@ -89,7 +89,7 @@ impl From<CertificateError> for TlsError {
             | Certificate::NotValidYet
             | Certificate::NotValidYetContext { .. } => Self::Expired,
             Certificate::UnknownIssuer => Self::UnknownAuthority,
-            // The issuer is a different CA with the same name.
+            // A bad signature usually means that the issuer is a different CA with the same name.
             Certificate::BadSignature => Self::UnknownAuthority,
             Certificate::NotValidForNameContext {
                 expected,

@@ -59,8 +59,8 @@ pub(crate) fn starts_tls(prefix: &[u8]) -> Option<bool> {
     match *prefix {
         [] => None,
         [kind] if kind == HANDSHAKE_RECORD => None,
-        // This is unambiguous: a plaintext frame with these first two bytes would exceed the size
-        // limit for unauthenticated peers.
+        // Two bytes identify TLS, because a plaintext frame that started with the same two bytes
+        // would exceed the frame size limit for unauthenticated peers.
         [kind, version, ..] => Some(kind == HANDSHAKE_RECORD && version == RECORD_VERSION),
         _ => Some(false),
     }

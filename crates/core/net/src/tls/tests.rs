@@ -196,7 +196,7 @@ fn certificate_without_hosts_is_valid_only_for_clients() {
     let ca = TestCa::new();
     let operator = with_keys(ca.issue("operator", &[], 10).unwrap());
     assert_accepted(ca.machine("server"), &operator);
-    // The same certificate is not accepted from a server.
+    // A client rejects a server that presents this certificate without hosts.
     let (client_result, served) = run_handshake(operator, &ca.machine("client"));
     let error = client_result.unwrap_err();
     assert_tls_error!(error, TlsError::WrongPurpose | TlsError::WrongHost { .. });
@@ -440,7 +440,8 @@ fn client_never_downgrades_to_plaintext() {
     let result = connect_as(&address, &client);
     assert_eq!(rejection(&result), Rejection::TlsUnavailable);
     assert!(matches!(served.join().unwrap(), Ok(Progress::Rejected(_))));
-    // It could also send a plaintext server hello, to make the client continue without TLS.
+    // An attacker could also send a plaintext server hello, to make the client continue without
+    // TLS.
     let (listener, address) = listen();
     let fake = std::thread::spawn(move || {
         let mut connection = connection(listener.accept().unwrap().0, HANDSHAKE_BYTES_MAX);

@@ -66,8 +66,8 @@ impl Context {
         self.settings.coherence == Coherence::Invalidate
     }
 
-    /// Returns whether commits are waiting for the initial checkpoint of invalidate mode. An
-    /// earlier attempt may have failed.
+    /// Returns whether commits are waiting for the initial checkpoint of invalidate mode. That
+    /// checkpoint may have to be retried after a failure.
     pub(super) fn lacks_first_checkpoint(&self) -> bool {
         self.is_invalidate_mode() && self.log.checkpoint == Stamp::default()
     }

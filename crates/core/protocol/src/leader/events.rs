@@ -31,7 +31,7 @@ pub enum Event {
     /// All commits up to and including this one will survive a power failure, usually because a
     /// [`Command::Sync`] has completed. Not required with [`Durability::Durable`].
     Durable(CommitNumber),
-    /// The log is guaranteed to have space for one record of this many bytes.
+    /// Size in bytes of the largest record that is guaranteed to fit in the log.
     LogSpace(u64),
     /// The deadline returned by [`Leader::next_timeout`] has passed.
     Tick,
@@ -71,8 +71,8 @@ pub enum Command {
         state: Vec<u8>,
         /// How the checkpoint obtains its pages.
         strategy: CheckpointStrategy,
-        /// Percentage of the pages that did not have to be requested from stations, or `None` if
-        /// not applicable.
+        /// Percentage of the changed pages that the leader already had, and so did not have to
+        /// request from stations. `None` if not applicable.
         snooped_percent: Option<u8>,
     },
     /// Read a page from the latest checkpoint on disk and report [`Event::Loaded`]. The driver may

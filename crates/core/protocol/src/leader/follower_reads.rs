@@ -13,7 +13,8 @@ use super::version_store::SharedPage;
 /// Number of bytes queued for a station above which its link counts as saturated and fetches are
 /// redirected to followers.
 const REDIRECT_BACKLOG_BYTES: usize = 64 << 10;
-/// Stripe size in pages. Under saturation the leader still serves its own share of the stripes.
+/// Size in pages of the stripes into which the heap is divided for follower reads. Even on a
+/// saturated link, the leader serves its own share of the stripes.
 const STRIPE_PAGES: u32 = 16;
 
 /// Returns whether `page` was last written at or before `snapshot`, so that a follower can serve

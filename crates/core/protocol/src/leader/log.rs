@@ -79,8 +79,8 @@ impl Log {
         left.is_some()
     }
 
-    /// Assigns the next commit number. Unless `is_revealed` is set, the commit stays hidden from
-    /// stations until [`on_logged`](Self::on_logged) covers it.
+    /// Assigns the next commit number. Unless `is_revealed` is set, the commit must not be sent to
+    /// stations until [`on_logged`](Self::on_logged) reports that it is logged.
     pub(super) fn next_commit(&mut self, is_revealed: bool) -> CommitNumber {
         self.stamp.number = self.stamp.number.next();
         if is_revealed {
@@ -121,7 +121,7 @@ impl Log {
         self.syncing.take_if(|covered| *covered <= self.synced);
     }
 
-    /// Starts to lead in `term`, and reveals all replayed commits.
+    /// Starts to lead in `term`. All replayed commits may now be sent to stations.
     pub(super) fn start_term(&mut self, term: Term) {
         self.stamp.term = term;
         self.logged = self.stamp.number;
@@ -134,8 +134,8 @@ impl Log {
         self.rollback_points.push((generation, self.stamp.number));
     }
 
-    /// Returns whether a station that saw commit `through` of `generation` is ahead of everything
-    /// that this leader has revealed.
+    /// Returns whether a station that saw commit `through` of `generation` has seen a newer state
+    /// than this leader can have sent to any station.
     pub(super) fn is_behind(&self, generation: Generation, through: CommitNumber) -> bool {
         (generation, through) > (self.stamp.generation, self.logged)
     }

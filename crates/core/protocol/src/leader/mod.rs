@@ -21,12 +21,12 @@
 //! The driver executes all commands before it pulls batches. By then each [`Command::Append`] has
 //! reached the log buffer, which survives a process crash. With [`Durability::Durable`], the driver
 //! also reports [`Event::Logged`] once the record is on disk, and the leader sends nothing that
-//! reveals the commit before that.
+//! reflects the commit before that.
 //!
 //! **Invariants**
 //! 1. Commit numbers have no gaps.
 //! 2. A commit number is assigned only if the log has space for the commit's record.
-//! 3. Batches reveal no commit newer than `logged`.
+//! 3. Batches contain no data from commits newer than the latest logged one.
 //! 4. Each member is notified of joins and departures in log order.
 
 mod context;
@@ -254,7 +254,8 @@ impl Leader {
         self.checkpoints.is_running()
     }
 
-    /// Returns when a follower must next call [`follower_tick`](Self::follower_tick).
+    /// Returns when a follower's next checkpoint is due, at which time it must call
+    /// [`follower_tick`](Self::follower_tick).
     #[must_use]
     pub fn next_checkpoint(&self) -> Time {
         // Even an overdue checkpoint cannot start while a partly written team checkpoint waits for
@@ -455,7 +456,8 @@ impl Leader {
         self.sessions.slots().map(count).max().unwrap_or(0)
     }
 
-    /// Returns the number and total size in bytes of the deferred commits. Used by test oracles.
+    /// Returns the number and total size in bytes of the commits that are waiting for the priority
+    /// token. Used by test oracles.
     #[must_use]
     pub fn deferred_commits(&self) -> (usize, usize) {
         self.sequencer.token.deferred()

@@ -187,7 +187,7 @@ impl Leader {
     }
 
     /// Starts to lead in `term`, which must already be on disk. All replayed commits may now be
-    /// revealed.
+    /// sent to stations.
     ///
     /// Pass `new_generation` if acknowledged commits may have been lost, to distinguish new commits
     /// from the lost ones. It need not be the successor of the last generation in the log, because

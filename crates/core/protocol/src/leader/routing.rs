@@ -29,7 +29,8 @@ impl Leader {
     /// Handles one event.
     pub fn handle(&mut self, now: Time, event: Event) {
         if self.sequencer.token.expire(now) {
-            // Commits that waited for the token arrived before this event, so they go first.
+            // The priority token's lease has expired. Decide the commits that waited for it first,
+            // because they arrived before this event.
             self.decide_deferred_commits(now);
         }
         match event {
@@ -101,7 +102,8 @@ impl Leader {
                 missing => _ = self.parked.push(connection, message, missing),
             }
         } else if self.parked.push(connection, message, 0) > self.cx.settings.reply_bytes_max {
-            // The station retransmits its unanswered requests after it reconnects.
+            // Too many messages are parked, so close the connection. The station retransmits its
+            // unanswered requests after it reconnects.
             self.close(connection);
             self.on_closed(now, connection, false);
         } else {
@@ -197,7 +199,7 @@ impl Leader {
                 self.sequencer.commit(slot, commit, paused, streams, cx)?;
             }
             Request::Token { attempt_us } => {
-                // Each repeated request queues another grant, so the backlog limit applies.
+                // Each token request queues a grant, so check the limit on queued replies.
                 streams.check_reply_backlog(slot, cx)?;
                 let attempt = Span::from_micros(attempt_us.into());
                 self.sequencer.token.request(slot, attempt);
@@ -302,7 +304,8 @@ impl Leader {
         }
     }
 
-    /// Completes the handling of failed owners, and runs the operation that a full recall delayed.
+    /// In invalidate mode, cleans up after failed page owners, and starts a checkpoint or shutdown
+    /// that was waiting for all owned pages to be written back.
     fn advance_invalidate_mode(&mut self, now: Time) {
         while let Some(slot) = self.invalidate.pop_orphan(&self.sessions) {
             self.expel(slot, None);

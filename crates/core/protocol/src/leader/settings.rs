@@ -5,8 +5,9 @@ use plurix_wire::{Coherence, Durability, Snooping, StationCheckpoints};
 use super::CheckpointSettings;
 use crate::Span;
 
-/// Lower bound on the size limit for freezing a collapsed backlog, in bytes. Without freezing, a
-/// station whose link is slower than the write rate would never reach a consistent snapshot.
+/// Minimum size limit, in bytes, up to which a lagging station's stale cache lines are copied
+/// ("frozen") as of one commit. Without such a copy, a station whose link is slower than the write
+/// rate would never reach a consistent snapshot.
 pub const FROZEN_BYTES_MIN: usize = 64 << 10;
 
 /// Configuration of a [`Leader`](super::Leader).
@@ -16,7 +17,7 @@ pub struct Settings {
     pub heap_bytes: u64,
     /// The durability that an acknowledged commit has.
     pub durability: Durability,
-    /// Whether the log is replicated. If so, a commit is not revealed until
+    /// Whether the log is replicated. If so, a commit is not sent to stations until
     /// [`Event::Logged`](super::Event::Logged) reports that a quorum has it.
     pub is_replicated: bool,
     /// Whether commits carry their data (write-update) or leave it at the station
@@ -36,8 +37,8 @@ pub struct Settings {
     /// Maximum size in bytes of the before- and after-images that are retained to serve older
     /// snapshots.
     pub version_store_bytes_max: usize,
-    /// Maximum bytes of deltas queued for one station before its backlog collapses. Also limits the
-    /// size of a frozen backlog.
+    /// Maximum bytes of deltas queued for one station. Beyond it, the backlog collapses to the set
+    /// of modified cache lines. Also limits the size of a frozen copy of those cache lines.
     pub backlog_bytes_max: usize,
     /// Maximum bytes of pages and replies queued for one station. Also limits the messages parked
     /// on one connection while pages are loaded from disk.
@@ -46,9 +47,10 @@ pub struct Settings {
     pub batch_bytes: usize,
     /// Maximum number of unacknowledged commit outcomes per station.
     pub outcomes_max: usize,
-    /// Maximum time for which the token holder can delay other stations' commits.
+    /// Maximum time for which the holder of the priority token can delay other stations' commits.
     pub token_lease_max: Span,
-    /// Maximum bytes of commits that wait for the token holder. Exceeding it revokes the lease.
+    /// Maximum bytes of commits that wait for the holder of the priority token. Exceeding it
+    /// revokes the lease.
     pub token_bytes_max: usize,
     /// Time without a message after which a connected station is removed.
     pub failure_timeout: Span,
@@ -72,7 +74,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns whether a commit may be revealed as soon as it is appended to the log.
+    /// Returns whether a commit may be sent to stations as soon as it is appended to the log.
     pub(super) fn reveals_on_append(&self) -> bool {
         self.durability == Durability::Memory && !self.is_replicated
     }

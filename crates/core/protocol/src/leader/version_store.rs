@@ -209,7 +209,8 @@ impl VersionStore {
         let mut bytes: Option<Box<[u8; PAGE_BYTES]>> = None;
         let mut since = Vec::new();
         while at > snapshot {
-            // A team checkpoint replaces a whole page and stores no before-image.
+            // Stop if the commit has no before-image: it was evicted, or it is a team checkpoint,
+            // which stores none.
             let Some((section, previous, before)) = self.get(at).and_then(|it| it.section(page))
             else {
                 break;

@@ -64,7 +64,8 @@ impl Replica {
             peer.is_connected = false;
         }
         if self.leadership.is_some() {
-            // Replication to a witness may have been waiting for this peer.
+            // A witness is sent only records that the responsive followers have, so this disconnect
+            // may unblock replication to it.
             self.replicate(now, false);
         }
         if process_exited && self.leader == Some(server) && !self.has_leader_exited {

@@ -53,7 +53,8 @@ impl Replica {
         } else if let Some(common) = self.log.find_common_position(append.previous) {
             common
         } else if is_current && self.base_sent_in_round.is_some_and(|it| it < append.round) {
-            // The leader's log does not contain this server's oldest position either.
+            // This server already reported its oldest log position in an earlier round, and the
+            // leader's log does not contain it. Only a snapshot can resynchronize the logs.
             return self.request_snapshot(from);
         } else {
             self.base_sent_in_round = Some(append.round);

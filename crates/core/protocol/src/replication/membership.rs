@@ -14,7 +14,7 @@ impl Replica {
     /// any changes in progress.
     pub fn request_membership_change(&mut self, address: String, joins: bool) {
         self.refused_removals.remove(&address);
-        // Clients repeat their request until it has been decided.
+        // Do not queue a duplicate, because clients repeat their request until it has been decided.
         let mut requests = self.membership_requests.iter();
         let latest = requests.rfind(|request| request.address == address);
         if latest.is_none_or(|request| request.joins != joins) {
@@ -155,7 +155,7 @@ impl Replica {
 
     fn propose(&mut self, servers: Servers) {
         if !self.node.propose_config(raft_config(&servers)).is_invalid() {
-            // A pending removal must be checked against the new membership.
+            // Restart the quorum check of each pending removal, because the membership is changing.
             self.membership_requests
                 .iter_mut()
                 .for_each(|request| request.probed = None);

@@ -19,7 +19,8 @@ impl Replica {
     pub(super) fn on_stall(&mut self, now: Time, server: ServerId) {
         if let Some(leadership) = &mut self.leadership {
             leadership.last_stall = Some(now);
-            // Sending the unanswered records again would only add to the backlog.
+            // Reset the count so that the stalled peer is not probed again. Resending its
+            // unacknowledged records would only add to the backlog.
             if let Some(peer) = self.peers.get_mut(&server) {
                 peer.progress.missed_heartbeats = 0;
             }

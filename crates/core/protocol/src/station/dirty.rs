@@ -67,7 +67,7 @@ impl DirtyPages {
     }
 
     fn add(&mut self, number: CommitNumber, writes: &WriteSet) {
-        // Results are redelivered after a reconnect.
+        // Skip a commit that was already added, because results are redelivered after a reconnect.
         if number > self.latest_commit {
             self.latest_commit = number;
             self.changes.add(writes);

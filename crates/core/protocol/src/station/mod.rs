@@ -205,7 +205,7 @@ struct Session {
     term: Term,
     generation: Generation,
     last_batch: StreamSequence,
-    /// The `through` of the latest batch received.
+    /// The commit up to which the latest received batch reports changes (its `through` field).
     through: CommitNumber,
     /// Sequence number of the latest commit request.
     sequence: CommitSequence,

@@ -169,7 +169,8 @@ impl Pipeline {
                 let submitted = self.in_flight.front().expect("checked above");
                 for section in submitted.commit().writes.sections() {
                     let page = section.page();
-                    // After a resume, refreshed cache lines may already include this commit.
+                    // After a session resume, the page may have been refreshed to this commit or a
+                    // later one. Applying the writes again could then overwrite newer data.
                     let refreshed = self.refreshed.get(&page);
                     let is_newer = refreshed.is_none_or(|refresh| *refresh < number);
                     memory.confirm_pending(sequence, &section, is_newer && held.contains(page));

@@ -60,7 +60,8 @@ impl Station {
         let installed = &mut self.pages_installed;
         let is_installed = match self.cache.install_with_neighbors(page, memory, installed) {
             InstallResult::SnapshotTooOld => return Miss::SnapshotTooOld,
-            // A retry before the batch group is complete would use the same snapshot.
+            // The page is newer than the snapshot, but wait instead of retrying the transaction:
+            // the snapshot cannot advance until the batch group is complete.
             InstallResult::AwaitingGroup => return Miss::Pending,
             InstallResult::Installed => true,
             InstallResult::NotArrived => false,

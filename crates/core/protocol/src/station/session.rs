@@ -273,7 +273,8 @@ impl Station {
             match self.cache.commit_result(submitted.commit().sequence) {
                 None => unanswered.push(submitted.commit().sequence),
                 Some(Ok(_)) => {}
-                // All later commits are implicitly rejected.
+                // Resend nothing after a rejected commit, because all later commits are implicitly
+                // rejected.
                 Some(Err(_)) => break,
             }
         }

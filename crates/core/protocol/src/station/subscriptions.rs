@@ -38,7 +38,8 @@ impl Station {
     /// [`has_watch_fired`](Self::has_watch_fired) reports a change until the next transaction
     /// begins.
     pub fn abort_until_change(&mut self, reads: &[PageCacheLines], memory: &mut impl PageMemory) {
-        // Data read by an earlier incarnation may have changed before the current one started.
+        // Set no watch if the incarnation ended during the transaction. The data that it read may
+        // already have changed, so the caller must retry immediately.
         let is_current_incarnation = matches!(self.transaction, Transaction::Running);
         // The leader sends updates only to a page's holders. The pages that were read therefore
         // stay cached until the next transaction begins, even if they exceed the cache capacity.

@@ -33,9 +33,9 @@ pub(super) struct HoldWindow {
     min_duration: Span,
     /// The time between two samples of the lock rate.
     sample_interval: Span,
-    /// Duration of the next window.
+    /// Duration of the next hold window.
     duration: Span,
-    /// Set from the start of a window until this station notices that the window is over.
+    /// Set from the start of a hold window until this station notices that the window is over.
     pub(super) is_active: bool,
     /// When the active window expires. Between windows, the earliest start of the next window.
     until: Time,
@@ -50,15 +50,16 @@ pub(super) struct HoldWindow {
     is_lock_intensive: bool,
     /// The most recently contended resources.
     contended: VecDeque<Resource>,
-    /// Whether page contention alone started this window.
+    /// Whether page contention alone started the current hold window.
     is_for_pages: bool,
     /// When a worker last received a lock that it had waited for.
     pub(super) last_acquired: Time,
-    /// Set from the end of a window until the locks used in it are returned.
+    /// Set from the end of a hold window until the tokens of the locks used in it are sent back to
+    /// the coordinator.
     has_ended: bool,
     /// When a worker last started to wait for a lock or a page.
     wait_started: Time,
-    /// Number of waits since the window started.
+    /// Number of waits for a lock or a page since the hold window started.
     wait_count: u64,
     /// Number of locks that local workers are waiting for.
     pub(super) awaited_locks: u32,
@@ -133,7 +134,7 @@ impl HoldWindow {
         }
     }
 
-    /// Returns whether a window is active and was started by lock contention.
+    /// Returns whether a hold window is active and was started by lock contention.
     pub(super) fn is_for_locks(&self) -> bool {
         self.is_active && !self.is_for_pages
     }
@@ -160,8 +161,8 @@ impl HoldWindow {
                 self.begin(now);
             } else if is_contended {
                 if self.is_for_pages {
-                    // Lengthen the window. The previous one was too short to end the contention,
-                    // perhaps because the worker was descheduled.
+                    // Lengthen the hold window. The previous one was too short to end the
+                    // contention, perhaps because the worker was descheduled.
                     self.duration = Span(2 * self.duration.0).min(self.settings.max_hold_window);
                 }
                 self.begin(now);
@@ -183,13 +184,14 @@ impl HoldWindow {
         !is_waiting || now < deadline
     }
 
-    /// Starts a window, because this station detected contention or another station's window has
-    /// ended.
+    /// Starts a hold window, because this station detected contention or another station's window
+    /// has ended.
     pub(super) fn begin(&mut self, now: Time) {
         if self.is_enabled() {
             (self.is_active, self.until) = (true, now + self.duration);
             self.wait_count = 0;
-            // Exclude the startup cost from the first sample.
+            // Start sampling the lock rate one interval later, because a hold window begins with
+            // waits for locks and pages.
             self.last_sample = (now + self.sample_interval, self.lock_switches);
             self.is_lock_intensive = true;
             self.is_for_pages = false;
@@ -197,13 +199,13 @@ impl HoldWindow {
         }
     }
 
-    /// Ends the window. Remote requests are served at least until `until`.
+    /// Ends the hold window. Remote requests are served at least until `until`.
     pub(super) fn end(&mut self, until: Time) {
         self.has_ended |= self.is_active;
         (self.is_active, self.until) = (false, until);
     }
 
-    /// Returns whether a window has ended since the previous call.
+    /// Returns whether a hold window has ended since the previous call.
     pub(super) fn take_ended(&mut self) -> bool {
         std::mem::take(&mut self.has_ended)
     }
@@ -217,7 +219,7 @@ impl HoldWindow {
         };
     }
 
-    /// Adjusts the duration of the next window to the time spent waiting in this one.
+    /// Adjusts the duration of the next hold window to the time spent waiting in this one.
     fn adapt_duration(&mut self) {
         let ratio = self.settings.work_to_wait_ratio;
         let waited = self.wait_count.saturating_mul(self.settings.typical_wait.0);
@@ -233,8 +235,8 @@ impl HoldWindow {
         let span = now.since(at);
         if self.is_enabled() && span >= self.sample_interval {
             let lock_switches = self.lock_switches - before;
-            // During a window, a single lock acquisition per sample keeps the window open, because
-            // the worker may spend the start of the window fetching pages.
+            // During a hold window, a single lock acquisition per sample keeps the window open,
+            // because the worker may spend the start of the window fetching pages.
             self.is_lock_intensive = match self.is_active {
                 true => lock_switches > 0,
                 false => lock_switches.saturating_mul(self.settings.busy_lock_interval.0) >= span.0,

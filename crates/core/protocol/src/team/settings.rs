@@ -95,7 +95,8 @@ settings! {
         /// Maximum number of pages that a write fault in a sequential stream makes writable. They
         /// are taken from other stations, and enter the next checkpoint, even if never written.
         max_write_ahead: u32 = 64, PAGES;
-        /// Window size in pages from which write-ahead includes pages with remote copies.
+        /// Length in pages that a sequential write stream must reach before a write fault also
+        /// makes following pages writable that have remote copies.
         min_write_stream_pages: u32 = 4, PAGES;
         /// Number of requested pages in flight at which prefetching pauses.
         max_in_flight: u32 = 512, PAGES;
@@ -173,11 +174,11 @@ settings! {
         /// After a worker wakes up, its page is retained for `page_hold_time` divided by this
         /// value, so that the access can complete.
         use_time_divisor: u64 = 20, 1..;
-        /// Number of consecutive losses of a page, while a worker waits, after which the page is
-        /// retained against a higher rank.
+        /// Number of consecutive times that a page must be taken away while a worker waits, before
+        /// this station defers requests for it from higher ranks.
         max_losses: u8 = 4, 1..;
-        /// Number of consecutive losses after which a page is retained even against a lower rank,
-        /// to prevent starvation.
+        /// Number of consecutive times that a page must be taken away while a worker waits, before
+        /// this station also defers requests for it from lower ranks. This prevents starvation.
         max_losses_to_lower_rank: u8 = 64, 1..;
         /// Initial time limit for retaining a repeatedly lost page. The limit doubles whenever it
         /// proves too short.

@@ -40,7 +40,8 @@ struct Page {
     twin: Option<Box<PageBytes>>,
 }
 
-/// Models compare states by their debug output, for which the nonzero bytes suffice.
+/// Prints only the nonzero bytes. The model checker compares states by their `Debug` output, and
+/// those bytes suffice for that.
 impl fmt::Debug for MockView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stored = |bytes: &PageBytes| {

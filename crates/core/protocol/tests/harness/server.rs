@@ -374,7 +374,8 @@ impl Server {
         let stored = &self.stored;
         let running = self.running.as_mut().expect("a checkpoint is running");
         if !running.strategy.collects_pages() {
-            // This strategy builds its pages from the log.
+            // This checkpoint strategy collects no pages and builds them from the log, so take the
+            // changed pages from the expected heap.
             assert!(running.collected.is_empty());
             let pages = running.heap.iter();
             let changed = pages.filter(|(page, bytes)| stored.get(page) != Some(bytes));

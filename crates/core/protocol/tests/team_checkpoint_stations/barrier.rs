@@ -14,7 +14,7 @@ use crate::harness::mock_view::{self, MockView};
 /// Returns the coordinator of a team of `size` stations. It is the home of the first pages.
 fn coordinator(size: u16) -> Peer<MockView> {
     let settings = Settings {
-        // Make only the stored pages writable.
+        // Disable prefetching, so that a write fault makes only the faulting page writable.
         read_ahead: 1,
         ..Settings::default()
     };
@@ -77,7 +77,7 @@ fn stalled_upload_is_abandoned_and_never_completes() {
     };
     assert_eq!(tick(&mut solo, 1000), None);
     assert_eq!(solo.next_timeout(), Time(1100));
-    // Progress restarts the timeout.
+    // Collecting a page counts as upload progress and restarts the stall timeout.
     solo.collect(barrier, 1).expect("the checkpoint is current");
     assert_eq!(tick(&mut solo, 1100), None);
     assert_eq!(

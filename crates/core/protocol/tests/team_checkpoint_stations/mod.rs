@@ -218,7 +218,8 @@ fn unmodified_pages_are_not_uploaded_again() {
     assert_eq!(ranges, [PageRange::from(PageNumber(1))]);
 }
 
-/// The diffs that precede the flag are applied only after all stations have arrived at the barrier.
+/// A flag that is set before a checkpoint barrier is in the checkpoint, even if the diffs of
+/// earlier stores are applied only after all stations have arrived at the barrier.
 #[test]
 fn flag_set_before_barrier_is_in_the_checkpoint() {
     let mut team = team_of(Placement::Block, 1, None);

@@ -108,8 +108,8 @@ pub enum Output {
 pub enum CheckpointProgress {
     /// There is nothing to do at the moment.
     Idle,
-    /// The checkpoint blocks all commits. Its pending disk writes have completed, and the driver
-    /// must call again.
+    /// The running checkpoint is blocking all commits. Its pending disk writes have completed, and
+    /// the driver must call `advance_checkpoint` again.
     Blocking,
     /// The checkpoint has completed or failed.
     Finished(Result<Checkpoint, CheckpointError>),
@@ -196,8 +196,8 @@ impl<D: Disk> Core<D> {
             // A standalone leader clears any membership left from a replicated cluster.
             self.leader.log_servers(Servers::default());
         }
-        // The term record comes first, and must be on disk before anything else happens in the
-        // term.
+        // Append the record that starts the term, which is the leader's first command. It must be
+        // on disk before anything else happens in the term.
         self.poll(now)?;
         self.handle(now, Event::Durable(self.store.synced()));
         Ok(term)
@@ -240,7 +240,8 @@ impl<D: Disk> Core<D> {
             Command::Append(record) => {
                 self.store.append(&record)?;
                 if let Body::Generation = record.body {
-                    // Appending a generation record syncs it and all earlier records.
+                    // Appending a generation record syncs the WAL, so notify the leader that all
+                    // records so far are durable.
                     self.handle(now, Event::Durable(self.store.synced()));
                 }
                 if let Some(replica) = &mut self.replica {
@@ -297,8 +298,9 @@ impl<D: Disk> Core<D> {
         }))
     }
 
-    /// Returns the next batch for a connection that satisfies `is_ready`. Other connections are
-    /// skipped until they are reported as [`writable`](Self::writable).
+    /// Returns the next batch of updates to send to a station whose connection satisfies
+    /// `is_ready`. Other connections are skipped until they are reported as
+    /// [`writable`](Self::writable).
     pub fn batch(
         &mut self,
         now: Time,
@@ -356,8 +358,8 @@ impl<D: Disk> Core<D> {
         let pages = self.leader.uncheckpointed_pages();
         let next = pages.map(|pages| CheckpointEstimate {
             pages,
-            // A follower's WAL must not stall, because a follower cannot reject the leader's
-            // records.
+            // Only a leader may pause WAL growth until a checkpoint frees disk space. A follower
+            // cannot reject the records that the leader sends.
             log_may_stall: self.is_leader() && !self.leader.is_team_checkpoint_stalled(),
         });
         self.store.maintain_for(Duration::from_nanos(now.0), next)
@@ -436,7 +438,7 @@ impl<D: Disk> Core<D> {
         let Some((pages, is_last)) = self.leader.collect(now, limit) else {
             return Ok(());
         };
-        // Pages that are only on disk can be collected once the pending commands have loaded them.
+        // Pending commands may load pages from disk, which can then be collected too.
         self.has_more_to_collect =
             pages.len() == limit && limit < capacity || self.leader.has_commands();
         self.execute_commands(now)?;

@@ -101,8 +101,8 @@ impl<D: Disk> Core<D> {
         hard_state.is_recovering |= recovered.new_generation.is_some() && !was_synced;
         hard_state.term = hard_state.term.max(Term(store.next_term().0 - 1));
         (hard_state.truncate_to, hard_state.synced) = (None, None);
-        // Save the hard state first, because `start_following` overwrites the previous boot id,
-        // which is the only other evidence of a power failure.
+        // Save `is_recovering` before `start_following` overwrites the stored boot id. Otherwise a
+        // crash in between would erase all evidence of a power failure.
         save_hard_state(store, &hard_state)?;
         store.start_following().map_err(AppendError::Identity)?;
         let start = InitialState {
@@ -138,7 +138,8 @@ impl<D: Disk> Core<D> {
             replication::Event::Connected { server, .. } => Some(*server),
             _ => None,
         };
-        // Records that the leader has already ordered must precede any that the replica appends.
+        // Execute the leader state machine's pending commands first, so that its records reach the
+        // WAL before any that this event makes the Raft replica append.
         self.execute_commands(now)?;
         self.replica_mut().handle(now, event);
         self.execute_replica_commands(now)?;
@@ -153,8 +154,8 @@ impl<D: Disk> Core<D> {
         self.execute_commands(now)?;
         self.replica_mut().flush(now);
         self.execute_replica_commands(now)?;
-        // Sync while the records are in flight. No acknowledgment is processed until they are on
-        // the local disk too.
+        // Sync the local WAL while the records travel to the followers. The sync blocks, so the
+        // records are on disk before any follower's acknowledgment is processed.
         self.sync_if_durable()
     }
 

@@ -77,8 +77,8 @@ impl Peers {
                 return;
             }
             while self.is_crowded() {
-                // Shed only in the first iteration, because later there may be no connection left
-                // to accept.
+                // Close an unauthenticated connection to make room only in the first iteration. In
+                // later ones, there may be no new connection waiting to be accepted.
                 if attempt > 0 || !self.shed_oldest() {
                     return;
                 }

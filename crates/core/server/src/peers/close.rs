@@ -80,8 +80,9 @@ impl Peer {
         }
     }
 
-    /// Starts closing a connection whose handshake has failed, within the original handshake
-    /// deadline. Returns whether it is such a connection over TCP, which needs a graceful close.
+    /// Starts closing a connection that is still in its handshake; the handshake deadline continues
+    /// to apply. Returns `true` if the connection was in its handshake and uses TCP, in which case
+    /// the caller must close it gracefully.
     pub(super) fn start_rejection(&mut self) -> bool {
         let Stage::Handshaking { since, .. } = self.stage else {
             return false;

@@ -41,8 +41,8 @@ use peer::{Peer, ReceiveFn, SendState, Stage, mark_awake, prepare_sleep};
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of events per `epoll` wait.
 const EPOLL_EVENTS_MAX: usize = 64;
-/// Maximum number of sockets that are read directly while the loop spins. Beyond this, `epoll` is
-/// used. It reports all readable sockets together, which produces large commit groups.
+/// Maximum number of sockets that the spinning event loop reads one by one. With more sockets it
+/// uses `epoll`, which reports all readable ones together and so makes group commits larger.
 const HOT_SOCKETS_MAX: usize = 4;
 /// Number of direct polls between two `epoll` calls while the loop spins.
 const POLLS_PER_EPOLL: u32 = 64;
@@ -77,7 +77,7 @@ pub(super) enum PeerEventKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RecipientCpu {
     Unknown,
-    /// On other CPUs of this host.
+    /// A recipient runs on another CPU of this host, and none shares the event loop's CPU.
     Other,
     /// At least one recipient shares the event loop's CPU, and cannot reply until the loop yields.
     Same,

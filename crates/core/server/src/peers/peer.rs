@@ -78,8 +78,8 @@ pub(super) enum Stage {
     },
 }
 
-/// Notifies all `peers` that this process is about to sleep. If it may not sleep, marks it as awake
-/// again and returns `false`.
+/// Notifies all `peers` that this process is about to sleep. If a connection has pending work,
+/// withdraws the notification and returns `false`.
 pub(super) fn prepare_sleep<'a>(peers: impl Iterator<Item = &'a Peer> + Clone) -> bool {
     let may_sleep = peers.clone().all(|peer| peer.connection.prepare_sleep());
     if !may_sleep {
@@ -180,7 +180,8 @@ impl Peer {
         receive: ReceiveFn,
         mut emit: impl FnMut(PeerEventKind),
     ) -> Result<bool, CloseReason> {
-        // Process buffered messages first, so that the buffer never holds more than one read.
+        // Read from the socket only after all buffered messages are processed, which bounds the
+        // size of the input buffer.
         let has_more = matches!(self.stage, Stage::Open) && self.connection.has_frame();
         let received = match has_more {
             true => Ok(true),
@@ -188,7 +189,8 @@ impl Peer {
         };
         if let Stage::Handshaking { handshake, .. } = &mut self.stage {
             let progress = handshake.advance(&mut self.connection);
-            // Do not wait for an unauthenticated peer that does not read its reply.
+            // Send the handshake reply on a best-effort basis, without waiting for an
+            // unauthenticated peer to read it.
             let _ = self.connection.flush();
             match progress? {
                 Progress::Waiting => {}

@@ -26,9 +26,9 @@ use super::peer::{Peer, Stage};
 pub(super) struct WatchdogState {
     /// The connections, present only during a call that may block.
     peers: Option<FxHashMap<ConnectionId, Peer>>,
-    /// When the watchdog first saw the current call.
+    /// When the watchdog first noticed the blocking call that is in progress.
     noticed: Option<Instant>,
-    /// Whether the current call has lasted for a whole period.
+    /// Whether the blocking call in progress has lasted for a whole watchdog period.
     has_stalled: bool,
 }
 

@@ -26,8 +26,8 @@ pub(crate) struct Replicated {
     bootstrap: Bootstrap,
     pub(crate) links: ReplicaLinks,
     transfers: SnapshotTransfers,
-    /// The readiness, leader and membership from which the role advertised in handshakes was last
-    /// derived.
+    /// This server's readiness, the leader and the membership, as last advertised in handshakes.
+    /// Used to detect when the advertised role must be updated.
     advertised: Option<(bool, Option<ServerId>, Servers)>,
 }
 
@@ -46,7 +46,7 @@ impl PageServer {
         wakers: Wakers,
         on_ready: impl FnOnce(),
     ) -> Result<Self, ServerError> {
-        // The directory may have to hold the listening socket.
+        // Create the directory before listening, because the Unix socket may be located in it.
         let created = std::fs::create_dir_all(&options.dir);
         created.map_err(system_error("cannot create the heap directory"))?;
         let mut peers = Peers::listen(&options, Default::default(), &wakers)?;
@@ -223,7 +223,8 @@ impl PageServer {
             return;
         }
         let addresses = servers.all.iter().map(|server| server.address.clone());
-        // A server that has lost its disk is temporarily listed twice, under its old and new ids.
+        // Deduplicate the addresses, because a server that has lost its disk is temporarily listed
+        // under both its old and its new id.
         let addresses: BTreeSet<_> = addresses.collect();
         replicated.links.add_targets(&addresses);
         let leader_address = leader.and_then(|leader| servers.get(leader));

@@ -321,7 +321,8 @@ impl ReplicaLinks {
                 self.send_hello(peers, connection);
                 None
             }
-            // The peer has no heap yet, and will request a snapshot.
+            // Drop the connection, because the peer has no heap yet. It will request a snapshot
+            // itself.
             Ok(_) => None,
             Err(error) => {
                 let server = target.server?;

@@ -121,8 +121,8 @@ impl Bootstrap {
             is_witness: false,
         };
         if !has_heap {
-            // A server with a hard state has lost its heap. It must not create a new cluster,
-            // because the other servers still have that heap.
+            // A server that has Raft hard state but no heap was a cluster member and lost its heap.
+            // It must fetch the heap from the other servers instead of creating a new cluster.
             bootstrap.acquire_heap(options, peers, !has_hard_state)?;
         } else if bootstrap.is_founder {
             bootstrap.check_no_peer_has_heap(options)?;
@@ -211,7 +211,7 @@ impl Bootstrap {
             let (sender, credentials) = (sender.clone(), options.credentials.clone());
             let probe = move || {
                 let result = connect(&server, &credentials);
-                // The receiver has been dropped if another server has already answered.
+                // Ignore a send error: the receiver is dropped once another server has answered.
                 let _ = sender.send((server, result.map(|connected| connected.cluster)));
             };
             let thread = std::thread::Builder::new().name("plurix-dial".to_owned());
@@ -247,7 +247,7 @@ impl Bootstrap {
     /// succeeded.
     fn fetch_snapshot(&mut self, options: &ServerOptions, server: String) -> bool {
         let mut source = Some(server);
-        // Redirects can form a chain, because the leader may have changed.
+        // Follow several redirects, because the leader may change in the meantime.
         for _ in 0..self.servers.len() {
             let Some(server) = source.take() else {
                 break;
@@ -314,7 +314,8 @@ impl Bootstrap {
 
     /// Replaces the local heap with a snapshot from the server at `address`.
     pub(super) fn replace_with_snapshot(&mut self, options: &ServerOptions, address: &str) {
-        // If the transfer fails, the outdated local WAL triggers another attempt.
+        // Ignore a failed transfer. The local WAL then remains outdated, which causes another
+        // snapshot request.
         self.fetch_snapshot(options, address.to_owned());
         self.new_heap = None;
     }

@@ -38,7 +38,8 @@ impl TransferLink {
             let (_running, ended) = channel::<()>();
             let heartbeats = move || {
                 while ended.recv_timeout(timeout / HEARTBEATS) == Err(RecvTimeoutError::Timeout) {
-                    // The transfer itself detects a broken connection.
+                    // Ignore a send error, because the transferring thread detects a broken
+                    // connection.
                     let _ = link.connection().send(&ToServer::Heartbeat);
                 }
             };

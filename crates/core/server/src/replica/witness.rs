@@ -43,12 +43,12 @@ pub struct Witness {
     confirmed: WitnessState,
     replica: Replica,
     election_timeout: Span,
-    /// Set if the leader's log no longer reaches back to the acknowledged position, so the witness
-    /// must request a new position.
+    /// Set if the leader has discarded the log records that follow this witness's log position, so
+    /// that the witness must request a newer position from the leader.
     needs_position: bool,
     /// The leader that handshakes advertise, and whether the advertised server list is current.
     advertised: (Option<ServerId>, bool),
-    /// Whether the position is synced to disk before it is acknowledged.
+    /// Whether the witness syncs its log position to disk before it acknowledges records.
     sync: bool,
     last_position_request: Instant,
     stop: Arc<StopHandle>,
@@ -72,8 +72,8 @@ impl Witness {
         let mut peers = Peers::listen(options, ClusterId::default(), &wakers)?;
         peers.role.redirect = Some(None);
         let known = store.hard_state()?;
-        // A witness that has lost its acknowledged position must recover before its vote is
-        // trusted.
+        // If the saved log position is missing or may be stale, mark the witness as recovering, so
+        // that candidates know that it may have forgotten records that it acknowledged.
         let is_intact = found.as_ref().map_or(known.is_none(), |(_, it)| *it);
         let mut hard_state = match known {
             Some(hard_state) => hard_state,
@@ -139,7 +139,7 @@ impl Witness {
         Time(self.origin.elapsed().as_nanos() as u64)
     }
 
-    /// Restarts the replica from the acknowledged position.
+    /// Restarts the Raft replica from the last log position that this witness acknowledged.
     fn restart_replica(&mut self, hard_state: HardState) -> Result<(), ServerError> {
         let (address, timeout) = (&self.own_address, self.election_timeout);
         self.replica = new_replica(self.now(), address, hard_state, &self.confirmed, timeout);
@@ -303,7 +303,8 @@ impl Witness {
         let mut hard_state = self.store.hard_state()?.unwrap_or_default();
         let truncate_to = hard_state.truncate_to.take();
         let known = truncate_to.and_then(|records| self.replica.position_at(records));
-        // If the position is unknown, the witness must recover before its vote is trusted.
+        // If the log position to truncate to is unknown, reset the position and mark the witness as
+        // recovering, because it forgets records that it has acknowledged.
         hard_state.is_recovering |= known.is_none();
         (self.confirmed.position, self.confirmed.number) = known.unwrap_or_default();
         self.confirmed.servers = self.replica.committed_servers().clone();
@@ -339,7 +340,7 @@ impl Witness {
     }
 }
 
-/// Creates a replica that resumes at the acknowledged position.
+/// Creates a Raft replica that resumes at the last log position that the witness acknowledged.
 fn new_replica(
     now: Time,
     own_address: &str,

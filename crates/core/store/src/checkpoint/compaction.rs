@@ -23,13 +23,14 @@ use crate::disk::Files;
 use crate::error::CheckpointError;
 use crate::manifest::{FileRecord, Manifest};
 
-/// Chain length at which the smallest files are merged.
+/// Number of files in a chain of incremental checkpoints at which the smallest ones are merged.
 const FILES_MAX: usize = 32;
-/// Number of pages by which the chain may exceed twice its live pages.
+/// Compaction starts when the checkpoint files hold twice the number of live pages plus this many.
 const SLACK_PAGES: u64 = 4096;
-/// Number of bytes by which a file may exceed four times its live bytes.
+/// A checkpoint file is compacted when its size exceeds four times its live bytes plus this many.
 const SLACK_BYTES: u64 = 16 << 20;
-/// One checkpoint may relocate this many pages plus twice the number of changed pages.
+/// During one checkpoint, compaction copies at most this many pages plus twice the number of
+/// changed pages.
 const BUDGET_PAGES: u64 = 1024;
 
 /// Copies live pages from old files into `writer`. Returns the number of pages copied.

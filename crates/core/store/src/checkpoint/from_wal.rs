@@ -85,7 +85,8 @@ struct ChangedPage {
 }
 
 impl PageBuilder<'_> {
-    /// Applies the records of segment `index` from offset `begin` up to `end`, or up to the seal.
+    /// Applies the records of WAL segment `index` from offset `begin` up to `end`, or up to the
+    /// last record if `end` is `None`.
     fn apply_segment(
         &mut self,
         index: u64,
@@ -118,7 +119,8 @@ impl PageBuilder<'_> {
                         }
                         offset = next;
                     }
-                    // Reached the seal or the checkpoint position.
+                    // The records end as expected: at the end of a full segment, or at the WAL
+                    // position of the checkpoint.
                     Decoded::End if end.is_none_or(|end| end == from + offset as u64) => {
                         return Ok(());
                     }

@@ -55,7 +55,8 @@ pub(super) struct CompletedFile {
     written: WrittenFile,
     changed: u64,
     compacted: u64,
-    /// Set only by the `ManifestBeforeFsync` mutant, which defers the sync of the file.
+    /// The writer of the file, if it has not been synced yet. Set only in mutation tests, by the
+    /// deliberate bug `ManifestBeforeFsync`.
     unsynced_writer: Option<CheckpointFileWriter>,
 }
 

@@ -26,7 +26,8 @@ pub struct RecoveryBase {
     pub state: Vec<u8>,
     /// Newer checkpoints and manifests that were skipped because they are unusable.
     pub skipped: Vec<Skipped>,
-    /// Set if the WAL starts at an unusable checkpoint, which no older checkpoint can replace.
+    /// Set if the checkpoint created by a rollback or import is unusable. Recovery cannot fall back
+    /// to an older checkpoint, because the WAL starts at this one.
     pub(crate) rollback_target_unusable: bool,
     /// Set if a newer version of Plurix wrote a checkpoint file. Replay then fails, because
     /// skipping the file would eventually delete it.
@@ -200,7 +201,8 @@ pub(crate) fn open(
         let record = manifest.file(*id).expect("a manifest is consistent");
         let file = CheckpointFile::open(directory, manifest.cluster, record)?;
         if record.damaged {
-            // The file was marked as corrupt, but it may have been restored from a backup since.
+            // Verify a file that is marked as corrupt instead of rejecting it, because it may have
+            // been restored from a backup since.
             file.verify(&mut |_| {})?;
         }
         if *id == checkpoint.id {

@@ -113,7 +113,8 @@ fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
     let length = file.metadata()?.len();
     buffer.clear();
     if !skip.is_empty() {
-        // Zeroed memory costs nothing until it is touched.
+        // Allocate with `vec!`, whose zeroed pages use no physical memory until they are touched,
+        // so that the skipped range is free.
         *buffer = vec![0; length as usize];
         buffer.truncate(skip.end as usize);
         file.read_exact_at(&mut buffer[..skip.start as usize], 0)?;

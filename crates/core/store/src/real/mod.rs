@@ -281,9 +281,9 @@ fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
     Ok(file)
 }
 
-/// Implements [`Disk::rewrite`]. The leader may concurrently append after this range and seal the
-/// segment through its mapping, so only immutable bytes are rewritten. The seal reaches the disk
-/// with the rest of its block.
+/// Implements [`Disk::rewrite`]. Skips the header's seal (the word that marks the segment as full),
+/// because the leader may write it concurrently through its mapping. The seal still reaches the
+/// disk with the rest of the header's block.
 fn rewrite(directory: &dyn Directory, range: &UnsyncedRange) -> io::Result<()> {
     let path = directory.path(&range.name);
     let file = read_write().open(path)?;

@@ -17,8 +17,8 @@ enum Job {
     Retire(MappedSegment),
     Sync {
         earlier: Vec<UnsyncedRange>,
-        /// The same open file description that the WAL writes to, because the kernel reports a
-        /// write-back error once per description.
+        /// The segment to sync. It must be the open file description that the WAL writes to,
+        /// because the kernel reports a write-back error once per open file description.
         file: Arc<File>,
     },
 }

@@ -190,7 +190,7 @@ mod tests {
         let open = || WitnessStore::open(dir.path(), BootId([1; 16])).map(|(_, found)| found);
         std::fs::write(&path, MAGIC).unwrap();
         assert_eq!(open().unwrap(), None);
-        // A FIFO can be opened, but a positioned read from it fails.
+        // Provoke a read error with a FIFO, which can be opened but not read at an offset.
         std::fs::remove_file(&path).unwrap();
         mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
         let error = open().unwrap_err().to_string();

@@ -175,7 +175,7 @@ impl Disk for SimulatedDisk {
         let retired = self.retired.drain(..).map(|file| file.name);
         let earlier = earlier.into_iter().map(|range| range.name);
         let names = earlier.chain(retired).chain([file.name.clone()]);
-        // A removed file has nothing left to sync.
+        // Skip files that have been removed, because they have nothing left to sync.
         let snapshot = |name: String| Some((name.clone(), state.file(&name).ok()?.snapshot()));
         self.syncing = Some((names.filter_map(snapshot).collect(), state.sync_polls));
     }

@@ -118,7 +118,7 @@ impl<D: Disk> Store<D> {
         let base = self.base.as_ref().expect("set by base() above");
         self.checkpoints.start_new_log(&mut self.disk, base)?;
         if base.starts_new_log() && base.skipped.is_empty() {
-            // A crash may have left the WAL of the abandoned history on disk.
+            // Remove the WAL segments from before the rollback, in case a crash prevented that.
             self.checkpoints.remove_garbage(&mut self.disk);
         }
         let directory = self.disk.directory();
@@ -135,8 +135,8 @@ impl<D: Disk> Store<D> {
         let mut log = Wal::new(file, end, config);
         log.ensure_reserve(&mut self.disk);
         if self.options.durability == Durability::Durable {
-            // Replayed records may become visible to other members from now on, so they must be
-            // durable.
+            // Sync the replayed records, because stations and other page servers may see them from
+            // now on.
             log.sync(&mut self.disk).map_err(into_replay_error)?;
         }
         self.log = Some(log);
@@ -208,8 +208,8 @@ impl<D: Disk> Store<D> {
         let memory = self.identity.durability == Durability::Memory;
         let lost = memory && !nothing_lost && self.had_leader();
         if lost && !mutant::triggers(Mutant::ReuseNumber) {
-            // A recorded generation may have acknowledged commits before the reboot even though its
-            // own WAL record was lost, so its number must not be reused.
+            // Skip the generation in the identity file too. Commits may have been acknowledged in
+            // it, even if the reboot lost the WAL record that started it.
             return Some(recorded.max(last.generation).next());
         }
         (recorded > last.generation).then_some(recorded)

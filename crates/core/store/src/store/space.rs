@@ -138,7 +138,8 @@ impl<D: Disk> Store<D> {
         // large as the last.
         let last = self.checkpoints().last().map_or(0, |last| last.changed);
         let file_bytes = next.pages.max(last) * PAGE_BYTES as u64;
-        // Reserve one segment for the WAL, and another for the pages that change while it fills up.
+        // In addition to the checkpoint files, reserve the size of two WAL segments: one for the
+        // next segment, and one for the pages that change while that segment fills up.
         let needed = RESERVED_CHECKPOINT_FILES * file_bytes + 2 * self.options.segment_bytes;
         match free.checked_sub(needed) {
             // Do not stall for a checkpoint that may fail again.

@@ -61,7 +61,8 @@ impl ExportHeader {
         let bad_magic = "not an exported checkpoint";
         let header: Self = preamble::decode(bytes, MAGIC, EXPORT_VERSION, bad_magic)?;
         let used = Stamp::new(header.generation, header.term, Default::default());
-        // An imported store immediately starts a new term and a new generation.
+        // Reject a term or generation that would overflow, because an imported store immediately
+        // increments both.
         let can_continue = used.has_successor() && header.generation.next().0 < u32::MAX;
         can_continue.then_some(header).ok_or(preamble::OUT_OF_RANGE)
     }

@@ -180,7 +180,7 @@ impl<'a> Source<'a> {
 
 fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
     for entry in directory.list("").map_err(OpenError::from)? {
-        // A failed import may have left empty subdirectories and the lock file.
+        // Ignore empty subdirectories and the lock file, which a failed import may have left.
         let is_store_dir = [segment::DIRECTORY, format::DIRECTORY].contains(&&*entry);
         let is_ignored = entry == LOCK_FILE || entry == "lost+found";
         if is_ignored || is_store_dir && directory.list(&entry).map_err(OpenError::from)?.is_empty()

@@ -187,7 +187,8 @@ impl<D: Disk> TestLeader<D> {
 
     /// Logs and applies `record`. Returns `false` if the WAL is full.
     pub(crate) fn append(&mut self, record: &Record) -> bool {
-        // The first call requests the next segment, and the second receives it.
+        // The first `maintain` call starts creating the next WAL segment, and the second completes
+        // it.
         self.store.maintain(Duration::ZERO);
         self.store.maintain(Duration::ZERO);
         self.append_if_it_fits(record)
@@ -257,7 +258,8 @@ impl<D: Disk> TestLeader<D> {
         self.collect();
     }
 
-    /// Passes a few frozen pages to the store, and finishes the checkpoint after the last one.
+    /// Passes a few of the pages captured at the start of the checkpoint to the store, and finishes
+    /// the checkpoint after the last one.
     pub(crate) fn collect(&mut self) {
         let capacity = self.store.checkpoint_capacity().min(3);
         let take = capacity.min(self.frozen.len());

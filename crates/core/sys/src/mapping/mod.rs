@@ -201,7 +201,7 @@ pub fn heap_bytes_max(backend: Backend) -> u64 {
         Backend::Native if cfg!(not(miri)) => {
             getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX)
         }
-        // An oversized allocation fails with an error.
+        // The allocator needs no limit, because an oversized allocation just returns an error.
         _ => u64::MAX,
     }
 }

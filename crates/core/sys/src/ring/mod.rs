@@ -93,7 +93,7 @@ impl Ring {
 /// The condition on which a sleeping endpoint must be woken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WakeOn {
-    /// Wake only for urgent input.
+    /// Wake only for input that the peer pushes as urgent, and not for input that can wait.
     Urgent = 1,
     /// Wake for any input.
     Input = 2,
@@ -228,8 +228,9 @@ impl Rings {
         let state = self.shared.word(self.peer_wake_state);
         let should_wake = state.load(Ordering::Relaxed) >= event as u64;
         if should_wake {
-            // This may overwrite a newer state than the one loaded above. That is safe, because the
-            // peer is woken in any case and spurious wake-ups are harmless.
+            // The peer may have woken and gone to sleep again since the load, in which case this
+            // overwrites its new state. That is safe, because the caller wakes the peer afterward
+            // and spurious wake-ups are harmless.
             state.store(AWAKE, Ordering::Relaxed);
         }
         should_wake
@@ -253,7 +254,7 @@ impl Rings {
         (peer_cpu != UNKNOWN_CPU && cpu != UNKNOWN_CPU).then_some(peer_cpu == cpu)
     }
 
-    /// Returns the free space after position `end`, based on the cached tail.
+    /// Returns the free bytes in the outgoing ring after position `end`, based on the cached tail.
     fn free_space(&self, end: u64) -> usize {
         RING_BYTES - end.wrapping_sub(self.pulled_by_peer) as usize
     }

@@ -67,7 +67,8 @@ pub struct CheckpointTiming {
     pub cost_ms: u64,
     /// The run time that a failure would lose now.
     pub at_risk_ms: u64,
-    /// The number of the latest request for a checkpoint that the team has served, or zero.
+    /// Number of the latest on-demand checkpoint request that a committed checkpoint satisfies, or
+    /// zero.
     pub served_request: u64,
 }
 
@@ -81,8 +82,8 @@ pub enum Query {
         /// Whether to reset the conflict counters after reporting them.
         reset: bool,
     },
-    /// Requests the holders and latest commit of each page range. Limited to [`QUERY_RANGES_MAX`]
-    /// ranges and [`QUERY_PAGES_MAX`] pages.
+    /// Requests the latest commit to each page range and the stations that cache it. Limited to
+    /// [`QUERY_RANGES_MAX`] ranges and [`QUERY_PAGES_MAX`] pages.
     Pages(Vec<PageRange>),
 }
 

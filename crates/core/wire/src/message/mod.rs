@@ -216,7 +216,7 @@ impl PageRange {
 pub enum Request {
     /// Submits a transaction for validation and ordering.
     Commit(Commit),
-    /// Requests pages as of `snapshot` and registers the station as their holder.
+    /// Requests pages as of `snapshot`. The leader records that the station caches them.
     Fetch {
         /// The requested pages.
         range: PageRange,
@@ -314,7 +314,8 @@ pub struct Welcome {
     pub station_checkpoints: StationCheckpoints,
     /// How the leader snoops on page transfers within teams.
     pub snooping: Snooping,
-    /// The leader has the modified bytes of every station's commits up to and including this one.
+    /// In invalidate mode, the commit up to which all stations have written back their modified
+    /// bytes to the leader.
     pub written_back_through: CommitNumber,
     /// The cluster's members as of `through`, including this station.
     pub members: Vec<Member>,
@@ -386,7 +387,7 @@ pub enum StreamItem {
     },
     /// Another station's commit modified pages that this station caches.
     Delta(Delta),
-    /// The reply to a fetch. The station is now a holder of the page.
+    /// The reply to a fetch. From now on, the leader notifies the station of changes to the page.
     Page(Box<FetchedPage>),
     /// Current contents of modified cache lines, sent instead of individual deltas when the station
     /// lags.
@@ -435,7 +436,8 @@ pub struct FetchedPage {
     /// The commit that `content` reflects. This is the requested snapshot, or a later commit if the
     /// version store no longer covers that snapshot.
     pub base: CommitNumber,
-    /// The commit from which the receiver is a holder. Later changes arrive as separate deltas.
+    /// The commit as of which the leader has recorded that the receiver caches the page. Later
+    /// changes arrive as separate deltas.
     pub held_from: CommitNumber,
     /// The page contents as of `base`.
     pub content: PageContent,

@@ -86,7 +86,8 @@ pub enum ToServer {
     RequestSnapshot,
     /// One chunk of a snapshot transfer.
     Snapshot(SnapshotChunk),
-    /// Sent by a witness that has lost its log position.
+    /// Asks the leader for its committed log position. A witness sends this when it has lost its
+    /// own.
     RequestPosition,
     /// The leader's reply to [`RequestPosition`](Self::RequestPosition).
     Position {

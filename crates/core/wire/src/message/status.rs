@@ -122,9 +122,9 @@ pub struct CheckpointStatus {
     pub changed: u64,
     /// Number of pages copied from older checkpoint files so that those files can be deleted.
     pub compacted: u64,
-    /// Percentage of the modified pages that the page server had already seen and did not request
-    /// from a station. If stations retain no other pages, it covers only the pages of team
-    /// checkpoints. `None` if the page server receives all writes anyway.
+    /// Percentage of the modified pages that the page server did not have to request from a
+    /// station. In invalidate mode, these are the pages that needed no recall. Otherwise, they are
+    /// the pages of team checkpoints that it had snooped. `None` if there was nothing to measure.
     pub snooped_percent: Option<u8>,
     /// Size of the file written for this checkpoint, in bytes.
     pub bytes: u64,

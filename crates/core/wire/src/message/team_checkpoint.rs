@@ -66,7 +66,8 @@ pub struct Discard {
     pub team: Option<TeamId>,
     /// The pages to discard. Unlike other page ranges, this one may be empty.
     pub range: PageRange,
-    /// A commit at which the sender knew the pages to be unused. Newer pages are not discarded.
+    /// A commit at which the sender knew the pages to be unused. Pages that were written after this
+    /// commit are not discarded.
     pub snapshot: CommitNumber,
 }
 

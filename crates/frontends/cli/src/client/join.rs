@@ -84,7 +84,8 @@ pub(crate) fn is_leader_unreachable(error: &Error) -> bool {
     matches!(cause, Some(ConnectError::NotLeader { leader, .. }) if leader.is_some())
 }
 
-/// Returns whether only this incarnation has ended, so that the station can rejoin and continue.
+/// Returns whether `error` ended only the station's current session, so that the station can rejoin
+/// the cluster and continue.
 pub(crate) fn is_lost_session(error: &Error) -> bool {
     matches!(
         error.kind(),

@@ -120,7 +120,8 @@ impl StartOptions {
                 self.model.unwrap_or(DEFAULT_MODELS[1]),
             ],
             rust_model: self.model.filter(|_| language == Language::Rust),
-            // In host-shared memory, the hardware's model would replace the requested one.
+            // An explicit consistency model disables intra-host shared memory, in which the CPU's
+            // memory model would apply instead.
             no_shared_memory: self.no_shared_memory || self.model.or(self.variables).is_some(),
             checkpoints,
         })
@@ -289,7 +290,8 @@ impl App for JobApp {
             .with("state", job.state.name())
             .with("workers", job.workers)
             .with("program_seconds", job.elapsed.as_secs_f64());
-        // For a Rust job, the counter is a sample of its phase number, not a checkpoint count.
+        // Report a checkpoint count only for C jobs. For a Rust job, `progress_count` is a phase
+        // number.
         if job.language == Language::C {
             report = report.with("checkpoints", job.progress_count);
         }

@@ -76,7 +76,7 @@ pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
     })
 }
 
-/// The position in a job's output, which outlives a session.
+/// Reads a job's output, and keeps its read position across reconnections.
 struct Reader<'o> {
     options: &'o LogsOptions,
     printed: OutputReader,

@@ -61,9 +61,11 @@ pub(super) fn resolve(
     let mut team_size = options.stations as u16;
     if let Workload::Program(program) = &mut app {
         program.keeps_output = options.json;
-        // Workers that share memory send no pages to snoop on.
+        // `--snoop` disables intra-host shared memory, because workers that use it send no pages
+        // over the network.
         program.start.no_shared_memory |= snoops;
-        // By default there is a station on every host, which may be more than a job can use.
+        // Validate the job's own size rather than the default station count. That default is one
+        // station per host, which may be more than a job can use.
         if program.start.workers.is_some() || !options.forwarded.has_stations {
             team_size = program.start.workers.unwrap_or(1);
         }

@@ -61,7 +61,8 @@ impl Coordinator {
         station.latest()?;
         let root = self.app.root();
         let has_run = station.roots()?.iter().any(|found| found.name == root);
-        // A run that an earlier session of this process started does not count as resumed.
+        // Report a resumed run only if an earlier command started it, not when this coordinator
+        // merely rejoins after a lost session.
         let mut is_resuming = has_run && !self.has_joined;
         self.has_joined = true;
         self.app.setup(&mut station)?;

@@ -9,8 +9,8 @@ use super::kill_spec::MemberId;
 
 #[derive(Debug)]
 pub(super) enum Event {
-    /// An event of the process with start count `attempt`. Events of a member's earlier processes
-    /// are stale.
+    /// An event of a member's process. `attempt` counts the member's starts, so that stale events
+    /// of its earlier processes can be recognized.
     Process {
         member: MemberId,
         attempt: u32,

@@ -125,8 +125,8 @@ impl FaultRecord {
         if at < self.injected_at {
             return; // This report came from the victim, just before the fault.
         }
-        // A resumed process may report that it has rejoined, but its first ready report is not a
-        // recovery.
+        // If the victim was stopped during its startup and then resumed, its ready message only
+        // completes that startup and does not count as a recovery from this fault.
         let is_first_report = matches!(self.state, MemberState::Starting | MemberState::Recovering);
         if self.tracking.is_superseded || (self.resumed_after_ms.is_some() && is_first_report) {
             return;
@@ -177,7 +177,8 @@ impl FaultRecord {
         }
         let ready_at = self.tracking.ready_at;
         if self.resumed_after_ms.is_some() && ready_at.is_none() {
-            // A resumed process may never need a replacement.
+            // A victim that was resumed with SIGCONT may never be replaced, so wait only for the
+            // next commit.
             return self.any_commit_after_ms.is_none();
         }
         let is_own_due = !self.member.is_server()

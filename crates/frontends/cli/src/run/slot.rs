@@ -26,16 +26,17 @@ use super::process::{Process, describe_exit};
 use super::recovery_times::MemberState;
 use crate::units::format_duration;
 
-/// Grace period for a station, which may be in the middle of a task.
+/// Time between SIGTERM and SIGKILL for a station, which may be in the middle of a task.
 pub(super) const STATION_GRACE: Duration = Duration::from_secs(1);
-/// Grace period for a page server, which may have to wait for its disk.
+/// Time between SIGTERM and SIGKILL for a page server, which may have to wait for its disk.
 pub(super) const SERVER_GRACE: Duration = Duration::from_secs(10);
 /// A process that exits within this time of its start counts toward a crash loop.
 const QUICK_EXIT_WINDOW: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive quick exits of a process that reports an error or is never ready.
 const QUICK_FAILURES_MAX: u32 = 5;
-/// Maximum number of other consecutive quick exits. It is higher because a task that kills its
-/// station is abandoned after a few attempts, which ends the loop.
+/// Maximum number of consecutive quick exits of a process that becomes ready and reports no error.
+/// The limit is high because the cause may be a task that crashes its station, and such a task is
+/// abandoned after a few attempts.
 const QUICK_EXITS_MAX: u32 = 50;
 /// Number of OOM kills of one member at which the run stops. A process that runs for
 /// [`OOM_COUNT_RESET_AFTER`] starts a new count.
@@ -256,7 +257,7 @@ pub(super) fn kill_stopped(
         }
     }
     if stopped > 1 && running == 0 {
-        // The whole job is suspended, which is not a failure.
+        // All processes are stopped, so the job was suspended and has not failed. Reset the timers.
         slots.values_mut().for_each(|slot| slot.stopped_at = None);
     }
     let mut messages = Vec::new();

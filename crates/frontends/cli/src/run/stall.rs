@@ -17,8 +17,8 @@ const STATUS_AGE_MAX: Duration = Duration::from_secs(4);
 pub(super) struct StallDetector {
     /// Number of stations that the run needs.
     stations: u32,
-    /// Number of units of work that were finished at `since`. Commits are not used to measure
-    /// progress, because a blocked team keeps committing its statistics.
+    /// Number of finished units of work when progress was last seen, at time `since`. Commits do
+    /// not count as progress, because a blocked team keeps committing its statistics.
     progress: u64,
     since: Duration,
     /// Length of the stall at which the next report is due.

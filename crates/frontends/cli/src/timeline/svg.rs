@@ -163,7 +163,8 @@ impl Renderer<'_> {
         let (x, y) = (self.x(mark.at), top + LANE_HEIGHT / 2.0);
         let shape = match mark.kind {
             MarkKind::Kill => {
-                // The line extends to the bottom of the last lane, which is not known yet.
+                // A kill is drawn as a vertical line down to the bottom of the last lane. That
+                // coordinate is not known yet, so use a placeholder.
                 self.bars += &format!(
                     "<path class=\"kill-line\" d=\"M{x:.1} {TOP}V{BOTTOM_PLACEHOLDER}\"/>\n"
                 );

@@ -34,7 +34,7 @@ pub(crate) struct HeapSummary {
     pub(crate) checkpoint_age_ms: Option<u64>,
     /// The replicated page servers. Empty for a standalone server.
     pub(crate) servers: Vec<ServerStatus>,
-    /// The checkpoint timing of each running team, with the station that has rank 0.
+    /// For each running team, the number of its rank-0 station and its checkpoint timing.
     pub(crate) team_checkpoints: Vec<(u32, CheckpointTiming)>,
     pub(crate) recent: Rates,
     pub(crate) commit_latency: Percentiles,

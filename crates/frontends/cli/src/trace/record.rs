@@ -57,7 +57,8 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
             let directory = tempfile::tempdir()?;
             let temp_path = directory.path().to_owned();
             signals::on_stop(move || {
-                // The program has also received the Ctrl-C. Remove its temporary files.
+                // Ctrl-C also reaches the recorded program, so only the temporary files need to be
+                // cleaned up.
                 let _ = fs::remove_dir_all(&temp_path);
                 exit(i32::from(EXIT_INTERRUPTED));
             })?;

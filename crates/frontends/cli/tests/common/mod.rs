@@ -276,7 +276,8 @@ impl Member {
         (member, socket_address(dir))
     }
 
-    /// Starts a page server in a temporary directory, which lasts as long as the first value.
+    /// Starts a page server in a temporary directory. Returns the server with the directory's
+    /// guard, and the server's address.
     pub(crate) fn temporary_server(extra_args: &str) -> ((Self, Scratch), String) {
         let dir = Scratch::new();
         let (server, address) = Self::server(&dir.join("heap"), extra_args);

@@ -68,7 +68,8 @@ impl Network {
         let mut hosts = Vec::new();
         for number in 0..count {
             let namespace = switch.add_veth_peer(&format!("port{number}"))?;
-            // Without ARP, a detached host cannot reach the bridge's own address through its port.
+            // Disable ARP on the port. Otherwise a detached host could still reach the bridge's own
+            // address through it.
             let attach = format!("link set port{number} arp off master bridge0 up");
             switch.run("ip", &attach);
             let ip = format!("10.78.0.{}", number + 1);
@@ -116,7 +117,8 @@ impl Network {
 
     /// Silently drops the IP packets that `from` sends to `to`. The other direction still works.
     pub(crate) fn block(&self, from: usize, to: usize) {
-        // A blackhole route or an output filter would give the sender an immediate error.
+        // Map the destination to an unused MAC address. A blackhole route or an output filter would
+        // give the sender an immediate error.
         let ip = &self.host(to).ip;
         let entry = format!("{ip} lladdr {UNUSED_MAC} nud permanent dev uplink");
         self.host(from).ip(&format!("neigh replace {entry}"));
@@ -184,7 +186,7 @@ impl Host {
 
     /// Stops all processes with SIGSTOP. The host's kernel still answers and acknowledges packets.
     pub(crate) fn pause(&self) {
-        // A process may fork between the listing and the signal.
+        // Repeat until the process list is stable, because a process may fork before it is stopped.
         let mut stopped = Vec::new();
         wait_until("all processes to stop", || {
             let before = std::mem::replace(&mut stopped, self.signal_all(Signal::STOP));

@@ -64,7 +64,8 @@ fn run_scenario(scenario: Scenario, iterations: u64) -> Value {
     for survivor in (0..HOSTS).filter(|it| *it != scenario.victim) {
         assert_clean(&cluster.tmp(survivor));
     }
-    // Reports that were in flight can arrive after the crash, so recovery is the longest gap.
+    // Take the longest gap between progress reports after the crash as the recovery time. The first
+    // gap may be too short, because reports that were in flight can still arrive.
     let gaps = changes.windows(2).filter(|pair| pair[1] > crashed);
     let resumed = gaps.max_by_key(|pair| pair[1] - pair[0]);
     let resumed = resumed.filter(|_| changes[0] < crashed);
@@ -77,8 +78,8 @@ fn run_scenario(scenario: Scenario, iterations: u64) -> Value {
     summary
 }
 
-/// Joins the job from the switch, and returns the times at which its phase count changed. Teams
-/// publish that count every 100 ms.
+/// Joins the job's cluster from the bridge's network namespace, and returns the times at which the
+/// job's phase count changed. Teams publish that count every 100 ms.
 fn observe(cluster: &Cluster, iterations: u64, is_done: &AtomicBool) -> Vec<Instant> {
     let namespace = File::open(cluster.network.switch().namespace_path()).unwrap();
     rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
@@ -141,7 +142,7 @@ fn a_job_survives_any_host_at_any_moment() {
     let Some(sample) = undisturbed(200) else {
         return;
     };
-    // The time to form the team distorts the first sample.
+    // Calibrate again with a longer run, because the team's start-up time distorts the first one.
     let sample = undisturbed(iterations_for(WORK, &sample)).unwrap();
     let iterations = iterations_for(WORK, &sample);
     let expected = undisturbed(iterations).unwrap();

@@ -78,7 +78,8 @@ fn busy_hosts_are_not_declared_failed() {
          bulk streams took {megabits:.0} of {LINK_MEGABITS} Mbit/s"
     );
     assert_eq!(detections, 0, "{log}");
-    // The job is still running, and a real failure produces the messages that were counted.
+    // Positive control: crash a host to check that the job is still running, and that a real
+    // failure produces the log messages counted above.
     network.crash(HOSTS - 1);
     let crashed = Instant::now();
     run.wait_for_log(ROLLBACK);

@@ -20,7 +20,7 @@ use crate::common::{
     KillOnDrop, TestPath, all_processes, proc_file, wait_for, wait_until, write_file,
 };
 
-/// A team that is small enough for a busy machine. The iteration count follows.
+/// Arguments for a Jacobi run that is small enough for a busy machine. Append the iteration count.
 const JACOBI: &str = "jacobi --side 64 --json --iterations";
 /// Deadline for a run, including recovery from faults.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
@@ -88,8 +88,8 @@ fn iterations_for(time: Duration, sample: &Value) -> u64 {
     (fact("phases") * time.as_secs_f64() / fact("team_seconds")) as u64 + 1
 }
 
-/// Returns a launcher whose job is in its first third, and the job's arguments. How many
-/// iterations that takes depends on the build and the load, so shorter jobs may run first.
+/// Starts a job that is still in its first third on return, and returns its launcher and arguments.
+/// The job is rerun with more iterations until it is long enough for this build and machine load.
 fn start_long_job(start: impl Fn(&str) -> Launcher) -> (Launcher, String) {
     let mut iterations = 400;
     loop {

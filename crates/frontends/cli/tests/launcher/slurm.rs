@@ -1,4 +1,5 @@
-//! A real Slurm: the controller on the switch, and a node in each of four network namespaces.
+//! Launcher tests with a real Slurm. The controller runs in the bridge's network namespace, and
+//! four nodes each run in their own.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -21,7 +22,7 @@ struct Slurm {
 }
 
 impl Slurm {
-    /// Returns `None` after a skip.
+    /// Starts the Slurm daemons. Returns `None` if the test must be skipped.
     fn start() -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             skip("root", "slurmd needs root");
@@ -129,7 +130,7 @@ fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let mut run = launch(&line);
     run.wait_for_log("attaching");
     slurm.network.crash(1);
-    // Slurm would notice only after SlurmdTimeout.
+    // Mark the crashed node as down, because Slurm itself would notice only after `SlurmdTimeout`.
     let down = "update NodeName=node1 State=DOWN Reason=test";
     assert!(slurm.client("scontrol", down).status().unwrap().success());
     run.summary();

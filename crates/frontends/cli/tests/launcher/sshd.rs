@@ -45,7 +45,8 @@ impl Cluster {
         for (number, host) in cluster.network.hosts().iter().enumerate() {
             let (tmp, pid_file) = (cluster.tmp(number), dir.join(format!("sshd{number}.pid")));
             fs::create_dir(&tmp).unwrap();
-            // HOME keeps out the user's login scripts, which may be slow or not survive a crash.
+            // Override `HOME` to skip the user's login scripts, which may be slow or not survive a
+            // crash.
             let config = format!(
                 "HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile {pid_file}\n\
                  SetEnv HOME={dir} TMPDIR={tmp}\n"
@@ -90,7 +91,8 @@ impl Cluster {
 #[test]
 fn station_is_moved_off_partitioned_host() {
     let mut log = String::new();
-    // If the two stations exchange no pages, a short job can finish before one is excluded.
+    // Retry, because the job can finish before the partition is detected if the two partitioned
+    // stations exchange no pages.
     for _ in 0..5 {
         let Some(cluster) = Cluster::start(None) else {
             return;
@@ -112,7 +114,8 @@ fn a_job_runs_over_ssh_and_leaves_nothing_behind() {
     let Some(cluster) = Cluster::start(Some(1)) else {
         return;
     };
-    // Like a container bridge: the same address on every host, which leads to no other host.
+    // Give every host the same unroutable address, as a container bridge does. The launcher must
+    // not choose it.
     for host in cluster.network.hosts() {
         let added = host.command("ip", "addr add 10.1.0.1/16 dev lo").status();
         assert!(added.unwrap().success());

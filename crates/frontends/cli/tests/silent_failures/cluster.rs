@@ -91,7 +91,8 @@ impl Cluster {
         addresses.join(",")
     }
 
-    /// The socket of a single page server, which the test process reaches from outside.
+    /// The Unix socket of a standalone page server. The test process can reach it from outside the
+    /// hosts' network namespaces.
     pub(super) fn unix_address(&self) -> String {
         format!("unix:{}/socket", self.network.dir().display())
     }

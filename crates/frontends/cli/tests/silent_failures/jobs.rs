@@ -65,7 +65,7 @@ impl Job {
             assert_eq!(job["state"], "running", "{job}");
             job["checkpoints"].as_u64().unwrap()
         };
-        // One checkpoint may be complete already, but not counted yet.
+        // Wait for two more, because the next one that is counted may have begun before this call.
         let goal = count() + 2;
         wait_until("a checkpoint", || count() >= goal);
     }
@@ -75,7 +75,7 @@ impl Job {
         let cluster = &self.cluster;
         fs::remove_file(cluster.network.dir().join("slow")).unwrap();
         let mut checkpoints = None;
-        // The time limit applies to each checkpoint, not to the whole job.
+        // Wait for one checkpoint at a time, so that the timeout does not limit the whole job.
         while wait_for("progress of the job", || {
             let job = &cluster.query("jobs")[0];
             let is_running = job["state"] == "running";

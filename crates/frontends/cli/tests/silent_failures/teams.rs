@@ -68,7 +68,8 @@ fn host_returns_after(outage: Outage) {
             cluster.begin_outage(outage, victim(cluster));
             cluster.wait_for_removal(victim(cluster));
         };
-        // The old station wakes up with its old links while its replacement starts to compute.
+        // End the outage just as the replacement starts, so that the removed station resumes with
+        // its stale connections while the team computes.
         run_team(model, fault, |cluster| {
             cluster.start_spare();
             cluster.end_outage(outage, victim(cluster));

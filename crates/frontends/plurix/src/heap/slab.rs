@@ -185,7 +185,8 @@ impl Allocator<'_, '_> {
         };
         let mut slab = Slab::new_zeroed();
         (slab.class, slab.arena) = (class as u16, arena as u16);
-        // A blind write suffices, because the page map entry already reserves the page.
+        // Write the slab header without reading it. Two stations that take the same page already
+        // conflict on its page map entry.
         self.tx.set(Ptr::at(offset_of(page)), slab)?;
         self.link(page, arena, class)?;
         self.count_empty(arena, 1)?;

@@ -127,7 +127,8 @@ mod tests {
         a: u64,
     }
 
-    /// [`KnownLayout`] has a hidden constant of the same name, so the trait must be named.
+    /// Shorthand for `<T as Plain>::LAYOUT`. `T::LAYOUT` is ambiguous, because zerocopy's
+    /// `KnownLayout` has a hidden constant of the same name.
     fn layout<T: Plain>() -> Layout {
         <T as Plain>::LAYOUT
     }

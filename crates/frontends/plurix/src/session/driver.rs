@@ -35,7 +35,7 @@ const BACKOFF_DIVISOR: u32 = 8;
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence from the leader, the station looks for a new leader in the background.
 const SEARCH_AFTER: Duration = Duration::from_millis(300);
-/// A gap between two steps that is longer than this means that the process was suspended.
+/// If the driver has not run for this long, the process is assumed to have been suspended.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
 /// An outage of the page server is reported after this time.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
@@ -178,7 +178,7 @@ impl Driver {
     /// Sends pending messages and processes received ones, without blocking.
     pub(crate) fn poll(&mut self) -> Result<()> {
         if let Some(connection) = &mut self.connection {
-            // The next read reports any error.
+            // Ignore a connection error here, because the next read reports it.
             let _ = connection.check_closed();
         }
         self.step(false)
@@ -240,7 +240,8 @@ impl Driver {
         self.publish_due = self.last_step + PUBLISH_PERIOD;
         if self.watch.is_watched() {
             let mut view = self.machine.cluster_view(self.now());
-            // A station that has given up on the page server cannot remain in its team.
+            // After `connect_timeout` without a connection to the page server, publish no
+            // incarnation, so that this station leaves its team.
             let has_given_up = self.connection.is_none()
                 && self.last_step.saturating_duration_since(self.outage.since)
                     > self.options.connect_timeout;
@@ -498,7 +499,8 @@ impl Driver {
             return Err(kind.into());
         }
         match self.machine.state() {
-            // The leader may not have noticed yet that the previous incarnation is gone, so retry.
+            // The requested station number is in use. Retry, because the leader may not have
+            // noticed yet that its previous holder is gone.
             State::Rejected(SessionRejection::StationTaken(_))
                 if self.platform.now() - self.outage.since
                     < self.options.connect_timeout.min(HANDSHAKE_TIMEOUT * 2) =>

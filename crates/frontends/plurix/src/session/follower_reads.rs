@@ -108,7 +108,7 @@ impl FollowerReader {
     /// If a read is pending, blocks briefly for the response and returns true.
     pub(super) fn sleep(&mut self) -> bool {
         let link = self.link.as_mut().filter(|_| self.last_progress.is_some());
-        // The next poll reports any error.
+        // Ignore a connection error here, because the next poll reports it.
         link.map(|link| link.wait(LEADER_POLL_INTERVAL)).is_some()
     }
 }

@@ -28,7 +28,8 @@ pub(crate) type Shared = DriverLock<Driver>;
 
 impl ServiceTarget for Shared {
     fn poll(&self) -> bool {
-        // The program's next transaction reports any error.
+        // The service thread does not report errors, because the program's next transaction does.
+        // It stops polling once the page server has rejected the session.
         self.try_poll(|driver| {
             driver.poll().is_ok() || !matches!(driver.machine.state(), State::Rejected(_))
         })

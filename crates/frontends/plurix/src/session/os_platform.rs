@@ -56,7 +56,8 @@ impl OsPlatform {
                 let _ = sender.send(Box::new(connection) as Box<dyn Link>);
             }
         };
-        // Without a thread the sender is dropped, which the caller sees as a failed attempt.
+        // If the thread cannot be spawned, `sender` is dropped, which the caller sees as a failed
+        // connection attempt.
         let _ = self.client(Some(cluster), read_only).spawn(attempt);
         receiver
     }
@@ -98,7 +99,8 @@ impl Platform for OsPlatform {
     }
 
     fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
-        // A Unix socket cannot break silently, and a snapshot lasts only as long as its connection.
+        // A second connection does not help with a Unix socket, which cannot break silently, or
+        // with a snapshot session, which cannot move to another connection.
         let may_help = !matches!(self.route.address(), Address::Unix(_)) && !self.options.snapshot;
         may_help.then(|| self.connect_in_background(cluster, false))
     }

@@ -41,7 +41,8 @@ impl Station {
     ) -> Result<bool> {
         let mut driver = self.shared.driver();
         if !driver.machine.request_durable(commit) {
-            // The number may come from another station, whose commit may not have arrived here yet.
+            // `commit` is unknown here, but may be another station's recent commit. Catch up with
+            // the page server and try again.
             drop(driver);
             self.latest()?;
             driver = self.shared.driver();

@@ -1,4 +1,4 @@
-//! A station's registered task types and its current claim.
+//! A station's registered task types, and the task that it has claimed from the queue.
 
 use std::collections::BTreeMap;
 

@@ -19,11 +19,11 @@ use crate::transaction::{AttemptStart, CommitCallbacks, Guarantees, Retry, Trans
 const BACKOFF_MIN: Duration = Duration::from_micros(10);
 /// Maximum back-off.
 const BACKOFF_MAX: Duration = Duration::from_millis(5);
-/// After this many consecutive failures to zero pages in advance, the transaction zeroes them
-/// itself. The likely cause is that the transaction has freed those pages itself, not that another
-/// station allocated them each time.
+/// A large allocation normally has its reused pages zeroed in separate transactions. After this
+/// many consecutive failures to do so, the allocating transaction zeroes them itself. The likely
+/// cause is that it has freed those pages itself, so other transactions do not see them as free.
 const FAILED_ZEROINGS_MAX: u32 = 8;
-/// The pause between two attempts when the log is full.
+/// The pause between two attempts while the page server's write-ahead log is full.
 const LOG_FULL_PAUSE: Duration = Duration::from_millis(20);
 
 /// A type-erased transaction closure that stores its own result, so that the code below is not

@@ -96,6 +96,7 @@ impl<O: Plain> fmt::Debug for TaskHandle<O> {
 }
 
 impl<O: Plain> Plain for TaskHandle<O> {
-    // The name is part of fingerprints that are stored in existing heaps.
+    // "Spawned" differs from the type's name but must not change, because existing heaps store
+    // layout fingerprints that are computed from it.
     const LAYOUT: Layout = Layout::of_primitive("Spawned", 8);
 }

@@ -21,8 +21,9 @@ use crate::transaction::Transaction;
 /// Maximum stored length of a failure reason, in bytes.
 const REASON_BYTES: usize = 160;
 const CACHE_LINE: u64 = 64;
-/// Position of the claim's commit number in `Node::stripe`. The number of stripes is a power of
-/// two, so these high bits do not affect the stripe index.
+/// `Node::stripe` packs a stripe index and the commit number at which the task was claimed. The
+/// commit number starts at this bit. The number of stripes is a power of two, so these high bits do
+/// not affect the index.
 pub(super) const SINCE_SHIFT: u32 = 16;
 
 const _: () = assert!(STRIPES.is_power_of_two() && STRIPES <= 1 << SINCE_SHIFT);

@@ -56,7 +56,8 @@ pub const EXIT_RETRY: i32 = 76;
 /// Exit code of a process whose host was [excluded](super::TeamError::Excluded) from its team. The
 /// process must be replaced on another host.
 pub const EXIT_EXCLUDED: i32 = 77;
-/// Maximum output of a job while its team runs, and again afterwards, in bytes.
+/// Maximum size of a job's output, in bytes. The limit applies separately to the output while the
+/// team runs and to the output after it has finished.
 pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
 
 /// Marks an executable that calls `launch`: a prefix, the protocol version, and a zero byte.

@@ -181,8 +181,8 @@ pub(super) fn fetch(
     loop {
         let miss = driver.machine.miss(page, memory);
         match miss {
-            // In invalidate mode, the version store lacks data that only a station held, so this
-            // counts as a conflict.
+            // With `--coherence invalidate`, committed data stays on the stations, so the page
+            // server may never have had this version. Treat that as an ordinary conflict.
             Miss::SnapshotTooOld if driver.machine.retains_writes() => return Err(Retry::Conflict),
             Miss::SnapshotTooOld => return Err(Retry::SnapshotTooOld),
             Miss::SessionLost => return Err(Retry::SessionLost),

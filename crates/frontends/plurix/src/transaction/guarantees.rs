@@ -46,13 +46,15 @@ impl Transaction<'_> {
         }
         let mut driver = self.shared.driver();
         if driver.catch_up().is_err() {
-            // The next wait reports the error.
+            // Restart the attempt. The connection error is reported when the station next waits for
+            // the page server.
             return Err(self.poisoned(Retry::SessionLost));
         }
         self.guarantees.is_latest = true;
         if !self.pages.has_writes() && self.pages.read_set().is_empty() {
             driver.machine.abort(self.pages);
-            // This does not block, because an active station has a session.
+            // Nothing has been accessed yet, so begin again at the new snapshot without restarting
+            // the closure. This does not block, because the session is active.
             self.start = AttemptStart::begin(&mut driver, self.pages)?;
             return Ok(());
         }

@@ -139,7 +139,8 @@ fn sorted_insertion_fills_the_leaves() {
         map.extend(tx, (0..5000).map(|key| (key, key)))?;
         Ok(map)
     });
-    // 100 full leaves of 50, two or three inner nodes and a root, and the header.
+    // Sorted input must fill the leaves completely. Expect 100 leaves of 50 entries, two or three
+    // inner nodes, the root and the header.
     assert!(station.usage().unwrap().blocks <= 105);
     run(station, |tx| {
         for key in 0..5000 {

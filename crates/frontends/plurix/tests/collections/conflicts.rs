@@ -90,7 +90,8 @@ fn value_update_conflicts_only_with_its_readers() {
         let found = map.contains(tx, 10)?;
         tx.alloc(u64::from(found)).map(drop)
     };
-    // A cache line holds 8 values, and a leaf holds 50.
+    // Keys 10 and 40 share a leaf (50 values) but not a cache line (8 values), so updating them
+    // does not conflict.
     assert_eq!(count_attempts(pair, add(10), add(40)), 1);
     assert_eq!(count_attempts(pair, add(10), add(10)), 2);
     assert_eq!(count_attempts(pair, set, set), 1);

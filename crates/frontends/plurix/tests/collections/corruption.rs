@@ -175,7 +175,7 @@ fn cyclic_directory_is_reported_as_corrupt() {
             let last = map.iter(tx)?.last();
             assert!(last.is_some_and(|last| is_corrupt(&last.unwrap_err())));
         }
-        // Nested directory nodes without any leaves.
+        // Build a chain of directory nodes that has no leaves. Iteration must report corruption.
         let mut below = 0;
         for _ in 0..9 {
             let node = tx.alloc([below; 64])?;
@@ -208,7 +208,9 @@ proptest! {
                     0 => value,
                     1 => value % 512,
                     2 => *word ^ (1 << (value % 32)),
-                    // Links to other structures and cycles, both plain and in directory encoding.
+                    // Overwrite the word with a pointer to one of the structures, which may create
+                    // a cycle: as a plain offset, as a hash map leaf link, or as a directory node
+                    // link.
                     3 => other,
                     4 => other + value / 16 % 58,
                     _ => other + 60 + value / 16 % 4,

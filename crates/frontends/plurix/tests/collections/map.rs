@@ -192,7 +192,8 @@ fn stations_that_insert_and_update_different_keys_rarely_conflict() {
         HeapMap::<u64, u64>::from_entries(tx, (0..100_000).map(|key| (key, 0)))
     });
     for station in all.iter_mut() {
-        // A station's first allocation takes pages for its arena from the shared pool.
+        // Allocate once before measuring conflicts, because a station's first allocation takes
+        // pages from the shared allocator and would conflict with the other stations.
         station.latest().unwrap();
         run(station, |tx| tx.alloc([0u64; 56]));
     }

@@ -278,7 +278,8 @@ proptest! {
                     let delivery = loop {
                         deliverer.latest().unwrap();
                         match deliverer.deliver_to(NAME, &mut sink) {
-                            // The departure of the previous deliverer is not visible yet.
+                            // Retry until this station sees that the previous deliverer has left
+                            // the cluster.
                             Ok(Delivery::Claimed) => {}
                             result => break result,
                         }

@@ -45,7 +45,8 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
         read_only: false,
     };
     let (mut slow_peer, _) = connect(&tcp, &client).unwrap();
-    // Otherwise the kernel grows the receive buffer to several megabytes.
+    // Fix the size of the receive buffer, so that the server's replies back up. The kernel would
+    // otherwise grow it to several megabytes.
     set_socket_recv_buffer_size(&slow_peer, 64 << 10).unwrap();
     slow_peer.queue(&ToLeader::Join(Join::default())).unwrap();
     let Some(ToStation::Welcome(welcome)) = next_message(&mut slow_peer) else {

@@ -25,7 +25,7 @@ fn shm_and_socket_transports_interoperate() {
     options.shm_transport = false;
     let mut remote = Station::join(cluster.address(), options).unwrap();
     let (mut writer, mut reader) = (&mut cluster.stations()[0], &mut remote);
-    // Larger than a ring buffer or a socket buffer.
+    // Use more data than fits into the shm transport's ring buffer or a socket buffer.
     let words: Vec<u64> = (0..100_000).collect();
     for _ in 0..2 {
         let written = run(writer, |tx| tx.alloc_slice_from(&words));

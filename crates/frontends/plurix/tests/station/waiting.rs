@@ -60,7 +60,7 @@ fn competing_consumers_take_each_number_once() {
             });
         }
         (1..=NUMBERS).for_each(|number| put(producer, 0, number));
-        // A number outside the range stops a consumer.
+        // Stop the three consumers, which exit on a number outside `1..=NUMBERS`.
         (0..3).for_each(|_| put(producer, 0, u64::MAX));
     });
     assert_eq!(sum.into_inner(), NUMBERS * (NUMBERS + 1) / 2);
@@ -75,7 +75,8 @@ fn attempt_result_is_dropped_before_waiting() {
             let _guard = run(waiter, |tx| {
                 let guard = lock.lock().unwrap();
                 if *tx.get(word(0))? == 0 {
-                    // This discards the attempt, even though the closure returns `Ok`.
+                    // Calling `wait_for_change` discards this attempt, even though its error is
+                    // ignored and the closure returns `Ok`.
                     let _ = tx.wait_for_change();
                 }
                 attempts.fetch_add(1, Ordering::Release);
@@ -102,7 +103,7 @@ fn writes_to_other_cache_lines_do_not_wake_a_waiter() {
             run(writer, |tx| tx.set(word(1), number));
         }
         run(writer, |tx| tx.set(word(0), 1));
-        // The count is zero if the writer finished before the waiter started.
+        // The waiter wakes at most once. It does not wait at all if the writer finished first.
         assert!(waits.join().unwrap() <= 1);
     });
 }

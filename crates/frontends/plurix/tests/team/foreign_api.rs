@@ -38,6 +38,6 @@ fn team_adopts_previously_allocated_memory() {
     let mut options = TeamOptions::new("adopts").stations(2);
     options.checkpoints = Some(CheckpointPolicy::every(Duration::from_millis(5)));
     let found = outputs(cluster.address(), &options, &program);
-    // In the last phase, the two workers acquired the lock consecutively.
+    // The workers' last increments of the counter were consecutive, so their outputs differ by 1.
     assert_eq!(found[0].abs_diff(found[1]), 1);
 }

@@ -83,7 +83,8 @@ fn an_unfinished_run_is_resumed_only_with_the_same_fingerprint() {
     let team = |input: u64| checkpointed("count", 1).fingerprint_of(&input);
     let mut first = cluster.join().unwrap();
     interrupt(&mut first, &team(8));
-    // The first station is still alive, but has given up its rank.
+    // A second station can take the only rank, because the first one gave it up when its run
+    // failed.
     let mut second = cluster.join().unwrap();
     let other_input = second.run_team(&team(2), &Count::to(2));
     assert_team_error!(other_input, FingerprintMismatch(_));

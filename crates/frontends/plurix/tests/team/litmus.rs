@@ -68,7 +68,8 @@ struct LitmusRun {
 }
 
 impl LitmusRun {
-    /// Returns whether the outcome is allowed after all: TSO permits store buffering.
+    /// Returns whether this is the store-buffering test under TSO, which allows the outcome that
+    /// sequential consistency forbids.
     fn may_be_reordered(&self) -> bool {
         let is_tso = self.consistency == Consistency::TotalStoreOrder;
         is_tso && self.litmus.name == LITMUS_TESTS[0].name

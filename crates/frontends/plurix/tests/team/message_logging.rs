@@ -165,7 +165,8 @@ impl HashChain<'_> {
                 observer.has_failed.store(true, Ordering::Relaxed);
                 fail_station(&mut worker, &self.interrupt)?;
             }
-            // Fails if this worker is being rolled back, so that invalid values are not recorded.
+            // This wait is already satisfied. It only returns an error if this worker is being
+            // rolled back, which keeps invalid values from being recorded.
             worker.wait_flag(UNSET_FLAG, 0)?;
             observer.writes.lock().unwrap().insert(ticket, write);
         }
@@ -258,7 +259,7 @@ fn failures(failures: &'static [(usize, u64)]) -> Scenario {
 
 #[test]
 fn replacement_replays_lock_and_counter_order() {
-    // The first case fails the coordinator's station.
+    // Each scenario fails the station of one worker. Worker 0 runs on the coordinator's station.
     let scenarios = [
         &[(0, LATE_TICKET)],
         &[(5, LATE_TICKET)],

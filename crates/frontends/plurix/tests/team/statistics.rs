@@ -92,8 +92,8 @@ fn team_publishes_progress_statistics_and_results() {
         assert_eq!(sample.waited, report.waited.iter().sum::<Duration>());
         assert_eq!(Some(sample.waited_min), report.waited.iter().min().copied());
         assert_eq!(Some(sample.waited_max), report.waited.iter().max().copied());
-        // The sum of the per-interval maxima of compute time is at least the total of any one
-        // worker.
+        // `busiest` sums the longest compute time of each sampling period, so it is at least the
+        // total compute time of any one worker.
         let computed_max = sample.elapsed.saturating_sub(sample.waited_min);
         assert!(sample.busiest >= computed_max, "{sample:?}");
         assert!(sample.busiest <= sample.elapsed, "{sample:?}");

@@ -212,7 +212,7 @@ fn team_runs_over_tls_and_rejects_unauthenticated_stations() {
     let address = addresses.last().unwrap().to_string();
     let address: Address = address.replace("127.0.0.1", "0.0.0.0").parse().unwrap();
     let mut team = TeamOptions::new("keys").stations(3);
-    // By default, stations on one host connect to each other over Unix sockets.
+    // Force TCP between the stations, which would otherwise use Unix sockets on one host.
     team.listen = Some("127.0.0.1:0".parse().unwrap());
     let run = |credentials: &Credentials| {
         let mut options = Options::default();

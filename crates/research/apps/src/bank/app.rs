@@ -336,7 +336,8 @@ impl App for BankApp {
             return Ok(Progress::new(done, self.expected_transfers(), "transfers"));
         };
         let total = duration.as_secs_f64().ceil() as u64;
-        // The run is not finished until every client has completed its last transfer.
+        // Keep the progress below `total` until every client is done, because reaching `total`
+        // marks the run as finished.
         let elapsed = started.elapsed().as_secs().min(total - 1);
         let done = if is_done { total } else { elapsed };
         Ok(Progress::new(done, total, "seconds"))

@@ -159,8 +159,8 @@ pub(crate) fn add_acceleration(
 ) {
     let mut at = 0;
     while let Some(node) = tree.get(at) {
-        // Memory may contain garbage after a station failure. Always advance, so that the traversal
-        // terminates.
+        // After a station fails, shared memory may contain garbage until the team rolls back.
+        // Advance by at least one node, so that the traversal terminates even if `skip` is corrupt.
         let next = (node.skip as usize).max(at + 1);
         let ([x, y, z], [from_x, from_y, from_z]) = (node.position, *position);
         let [x, y, z] = [x - from_x, y - from_y, z - from_z];

@@ -81,8 +81,8 @@ fn transpose(
         return Ok(());
     }
     let side = to.len() / rows.len();
-    // Each worker starts at its own rows, so that the workers do not all fetch from the same
-    // station.
+    // Each worker reads the source rows cyclically, starting with its own, so that the workers do
+    // not all fetch from the same station at the same time.
     let first = rows.start / BLOCK_ROWS * BLOCK_ROWS;
     let starts = |rows: Range<usize>| rows.step_by(BLOCK_ROWS);
     let blocks = starts(first..side).chain(starts(0..first));

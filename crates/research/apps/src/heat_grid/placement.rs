@@ -42,8 +42,9 @@ pub(crate) fn initialize_grids(
     row_len: usize,
     grids: [(Region<f64>, usize); 2],
 ) -> Result<()> {
-    // The first station to request a page becomes its home. Prefetching claims the page without
-    // touching it, so physical memory is allocated only on first use.
+    // Prefetch the two halo rows to become their home: the first station that requests a page
+    // becomes its home. Prefetching does not touch the page, so physical memory is allocated only
+    // on first use.
     let inner = inner_rows(worker, side);
     for (grid, _) in grids {
         for row in [inner.start - 1, inner.end] {

@@ -52,7 +52,8 @@ pub(crate) fn new(options: &Options, placement: Placement) -> Result<TeamApp<Rep
     let trace = Trace::decode(&encoded)
         .map_err(|error| AppError::Input(format!("{}: {error}", options.trace.display())))?;
     let workers = placement.stations as usize * usize::from(options.team.workers);
-    // Clamp the count here. `TeamApp::new` reports an invalid number of stations.
+    // Clamp the worker count so that `for_workers` cannot panic. If the number of stations is
+    // invalid, `TeamApp::new` reports the error.
     let trace = trace.for_workers(workers.clamp(1, u16::MAX.into()));
     TeamApp::new(Replay { trace }, options.team, placement)
 }

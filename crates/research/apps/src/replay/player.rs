@@ -105,8 +105,8 @@ fn play_access(worker: &Worker<'_>, memory: WorkerMemory, event: &Event) -> Resu
                 lines.for_each(|byte| *byte = byte.wrapping_add(1));
             }
         }
-        // Not every model permits racy accesses, so substitute an equivalent operation on a team
-        // counter.
+        // Not every consistency model permits data races, so replay a racy access as an increment
+        // of a team counter.
         Event::RacyAccess(offset) => drop(worker.fetch_add(offset as u32, 1)?),
         Event::FetchAdd(counter, value) => drop(worker.fetch_add(counter, value)?),
         Event::Lock(_) | Event::SetFlag(..) | Event::WaitFlag(..) | Event::Barrier => {

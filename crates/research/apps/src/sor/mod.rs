@@ -162,8 +162,8 @@ mod tests {
 
     #[test]
     fn center_converges_to_quarter_of_edge_temperature() {
-        // The four rotations of the problem sum to a uniformly hot grid, so each contributes a
-        // quarter at the center.
+        // With all four edges hot, the solution is uniformly `EDGE_TEMPERATURE`. By linearity and
+        // symmetry, a single hot edge gives a quarter of that temperature at the center.
         for side in [17, 33] {
             let outcome = run(side, 500, 1.83).serial();
             let error = (outcome.center - EDGE_TEMPERATURE / 4.0).abs();

@@ -8,7 +8,8 @@ use crate::bank::SplitMix64;
 
 /// Returns the partial checksum of the given `(index, word)` pairs.
 pub(crate) fn of_words(words: impl Iterator<Item = (usize, u64)>) -> u64 {
-    // The offset of 1 makes a zero word at index 0 affect the checksum.
+    // Skip `index + 1` outputs rather than `index`, so that a zero word at index 0 also affects the
+    // checksum.
     let hash = |(index, word)| SplitMix64::new(word).skip(index as u64 + 1).next_u64();
     words.map(hash).fold(0, u64::wrapping_add)
 }

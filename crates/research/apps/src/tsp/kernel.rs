@@ -160,7 +160,7 @@ mod tests {
         fn search_finds_lexicographically_first_shortest_tour(
             cities in 3usize..8, distances in prop::collection::vec(1u32..4, CITIES_MAX * CITIES_MAX),
         ) {
-            // Few distinct distances produce many ties.
+            // Distances are only 1 to 3, so many tours have equal length, which tests tie-breaking.
             let map = CityMap::new(cities, |a, b| distances[a.min(b) * CITIES_MAX + a.max(b)]);
             let (mut expected, mut best) = (BestTour::none(), BestTour::none());
             brute_force(&map, &mut vec![0], &mut expected);

@@ -83,7 +83,8 @@ impl SyntheticProgram for Tsp {
         best
     }
 
-    /// Also checks that the tour visits every city once and has the reported length.
+    /// Builds the report, and verifies that the tour visits every city once and has the reported
+    /// length.
     fn report(&self, best: &BestTour) -> Report {
         let map = self.map();
         let tour = &best.cities[..map.cities()];

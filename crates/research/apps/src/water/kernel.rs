@@ -87,7 +87,7 @@ impl PeriodicBox {
                 high = middle;
             }
         }
-        // The minimum size keeps a molecule from overlapping its own periodic images.
+        // Use a side length of at least 8 Å, so that no molecule overlaps its own periodic images.
         Self {
             rows,
             side: high.max(8.0),
@@ -111,7 +111,8 @@ impl PeriodicBox {
         };
         Molecule {
             positions: [atom(0.0, 0.0), atom(0.577, 0.8165), atom(0.577, -0.8165)],
-            // Gives about 300 K after half of the kinetic energy has moved into the bonds.
+            // These random velocities give a temperature of about 300 K once half of the kinetic
+            // energy has become potential energy in the bonds.
             velocities: MASSES.map(|mass| [(); 3].map(|()| uniform() * (1500.0 / mass).sqrt())),
             padding: [0.0; 6],
         }

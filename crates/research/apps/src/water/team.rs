@@ -75,8 +75,8 @@ impl Water {
         for first in worker.chunk(count) {
             let mut on_first = std::mem::take(&mut forces[first]);
             molecules[first].add_bond_forces(&mut on_first);
-            // If the count is even, the first half handles the pairs that are exactly `count / 2`
-            // apart.
+            // If `count` is even, two molecules that are exactly `count / 2` apart follow each
+            // other. Compute such a pair only from the molecule with the lower index.
             let is_longer = count.is_multiple_of(2) && first < count / 2;
             let following = (count - 1) / 2 + usize::from(is_longer);
             for second in (first + 1..=first + following).map(|second| second % count) {

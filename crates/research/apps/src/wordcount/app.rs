@@ -244,7 +244,7 @@ impl Wordcount {
         }
         let mut out = io::BufWriter::new(io::stdout().lock());
         match super::write(&mut out, counts).and_then(|()| out.flush()) {
-            // The reader closed the pipe early, as `head` does.
+            // A broken pipe is not an error: the reader, such as `head`, needs no more output.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             written => written.map_err(AppError::file("standard output")),
         }

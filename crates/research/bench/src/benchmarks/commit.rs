@@ -17,8 +17,8 @@ use crate::timing::Plan;
 
 /// Number of pages in each of the ranges that transactions read and write.
 const PAGES: u64 = 64;
-/// A cache line in the middle of a page, which gives an average message size: masks of higher cache
-/// lines take more bytes to encode.
+/// Index of the cache line that transactions access in each page. The middle of the page gives an
+/// average message size, because the bit masks of higher cache lines take more bytes to encode.
 const CACHE_LINE: u64 = 32;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -43,7 +43,7 @@ pub(super) fn message_sizes() -> Result<MessageSizes> {
     )
 }
 
-/// Starts a page server, and a paused echo server with the same settings as its baseline.
+/// Starts a page server and, as the baseline, a paused echo server with the same settings.
 pub(super) fn start_servers(
     directory: &Path,
     transport: Transport,
@@ -106,7 +106,8 @@ fn measure(
 
 fn update(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<()> {
     let (read, written) = (random.next_below(PAGES), PAGES + random.next_below(PAGES));
-    // A random value changes all eight bytes.
+    // Write a random value, so that all eight bytes of the word usually change and the commit
+    // message has the size that the baseline assumes.
     let value = random.next_u64();
     station.transaction(|tx| {
         let seen = *tx.get(word_at(read, CACHE_LINE))?;

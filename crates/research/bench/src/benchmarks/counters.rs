@@ -27,8 +27,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
     let (mut servers, mut groups) = (Vec::new(), Vec::new());
     for (transport, submit, _) in VARIANTS {
-        // Each group needs its own page server, because a station receives every update to the
-        // pages that it caches.
+        // Give each variant its own page server. Otherwise, the stations of the other variants
+        // would receive every update to the counter pages that they cache.
         let server_dir = directory.path().join(groups.len().to_string());
         std::fs::create_dir(&server_dir)?;
         let server = Server::start(&server_dir, transport)?;

@@ -216,7 +216,8 @@ fn queue(plan: &Plan, station: &mut Station) -> Result<Measurement> {
         station,
         |tx, step| {
             queue.push(tx, step)?;
-            // The second half of a transaction empties the queue.
+            // In the second half of each transaction, pop twice per push, so that the queue is
+            // empty at the commit.
             if step % WRITES_PER_TX >= WRITES_PER_TX / 2 {
                 black_box(queue.pop(tx)?);
                 black_box(queue.pop(tx)?);

@@ -18,7 +18,7 @@ use crate::measurement::{Measurement, Target};
 use crate::page::SKIPPED;
 use crate::timing::{Plan, cpu_ns_per_op, try_cpu_ns_per_op};
 
-/// Size of the view in pages: 2 MiB, which stays in the CPU cache.
+/// Size of the mapped test memory in pages: 2 MiB, which stays in the CPU cache.
 const PAGES: u32 = 512;
 const ALL_PAGES: PageRange = PageRange {
     first: PageNumber(0),
@@ -127,7 +127,7 @@ fn trap_us(plan: &Plan) -> Result<f64> {
     Ok(nanoseconds / 1e3)
 }
 
-/// A view with a minimal fault handler.
+/// Page-protected memory (a `View`) with a minimal fault handler.
 struct Bench(Mutex<State>);
 
 struct State {

@@ -18,7 +18,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     for _ in 0..plan.program_pairs.min(MAX_ROUNDS) {
         let one = render_seconds(&program, directory.path(), 1)?;
         let two = render_seconds(&program, directory.path(), 2)?;
-        // Use rates, so that the ratio is the speedup.
+        // Record images per second rather than times, so that value / baseline is the speedup.
         rounds.push((1.0 / two, 1.0 / one));
     }
     let (description, baseline) = ("balls scene, 400 × 400, 2 stations", "1 station");

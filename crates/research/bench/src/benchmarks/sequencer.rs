@@ -28,7 +28,7 @@ const CACHE_LINES: u64 = 64;
 /// Number of commits per station whose messages are built in advance. The number is small, so that
 /// the messages are still in the CPU cache when handled, as if a server had just decoded them.
 const COMMITS_PER_CHUNK: u64 = 32;
-/// Each round handles [`Plan::operations`] divided by this many commits.
+/// Divisor that converts [`Plan::operations`] to the number of commits per round.
 const OPERATIONS_PER_COMMIT: u64 = 4;
 /// Enough commits to fill the leader's 64 MiB version store, whose growth would otherwise cause a
 /// page fault every few commits.

@@ -67,7 +67,8 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     for program in runs.programs() {
         for model in &models {
             let runs = study.baseline().program(program).model(model);
-            // Single-station runs only serve as the reference for the speed-up.
+            // Single-station runs are only the reference for the speed-up, so they get no row
+            // unless the study has no larger teams.
             for count in runs.values(|it| it.stations) {
                 let runs = runs.filter(|it| it.stations == count);
                 let cells = MEASURES.map(|(.., measure)| cell(measure(&runs), number));

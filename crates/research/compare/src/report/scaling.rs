@@ -62,9 +62,9 @@ fn speed(case: &Simulation, index: usize) -> Option<&Speed> {
     case.speeds.iter().find(|it| it.model == Model::ALL[index])
 }
 
-/// Returns the simulated speed-up of `case` under `Model::ALL[index]`. Total work grows with the
-/// number of workers, so the single-station time is taken as the least work in any trace of the
-/// program.
+/// Returns the simulated speed-up of `case` under `Model::ALL[index]`. The single-station time is
+/// estimated as the smallest total compute time among the program's traces, because traces with
+/// more workers contain more total work.
 fn simulated_speed_up(all: &[Simulation], case: &Simulation, index: usize) -> Option<f64> {
     let same = all
         .iter()
@@ -112,7 +112,8 @@ fn megabytes(bytes: u64) -> String {
     format!("{} MB", number(bytes as f64 / 1e6))
 }
 
-/// Draws one plot per name, with a curve for each program. `value` receives the index of the name.
+/// Draws one plot for each title in `names`, with a curve for each program. `value` computes a
+/// point from a simulation and the plot's index in `names`.
 fn plots(
     multi_host: &[&Simulation],
     names: &[&str],

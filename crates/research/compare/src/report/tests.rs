@@ -65,7 +65,8 @@ fn simulation(stations: u16) -> Simulation {
             model: Model::Weak,
             checkpoints: 0,
             retries: 0,
-            // The trace's total work grows with the number of workers.
+            // As in real traces, the total work (`seconds * speed_up`) grows with the number of
+            // workers.
             seconds: 2.0 / f64::from(stations).sqrt(),
             speed_up: 0.75 * f64::from(stations),
             pages: 7,

@@ -122,8 +122,8 @@ pub struct Speed {
 }
 
 impl Speed {
-    /// Returns the result of a simulation that took `elapsed` picoseconds on `network`. Figures
-    /// that the network does not know are zero.
+    /// Returns the result of a simulation that took `elapsed` picoseconds, with the message and
+    /// byte counts of `network`. The other statistics are zero, for the caller to fill in.
     fn new<M>(model: Model, elapsed: u64, network: &SimNetwork<M>) -> Self {
         Self {
             model,
@@ -204,7 +204,8 @@ fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
             }
         }
     }
-    // The limit leaves address space for a transactional team's progress table.
+    // Limit the program to 2^28 pages, which leaves address space after them for the progress table
+    // (synchronization state) of a transactional team.
     let (pages, gibibytes) = (end.div_ceil(PAGE_BYTES), end >> 30);
     match pages < 1 << 28 {
         true => Ok(pages as u32),

@@ -40,8 +40,8 @@ fn workers_without_sharing_wait_only_at_barriers() {
     let [weak, sequential, update, invalidate] = speeds(&disjoint);
     for found in [weak, sequential] {
         assert_eq!(found.pages, 0, "{found:?}");
-        // Each of the 7 other stations sends one request and gets one reply per barrier, and once
-        // for its page.
+        // Each of the 7 stations other than rank 0 exchanges one request and one reply per barrier,
+        // and one more pair to acquire its page.
         assert_eq!(found.messages, 2 * 7 * (PHASES + 1), "{found:?}");
         assert!((7.0..8.0).contains(&found.speed_up), "{found:?}");
     }

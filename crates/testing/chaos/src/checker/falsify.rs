@@ -200,8 +200,8 @@ impl Falsification {
                 *value ^= 1;
                 true
             }
-            // Use the preceding number. A higher one would also contradict the station's next
-            // snapshot, which another oracle would report first.
+            // Falsify the acknowledgment with the preceding commit number. A higher number would
+            // also contradict the station's next snapshot, which another oracle would report first.
             (Self::WrongNumber, Some(number))
                 if kind.is_fully_recorded() && *number > attempt.snapshot + 1 =>
             {

@@ -109,7 +109,8 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
             if let Some(last) = read.last() {
                 graph.add_edge(writers[&(*list, *last)], index);
             }
-            // The next value is either this transaction's own append or that of a later one.
+            // Add an rw edge to the writer of the first value that this read did not see. That
+            // writer is either this transaction or a later one.
             if let Some(next) = order.get(read.len()) {
                 graph.add_edge(index, writers[&(*list, *next)]);
             }

@@ -297,7 +297,7 @@ impl<'a> Renderer<'a> {
     /// Records that a lane's process starts or ends, and draws the preceding lifeline segment.
     fn set_process_state(&mut self, lane: Lane, is_up: bool, y: f64) {
         self.end_freeze(lane, y);
-        // The first start or end in the chart implies the previous state.
+        // If this is the lane's first start or end in the chart, infer the previous state from it.
         let (implied, now) = match is_up {
             true => (ProcessState::NotStarted, ProcessState::Up),
             false => (ProcessState::Up, ProcessState::Down),

@@ -132,7 +132,7 @@ impl Machine {
         self.state().effects.pop_front()
     }
 
-    /// Takes the service that maintains the session, if the station has started one.
+    /// Takes the background service that keeps the session alive, if the station has started one.
     pub(super) fn take_service(&self) -> Option<Service> {
         self.state().service.take()
     }
@@ -192,7 +192,7 @@ impl Platform for Machine {
         let mut state = self.state();
         let address = "127.0.0.1:1".parse().expect("an address");
         if state.is_killed {
-            // The library does not retry after this error.
+            // Fail with an error that the library does not retry, so that the killed process ends.
             let reason = Rejection::NotPlurix;
             return Err(ConnectError::Rejected { address, reason });
         }

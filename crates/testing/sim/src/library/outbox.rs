@@ -112,7 +112,8 @@ impl Program for Outbox {
         });
         match delivery? {
             Delivery::Done(_) => station.release_outbox(NAME),
-            // The station that holds the claim is also finishing. Retry until it has released it.
+            // Another station has claimed the outbox and is also finishing. Retry until that
+            // station releases the outbox.
             Delivery::Claimed => Err(ErrorKind::Aborted("the outbox is claimed".into()).into()),
         }
     }

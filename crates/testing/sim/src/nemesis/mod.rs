@@ -211,7 +211,8 @@ impl World {
             }
             Fault::PowerFailure => {
                 self.end_leader(server::ExitCause::PowerFailure);
-                // The heap state that the team's stations have observed may have been lost.
+                // End the team's epoch, because heap state that its stations observed may be lost.
+                // In seeds with silent faults, the stations must detect this themselves.
                 if !self.has_silent_faults() {
                     self.end_team();
                 }

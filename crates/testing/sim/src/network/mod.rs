@@ -116,13 +116,13 @@ struct Link {
     pipes: [Pipe; 2],
     /// The rings that carry the bytes, if the link uses the shared-memory transport.
     shm: Option<ShmLink>,
-    /// Whether the server and the client consider the connection open.
+    /// Whether each end considers the connection open, as `[server, client]`.
     open: [bool; 2],
     severed: bool,
     /// Whether the leader's kernel knows that the station's process has exited.
     process_exited: bool,
     byte_ns: u64,
-    /// Whether frames to the server and to the client are dropped silently.
+    /// Whether frames toward each end are dropped silently, as `[server, client]`.
     black_holed: [bool; 2],
 }
 
@@ -142,7 +142,7 @@ pub(crate) struct Network {
     links: BTreeMap<ConnectionId, Link>,
     connections: u64,
     partitions: Vec<Partition>,
-    /// Until when packets from one station to another are dropped.
+    /// End time of the partition that drops packets from one station to another, by `[from, to]`.
     blocks: BTreeMap<[usize; 2], Time>,
     /// End of the current delay spike, during which each frame's latency is drawn from a wide
     /// range.

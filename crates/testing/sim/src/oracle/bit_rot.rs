@@ -62,7 +62,8 @@ pub(crate) fn check(
     corrupt: &StartResult,
 ) -> Result<bool> {
     let Ok(healthy) = healthy else {
-        // The server already failed to start without this flip.
+        // There is nothing to compare, because the server fails to start even without this bit
+        // flip.
         return Ok(false);
     };
     let corrupt = match corrupt {

@@ -73,7 +73,7 @@ fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<()> {
 pub(crate) struct CacheUsage {
     /// Pages in memory.
     pub(crate) present: usize,
-    /// Pages that are held, or have arrived and are not installed yet.
+    /// Number of pages that the station caches, or has received and not yet installed.
     pub(crate) pages: usize,
 }
 

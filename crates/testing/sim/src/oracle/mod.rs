@@ -180,7 +180,8 @@ impl Oracles {
         let durability = &mut self.durability;
         let number = durability.check_recovery(&self.model, mode, loss, records, generation)?;
         self.numbering.on_replay(records);
-        // The generation takes effect here, even if the process crashes before logging it.
+        // Start the new generation in the model now, even though the leader may crash before it
+        // logs the generation.
         match generation.filter(|generation| *generation > self.model.newest().generation) {
             Some(generation) => self.model.begin_generation(generation, number),
             None => self.model.truncate_after(number),

@@ -39,7 +39,8 @@ pub fn check_order(model: &Model, record: &Record) -> Result<()> {
             );
         }
         Body::TeamCheckpoint { .. } => require!(is_next, "team checkpoint {at} follows {latest}"),
-        // A retained commit is not checked here, because its write set is unknown.
+        // A retained commit keeps its data at the station, so its record has no write set and is
+        // not checked here.
         Body::RetainedCommit { .. }
         | Body::TeamCheckpointChunk { .. }
         | Body::Joined(_)

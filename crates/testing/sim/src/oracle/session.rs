@@ -77,7 +77,7 @@ mod tests {
         assert_eq!(begin(tracker, 0, 5), Ok(()));
         assert_eq!(begin(tracker, 0, 5), Ok(()));
         assert_violation(begin(tracker, 0, 4), "after it has seen");
-        // A new incarnation does not reset the guarantee.
+        // Snapshots must stay monotonic even if the station starts a new incarnation.
         let verdict = tracker.on_begin(Incarnation(2), at(0, 4));
         assert_violation(verdict, "after it has seen");
     }

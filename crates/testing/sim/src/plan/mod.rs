@@ -201,8 +201,8 @@ impl Plan {
         use CheckpointStrategy::{Blocking, NonBlocking};
         let strategy = random.pick(&[Blocking, NonBlocking]);
         let interval = Span::from_micros(random.log_uniform(1_000..200_000));
-        // A station that keeps losing conflicts needs the priority token, which scripts do not
-        // request.
+        // Avoid invalidate mode with many scripted stations. A station that keeps losing conflicts
+        // starves without the leader's priority token, which scripts never request.
         let is_crowded = self.library.is_none() && self.stations > INVALIDATE_STATIONS_MAX;
         if !random.chance(INVALIDATE_PERCENT) || self.scenario.is_some() || is_crowded {
             return;
@@ -314,15 +314,17 @@ fn draw_leader_settings(
     };
     let heap_bytes = heap_pages * PAGE_BYTES as u64;
     let mut leader = leader::Settings::new(heap_bytes, durability);
-    // In a full cluster, a restarted station must wait until its predecessor times out. The library
-    // returns an error instead of waiting, so it gets no tight limit.
+    // Limit the cluster size only for scripted stations. In a full cluster, a restarted station
+    // must wait until its predecessor times out, but the library returns an error instead of
+    // waiting.
     if !is_library {
         leader.stations_max = stations as u32 + random.pick(&[0, 1, 2, 1000]);
     }
     leader.recent_pages = random.log_uniform(1..64) as usize;
     leader.version_store_bytes_max = random.log_uniform(1..1 << 20) as usize;
     leader.backlog_bytes_max = random.log_uniform(256..1 << 20) as usize;
-    // Every heap page may be in flight to a station, together with all of its later versions.
+    // Make the reply queue large enough for every heap page together with all of its later
+    // versions.
     leader.reply_bytes_max =
         2 * (heap_bytes as usize + leader.version_store_bytes_max) + (64 << 10);
     leader.batch_bytes = random.log_uniform(1..1 << 18) as usize;
@@ -360,7 +362,7 @@ impl Plan {
         self.leader = leader::Settings::new(heap.bytes(), Durability::Memory);
         self.leader.stations_max = self.stations as u32;
         self.station = station::Settings {
-            // Read-ahead would make a station a holder of its neighbor's pages.
+            // Disable read-ahead, which would make a station cache its neighbor's private pages.
             read_ahead: 1,
             ..station::Settings::default()
         };

@@ -36,7 +36,7 @@ impl Scenario {
         match (library, random.below(100)) {
             (_, 24..30) => Some(Self::TornCheckpoint),
             (Some(library::Kind::Tasks), 0..65) => Some(Self::FalseSuspicion),
-            // A rollback cannot undo an outbox delivery, so losing commits matters most here.
+            // Outbox runs lose the log tail more often, because a rollback cannot undo a delivery.
             (Some(library::Kind::Outbox), 0..50) => Some(Self::LostLogTail),
             (_, 0..12) => Some(Self::LostLogTail),
             (None, 12..24) => Some(Self::ResentCommit),
@@ -92,7 +92,8 @@ fn lost_log_tail(plan: &mut Plan, random: &mut Random) {
     let mean = Span::from_millis(random.within(50..300));
     plan.set_fault(Fault::PowerFailure, mean);
     if random.chance(50) {
-        // A partitioned station then returns after the lost commit numbers have been reused.
+        // Add partitions, so that a station may reconnect after the lost commit numbers were
+        // reused.
         plan.set_fault(Fault::PartitionLeader, Span(mean.0 / 2));
     }
 }
@@ -125,7 +126,8 @@ fn false_suspicion(plan: &mut Plan, random: &mut Random) {
 fn resent_commit(plan: &mut Plan, random: &mut Random) {
     thin_out_checkpoints(plan, random);
     plan.network.delay_us = random.pick(&[20..500, 100..3_000]);
-    // A history requires unique values, which these blind writes do not have.
+    // Add blind writes only if the run collects no history for the black-box checker, which
+    // requires every written value to be unique.
     if !plan.workload.aligned {
         plan.workload.scripts.push((ScriptKind::BlindLines, 4));
     }

@@ -73,8 +73,8 @@ impl Plan {
         };
         let faults = (0..count).map(fault).collect();
 
-        // Exclude all other faults, because they end the team's epoch without a detection, or stall
-        // the team for a time that the liveness oracles cannot bound.
+        // Keep only these ordinary faults. The others end the team's epoch without any station
+        // detecting a failure, or stall the team for a time that the liveness oracles cannot bound.
         let compatible = [
             Fault::BreakCheckpointLink,
             Fault::BreakTeamLink,

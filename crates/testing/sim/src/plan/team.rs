@@ -100,7 +100,8 @@ impl Plan {
         self.team.snoop = SnoopPlan::draw(&mut Random::new(seed, RandomStream::Team(10)));
         self.team.share_host_memory =
             Random::new(seed, RandomStream::Team(9)).chance(HOST_MEMORY_PERCENT);
-        // A data race may have a different result on replay.
+        // Rule out message logging if there is a data race, whose result could differ on replay, or
+        // if the stations use host-shared memory.
         let can_log = !self.team.has_race && !self.team.share_host_memory;
         let random = &mut Random::new(seed, RandomStream::Team(12));
         self.team.message_logging = can_log && random.chance(45);

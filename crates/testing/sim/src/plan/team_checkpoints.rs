@@ -64,7 +64,8 @@ impl Plan {
             return;
         };
         let ends_percent = random.pick(&[50, 100, 100]);
-        // The final verification reads everything, and the team never resumes from that point.
+        // Count only the barriers before the final read-back interval, because the team never
+        // resumes from a checkpoint after that interval.
         let barriers = self.team.intervals + random.pick(&[0, 2, 6]);
         self.leader.checkpoint = random.chance(75).then(|| CheckpointSettings {
             strategy: random.pick(&[

@@ -183,7 +183,8 @@ impl World {
         } else if process.station.has_latest() {
             process.program.run_state = ProgramState::Idle;
             if member.random.chance(20) {
-                // Discard the snapshot, and later begin a transaction or repeat the request.
+                // Sometimes ignore the latest snapshot that just arrived. When the program wakes
+                // up, it begins a transaction or requests the latest snapshot again.
                 process.program.min_snapshot = None;
                 self.wake_after(index, Span::from_millis(1));
             } else {

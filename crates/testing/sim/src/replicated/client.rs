@@ -186,7 +186,8 @@ impl World {
 
     fn connect(&mut self, index: usize) {
         let client = &mut self.clients[index];
-        // The chosen server may be partitioned from the others without the client knowing.
+        // Pick any server, even one that is partitioned from the others, which a client cannot
+        // know.
         let server = self.client_rngs[index].index(self.hosts.len());
         self.connections += 1;
         client.connection = Some(Connection {

@@ -510,7 +510,7 @@ impl World {
                 // Ignore a leader that was deposed while paused, because no server follows it.
                 return Ok(());
             }
-            // Acknowledged writes may be lost now, so stop expecting them.
+            // The new generation may have lost acknowledged writes, so stop expecting them.
             let records = self.committed_log.iter().zip(&self.hosts[index].log);
             let common = records.take_while(|(a, b)| a == b).count();
             self.committed_log.truncate(common);
@@ -531,7 +531,8 @@ impl World {
         let is_recovering =
             |host: &&Host| host.boots > 1 && host.replica().is_none_or(|it| it.is_recovering());
         let recovering = self.hosts.iter().filter(is_recovering).count();
-        // Servers that were recently unavailable may have missed the election.
+        // Do not count recently unavailable servers, because they may have missed the last
+        // election.
         let is_available =
             |host: &&Host| !is_recovering(host) && host.unavailable_until + REJOIN_GRACE < self.now;
         // A server that is being removed counts toward the quorum until its removal commits.

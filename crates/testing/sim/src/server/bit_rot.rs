@@ -97,7 +97,8 @@ impl World {
             return false;
         };
         let Some(bytes) = self.server.machine.bytes(&flipped.file) else {
-            // The file was garbage-collected, although a manifest may still refer to it.
+            // There is nothing to repair: the file was garbage-collected, although a manifest may
+            // still refer to it.
             return false;
         };
         let is_corrupt = bytes == flipped.bytes;
@@ -149,8 +150,8 @@ fn start(machine: &Machine, options: &Options) -> StartResult {
                 machine.kill();
                 let mut store = Store::create_or_open(machine.disk(), options.clone())?;
                 let skipped = &store.base().skipped;
-                // Marking a file as corrupt writes a new manifest, which may overwrite a corrupt
-                // one.
+                // Save the reasons for skipped files first, because marking a file as corrupt
+                // writes a new manifest, which may overwrite a corrupt manifest.
                 repaired.extend(skipped.iter().map(|entry| entry.reason.clone()));
                 if store.mark_damaged(unreadable.file_id).is_err() {
                     return Err(StartError::Page(unreadable));
@@ -221,7 +222,8 @@ fn redundant_files(machine: &Machine, store: &Store<SimulatedDisk>) -> BTreeSet<
         .collect();
     let has_first_segment = machine.bytes("log/0000000000000001.log").is_some();
     let has_no_fallback = store.checkpoints().len() < 2 && !has_first_segment;
-    // After a rollback, the older checkpoints are on a different timeline than the log.
+    // A checkpoint that a rollback created has no fallback, because the older checkpoints are on a
+    // different timeline than the log.
     let begins_log = latest.is_some_and(|latest| latest.origin == Origin::Restored);
     if has_no_fallback || begins_log {
         redundant.clear();

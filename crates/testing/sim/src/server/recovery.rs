@@ -56,8 +56,9 @@ impl World {
         self.record_rollback(base.checkpoint.as_ref(), generation)?;
         self.oracles
             .on_recovery(mode, self.server.last_termination, &records, generation)?;
-        // The next recovery must find all records that this one found. After a graceful shutdown,
-        // the log stays complete until a new term starts, even if power fails.
+        // Treat a failure from here on as a plain kill, so that the next recovery must find all
+        // records that this one found. After a graceful shutdown, the log stays complete until a
+        // new term starts, even if power fails.
         if self.server.last_termination != Termination::Graceful {
             self.server.last_termination = Termination::Killed { writing: false };
         }

@@ -34,7 +34,8 @@ use crate::world::World;
 const POLL_DELAY_NS: std::ops::Range<u64> = 100..20_000;
 /// Delay until a checkpoint client retries its connection to the page server.
 const RECONNECT_DELAY: Span = Span::from_micros(500);
-/// Delay of a late fault after the message that triggered it, in microseconds.
+/// Delay between a checkpoint message and the fault that it triggers, in microseconds, if the fault
+/// is meant to occur after the checkpoint commits.
 const LATE_FAULT_DELAY_US: std::ops::Range<u64> = 500..30_000;
 
 /// A station's checkpoint client and checkpoint state.
@@ -128,7 +129,7 @@ impl World {
         self.schedule_client_poll(station);
     }
 
-    /// Abandons a station's stalled upload, after its peer has discarded the pages.
+    /// Abandons a station's stalled checkpoint upload, after its `Peer` has discarded the pages.
     pub(super) fn abandon_upload(&mut self, station: usize, barrier: CheckpointBarrier) {
         self.stats.cover(CoveragePoint::UploadStalled);
         let requests = &mut self.checkpointing(station).requests;
@@ -292,7 +293,7 @@ impl World {
             return Ok(());
         }
         if self.has_silent_faults() && self.checkpointing(station).connection != Some(connection) {
-            // This is the response to a zombie's request.
+            // Ignore the response: it answers a request from the old host of a replaced station.
             return Ok(());
         }
         self.record_server_traffic(station);

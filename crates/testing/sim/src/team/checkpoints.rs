@@ -143,7 +143,8 @@ impl World {
         if self.has_silent_faults()
             && !(self.all_stations_joined() && self.sessions_know_each_other())
         {
-            // A station was removed in the meantime, so the team forms again.
+            // A station was removed while the query was pending, so do not start the epoch. The
+            // team will try to form again.
             return Ok(true);
         }
         let ToStation::TeamCheckpoint(TeamCheckpointResponse::Latest { epoch, checkpoint }) =

@@ -344,7 +344,8 @@ impl World {
     /// Checks the time bounds for a station that is still in its team.
     fn check_liveness(&mut self, station: usize) -> Result<()> {
         if !self.faults_enabled {
-            // Skip the check: a mask has ended the faults early, but some events are still delayed.
+            // Skip the time bounds if the shrinking mask has ended fault injection early, because
+            // earlier faults may still delay some events.
             return Ok(());
         }
         let stations = &self.team.epoch.stations;

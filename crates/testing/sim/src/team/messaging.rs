@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// Returns the peer of `station`, after advancing its clock to the current time.
+    /// Returns the protocol state machine (`Peer`) of `station`, after advancing its clock.
     pub(super) fn peer(&mut self, station: usize) -> &mut Peer<View> {
         let peer = &mut self.team.epoch.stations[station].peer;
         peer.tick(self.now)
@@ -79,7 +79,8 @@ impl World {
         peer
     }
 
-    /// Handles the expiry of a peer's timer, which serves the remote requests that it had deferred.
+    /// Handles the timeout of a station's `Peer`, which then answers the remote requests that it
+    /// had deferred.
     pub(crate) fn on_peer_timeout(&mut self, epoch: u64, station: usize) -> Result<()> {
         if epoch != self.team.epoch.number
             || self.is_team_restarting()
@@ -96,7 +97,8 @@ impl World {
         self.flush_peer(station)
     }
 
-    /// Schedules a timer for the peer's next timeout, unless an earlier one is pending.
+    /// Schedules a timer for the next timeout of a station's `Peer`, unless an earlier one is
+    /// pending.
     fn schedule_peer_timeout(&mut self, station: usize) {
         let local = &mut self.team.epoch.stations[station];
         let due = local.peer.next_timeout();
@@ -107,8 +109,8 @@ impl World {
         }
     }
 
-    /// Executes the pending commands of a peer, and releases its workers if their barrier has
-    /// opened.
+    /// Executes the pending commands of a station's `Peer`, and releases the station's workers if
+    /// their barrier has opened.
     pub(super) fn flush_peer(&mut self, station: usize) -> Result<()> {
         while let Some(command) = self.team.epoch.stations[station].peer.poll() {
             match command {
@@ -271,7 +273,8 @@ impl World {
 
     pub(super) fn check_coherence(&self) -> Result<()> {
         if self.plan.team.share_host_memory {
-            // Host-shared memory has no cached copies.
+            // There is nothing to check, because stations on host-shared memory cache no page
+            // copies.
             return Ok(());
         }
         let peers = self.team.epoch.stations.iter().map(|station| &station.peer);

@@ -106,7 +106,7 @@ struct Station {
     peer: Peer<View>,
     memory: Memory,
     checkpointing: Checkpointing,
-    /// The time for which the peer's timer is scheduled, if any.
+    /// The time of the pending timer for this station's `Peer`, if any.
     next_timeout: Option<Time>,
     /// Whether the station knows that the team was aborted.
     knows_abort: bool,
@@ -304,8 +304,8 @@ impl World {
         }
         self.team.epoch.was_partitioned = self.network.has_partition(self.now);
         self.start_detectors();
-        // Resume the message logs only while faults are enabled. Afterward, the mask skips the
-        // workers' steps, so a replay would diverge.
+        // Resume the message logs only while faults are enabled. Once the shrinking mask has
+        // disabled them, it also skips the workers' steps, so a replay would diverge.
         if self.plan.team.message_logging && self.faults_enabled && !self.resume_logs(previous) {
             return self.end_team();
         }

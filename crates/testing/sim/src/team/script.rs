@@ -57,7 +57,7 @@ pub(super) enum Step {
     RacyLoad(Address),
     Acquire(SyncId),
     Release(SyncId),
-    /// Loads the ready byte of a message while holding its lock.
+    /// Loads the byte that marks a message as published, while holding the lock that guards it.
     LoadReady(Address),
     /// Loads a message if the preceding `LoadReady` found it published.
     LoadIfReady(Address),

@@ -123,8 +123,8 @@ impl World {
         }
         let is_logged = self.team.epoch.is_logged;
         if is_logged && !self.faults_enabled {
-            // Restart without message logging, because the mask skips all further steps, and a
-            // replay would diverge.
+            // Restart without message logging, because the shrinking mask skips all further steps,
+            // and a replay would diverge.
             self.end_team();
             return Ok(());
         }
@@ -170,13 +170,14 @@ impl World {
         self.flush_peer(self.team.epoch.workers[index].station)
     }
 
-    /// Returns whether the mask includes the station of `worker`.
+    /// Returns whether the shrinking mask includes the station of `worker`.
     fn takes_part(&self, worker: usize) -> bool {
         self.mask
             .has_station(self.plan.team.worker_stations[worker])
     }
 
-    /// Returns whether the mask skips `step`. A worker always releases the locks that it holds.
+    /// Returns whether the shrinking mask skips `step`. A worker always releases the locks it
+    /// holds.
     fn is_step_skipped(&self, index: usize, step: Step) -> bool {
         let worker = &self.team.epoch.workers[index];
         match step {
@@ -257,7 +258,7 @@ impl World {
         }
     }
 
-    /// Calls the worker's peer, and treats any error as a violation.
+    /// Calls the `Peer` of the worker's station, and treats any error as a violation.
     fn call_peer<R>(
         &mut self,
         index: usize,

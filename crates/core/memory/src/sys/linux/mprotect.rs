@@ -35,9 +35,9 @@ pub(super) struct Mprotect {
     vmas: Mutex<VmaBudget>,
 }
 
-/// Upper bound on the number of VMAs in each chunk of the application mapping. VMAs that the kernel
-/// has merged again are still counted, so a chunk may be revoked needlessly, at the cost of one
-/// fault.
+/// Upper bound on the number of virtual memory areas (VMAs) in each chunk of the application
+/// mapping. VMAs that the kernel has merged again are still counted, so a chunk may be made
+/// inaccessible needlessly, at the cost of one fault.
 struct VmaBudget {
     chunks: Vec<usize>,
     total: usize,
@@ -91,8 +91,8 @@ impl Mprotect {
         })
     }
 
-    /// Changes the protection of `range`, first revoking fragmented chunks if the VMA budget would
-    /// be exceeded. Returns the number of system calls.
+    /// Changes the protection of `range`. If that would exceed the VMA budget, first makes
+    /// fragmented chunks inaccessible to merge their VMAs. Returns the number of system calls.
     fn set(&self, range: Range<usize>, access: Access) -> Result<u64, Errno> {
         let mut vmas = self.vmas.lock().unwrap_or_else(PoisonError::into_inner);
         let mut calls = 1;
@@ -107,7 +107,8 @@ impl Mprotect {
         }
         let mut result = self.protect(range.clone(), access);
         if result == Err(Errno::NOMEM) && vmas.total > 0 {
-            // Other mappings have used up the VMA limit. Merge the whole view and retry.
+            // Other mappings have used up the VMA limit. Make the whole view inaccessible, which
+            // merges its VMAs, and retry.
             self.protect(0..self.bytes, Access::None)?;
             vmas.record_change(&(0..usize::MAX));
             result = self.protect(range.clone(), access);

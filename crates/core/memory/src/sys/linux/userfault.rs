@@ -310,7 +310,8 @@ impl AccessControl for Userfault {
                 (Access::Write, true) => self.map_zeros(rest),
                 (Access::Write, false) => self.map_copies(rest, &bytes[done..], 0),
                 (Access::Read, false) => self.map_copies(rest, &bytes[done..], COPY_WP),
-                // No single ioctl supports these combinations.
+                // No single ioctl maps read-only zero pages or fills inaccessible pages, so leave
+                // these cases to the caller.
                 (Access::Read, true) | (Access::None, _) => break,
             };
             calls += 1;
@@ -331,7 +332,8 @@ impl AccessControl for Userfault {
             Access::Read => self.map_existing(range, CONTINUE_WP, true).map(drop),
             Access::Write => {
                 self.map_existing(range.clone(), 0, true)?;
-                // A mapped page may still be write-protected if an earlier call failed partway.
+                // Also remove write protection, which an already mapped page may still have if an
+                // earlier call failed partway.
                 self.write_protect(range, 0).map(drop)
             }
         }

@@ -161,7 +161,8 @@ fn atomic_copies_may_race_but_exclude_slices() {
     assert_already_borrowed(handle.store_from(9, &[7; 2]));
     drop(slice);
 
-    // Two numbers within one word are always updated atomically.
+    // Two `u32`s in one aligned word are copied atomically, so a concurrent reader must always see
+    // equal values.
     handle.store_from(64, &[0; 8]).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {

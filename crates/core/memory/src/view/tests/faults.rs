@@ -218,7 +218,8 @@ fn file_and_socket_io_works_on_protected_pages() {
         file.read_exact_at(&mut target, length as u64 + 2).unwrap();
         assert!(target[..] == last[..]);
 
-        // The kernel drops a datagram that it cannot copy out, so a retry would not help here.
+        // Datagrams must work too. The kernel drops a datagram that it cannot copy out, so the
+        // receive buffer has to be faulted in before the call.
         let (one, other) = UnixDatagram::pair().unwrap();
         let source = handle.slice::<u8>(50 * 4096 + 5, length).unwrap();
         let mut target = handle.slice_mut::<u8>(57 * 4096 + 5, length - 5).unwrap();

@@ -27,7 +27,8 @@ fn segments_are_mapped_at_requested_addresses() {
         // SAFETY: nothing is mapped at these addresses, and no other test uses them.
         let addresses = unsafe { FixedAddresses::new(address, 2 * PAGE, segments) };
         let Ok(view) = View::reserve_at(8 * PAGE, Some(mechanism), Some(&addresses)) else {
-            // `native_views` reports unavailable mechanisms.
+            // This protection mechanism is unavailable here. Skip it silently, because
+            // `native_views` already prints a notice in other tests.
             continue;
         };
         let view = Arc::new(Mutex::new(view));

@@ -159,7 +159,7 @@ fn scattered_pages_are_write_protected_in_one_call() {
         view.set_access(range, Access::Read).unwrap();
         assert!(view.system_calls() - before <= 1, "{}", view.mechanism());
         assert!(range.pages().all(|page| view.access(page) == Access::Read));
-        // Repeat with an inaccessible page in the middle of the range.
+        // Repeat the downgrade to read access, now with an inaccessible page in the range.
         set_page(&mut view, 3, Access::Write);
         set_page(&mut view, 5, Access::Write);
         set_page(&mut view, 4, Access::None);
@@ -289,7 +289,8 @@ fn fill_and_map_handles_allocated_and_unallocated_pages() {
                 assert_eq!(page_of(&view, 5)[7..9], [1, 2]);
             }
             view.set_access(range, Access::None).unwrap();
-            // Leave some pages allocated for the next round, including one that was never filled.
+            // Discard only some pages, so that the next iteration fills both allocated and
+            // unallocated pages. Page 7 is then allocated by mapping it, without being filled.
             view.discard(PageRange::new(PageNumber(4), 1 + round as u32 % 6));
             set_page(&mut view, 7, Access::Read);
             set_page(&mut view, 7, Access::None);

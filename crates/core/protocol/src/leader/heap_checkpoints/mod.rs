@@ -75,7 +75,8 @@ pub(super) struct HeapCheckpoints {
     current_waiters: Vec<ConnectionId>,
     /// After a failure, memory or disk pressure triggers no checkpoint before this time.
     retry_at: Unhashed<Time>,
-    /// Number of page servers ahead of this one in the checkpoint rotation.
+    /// If the page servers take checkpoints in rotation, the number of servers that take one before
+    /// this server does.
     rotation_index: Unhashed<u64>,
     /// This server's dirty-page count when another page server last took a checkpoint in the
     /// rotation. Only pages dirtied since then count toward the `changed_bytes` trigger.
@@ -170,13 +171,14 @@ impl HeapCheckpoints {
     /// Returns whether the commit of a team checkpoint should trigger a heap checkpoint.
     pub(super) fn is_due_after_team_commit(cx: &Context) -> bool {
         // Replaying a few small team checkpoints is cheaper than taking a heap checkpoint after
-        // each one. In invalidate mode, however, the log lacks the data of other commits and cannot
-        // be replayed past the latest heap checkpoint.
+        // each one. Invalidate mode always takes one, because its log omits the data of
+        // transactions and so cannot be replayed past the latest heap checkpoint.
         let is_long = cx.pages.checkpoint.dirty_count() >= TEAM_DIRTY_PAGES_MAX;
         cx.settings.checkpoint.is_some() && (is_long || cx.is_invalidate_mode())
     }
 
-    /// If a checkpoint is requested or scheduled, returns its strategy and its pacing window.
+    /// If a checkpoint is requested or scheduled, returns its strategy and the period over which to
+    /// spread the collection of its pages.
     pub(super) fn take_due(
         &mut self,
         now: Time,
@@ -200,9 +202,9 @@ impl HeapCheckpoints {
             _ => CheckpointStrategy::Log,
         };
         let pacing_window = match scheduled {
-            // Finish well before the next checkpoint is triggered by time or by volume. Invalidate
-            // mode does not pace, because any station failure can lose the commits that are not
-            // checkpointed.
+            // Spread page collection over half the time between checkpoints, so that it finishes
+            // well before the next one. Invalidate mode collects at full speed, because a station
+            // failure can lose any commit that is not in a checkpoint.
             Some(settings) if !requested && !cx.is_invalidate_mode() => {
                 Span(now.since(*self.last_attempt).min(settings.interval).0 / 2)
             }
@@ -302,14 +304,16 @@ impl HeapCheckpoints {
         *self.last_attempt + Span(settings.interval.0.saturating_mul(1 + *self.rotation_index))
     }
 
-    /// Sets the number of page servers ahead of this one, if checkpoints rotate.
+    /// If the page servers take checkpoints in rotation, sets the number of servers that take one
+    /// before this server does.
     pub(super) fn set_rotation_index(&mut self, rotation_index: u64, cx: &Context) {
         if rotates(cx) {
             *self.rotation_index = rotation_index;
         }
     }
 
-    /// Restarts the schedule after another page server's checkpoint, if checkpoints rotate.
+    /// If the page servers take checkpoints in rotation, restarts this server's schedule after
+    /// another server's checkpoint.
     pub(super) fn on_peer_checkpoint(&mut self, now: Time, rotation_index: u64, cx: &Context) {
         if rotates(cx) {
             (*self.last_attempt, *self.rotation_index) = (now, rotation_index);

@@ -91,8 +91,8 @@ impl InvalidateMode {
         self.full_recall.is_some()
     }
 
-    /// Validates and acknowledges a write-back, and records which commits it reveals. The caller
-    /// applies the data.
+    /// Validates and acknowledges a write-back, and records which of the owner's commits other
+    /// stations may now see. The caller applies the data.
     pub(super) fn accept_write_back(
         &mut self,
         slot: Slot,
@@ -123,8 +123,8 @@ impl InvalidateMode {
             }
             streams.reply(slot, StreamItem::Recall(vec![PageRange::from(page)]), cx);
             if cx.settings.station_checkpoints == StationCheckpoints::Induced {
-                // Recall everything from the owner's whole process, so that no station sees a
-                // commit that depends on data that a sibling could still lose.
+                // Also recall all dirty pages of the other stations in the owner's process. The
+                // recalled page may depend on their commits, which they could otherwise still lose.
                 for sibling in sessions.siblings(slot) {
                     streams.reply(sibling, StreamItem::Recall(Vec::new()), cx);
                 }

@@ -37,7 +37,8 @@ impl CheckpointPages {
         self.frozen.len() + self.dirty.len()
     }
 
-    /// Saves `bytes` as the checkpoint's version of `page`, if the checkpoint still needs it.
+    /// Saves `bytes` as the checkpoint's version of `page`, if the checkpoint in progress has not
+    /// collected the page yet.
     pub(super) fn save(&mut self, page: PageNumber, bytes: &Arc<PageBytes>) {
         if self.uncollected.remove(page) {
             self.saved.push_back((page, Arc::clone(bytes)));
@@ -61,12 +62,13 @@ impl CheckpointPages {
         self.uncollected.len()
     }
 
-    /// Returns the number of frozen pages that are neither collected nor saved.
+    /// Returns the number of pages that the checkpoint in progress has neither collected nor saved
+    /// by copy-on-write.
     pub(crate) fn uncollected_count(&self) -> u64 {
         self.uncollected.len()
     }
 
-    /// Returns the number of saved pages that are not collected yet.
+    /// Returns the number of pages that were saved by copy-on-write and are not collected yet.
     pub(crate) fn saved_count(&self) -> usize {
         self.saved.len()
     }
@@ -119,8 +121,8 @@ impl PageTable {
                 self.load([page], Waiter::Checkpoint);
                 continue;
             }
-            // The old version must also be loaded if a team checkpoint has replaced the page since
-            // the checkpoint position.
+            // If a team checkpoint replaced the page while it was being loaded, the contents that
+            // this heap checkpoint needs are still on disk, so wait for the read.
             let is_replaced = self.loading.contains(page) && self.checkpoint.is_dirty(page);
             if is_replaced || self.is_on_disk(page) {
                 self.loading.request_read(page, Waiter::Checkpoint);

@@ -28,7 +28,8 @@ pub(super) struct Frame {
 }
 
 impl Frame {
-    /// Returns whether the page has neither a frame in memory nor deferred writes.
+    /// Returns whether the page has neither a frame in memory nor replayed writes that are yet to
+    /// be applied.
     pub(super) fn is_untouched(&self) -> bool {
         self.bytes.is_none() && self.redo.is_empty()
     }
@@ -88,7 +89,8 @@ impl PageTable {
         self.apply_redo(page, self.disk.stored.contains(page).then(|| read(page)))
     }
 
-    /// Applies the deferred writes of `page` to `stored`, its contents in the checkpoint.
+    /// Applies the log writes to `page` that were deferred during replay. `stored` is the page's
+    /// contents in the checkpoint.
     pub(super) fn apply_redo(
         &self,
         page: PageNumber,
@@ -119,8 +121,8 @@ impl PageTable {
         Ok(self.contents(page))
     }
 
-    /// Marks `page` as referenced and applies its deferred writes. The page must not require a disk
-    /// read.
+    /// Marks `page` as recently used, and applies the log writes to it that were deferred during
+    /// replay. The page must not require a disk read.
     pub(crate) fn touch(&mut self, page: PageNumber) {
         let frame = &mut self.entry(page).frame;
         *frame.is_referenced = true;
@@ -139,7 +141,7 @@ impl PageTable {
         self.resident_set.count += 1;
     }
 
-    /// Drops the deferred writes of `page`.
+    /// Drops the log writes to `page` that were deferred during replay.
     pub(super) fn release_redo(&mut self, page: PageNumber) {
         let mut redo = std::mem::take(&mut self.entry(page).frame.redo);
         self.disk.redo.release(&mut redo);

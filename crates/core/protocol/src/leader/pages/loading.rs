@@ -25,7 +25,7 @@ pub(crate) enum Waiter {
     Connection(ConnectionId),
     /// The update stream of this member.
     Stream(Slot),
-    /// A commit that was deferred by the token.
+    /// A commit that had to wait for the priority token.
     Token,
     /// No operation is waiting. The page is loaded for future use.
     Prefetch,
@@ -132,7 +132,8 @@ impl PageTable {
             self.checkpoint.save(page, &bytes);
         }
         if is_replaced {
-            // A team checkpoint replaced the page during the load.
+            // A team checkpoint replaced the page during the load, so the loaded bytes and the
+            // deferred log writes are obsolete.
             self.release_redo(page);
         } else if waiters.iter().any(|waiter| *waiter != Waiter::Checkpoint) {
             self.install(page, bytes);

@@ -141,7 +141,8 @@ impl PageTable {
         if owner.slot != slot || through < owner.since {
             return None;
         }
-        // The owner's later commits are still outstanding.
+        // This write-back covers only the commits up to `through`. The data of any later commit is
+        // still at the owner.
         owner.since = through.next();
         let bytes = self.entry(page).frame.bytes.as_mut();
         let bytes = bytes.expect("an owned page is never evicted");

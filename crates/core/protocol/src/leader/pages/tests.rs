@@ -237,7 +237,7 @@ fn deferred_writes_are_retained_while_load_is_pending() {
     let mut pages = table_from_checkpoint(1 << 20);
     replay(&mut pages, 1, &write(1, 0, b"one"));
     pages.load([PageNumber(1)], Waiter::Token);
-    // The store builds this checkpoint from the log while the earlier read is still pending.
+    // Complete a checkpoint that is built from the log, while the load of page 1 is still pending.
     pages.checkpoint.freeze(false);
     pages.on_checkpoint_stored(CommitNumber(1));
     load(&mut pages);

@@ -86,7 +86,7 @@ impl Sequencer {
     }
 
     /// Handles a member's commit request. A new request is deferred while another member holds the
-    /// token, or if `is_paused` is set.
+    /// priority token, or if `is_paused` is set.
     pub(super) fn commit(
         &mut self,
         slot: Slot,
@@ -98,15 +98,16 @@ impl Sequencer {
         streams.check_reply_backlog(slot, cx)?;
         check_well_formed(&commit, cx)?;
         let outcomes = &self.writers[slot].outcomes;
-        // Answer a retransmission immediately. Other stations may be waiting for its data, and the
-        // sender does not know yet that it committed.
+        // Never defer a retransmission of a decided commit. In invalidate mode, other stations may
+        // be waiting for its data, which the sender writes back only after it gets the reply.
         if !outcomes.is_decided(commit.sequence) && self.token.must_defer(slot, is_paused) {
             return self.token.defer(slot, commit, outcomes, &cx.settings);
         }
         self.decide(slot, commit, streams, cx)
     }
 
-    /// Commits or rejects a request that does not have to wait for the token, and queues the reply.
+    /// Commits or rejects a request that does not have to wait for the priority token, and queues
+    /// the reply.
     pub(super) fn decide(
         &mut self,
         slot: Slot,

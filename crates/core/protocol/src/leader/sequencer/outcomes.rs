@@ -82,7 +82,7 @@ impl Outcomes {
         sequence <= self.newest
     }
 
-    /// Checks that a request's sequence numbers are within the window.
+    /// Fails if the station has already acknowledged the outcome of this request.
     pub(crate) fn check(&self, commit: &Commit) -> Result<(), Violation> {
         if commit.sequence <= commit.acknowledged.max(self.acknowledged) {
             return Err(Violation::SequenceOutOfWindow);

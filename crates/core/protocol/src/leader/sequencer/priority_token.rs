@@ -117,7 +117,8 @@ impl PriorityToken {
         match self.holder {
             _ if is_paused => true,
             Some(_) => !mutant::triggers(Mutant::SkipToken),
-            // Preserve the order, because this commit may be pipelined after a deferred one.
+            // Wait while other commits are deferred, because this commit may be pipelined after one
+            // of them and must not overtake it.
             None => !was_holder && !self.waiting.is_empty(),
         }
     }

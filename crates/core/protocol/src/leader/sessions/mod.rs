@@ -126,8 +126,8 @@ impl Sessions {
         }
     }
 
-    /// Returns the disconnected member whose station id `join` claims. Fails if that member is
-    /// still connected.
+    /// Returns the disconnected member that has the station id requested by `join`. Fails if that
+    /// member is still connected.
     pub(super) fn predecessor(&self, join: &Join) -> SessionResult<Option<Slot>> {
         let is_claimed = |slot: &Slot| Some(self.member(*slot).station) == join.station;
         match self.slots().find(is_claimed) {

@@ -125,8 +125,8 @@ impl ParkedMessages {
         match message {
             ToLeader::Request(_, Request::Commit(commit)) => {
                 let mut missing = cx.pages.load(commit.sent_writes().pages(), waiter);
-                // A retransmission does not wait, because the station may be unable to write back
-                // the commit's data until it gets the reply.
+                // A retransmitted commit does not wait for its dirty pages to be recalled, because
+                // the station may be unable to write them back until it gets the reply.
                 if !commit.dirty.is_empty()
                     && let Some(slot) = sessions.find_by_connection(connection)
                     && !sequencer.outcomes(slot).is_decided(commit.sequence)

@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(checkpoints.find(TeamId(2)), Ok(Some(checkpoint(3))));
         assert_eq!(checkpoints.find(TeamId(teams + 1)), Ok(None));
 
-        // The next leader recovers the same state.
+        // Rebuild the catalog as a new leader would. Lookups must give the same results.
         let mut next = Catalog::default();
         for (team, number, state) in checkpoints.iter() {
             let state = state.to_vec();
@@ -101,7 +101,8 @@ mod tests {
         assert_eq!(next.find(TeamId(1)), evicted);
         assert_eq!(next.find(TeamId(2)), Ok(Some(checkpoint(3))));
 
-        // A running team knows the commit number, and can base its next checkpoint on it.
+        // Team 1's state was evicted but its commit number was retained, so the team can still base
+        // its next checkpoint on that commit.
         assert_eq!(next.number(TeamId(1)), CommitNumber(2));
         next.insert(TeamId(1), checkpoint(teams + 3));
         assert_eq!(next.find(TeamId(1)), Ok(Some(checkpoint(teams + 3))));

@@ -67,7 +67,8 @@ impl TeamCheckpoints {
     ) -> bool {
         let mut writes = WriteSetBuilder::new();
         for page in pages {
-            // The log record omits the trailing zeros of a page.
+            // One zero byte stands for an all-zero page, because the log record omits a page's
+            // trailing zeros.
             writes.push(*page, 0, &[0]);
         }
         let writes = writes.finish();

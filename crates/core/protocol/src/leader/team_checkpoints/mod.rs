@@ -128,7 +128,8 @@ impl TeamCheckpoints {
             }
         };
         let error = result.err()?;
-        // The sender gets the specific error, and the other stations get "abandoned".
+        // Abandon the checkpoint. The sender of this shard gets the specific error, and the other
+        // stations are only notified that the checkpoint was aborted.
         self.uploads.drop_shard(connection, cx);
         Some(TeamCheckpointResponse::Rejected(error))
     }
@@ -142,7 +143,7 @@ impl TeamCheckpoints {
         check_range(pages.range, cx)?;
         let max_pages = cx.settings.heap_bytes / PAGE_BYTES as u64;
         let Some(shard) = self.uploads.shard(connection) else {
-            // The checkpoint was abandoned.
+            // Ignore the pages, because their checkpoint was abandoned.
             return Ok(());
         };
         let count = shard.pages.len() as u64 + u64::from(pages.range.count);
@@ -192,7 +193,7 @@ impl TeamCheckpoints {
         };
         let pending = self.uploads.remove(team).expect("it was just written");
         let (number, state) = (next_commit(cx), pending.state().to_vec());
-        // Append the record before any reply reveals the checkpoint.
+        // Log the commit record before any station is sent the checkpoint's pages or its result.
         cx.append(Body::TeamCheckpoint {
             team,
             chunks: pending.chunks(),
@@ -326,8 +327,8 @@ pub(super) fn reply(connection: ConnectionId, response: TeamCheckpointResponse, 
     cx.send(connection, ToStation::TeamCheckpoint(response));
 }
 
-/// Sends a range of pages of a team checkpoint. Later checkpoints of the same team do not modify
-/// pages that the team has not loaded yet.
+/// Sends a range of pages of the checkpoint that a team resumed from. The current heap contents can
+/// be used, because the team's later checkpoints do not modify pages that it has not loaded yet.
 fn serve_pages(connection: ConnectionId, range: PageRange, cx: &mut Context) -> RequestResult {
     check_range(range, cx)?;
     let frames: Vec<_> = range.pages().map(|page| cx.pages.contents(page)).collect();

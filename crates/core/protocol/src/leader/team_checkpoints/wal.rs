@@ -51,7 +51,8 @@ pub(super) struct WalWriter {
     stalled_since: Option<Time>,
     /// Since when a checkpoint has waited for the previous one to be replicated.
     backlog_since: Option<Time>,
-    /// End of the pause that follows a wait for replication.
+    /// End of the pause after a wait for replication. The pause lets a heartbeat renew the leader's
+    /// lease.
     resume_at: Time,
     /// Set while no new team checkpoint may start, so that heap checkpoints can run.
     is_paused: bool,

@@ -48,11 +48,12 @@ pub(crate) struct CollapsedBacklog {
     pass: Option<Pass>,
     /// The station has received all changes before this commit.
     since: CommitNumber,
-    /// No pass starts until a commit after this one is logged.
+    /// No new pass over the stale cache lines starts until a commit later than `blocked_at` is
+    /// logged.
     blocked_at: CommitNumber,
 }
 
-/// How the current pass obtains its data.
+/// How the current pass over the stale cache lines obtains their contents.
 #[derive(Debug, Clone, Hash)]
 enum Pass {
     /// Each cache line in `current` is read when it is sent, as of the latest logged commit.
@@ -157,7 +158,8 @@ impl CollapsedBacklog {
         }
     }
 
-    /// Returns whether the backlog has changes that may be revealed at `logged`.
+    /// Returns whether the backlog has changes that may be sent, given that `logged` is the latest
+    /// logged commit.
     pub(crate) fn has_sendable(&self, logged: CommitNumber) -> bool {
         self.pass.is_some() || (self.since <= logged && self.blocked_at < logged)
     }

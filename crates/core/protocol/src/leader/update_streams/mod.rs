@@ -215,7 +215,8 @@ impl UpdateStreams {
         }
     }
 
-    /// Queues the departures of the members that a welcome still lists, although they have left.
+    /// Queues, for the member at `slot`, the departures of members that have been removed but are
+    /// still listed in its welcome message.
     pub(super) fn queue_departures(&mut self, slot: Slot, sessions: &Sessions) {
         for (number, member) in sessions.leaving() {
             let item = StreamItem::Left(member.incarnation);

@@ -27,7 +27,7 @@ pub(super) struct Schedule {
     /// Members whose next batch can be delayed until `lazy_due`.
     lazy: Unordered<Vec<Slot>>,
     lazy_due: Option<Unhashed<Time>>,
-    /// Members whose queued replies cannot be sent until more of the log is confirmed.
+    /// Members whose queued replies cannot be sent until more commits are logged.
     awaiting_log: Unordered<Vec<Slot>>,
 }
 

@@ -46,7 +46,7 @@ pub(crate) struct UpdateStream {
     /// The stale cache lines, while the backlog is collapsed.
     collapsed: Option<CollapsedBacklog>,
     sequence: StreamSequence,
-    /// Set if the last batch sent did not end its group.
+    /// Set if the last batch sent did not end its batch group.
     is_group_open: bool,
     sent_through: CommitNumber,
 }
@@ -165,7 +165,7 @@ impl UpdateStream {
             || stale.is_some_and(|stale| stale.has_sendable(context.logged))
     }
 
-    /// Returns the first queued item, unless it reveals a commit after `limit`.
+    /// Returns the first queued item, unless it was queued after a commit later than `limit`.
     fn front_within(&self, limit: CommitNumber) -> Option<&(CommitNumber, StreamItem)> {
         self.queue.front().filter(|(number, _)| *number <= limit)
     }
@@ -193,8 +193,8 @@ impl UpdateStream {
             items.push(item);
         }
         let (last, through) = match self.front_within(limit) {
-            // End the group at a commit boundary. If groups ended only on an empty queue, a station
-            // that barely keeps up could buffer one group without bound.
+            // End the batch group at a commit boundary. If groups ended only on an empty queue, a
+            // station that barely keeps up could buffer one group without bound.
             Some((next, _)) if sent < *next && self.collapsed.is_none() => {
                 let promised = match mutant::triggers(Mutant::EarlyThrough) {
                     true => next.0,
@@ -202,15 +202,17 @@ impl UpdateStream {
                 };
                 (true, CommitNumber(promised))
             }
-            // Also end the group before a served page, for a station that fetches continuously.
-            // This is safe because a commit's changes precede the pages requested after it.
+            // Also end the batch group before a fetched page, so that groups stay bounded for a
+            // station that fetches continuously. This is safe because a commit's changes precede
+            // the pages requested after it.
             Some((_, StreamItem::Page(_))) if self.collapsed.is_none() => (true, sent),
-            // A later batch may end the group at a commit before `logged`, so promise no more than
-            // was sent.
+            // The batch group continues. Report only the last commit sent, because a later batch
+            // may end the group at a commit before `logged`.
             Some(_) => (false, sent),
             None => match self.drain_collapsed(context, heap, &mut items, space) {
                 Some(through) => (true, through),
-                // Later batches of this group will report at least this commit.
+                // More stale cache lines follow. The batch group will end at this commit or a later
+                // one.
                 None => (false, self.reveal_limit(context)),
             },
         };
@@ -234,8 +236,8 @@ impl UpdateStream {
         })
     }
 
-    /// Returns the latest commit that the current or next group may reveal. Commits after a frozen
-    /// pass belong to a later group.
+    /// Returns the latest commit that the current or next batch group may include. While a frozen
+    /// copy of the stale cache lines is being sent, this is the commit of that copy.
     fn reveal_limit(&self, context: BatchContext) -> CommitNumber {
         let collapsed = self.collapsed.as_ref();
         let frozen_at = collapsed.and_then(CollapsedBacklog::frozen_at);
@@ -397,7 +399,8 @@ mod tests {
         }
         fixture.stream.push(CommitNumber(1), StreamItem::Latest);
         let sent = fixture.small_batches(4);
-        // Items other than pages join the group of the preceding page.
+        // A batch group ends before each page, so the final `Latest` item is in the same group as
+        // the last page.
         assert_eq!(sent, [(1, true), (1, true), (1, false), (1, true)]);
     }
 

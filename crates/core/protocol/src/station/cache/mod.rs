@@ -88,9 +88,9 @@ pub(super) struct Cache {
     /// The pages in `arrived` whose batch group is incomplete.
     incomplete_pages: Vec<PageNumber>,
     queue: VecDeque<Entry>,
-    /// Number of leading entries of `queue` that belong to complete groups.
+    /// Number of leading entries of `queue` that belong to complete batch groups.
     complete_len: usize,
-    /// Pages that have a `CacheLines` entry in the incomplete group.
+    /// Pages that have a `CacheLines` entry in the incomplete batch group.
     updated_pages: PageSet,
     /// Total size of the queued updates, in bytes.
     queued_bytes: usize,
@@ -120,7 +120,8 @@ struct LatestRequests {
 impl LatestRequests {
     /// Removes the requests whose replies have been applied.
     fn on_applied(&mut self) {
-        // Unsolicited replies must not count toward the next request.
+        // Clamp the counts, so that an unsolicited reply is not taken as the reply to the next
+        // request.
         self.sent = self.sent.saturating_sub(self.complete);
         self.received = self.received.saturating_sub(self.complete).min(self.sent);
         self.complete = 0;
@@ -205,7 +206,8 @@ impl Cache {
         pages.iter().collect()
     }
 
-    /// Treats an earlier incarnation's pages as held. Used only by a mutant.
+    /// Treats an earlier incarnation's pages as held. This is a deliberate bug for mutation
+    /// testing.
     pub(super) fn adopt_orphans(&mut self) {
         self.held.insert_all(self.orphans.drain(..));
     }
@@ -281,7 +283,7 @@ impl Cache {
         sent > 0 && (complete >= sent || complete > 0 && mutant::triggers(Mutant::StaleLatest))
     }
 
-    /// Returns the result of commit `sequence`, if it is in a complete group.
+    /// Returns the result of commit `sequence`, if it is in a complete batch group.
     pub(super) fn commit_result(&self, sequence: CommitSequence) -> Option<CommitResult> {
         // Search backward, because the result is normally in the latest group.
         let mut complete = self.queue.range(..self.complete_len).rev();
@@ -291,7 +293,7 @@ impl Cache {
         })
     }
 
-    /// Returns whether a complete group contains a commit result.
+    /// Returns whether a complete batch group contains a commit result.
     pub(super) fn has_commit_results(&self) -> bool {
         let mut complete = self.queue.range(..self.complete_len);
         complete.any(Entry::is_commit_result)
@@ -329,7 +331,8 @@ impl Cache {
         self.latest.on_applied();
         self.unwatch();
         let mut own_result = None;
-        // Needed only to reapply the writes of `own`.
+        // The commit to which each page was refreshed. It is tracked only so that the writes of
+        // `own` are not reapplied to a page that already includes them.
         let mut refreshed: FxHashMap<PageNumber, CommitNumber> = FxHashMap::default();
         let complete_len = std::mem::take(&mut self.complete_len);
         for entry in self.queue.drain(..complete_len) {
@@ -370,8 +373,8 @@ impl Cache {
         own_result
     }
 
-    /// Applies all complete groups underneath the writes of pipelined commits, and passes commit
-    /// results to `pipeline`.
+    /// Applies all complete batch groups underneath the writes of pipelined commits, and passes
+    /// commit results to `pipeline`.
     pub(super) fn apply_pipelined(
         &mut self,
         memory: &mut impl PageMemory,
@@ -437,8 +440,8 @@ impl Cache {
         any
     }
 
-    /// Evicts pages of the incomplete group that were installed as of the previous snapshot. The
-    /// next miss reinstalls them. Returns whether there were any.
+    /// Evicts pages of the incomplete batch group that were installed as of the previous snapshot.
+    /// The next miss reinstalls them. Returns whether there were any.
     fn uninstall_queued_pages(&mut self, memory: &mut impl PageMemory) -> bool {
         let mut any = false;
         for (page, arrived) in self.arrived.iter_mut() {
@@ -469,8 +472,8 @@ impl Cache {
         Some(result)
     }
 
-    /// Discards the incomplete group after the connection is lost. Returns the snapshot and the
-    /// held pages that the station will have once it has applied the remaining queue.
+    /// Discards the incomplete batch group after the connection is lost. Returns the snapshot and
+    /// the held pages that the station will have once it has applied the remaining queue.
     pub(super) fn on_disconnect(&mut self) -> (CommitNumber, Vec<PageNumber>) {
         self.latest.on_disconnect();
         self.incomplete_pages.clear();
@@ -492,7 +495,7 @@ impl Cache {
         (self.through(), held.iter().collect())
     }
 
-    /// Returns the snapshot that results from applying all complete groups.
+    /// Returns the snapshot that results from applying all complete batch groups.
     pub(super) fn through(&self) -> CommitNumber {
         let end = self.queue.iter().rev().find_map(|entry| match entry {
             Entry::GroupEnd(through) => Some(*through),

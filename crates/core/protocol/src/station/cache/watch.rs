@@ -65,7 +65,7 @@ impl Cache {
         self.watch.as_ref().is_none_or(|watch| watch.fired)
     }
 
-    /// Checks the newly completed groups against the watch.
+    /// Checks the newly completed batch groups against the watch.
     pub(super) fn check_watch(&mut self) {
         let Some(watch) = &mut self.watch else {
             return;
@@ -85,7 +85,8 @@ impl Cache {
         watch.checked_len = self.complete_len;
     }
 
-    /// Marks all complete groups as checked, after the queue has been collapsed.
+    /// Marks all complete batch groups as checked against the watch, after the queued updates have
+    /// been merged.
     pub(super) fn mark_checked(&mut self) {
         if let Some(watch) = &mut self.watch {
             watch.checked_len = self.complete_len;

@@ -179,7 +179,8 @@ mod tests {
         let first = barrier(1, CheckpointBase::Incremental(START));
         let second = barrier(2, CheckpointBase::Incremental(newest));
         let _request = chain.begin(first, None);
-        // The coordinator has already received the result of the first checkpoint.
+        // The second checkpoint starts before this station has the result of the first. This can
+        // happen because the coordinator may receive that result earlier.
         let _request = chain.begin(second, None);
         for late in [Some(newest), None] {
             chain.finish(first, late);

@@ -357,7 +357,8 @@ mod tests {
     fn a_peer_that_has_left_gets_heartbeats_but_no_verdict() {
         let mut team = Team::on(&[0, 1]);
         team.detectors[1].forget(Rank(0));
-        // Only rank 1 sees this partition. Rank 0 would see it too if it got no heartbeats.
+        // Drop rank 0's heartbeats and all probes. Neither rank reaches a verdict: rank 1 no longer
+        // monitors rank 0, and rank 0 still receives heartbeats.
         assert_eq!(team.run(|from, _| from == 1, |_, _| false), []);
         assert_eq!(team.detectors[1].unreachable(), None);
         team.cluster.members.remove(&Incarnation(1));

@@ -36,7 +36,7 @@ pub(super) struct WorkerState {
 enum Progress {
     #[default]
     None,
-    /// This many bytes have been stored.
+    /// A store is partly replayed. The value is the number of bytes written so far.
     Stored(usize),
     Requested(Ticket),
     Arrived {

@@ -63,7 +63,7 @@ pub(super) use weak::WriteNotices;
 /// buffer. It exceeds the default number of requests in flight, so that fetches stay pipelined.
 const WRITE_CHUNK_PAGES: u32 = 1024;
 
-// A region belongs to the first protocol that claims its consistency model.
+// A region belongs to the first protocol that handles its consistency model.
 register_protocols! {
     host_shared: host_shared::HostSharedPages,
     weak: weak::WeakPages,

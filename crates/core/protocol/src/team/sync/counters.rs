@@ -40,7 +40,8 @@ impl<V: View> Peer<V> {
         let ticket = Ticket(counters.next);
         counters.next += 1;
         counters.pending.push_back(ticket);
-        // The counter value that other stations see depends on all earlier local determinants.
+        // Send the buffered determinants first, because other stations can observe this addition
+        // and so come to depend on them.
         self.send_determinants();
         let add = ToCoordinator::FetchAdd {
             counter,

@@ -86,8 +86,8 @@ impl From<FromCoordinator> for ToPeer {
 }
 
 impl ToPeer {
-    /// Returns the sender's interval if the message carries one. A receiver that is still in the
-    /// previous interval defers the message until it has advanced.
+    /// Returns the sender's barrier interval if the message carries one. A receiver that is still
+    /// in the previous interval defers the message until it has passed the barrier.
     #[must_use]
     pub fn interval(&self) -> Option<Interval> {
         match self {

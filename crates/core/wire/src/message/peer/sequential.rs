@@ -33,7 +33,7 @@ pub enum SequentialMessage {
 }
 
 impl SequentialMessage {
-    /// Returns the sender's interval if the message is a request.
+    /// Returns the sender's barrier interval if the message is a request.
     #[must_use]
     pub fn interval(&self) -> Option<Interval> {
         match self {
@@ -46,7 +46,7 @@ impl SequentialMessage {
 /// A request for read copies or ownership of pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PageRequest {
-    /// The interval in which the requester will receive the pages.
+    /// The barrier interval in which the requester will receive the pages.
     pub interval: Interval,
     /// The requesting station.
     pub requester: Rank,

@@ -23,7 +23,8 @@ pub enum ToCoordinator {
         /// The lock that another station requested, followed by locks that no station requested.
         /// The requester is granted the unrequested locks too, because it may need them next.
         locks: Vec<SyncId>,
-        /// The pages written, in ascending order.
+        /// Write notices: the pages written since the locks were last transferred, in ascending
+        /// order.
         write_notices: Vec<PageRange>,
     },
     /// Sets a flag and publishes the write notices for earlier writes.

@@ -12,19 +12,20 @@ use crate::ids::{Interval, Rank};
 /// defers the request until it has advanced.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum WeakMessage {
-    /// First-touch placement: asks the manager of `range` to make the sender the home of all its
-    /// pages that have no home yet.
+    /// First-touch placement: asks the station that assigns homes for `range` (its manager) to make
+    /// the sender the home of all pages in the range that have no home yet.
     Claim {
-        /// The sender's interval.
+        /// The sender's barrier interval.
         interval: Interval,
-        /// The claimed pages. The receiver must be the manager of all of them.
+        /// The pages that the sender asks to be the home of. The receiver must be the station that
+        /// assigns homes for all of them.
         range: PageRange,
     },
-    /// The reply to [`Claim`](Self::Claim): the homes of the claimed pages.
+    /// The reply to [`Claim`](Self::Claim): the home station of each requested page.
     Claimed(Vec<Home>),
     /// Requests pages from their home.
     Fetch {
-        /// The sender's interval, in which it will also receive the reply.
+        /// The sender's barrier interval, in which it will also receive the reply.
         interval: Interval,
         /// The requested pages.
         range: PageRange,
@@ -33,7 +34,7 @@ pub enum WeakMessage {
     },
     /// Pages from their home, either in reply to a fetch or as an update push.
     Pages {
-        /// The interval in which the receiver may read the pages.
+        /// The barrier interval in which the receiver may read the pages.
         interval: Interval,
         /// The page contents.
         pages: Pages,
@@ -46,7 +47,7 @@ pub enum WeakMessage {
 }
 
 impl WeakMessage {
-    /// Returns the sender's interval if the message carries one.
+    /// Returns the sender's barrier interval if the message carries one.
     #[must_use]
     pub fn interval(&self) -> Option<Interval> {
         match self {
@@ -80,7 +81,7 @@ pub struct Home {
 /// Diffs that a station sends to the pages' home.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct DiffBatch {
-    /// The interval in which the writes were made.
+    /// The barrier interval in which the writes were made.
     pub interval: Interval,
     /// The encoded diffs.
     #[serde(skip)]

@@ -26,8 +26,8 @@ pub(super) use generator::{Fault, FaultKind};
 /// progress.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which an open-ended program keeps running after the chaos period, so that the last
-/// recoveries can be measured.
+/// Time for which a program without a fixed amount of work, such as `bank`, keeps running after
+/// fault injection ends, so that the last recoveries can be measured.
 pub(super) const RECOVERY_TAIL: Duration = Duration::from_secs(1);
 
 /// The `--chaos` options.

@@ -53,7 +53,8 @@ pub(super) struct Host {
     pub(super) state: State,
     /// Why the host is not up.
     pub(super) problem: String,
-    /// The committed job that the agent ran when the launcher connected.
+    /// The fully started job, if any, that the host's agent was running when the launcher
+    /// connected.
     pub(super) running_job: Option<Box<Job>>,
     /// The answer to the latest request.
     pub(super) answer: Option<Reply>,
@@ -95,9 +96,10 @@ pub(in crate::run) enum HostEvent {
 pub(in crate::run) struct Connections {
     pub(super) config: Hosts,
     pub(super) hosts: Vec<Host>,
-    /// The committed job, once it has been started or attached to.
+    /// The job, once its cluster has fully started or this launcher has attached to it.
     pub(super) job: Option<Job>,
-    /// Whether this launcher may stop the job. One that merely failed to attach must not.
+    /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
+    /// running.
     pub(in crate::run) is_owner: bool,
     /// Peak resident memory of any station and of any page server, in bytes.
     pub(in crate::run) peak_bytes: (u64, u64),
@@ -244,7 +246,8 @@ impl Connections {
             } => {
                 let (station, server) = self.peak_bytes;
                 self.peak_bytes = (station.max(station_bytes), server.max(server_bytes));
-                // Only an agent that runs the job reports this, so the reconnection has succeeded.
+                // Only an agent that runs the job sends memory reports, so any reconnection has
+                // succeeded.
                 host.reconnects = 0;
             }
             Reply::Failed(problem) => {
@@ -274,7 +277,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Sends the committed job, if there is one, to a host so that it starts its members.
+    /// Sends the job, if its cluster has fully started, to a host so that the host starts its
+    /// members.
     pub(super) fn send_job(&mut self, index: usize) {
         let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
             return;
@@ -340,7 +344,8 @@ impl Connections {
         mut should_abort: impl FnMut() -> bool,
     ) -> Vec<String> {
         let is_up = |host: &Host| host.state == State::Up;
-        // A partitioned launcher must not queue a request that later stops a healthy job.
+        // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
+        // A queued `Stop` could arrive after the partition heals and end a healthy job.
         let is_partitioned =
             2 * self.hosts.iter().filter(|it| is_up(it)).count() <= self.hosts.len();
         let mut unconfirmed = Vec::new();

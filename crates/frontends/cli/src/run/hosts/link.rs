@@ -25,7 +25,8 @@ use crate::threads::spawn;
 
 /// This process's executable, even if its file has been replaced or removed.
 pub(super) const OWN_EXECUTABLE: &str = "/proc/self/exe";
-/// Precedes the host's platform on the line that requests the executable.
+/// Prefix of the line with which a host asks for a copy of the executable. The host's platform
+/// follows the prefix.
 const COPY: &str = "plurix-copy-executable ";
 const DEFAULT_SSH: &str = "ssh -T -o BatchMode=yes -o ConnectTimeout=10";
 /// Each node gets a job step of its own, so that losing a node ends no other node's step.

@@ -31,7 +31,7 @@ const REACH_GRACE: Duration = Duration::from_millis(100);
 /// Where a host may be reachable.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Endpoint {
-    /// In order of preference.
+    /// The host's IP addresses, in order of preference.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) port: u16,
     token: u64,
@@ -94,7 +94,7 @@ fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
     bound.map_or_else(attempt, Ok)
 }
 
-/// This host's addresses: the one that SSH connected to first, loopback last.
+/// Returns this host's addresses. The address that SSH connected to is first, and loopback is last.
 fn local_addresses() -> Vec<IpAddr> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let mut addresses = parse_fib_trie(&read("/proc/net/fib_trie"));
@@ -119,7 +119,7 @@ fn parse_fib_trie(text: &str) -> Vec<IpAddr> {
     addresses
 }
 
-/// The addresses of global scope.
+/// Returns the IPv6 addresses of global scope in `text`, the contents of `/proc/net/if_inet6`.
 fn parse_if_inet6(text: &str) -> impl Iterator<Item = IpAddr> {
     text.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();

@@ -40,12 +40,13 @@ pub(super) enum Request {
 /// From an agent to every attached launcher.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Reply {
-    /// The first message on a connection, with the committed job that the agent runs.
+    /// The first message on a connection. It carries the agent's job, if the job's cluster has
+    /// fully started.
     Hello(Option<Box<Job>>),
     Prepared(HostInfo),
     /// The reachable addresses of each endpoint.
     Reached(Vec<Vec<IpAddr>>),
-    /// The agent runs the job, and knows that it is committed.
+    /// Confirms that the agent runs the job and has set `Job::is_committed`.
     Committed,
     /// A line of a member's output.
     Line {
@@ -128,7 +129,8 @@ impl Job {
         }
     }
 
-    /// Returns whether the hosts that satisfy `counts` have a quorum of the page servers.
+    /// Returns whether a quorum of the page servers is on hosts for whose name `counts` returns
+    /// `true`.
     pub(super) fn has_quorum(&self, counts: impl Fn(&str) -> bool) -> bool {
         let servers = self.servers.iter();
         let counted = servers.filter(|it| counts(&self.hosts[it.host])).count();

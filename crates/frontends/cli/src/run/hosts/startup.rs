@@ -38,11 +38,12 @@ use crate::units::format_duration;
 
 /// Once most hosts have answered, a remote shell that is silent for this long is left out.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Deadline for a silent remote shell otherwise, and for an agent's answer to a request.
+/// Deadline for a host to connect while most hosts have not answered yet, and for an agent's answer
+/// to a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Deadline for a cluster to form, unless a heap of unknown size has to be copied.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time after which the hosts that have not answered are named.
+/// Time after which the launcher prints which hosts have not answered yet.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 const STATUS_PERIOD: Duration = Duration::from_millis(25);
@@ -208,7 +209,8 @@ impl Startup<'_> {
         }
         let connection = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
         if connection.is_none() {
-            // Starting over could silently discard the progress in a replica that failed to open.
+            // Fail instead of retrying if the host with the replica to resume from was excluded. A
+            // retry without that replica could silently discard the job's progress.
             for seed in job.servers.iter().filter(|it| it.is_seed) {
                 let host = &self.remote.hosts[up[seed.host]];
                 let (name, problem) = (&host.name, &host.problem);
@@ -226,8 +228,8 @@ impl Startup<'_> {
             self.remote.hosts[index].answer = None;
             self.remote.send_job(index);
         }
-        // Wait for the commit to be confirmed, so that a later launcher can attach to any work that
-        // starts.
+        // Wait until the agents confirm that the job is marked as fully started (`is_committed`).
+        // Work must not begin earlier, because a later launcher can attach only to such a job.
         self.await_answers()?;
         let text =
             format_args!("started {stations} stations on {hosts}; page servers on {servers}");
@@ -306,8 +308,8 @@ impl Startup<'_> {
         Ok(())
     }
 
-    /// Chooses the page servers as positions in `infos`, each with an address that all hosts reach.
-    /// Returns `None` if a host was lost, or was excluded because it reaches too few.
+    /// Chooses the page servers as indices into `infos`, each with an address that all hosts reach.
+    /// Returns `None` if a host was lost, or was excluded because a connection test failed.
     fn choose_servers(
         &mut self,
         infos: &[(usize, HostInfo)],
@@ -426,7 +428,8 @@ impl Startup<'_> {
         })
     }
 
-    /// Waits for a status that `is_ready`. Returns `None` if one of the `required` hosts is lost.
+    /// Waits until the cluster's status satisfies `is_ready`. Returns `None` if one of the
+    /// `required` hosts is lost.
     fn await_cluster(
         &mut self,
         job: &Job,

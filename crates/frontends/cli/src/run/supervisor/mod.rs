@@ -90,7 +90,7 @@ pub(super) struct Supervisor {
     /// Interrupt handle of the coordinator's station.
     interrupt: Option<Interrupt>,
     is_coordinator_running: bool,
-    /// The latest ready message of a page server. `None` until all page servers have been ready.
+    /// The latest ready message of any page server. `None` until every page server has sent one.
     server: Option<ServerReady>,
     /// The last known leader among the page servers.
     leader: Option<MemberId>,
@@ -358,8 +358,8 @@ impl Supervisor {
             CoordinatorEvent::Joined(interrupt) => self.interrupt = Some(interrupt),
             CoordinatorEvent::SetUp(commit) => {
                 if let Some(remote) = &mut self.remote {
-                    // Setup has succeeded, so the running job is this command's and may be stopped
-                    // by it.
+                    // A successful setup shows that the job on the hosts matches this command, so
+                    // this launcher may now stop it.
                     remote.is_owner = true;
                 }
                 if self.stages.set_up.is_none() {

@@ -18,10 +18,10 @@ use crate::units::format_duration;
 /// Maximum wait for the end of the current phase. It is below the 30 s after which Slurm and
 /// Kubernetes send SIGKILL by default.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(20);
-/// The checkpoint itself may take this multiple of its expected cost.
+/// Time allowed for writing the final checkpoint, as a multiple of its expected duration.
 const COST_MARGIN: u32 = 3;
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// The request is repeated at this interval, because a team that restarts forgets it.
+/// Interval at which the checkpoint request is resent, because a team that restarts loses it.
 const REQUEST_PERIOD: Duration = Duration::from_secs(1);
 
 /// The supervisor's state for a final checkpoint.

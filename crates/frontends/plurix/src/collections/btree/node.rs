@@ -22,7 +22,7 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Maximum number of slots, limited by the size of the permutation.
+/// Maximum number of entries per node, limited by the `order` array in the node's header.
 const SLOTS_MAX: usize = 50;
 /// Preferred node sizes as (bytes, minimum slots): an allocator size class, then a page. The first
 /// size that fits its minimum number of slots is used. Nodes with larger entries grow as needed.

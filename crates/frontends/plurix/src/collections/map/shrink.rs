@@ -86,7 +86,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
                 let key = LeafLayout::<K, V>::key(tx, (leaf, index))?;
                 let value = LeafLayout::<K, V>::value(tx, (leaf, index))?;
                 if !keep(tx, key, value)? {
-                    // The prefix selects the same leaf as the key's full hash.
+                    // Pass the leaf's hash prefix instead of hashing the key: both lead to the same
+                    // leaf.
                     self.remove_entry(tx, (leaf, index), prefix)?;
                 }
             }

@@ -112,7 +112,8 @@ fn partial_zeroing_is_continued_by_another_station() {
     let range = PageRange::new(PageNumber::containing(used.offset()), pages);
     let zero_chunk = |station: &mut Station| station.transaction(|tx| zero_fill(tx, range));
     assert!(zero_chunk(first).unwrap());
-    // The first station stops after one chunk, as if it had failed. No memory leaks.
+    // The first station stops zeroing after one chunk, as if it had failed. The interrupted zeroing
+    // must not leak any pages.
     check(second);
     assert_eq!(second.usage().unwrap().free_pages, all_pages(second));
     let again = alloc_zeroed(second, 30 * MIB).unwrap();
@@ -130,7 +131,7 @@ fn zeroing_skips_pages_that_are_already_zero() {
     free(station, sparse);
     let before = station.statistics();
     let again = alloc_zeroed(station, 200 * MIB).unwrap();
-    // Each 4 MiB chunk costs one commit to update the dirty range. Only one has nonzero data.
+    // Zeroing the 200 MiB takes at most one commit per 4 MiB chunk, plus one for the allocation.
     assert!(station.statistics().commits - before.commits <= 200 / 4 + 1);
     assert!(is_all(station, again, 0));
 }

@@ -98,7 +98,8 @@ fn unused_memory_is_not_zeroed_again() {
     let ([station], _) = &mut small_stations(64 * MIB);
     let used = run(station, |tx| tx.alloc_slice_from(&[1u8; 10_000]));
     run(station, |tx| tx.free(used));
-    // This slice exceeds the commit size limit, and only its first pages were used before.
+    // This slice exceeds the commit size limit. The allocation succeeds because only its first
+    // pages were used before and need zeroing.
     let large = run(station, |tx| tx.alloc_slice::<u64>(4 << 20));
     let sample = [0, 1000, 4_000_000].map(|at| read(station, large.get(at).unwrap()));
     assert_eq!(sample, [0; 3]);

@@ -75,12 +75,13 @@ fn freed_memory_is_reused_across_arenas_and_sizes() {
     second.latest().unwrap();
     let rejected = second.transaction(|tx| tx.alloc_slice::<u8>(64));
     assert!(is_out_of_memory(&rejected));
-    // One free block in the other station's arena is enough.
+    // Once a block in the first station's arena is free, the second station can allocate it.
     run(second, |tx| tx.free(small[5]));
     let again = run(second, |tx| tx.alloc_slice::<u8>(64));
     assert_eq!(again.offset(), small[5].offset());
     free_all(second, &small);
-    // The pages are idle in the first station's arena.
+    // The freed pages still belong to the first station's arena. A large allocation by the second
+    // station must reclaim them.
     let large = run(second, |tx| tx.alloc_slice::<u8>(512 << 10));
     second.check_heap().unwrap();
     first.latest().unwrap();

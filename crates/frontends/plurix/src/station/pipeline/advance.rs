@@ -22,7 +22,7 @@ const REJECTIONS_MAX: u32 = 3;
 
 /// The result of trying to start the oldest queued submission.
 enum LaunchResult {
-    /// The submission is in flight or settled.
+    /// The submission has been sent to the page server, or already has its final outcome.
     Done,
     /// Earlier commits must be acknowledged first.
     Blocked,
@@ -133,7 +133,8 @@ impl Station {
         let changes = !writes.is_empty();
         let mut driver = self.shared.driver();
         let Some(sequence) = driver.machine.submit(reads, writes, &mut self.pages) else {
-            // The closure's incarnation has ended, so it runs again in the next one.
+            // The station's session ended while the closure ran. Requeue the closure, so that it
+            // runs again after the station has rejoined.
             self.pipeline.queued.push_front(queued);
             return;
         };

@@ -108,7 +108,8 @@ impl DatagramTransport {
                 self.sender.send(*address, to, page, bytes);
             }
         }
-        // The peer cannot use the digests until `message` follows, so they need not wake it.
+        // Send the pages' digests without waking the peer, which cannot use them until `message`
+        // arrives.
         let sent = link.send_deferrable(&digests);
         sent.map_err(|source| TeamError::peer_failed(rank, &source))?;
         Ok(())

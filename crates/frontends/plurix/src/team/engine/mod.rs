@@ -69,8 +69,7 @@ pub(super) struct Core {
     origin: Instant,
     /// The time at which the poller's timer wakes the service thread.
     timer_deadline: Time,
-    /// A page that a worker has just requested. Once the request is sent, the view warms the CPU
-    /// cache for that page.
+    /// A page that a worker has just requested. The CPU cache is warmed for it after the send.
     pub(super) pending_fault: Option<PageNumber>,
     /// Set if a barrier was released and the other waiting workers have not been notified.
     barrier_released: bool,
@@ -129,7 +128,7 @@ impl Engine {
             counts: Counts::default(),
             regions: RegionTable::default(),
         };
-        // A new connection assumes that both of its ends are polling and need no wake-ups.
+        // Tell the peers that this station is polling, to match a new connection's initial state.
         core.mark_awake();
         Ok(Self {
             monitor: Monitor::new(core, poller, spin),
@@ -381,7 +380,8 @@ impl Core {
             }
             let still_waiting = matches!(result, Ok(None));
             if !released || !still_waiting {
-                // If the wait is over, the monitor notifies the other workers anyway.
+                // Flag a released barrier only if the wait continues. Otherwise the monitor
+                // notifies the other workers anyway.
                 self.barrier_released = barrier_released && still_waiting;
                 return result;
             }
@@ -443,7 +443,7 @@ impl Core {
     /// Executes the protocol's pending commands and flushes the connections without blocking.
     /// Returns whether that released a barrier.
     fn flush(&mut self) -> Result<bool, TeamError> {
-        // Aborted workers may write to any page, and suspended peers must not receive such pages.
+        // Send nothing after a failure, because aborted workers may have corrupted any page.
         if self.failure.is_some() {
             return Ok(false);
         }
@@ -532,8 +532,7 @@ impl StateMachine for Core {
         false
     }
 
-    /// Handles only what the last poll has read. Polling again would cost a system call that
-    /// usually finds nothing.
+    /// Handles only what the last poll has read, to save a system call that usually finds nothing.
     fn process_input(&mut self) {
         let received = match self.handle(self.last_polled) {
             // The poll found a partial message or a closed connection.
@@ -550,7 +549,7 @@ impl StateMachine for Core {
 
     fn on_wakeup(&mut self) {
         for link in self.links.iter_mut().flatten() {
-            // The next read reports any error.
+            // Ignore a connection error here, because the next read reports it.
             let _ = link.check_closed();
         }
         self.process_io();

@@ -175,7 +175,8 @@ impl Core {
         let Some(waker) = parked.waker.get().and_then(Weak::upgrade) else {
             return false;
         };
-        // Borrowed slices may be written again after recovery, so the borrows stay recorded.
+        // Pass on a copy of each worker's mutably borrowed ranges. The originals stay recorded,
+        // because the worker may write to those slices again after recovery.
         if !self.peer.suspend(|worker| parked.borrows(worker).clone())
             || self.check_memory().is_err()
         {

@@ -75,7 +75,8 @@ impl<P: Program + Debug + Send> Adapter<P> {
         received
     }
 
-    /// Waits until all workers have finished, and then lets worker 0 serve the reads of `main`.
+    /// Waits until all workers have finished, and then lets worker 0 execute the region reads that
+    /// `main` requests.
     fn finish(&self, worker: &mut Worker<'_>) -> Result<()> {
         let (slot, incarnation) = self.process.map_or((0, 0), Process::identity);
         let all = worker.gather([FINISHED, slot, incarnation])?;
@@ -83,8 +84,8 @@ impl<P: Program + Debug + Send> Adapter<P> {
             return Err(TeamError::CollectiveMismatch.into());
         }
         if let Some(process) = self.process {
-            // The second barrier keeps worker 0 from exiting before the other workers tolerate its
-            // exit.
+            // Run a second barrier, so that worker 0 cannot exit before the other processes have
+            // called `tolerate_failures`. Its exit would otherwise make them restart.
             if worker.index() > 0 {
                 process.tolerate_failures();
                 // An error can be ignored: either worker 0 gets it too and restarts the job, or

@@ -56,7 +56,7 @@ impl Console {
             drop(done);
         };
         std::thread::Builder::new().spawn(probe).map_err(system)?;
-        // A timeout is not an error: `can_flush` stays false until the probe gets the lock.
+        // Ignore a timeout: `can_flush` stays false until the probe thread has locked stdout.
         let _ = probed.recv_timeout(LOCK_TIMEOUT);
         Ok(Self {
             job,
@@ -101,7 +101,8 @@ impl Console {
                 self.append(station, writer, position, &bytes[..count])?;
             }
             ftruncate(file, 0).map_err(system)?;
-            // In invalidate mode the commits would otherwise be lost with this process.
+            // With `--coherence invalidate`, committed data stays on this station. Write the output
+            // back to the page server, so that it survives a crash of this process.
             station.shared.driver().write_back_all();
         }
         Ok(())

@@ -39,7 +39,8 @@ use crate::threading::MutexExt as _;
 const FIRST_STATION: u32 = 1 << 30;
 /// Maximum wait until the previous process of this slot has released its station number.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum wait for the other workers. The job's clients report the wait much earlier.
+/// Maximum wait for the job's other workers to join the team. The user is warned about missing
+/// workers much earlier.
 const TEAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// Upper bound of the interval at which a waiting process checks its condition again.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -48,7 +49,8 @@ const STARTUP: usize = TEAM_SIZE_MAX as usize;
 
 /// The cause of the team's failure. Once it is set, the team's memory is invalid.
 static FAILURE: OnceLock<TeamError> = OnceLock::new();
-/// Set after the last phase, when a failure matters only to a process that still reads.
+/// Set after the last phase. From then on, a team failure restarts this process only if it still
+/// needs the team's memory.
 static TOLERATES_FAILURES: AtomicBool = AtomicBool::new(false);
 
 pub(super) struct Process {
@@ -135,7 +137,8 @@ impl Process {
         if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(config.parent) {
             return refused("this process was not started by the station that runs its job");
         }
-        // The kernel named the process after the file descriptor that the station executed.
+        // Set the process name from `argv[0]`. The station executed the program through a file
+        // descriptor, so the kernel named the process after that descriptor.
         let name = std::env::args_os().next().unwrap_or_default();
         let name = Path::new(&name).file_name().unwrap_or_default();
         let _ = std::fs::write("/proc/self/comm", name.as_encoded_bytes());
@@ -269,7 +272,8 @@ impl Process {
     }
 }
 
-/// Called by the team's engine before it opens the memory of a failed team to the worker.
+/// Called when the team fails, before the worker can continue on invalid memory. Records the cause,
+/// and restarts the process if necessary.
 fn on_team_failure(reason: &TeamError) {
     FAILURE.get_or_init(|| reason.clone());
     if let Some(code) = restart_code(reason)

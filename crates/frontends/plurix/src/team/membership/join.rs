@@ -244,8 +244,9 @@ fn await_epoch(
     loop {
         let mut epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
         if epoch.is_none() {
-            // If this station has just completed the team, no other commit would end the wait
-            // below, so read the record again now.
+            // `register` returns `None` whenever it writes this station's entry, even if that
+            // completes the team. Check again now, because no further commit may arrive to end the
+            // wait below.
             epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
         }
         if let Some(epoch) = epoch {
@@ -255,7 +256,8 @@ fn await_epoch(
                     endpoint.expose_to(station, team, other)?;
                     continue;
                 }
-                // A station on the page server's host has yet to replace its local address.
+                // The team spans several hosts, but a peer still advertises a host-local address.
+                // Wait until it has registered a reachable one.
                 Some(_) if epoch.addresses.iter().any(Address::is_local) => {}
                 _ => return Ok(epoch),
             }

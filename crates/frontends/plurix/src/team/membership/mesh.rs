@@ -16,8 +16,8 @@ use crate::error::{ErrorKind, Result};
 use crate::session::HANDSHAKE_TIMEOUT;
 use crate::team::TeamError;
 
-/// Maximum time to retry a live peer's local address. If it stays unreachable, the peer is on
-/// another host and reaches the page server through a tunnel.
+/// Maximum time to retry a live peer's host-local address. If it stays unreachable, the peer is
+/// assumed to be on another host, connected to the page server through a tunnel.
 const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(1);
 /// Maximum pause between two attempts to connect to a station.

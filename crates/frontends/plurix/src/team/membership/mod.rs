@@ -104,7 +104,8 @@ impl<'t> Membership<'t> {
     /// Shuts down after the workers have stopped or failed to start. `error` is the cause, if any.
     pub(super) fn finish(mut self, error: Option<&Error>) {
         match error.map(|error| (error.kind(), is_recoverable(error))) {
-            // The peers will treat this station as failed, and re-form the team with it.
+            // Leave without aborting the team, so that the peers treat this station as failed and
+            // re-form the team.
             Some((kind, is_recoverable)) if is_recoverable || is_station_error(kind) => {
                 self.engine.abandon()
             }

@@ -25,7 +25,8 @@ use crate::threading::spawn_named;
 
 /// Interval between two checks of the membership. It adds to the recovery time.
 const PERIOD: Duration = Duration::from_millis(20);
-/// Interval between two checks of the engine, whose lock the workers need.
+/// Interval between two checks of the engine's state. Each check takes the driver lock, which may
+/// delay the workers.
 const ENGINE_PERIOD: Duration = Duration::from_millis(100);
 /// Time after which an incomplete team is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
@@ -146,7 +147,8 @@ impl Watchdog {
         self.warnings.set(warning, None);
         match verdict {
             Some(verdict @ (Verdict::Excluded(_) | Verdict::Fenced)) => Err(self.error(verdict)),
-            // The caller notices a failed peer in the team's record, and has its own deadline.
+            // Ignore verdicts about peers: the caller detects a failed peer from the team's record
+            // in the heap, and has its own timeout.
             _ => Ok(()),
         }
     }
@@ -173,7 +175,8 @@ impl Watchdog {
             }
             match self.tick() {
                 None => {}
-                // The peer has left since the last check of the engine.
+                // A peer that has just left the team normally has not failed, so only stop
+                // monitoring it.
                 Some(
                     Verdict::PeerFailed(rank)
                     | Verdict::LinkStalled(rank)

@@ -72,8 +72,8 @@ impl Station {
         let (mut connection, mut done, mut progressed) = (None, 0, Instant::now());
         loop {
             self.latest()?;
-            // In invalidate mode, the commit that released the block could be lost if this station
-            // fails, so make it durable before the pages are discarded.
+            // With `--coherence invalidate`, the commit that released the block is lost if this
+            // station fails, so make it durable before the pages are discarded.
             let has_dirty_pages = self.shared.driver().machine.needs_write_back();
             let owned = self.transaction(|tx| {
                 if has_dirty_pages {
@@ -106,7 +106,8 @@ impl Station {
                     "its log is full or busy".to_owned()
                 }
                 failed => {
-                    // A new leader may lack the batches that the old one had not replicated.
+                    // Reconnect and start again from the first page, because a new leader may lack
+                    // the discards that the old leader had not replicated.
                     (connection, done) = (None, 0);
                     match failed {
                         Ok(

@@ -18,8 +18,9 @@ use crate::team::TeamOptions;
 pub(crate) struct Fingerprint {
     /// Covers the team's options. It must be the same on all stations.
     pub(crate) team: u64,
-    /// Covers the executable and its arguments, unless [`TeamOptions::fingerprint`] is set. The
-    /// first stations may differ in it, but a station that resumes the run must match one of them.
+    /// Hash of the executable and its arguments, unless [`TeamOptions::fingerprint`] is set. The
+    /// stations that start a run may have different values, but a station that resumes the run must
+    /// match one of them.
     pub(crate) process: u64,
 }
 

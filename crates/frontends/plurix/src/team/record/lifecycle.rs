@@ -76,7 +76,8 @@ enum Admission {
         id: TeamId,
         resumes: bool,
     },
-    /// The previous run is over and empty, and must be removed first.
+    /// The team's previous run has finished and all its stations have left. It must be removed
+    /// before a new run can start.
     Finished(TeamId),
 }
 
@@ -192,7 +193,8 @@ fn admit(
     if !is_set_up && is_empty {
         run.fingerprint = fingerprint.team;
     }
-    // Ranks are handed out in order of arrival, so a station may replace any of the original ones.
+    // Compare with the fingerprints of all ranks, because ranks are assigned in order of arrival
+    // and this station may replace any of the original stations.
     let is_known = run.processes.contains(&fingerprint.process);
     if run.fingerprint != fingerprint.team || (resumes && !is_known) {
         return Err(changed());
@@ -302,7 +304,7 @@ pub fn remove(station: &mut Station, name: &str) -> Result<bool> {
     Ok(freed.is_some())
 }
 
-/// Frees run `id`, which is over and empty, unless another station has freed it.
+/// Frees the finished run `id`, which all stations have left, unless it is already freed.
 fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
     discard_checkpoints(station, name, id)?;
     station.transaction(|tx| {

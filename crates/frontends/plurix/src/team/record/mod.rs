@@ -175,7 +175,8 @@ pub(super) fn register(
             slot.address_bytes = text.len() as u64;
             slot.address[..text.len()].copy_from_slice(text.as_bytes());
             tx.get_mut(record)?.slots[rank] = slot;
-            // The peers see the entry only after this transaction commits.
+            // Return no epoch yet, because the peers see this station's entry only after this
+            // transaction commits.
             return Ok(None);
         }
         // All stations must join before setup. Afterwards a shrinking team continues with the

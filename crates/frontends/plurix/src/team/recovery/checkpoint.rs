@@ -38,16 +38,18 @@ pub(crate) struct Checkpoints {
     /// Start of the current interval: the last checkpoint barrier, or the end of the last blocking
     /// checkpoint.
     interval_start: Instant,
-    /// When the team was in the state that a failure would restore.
+    /// Time of the state to which a failure would now roll the team back.
     saved_at: Instant,
     costs: CostModel,
-    /// Set if the next checkpoint should not wait for the interval to expire.
+    /// Set if the next checkpoint should be taken without waiting for the interval to expire.
     is_urgent: bool,
-    /// The latest [request](super::request) that was seen, or `None` before the first poll.
+    /// Number of the latest [checkpoint request](super::request) seen in the heap, or `None` before
+    /// the first poll.
     seen_request: Option<u64>,
-    /// The latest request since this epoch began that no checkpoint has started to serve, or zero.
+    /// Number of the latest checkpoint request in this epoch for which no checkpoint has started
+    /// yet, or zero.
     open_request: u64,
-    /// The latest request that a committed checkpoint satisfies, or zero.
+    /// Number of the latest checkpoint request that a committed checkpoint satisfies, or zero.
     served_request: u64,
     /// The most recent checkpoint was abandoned.
     has_failed: bool,

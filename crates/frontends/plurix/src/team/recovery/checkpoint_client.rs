@@ -116,8 +116,8 @@ pub(crate) struct CheckpointConnector {
 
 impl CheckpointConnector {
     fn connect(&self) -> Result<(Connection, Liveness), ConnectError> {
-        // Read first: if the leader changes during the attempt, this connection may be to the old
-        // one.
+        // Read the leader's term before connecting, so that a leader change during the attempt is
+        // detected later. The connection may then be to the old leader.
         let term = self.session.view().term;
         let client = Client {
             credentials: &self.credentials,
@@ -230,7 +230,8 @@ impl Liveness {
         self.checked = Instant::now();
         let now = Time(ns(self.opened.elapsed()));
         let before = std::mem::replace(&mut self.traffic, connection.traffic());
-        // A buffer with free space accepts bytes even if the peer is gone; a full one does not.
+        // Sent bytes count as progress only if the socket's send buffer was full, because a buffer
+        // with free space accepts bytes even if the peer is gone.
         let was_full = std::mem::replace(&mut self.was_full, connection.is_sending());
         if self.traffic.received > before.received || (was_full && self.traffic.sent > before.sent)
         {
@@ -355,7 +356,8 @@ impl<'e> CheckpointDriver<'e> {
                 .engine
                 .with(|core| core.peer.is_checkpoint_buffer_full())
         {
-            // Workers are waiting, so the upload cannot wait for the snooper any longer.
+            // The full copy-on-write buffer blocks the workers, so upload now instead of giving the
+            // page server more time to snoop the pages.
             self.collect_at = Instant::now();
         }
         let Some(barrier) = wanted.filter(|_| self.remaining_delay().is_none()) else {

@@ -9,8 +9,8 @@ use plurix_wire::CheckpointStrategy;
 
 /// Lower bound of a computed interval. More frequent checkpoints would save too little work.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Assumed cost of each page that the previous checkpoint did not have to upload, in nanoseconds.
-/// It corresponds to 256 MB/s per station.
+/// Assumed upload time, in nanoseconds, of each page by which a checkpoint is larger than the
+/// measured ones. It corresponds to 256 MB/s per station.
 const ASSUMED_PAGE_COST_NS: u64 = 16_000;
 /// After a failure, the first checkpoint is taken no later than this multiple of its cost.
 /// Otherwise a job that fails more often than its interval would never make progress.
@@ -176,7 +176,7 @@ impl CostModel {
         let extrapolate = |(cost, sampled): (Duration, u64)| {
             cost + Duration::from_nanos(pages.saturating_sub(sampled) * ASSUMED_PAGE_COST_NS)
         };
-        // The smaller of two samples ignores a single checkpoint that a pause has delayed.
+        // Use the lower of the two predictions, so that one unusually slow checkpoint is ignored.
         let predictions = self.samples.into_iter().flatten().map(extrapolate);
         let predicted = predictions.min();
         predicted.unwrap_or_else(|| extrapolate((Duration::ZERO, 0)))
@@ -211,7 +211,7 @@ mod tests {
             (Schedule::default(), 3000, 100),
             (Schedule::OverheadPermille(100), 3000, 30),
             (mtbf, 0, 1),
-            // Young's first-order estimate is 7200 s.
+            // Daly's formula gives 7301 s here, close to Young's first-order estimate of 7200 s.
             (mtbf, 300_000, 7301),
             (Schedule::Mtbf(10 * SECOND), 30_000, 40),
         ] {

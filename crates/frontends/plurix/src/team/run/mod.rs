@@ -175,12 +175,13 @@ impl Station {
         loop {
             let result = self.run_incarnation(team, program, finish);
             match result.as_ref().err().and_then(Error::team) {
-                // A task's claim ends with its incarnation. Outside a task, the new incarnation may
-                // take a free rank.
+                // This station was declared failed, so rejoin the team as a new incarnation. That
+                // is not allowed within a task, because the old incarnation owned the task.
                 Some(reason @ TeamError::Fenced) if self.tasks.claim.is_none() => {
                     warn!(target: "plurix::team", team = team.name, "{reason}");
                     self.latest()?;
-                    // The run may have finished meanwhile, and another one may have its name.
+                    // Do not rejoin if the run has finished meanwhile: the team name may now belong
+                    // to a different run.
                     if self.transaction(|tx| lifecycle::id(tx, &team.name))? != Some(run) {
                         return Err(TeamError::Finished.into());
                     }

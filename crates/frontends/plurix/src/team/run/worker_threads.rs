@@ -49,7 +49,7 @@ pub(crate) fn run_phases(
         if !worker.end_phase(phase, matches!(outcome, Phase::Done(_)))? {
             return Err(TeamError::CollectiveMismatch.into());
         }
-        // After the barrier, all workers store the same value.
+        // Concurrent stores are harmless: after the barrier, all workers store the same count.
         phases.store(phase + 1, Ordering::Relaxed);
         if let Phase::Done(output) = outcome {
             return Ok(output);

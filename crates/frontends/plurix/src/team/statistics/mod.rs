@@ -23,7 +23,7 @@ use crate::transaction::Transaction;
 pub(super) struct Slot {
     /// The incarnation that wrote the slot, or zero if it has not been written.
     pub(super) incarnation: u64,
-    /// The station's snapshot when its workers started.
+    /// Commit number of the station's heap snapshot when its workers started.
     pub(super) start_commit: u64,
     pub(super) elapsed_ns: u64,
     pub(super) phases: u64,

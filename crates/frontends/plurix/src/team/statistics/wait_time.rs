@@ -123,7 +123,7 @@ mod tests {
         first.start();
         second.start();
         let [early, late] = [at(hour), at(2 * hour)];
-        // Both workers computed briefly and have been waiting since.
+        // Both workers started waiting almost immediately, so most of the hour is wait time.
         assert!(early.iter().all(|waited| *waited > hour / 2), "{early:?}");
         let grown = late.iter().zip(&early).map(|(late, early)| *late - *early);
         assert_eq!(grown.collect::<Vec<_>>(), [hour; 2]);

@@ -81,7 +81,7 @@ fn run_erased(
 ) -> Result<Vec<OutputHandle>> {
     let workers = setup.workers;
     let view = View::reserve(setup.bytes(), Some(Mechanism::Emulated));
-    // An emulated view is fully accessible without a protocol.
+    // An emulated view is ordinary memory, so no page faults need to be handled.
     let handle = view.map_err(ErrorKind::system)?.handle();
     let (sync, waits) = (ThreadSync::new(workers), WaitTimes::new(workers));
     let phases = AtomicU64::new(0);

@@ -141,7 +141,7 @@ fn run_rank(
 }
 
 fn progress_root(name: &str) -> String {
-    // Existing heaps contain this prefix, which predates the current terminology.
+    // The name prefix in `progress.name` must not change, because existing heaps contain it.
     format!("{}/{name}", include_str!("progress.name").trim_end())
 }
 
@@ -202,7 +202,8 @@ fn run_worker(
     let mut is_large = false;
     let mut phase = station.transaction(|tx| Ok(tx.get(slot)?.phases))?;
     if let Some(before) = phase.checked_sub(1) {
-        // The previous holder of this rank may have failed while it waited at this barrier.
+        // Repeat the barrier of the last committed phase, because this station may replace one that
+        // failed while waiting there.
         local.end_phase(&mut station, before, false)?;
     }
     loop {
@@ -211,7 +212,8 @@ fn run_worker(
             |is_large| run_phase(&mut station, program, context, waits, (phase, is_large));
         let outcome = match run(is_large) {
             Err(error) if matches!(error.kind(), ErrorKind::TooLarge { .. }) && !is_large => {
-                // Later phases may be as large, so check their size before they are committed.
+                // The phase exceeded the commit size limit. Run it again with its writes journaled
+                // in chunks, and check the size of all later phases before committing.
                 is_large = true;
                 run(is_large)?
             }

@@ -65,7 +65,8 @@ fn missed_rays_get_background_color() {
 
 #[test]
 fn diffuse_light_follows_the_cosine() {
-    // Light from the front, at 60 degrees, and from the back.
+    // The three cases light the sphere from the front, at 60 degrees to the surface normal, and
+    // from behind.
     let aside = 3.0_f64.sqrt();
     for (position, expected) in [
         (vec3(0.0, 0.0, 5.0), 255),

@@ -197,8 +197,8 @@ pub(super) fn check_camera(camera: &Camera) -> Result<(), SceneError> {
 /// The result of checking one object. The error is the violated rule.
 type Check = Result<(), &'static str>;
 
-/// Fails with `rule` unless it `holds`. Stating what must hold also rejects NaN, because all
-/// comparisons with NaN are false.
+/// Returns `Err(rule)` if `holds` is false. Callers pass the condition for a valid value, which
+/// also rejects NaN, because ordered comparisons with NaN are false.
 fn require(holds: bool, rule: &'static str) -> Check {
     if holds { Ok(()) } else { Err(rule) }
 }

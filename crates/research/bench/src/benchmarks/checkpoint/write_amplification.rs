@@ -24,7 +24,8 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
     let config = CheckpointConfig {
         changed_pages: Some(changed),
         compression,
-        // The last write of each round triggers a checkpoint, and no commits overlap it.
+        // The last write of each round reaches the `changed_pages` threshold and triggers a
+        // checkpoint, so no commits run during the checkpoint.
         ..CheckpointConfig::on_shutdown(CheckpointStrategy::Blocking)
     };
     let first = create_checkpointed_heap(directory.path(), plan, config)?;

@@ -22,7 +22,7 @@ const STATIONS: u64 = 2;
 const MAX_ROUNDS: usize = 7;
 /// Commits between the checkpoint and the first crash, per heap page (1 M for 1 GiB).
 const COMMITS_PER_PAGE: u64 = 4;
-/// Value of the crash counter that stops the workers.
+/// Sentinel stored in the shared crash counter to make the worker threads exit.
 const STOP: u64 = u64::MAX;
 
 const CONFIG: CheckpointConfig = CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking);
@@ -52,7 +52,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             scope.spawn(move || worker.run(station));
         }
         let failovers = crash_and_restart(directory.path(), server, &crashes, &first_commits, plan);
-        // Stop the workers after an error too.
+        // Stop the worker threads even if `crash_and_restart` failed, because the scope waits for
+        // them.
         crashes.store(STOP, Ordering::Relaxed);
         failovers
     })?;
@@ -78,7 +79,8 @@ impl Worker<'_> {
         while self.started.fetch_add(1, Ordering::Relaxed) < self.commits {
             self.bank.transfer(station)?;
         }
-        // The receiver is only dropped if the benchmark has failed.
+        // Signal that the initial transfers are done. Ignore a send error, which only occurs if the
+        // benchmark has already failed.
         let _ = self.sender.send(monotonic_ns());
         let mut seen = 0;
         loop {

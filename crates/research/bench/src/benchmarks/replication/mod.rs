@@ -45,7 +45,7 @@ const CLIENTS: u64 = 16;
 const PAGES: u64 = 64;
 /// Limit on the number of failover rounds, because each one is slow.
 const MAX_FAILURES: usize = 11;
-/// Value of the failure timestamp that stops the stations.
+/// Sentinel stored in the shared `failed_at` timestamp to make the station threads exit.
 const STOP: u64 = u64::MAX;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -177,7 +177,8 @@ fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     let mut random = SplitMix64::new(2);
     let mut rounds = Vec::new();
     for _ in 0..plan.rounds {
-        // The servers do not compete for CPUs here, so neither needs to be paused.
+        // The emulated delay dominates here, so the page servers and the echo server do not compete
+        // for CPUs and need not be paused while the other is measured.
         let operation = || write(&mut station, &mut random, 0);
         let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
         let raw = baseline.measure_raw(plan)?;
@@ -237,7 +238,8 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
     );
     let mut measurements = vec![first.target(Target::RatioAtLeast(0.5))];
     if let Some(redis) = rates.get(3) {
-        // These have no target, because Redis has no quorum: each reply waits for its only replica.
+        // The comparisons with Redis have no performance target, because Redis does not use a
+        // quorum: each increment waits for the only replica.
         let baseline = "Redis with a replica: WATCH, GET, MULTI+SET+EXEC, then WAIT 1";
         for (name, workload, rates) in [
             ("replicated-redis", workload, waiting),
@@ -275,7 +277,7 @@ fn leader_failover(plan: &Plan, cluster: &mut Cluster) -> Result<Vec<Measurement
             .into_iter()
             .map(|failure| measure_failover(plan, cluster, failure, &failed_at, &receivers))
             .collect();
-        // Stop the stations after an error too.
+        // Stop the station threads even if a measurement failed, because the scope waits for them.
         failed_at.store(STOP, Ordering::Release);
         results
     })
@@ -300,7 +302,7 @@ fn commit_loop(
         write(&mut station, &mut random, PAGES * seed)?;
         if failure_time != seen {
             seen = failure_time;
-            // The receiver is only dropped if the benchmark has failed.
+            // Ignore a send error, which only occurs if the benchmark has already failed.
             let _ = sender.send(monotonic_ns());
         }
     }

@@ -131,7 +131,8 @@ impl Microbenchmark {
     fn fault(&self, worker: &Worker<'_>, region: Region<u8>) -> Result<Times> {
         if !self.is_measuring {
             if self.kind == Kind::ReadFaultBusy {
-                // Stay busy for as long as the measuring station may need.
+                // Compute until the measuring station has finished its page faults, allowing 100 µs
+                // for each.
                 let end = Instant::now() + Duration::from_micros(100) * self.count as u32;
                 let mut value = 1_u64;
                 while Instant::now() < end {
@@ -190,7 +191,8 @@ impl Microbenchmark {
             }
             let begin = Instant::now();
             worker.barrier()?;
-            // The last worker to arrive waits only for the barrier itself.
+            // Use the shortest wait as the barrier's cost. It belongs to the last worker to arrive,
+            // so it includes no time spent waiting for the other worker.
             let waits = worker.gather(micros(begin.elapsed()))?;
             let min_wait = waits.into_iter().fold(f64::INFINITY, f64::min);
             times.push(min_wait / self.pages() as f64);

@@ -46,7 +46,8 @@ impl Responder {
 fn team_options(name: &str, transport: Transport) -> TeamOptions {
     let mut options = TeamOptions::new(name).stations(2);
     options.shm_transport = transport == Transport::Shared;
-    // Stations on one host use a Unix socket by default, regardless of how they joined the cluster.
+    // To measure TCP, listen on a TCP address explicitly. By default, stations on one host connect
+    // to each other through a Unix socket, even if they joined the cluster over TCP.
     options.listen = (transport == Transport::Tcp).then(|| Address::Tcp("127.0.0.1:0".to_owned()));
     options.spin = SPIN;
     options.tuning.read_ahead = 1;

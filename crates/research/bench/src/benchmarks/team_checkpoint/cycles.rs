@@ -18,9 +18,10 @@ use crate::timing::monotonic_ns;
 pub(super) const PHASES: u64 = 64;
 /// Number of phases at the start of a cycle that write to the changed pages.
 pub(super) const PASSES: u64 = 2;
-/// Every fifth extent of pages changes.
+/// One in this many extents of pages is written between two checkpoints.
 const CHANGE_STRIDE: usize = 5;
-/// Time spent spinning at the end of a sleep, because waking a thread takes longer than a barrier.
+/// Time spent spinning at the end of a sleep. The latency of waking a thread exceeds that of a
+/// barrier and would distort the measurement.
 const SPIN_TIME: Duration = Duration::from_millis(5);
 
 /// The state of the cyclic workload on one station.
@@ -36,7 +37,8 @@ pub(super) struct Cycles {
 
 impl Cycles {
     pub(super) fn new(extent_pages: usize, interval: Duration, count: u64) -> Self {
-        // Add the initial and the final phase.
+        // The run has `count` measured cycles, one unmeasured cycle, and an initial and a final
+        // phase.
         let phases = (count + 1) * PHASES + 2;
         Self {
             extent_pages,
@@ -95,8 +97,8 @@ impl Cycles {
             let is_changed = |page: usize| (page / self.extent_pages).is_multiple_of(CHANGE_STRIDE);
             own.touch(worker, phase as u8, is_changed)?;
         } else if at == PHASES - 1 {
-            // The first checkpoint is five times larger than the others, and must reach the disk
-            // first.
+            // Wait five intervals in the first cycle. The first checkpoint is five times larger
+            // than the others, and must reach the disk before the next one starts.
             let intervals = if cycle == 0 { 5 } else { 1 };
             sleep_until(begin + intervals * self.interval);
         }

@@ -59,7 +59,8 @@ impl CheckpointStation {
         let interval = self.interval;
         let mut team = TeamOptions::new(TEAM).stations(STATIONS);
         team.checkpoints = Some(CheckpointPolicy::every(interval));
-        // The start of a replacement is timed, and should not include hashing the executable.
+        // Use a fixed fingerprint. The default is a hash of the executable, and computing it would
+        // add to the measured startup time of a replacement station.
         team.fingerprint = Some(0);
         team.announce_resume = false;
         let (pages, checkpoints) = (self.pages, self.checkpoints);
@@ -144,7 +145,7 @@ impl WorkerPages {
     fn fill(&self, worker: &Worker<'_>) -> plurix::Result<()> {
         for page in self.pages.clone() {
             let begin = page * PAGE_BYTES;
-            // Every page is nonzero.
+            // Set the lowest bit, so that no page is all zeros.
             let value = page as u8 | 1;
             let mut bytes = worker.write(self.region, begin..begin + PAGE_BYTES)?;
             bytes.fill(value);

@@ -19,7 +19,8 @@ use crate::timing::{Plan, monotonic_ns, ms_between};
 
 /// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 21;
-/// Short enough that a checkpoint follows the first phase. The second phase never ends.
+/// Checkpoint interval, short enough that a checkpoint follows the first phase. It is the only
+/// checkpoint, because the second phase never ends.
 const INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum amount of checkpoint data that each worker reads in the timed section.
 const READ_BYTES: usize = 64 << 20;

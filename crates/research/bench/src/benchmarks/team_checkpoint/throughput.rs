@@ -17,7 +17,7 @@ use crate::timing::{Plan, monotonic_ns, ms_between};
 
 /// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 7;
-/// Short enough that a checkpoint follows every phase.
+/// Checkpoint interval, short enough that a checkpoint follows every phase.
 const INTERVAL: Duration = Duration::from_millis(1);
 /// Message size of the socket baseline.
 const CHUNK_BYTES: usize = 1 << 20;

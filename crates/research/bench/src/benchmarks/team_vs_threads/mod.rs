@@ -76,7 +76,8 @@ fn measure(plan: &Plan, keys: &Path, index: usize, problem: &Problem) -> Result<
             team.output,
             threads.output
         );
-        // Use rates, so that the ratio is the relative speed.
+        // Record runs per second rather than times, so that value / baseline is the team's speed
+        // relative to threads.
         let rate = |run: &Run| 1.0 / run.time.as_secs_f64();
         rounds.push((rate(&team), rate(&threads)));
     }

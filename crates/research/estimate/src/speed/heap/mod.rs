@@ -132,8 +132,8 @@ impl Heap {
         Ok(())
     }
 
-    /// Runs one iteration of the leader's event loop. Like the real leader, it builds the due
-    /// batches only after its link has drained.
+    /// Runs one iteration of the leader's event loop. Like the real leader, it builds the batches
+    /// of updates for the stations only after its earlier messages have been sent.
     fn flush_leader(&self) -> Result<(), Error> {
         let (network, leader_machine, now) = (&self.network, self.workers(), self.network.time());
         let mut leader = self.leader.borrow_mut();

@@ -24,9 +24,9 @@ use crate::speed::page_and_range;
 
 /// Number of cache lines for flags, and again for counters. Higher ids wrap around.
 const SYNC_CACHE_LINES: u64 = 1 << 16;
-/// Number of conflicts after which a transaction requests the fairness token, as in the library.
-/// Until then it backs off for a random time of up to [`BACKOFF`], which doubles with each
-/// conflict.
+/// Number of conflicts after which a transaction requests the priority token, which prevents
+/// starvation. Until then the transaction backs off for a random time of up to [`BACKOFF`], which
+/// doubles with each conflict. The library does the same.
 const FAIR_AFTER: u32 = 8;
 const BACKOFF: u64 = 10 * MICROSECOND;
 
@@ -58,7 +58,8 @@ impl From<Error> for Abort {
     }
 }
 
-/// One simulated worker, acting through one of its two sessions.
+/// One simulated worker, bound to one of its two page server sessions: the main session runs its
+/// phases, and the side session runs synchronization within a phase.
 pub(super) struct Worker<'h> {
     heap: &'h Heap,
     index: usize,
@@ -139,8 +140,8 @@ impl<'h> Worker<'h> {
         Ok(script)
     }
 
-    /// Executes a synchronization event. `self` must be the side session, and `script` holds the
-    /// actions after the event.
+    /// Executes a synchronization event. `self` must use the worker's side session, whose
+    /// transactions commit independently of the phase. `script` holds the actions after the event.
     async fn run_sync_event(
         &self,
         event: Event,

@@ -35,7 +35,7 @@ pub(crate) struct Liveness {
     timeout: Span,
     /// When the last fault ends.
     faults_end: Time,
-    /// When the last fault ends that may trigger recovery.
+    /// End time of the last fault that may trigger recovery.
     failures_end: Option<Time>,
     /// Consecutive checkpoints that failed although there was no fault.
     failed_checkpoints: u32,
@@ -61,7 +61,8 @@ impl Liveness {
 
     /// Records a fault that lasts until `end` and must not trigger recovery.
     pub(crate) fn delay(&mut self, now: Time, end: Time) {
-        // The detection of an earlier failure may be delayed, too.
+        // If an earlier failure may still be undetected, this fault can delay its detection, so
+        // recovery remains justified until `end`.
         if !self.is_settled(now) {
             self.failure(end);
         }

@@ -118,7 +118,7 @@ impl HostSharedPages {
         PageState::from_word(self.table.page(page).load(Acquire))
     }
 
-    /// Sets the state of a page that this station has claimed for loading or copying.
+    /// Sets the state of a page that this station is loading or copying.
     fn set_state(&self, page: PageNumber, state: PageState) {
         self.table.page(page).store(state.to_word(), Release);
     }
@@ -165,7 +165,8 @@ impl HostSharedPages {
 }
 
 impl<V: View> PageProtocol for HostShared<'_, V> {
-    /// Claims every model, because host-shared pages replace all other protocols when enabled.
+    /// Returns `true` for every consistency model, because host-shared pages replace all other
+    /// protocols when enabled.
     fn claims(&self, _: Consistency) -> bool {
         true
     }
@@ -299,8 +300,8 @@ impl<V: View> HostShared<'_, V> {
                 self.load(page);
                 return false;
             }
-            // The page is zero. The transition may fail harmlessly: another station has then
-            // initialized the page.
+            // An untouched page is all zeros and needs no load. If the transition fails, another
+            // station has just initialized the page, which is harmless.
             Untouched => _ = self.pages.transition(page, Untouched, Unchanged),
             _ => {}
         }

@@ -8,7 +8,7 @@
 //! [`Settings::invalidation_delay`](crate::team::Settings::invalidation_delay).
 //!
 //! The writer does not wait for the acknowledgments before it stores. Until all of them have
-//! arrived, it reveals nothing that may depend on the store: it sends no page, returns no lock and
+//! arrived, it exposes nothing that may depend on the store: it sends no page, returns no lock and
 //! arrives at no barrier.
 //!
 //! See Dubois, Wang, Barroso, Lee and Chen, "Delayed consistency and its effects on the miss rate

@@ -55,8 +55,8 @@ impl<V: View> Sequential<'_, V> {
         };
         self.request_range(first, window.max(block.count), access);
         if needs_request(*self.pages.entry(page), access) {
-            // The range stopped short of `page`, at a page that is present or has a different
-            // probable owner.
+            // The request above ended before `page`, at a page that is present or has a different
+            // probable owner. Request `page` separately.
             self.request_range(page, 1, access);
         }
         // Request all neighboring pages during a hold window, because this station needs most of

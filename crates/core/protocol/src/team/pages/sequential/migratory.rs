@@ -72,7 +72,7 @@ mod tests {
         let mut detector = MigratoryDetector::default();
         assert_eq!(upgrades(&mut detector, 0..100, false), 0);
         assert!(upgrades(&mut detector, 100..200, true) > 70);
-        // The detector also unlearns the pattern.
+        // Once reads are no longer followed by writes, the detector stops requesting ownership.
         assert!(upgrades(&mut detector, 200..300, false) < 60);
         assert_eq!(upgrades(&mut detector, 300..400, false), 0);
         detector = MigratoryDetector::default();

@@ -336,8 +336,8 @@ impl<V: View> Sequential<'_, V> {
         self.wake(page);
     }
 
-    /// Ends the wait for `page`, and retains the page until the worker has had time to retry its
-    /// access.
+    /// Ends a local worker's wait for `page`, and retains the page until the worker has had time to
+    /// retry its access.
     fn wake(&mut self, page: PageNumber) {
         let entry = self.pages.entry(page);
         if std::mem::take(&mut entry.is_awaited) {

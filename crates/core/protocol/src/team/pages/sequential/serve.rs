@@ -153,7 +153,8 @@ impl<V: View> Sequential<'_, V> {
             || entry.losses >= settings.max_losses && own_rank < other;
         let mut until = entry.retain_until;
         if is_starving && (awaited == 0 || last_arrival > until) {
-            // The awaited page appears to have arrived, so the worker gets one last short hold.
+            // The other page that the worker was waiting for appears to have arrived. Retain this
+            // page briefly once more, so that the worker can use both.
             until = until.max(last_arrival + settings.page_hold_time);
             (entry.retain_until, entry.losses) = (until, 0);
             self.pages.retention_timeout = settings.min_retention;

@@ -49,7 +49,7 @@ struct ReadPattern {
     readers: RankSet,
     /// Number of barriers between an invalidation and the next read.
     distance: u8,
-    /// Number of pushes left in `budget`.
+    /// Number of scheduled pushes that have not been sent yet.
     remaining: u8,
     /// Number of pushes that the latest remote request for the page scheduled.
     budget: u8,

@@ -50,7 +50,8 @@ impl<V: View> Weak<'_, V> {
         let window = self.pages.read_streams.read_window(first, settings);
         self.request_range(first, window.max(block.count));
         if self.pages.regions.has_state(page, State::Invalid) {
-            // The range stopped short of `page`, at a page that is present or has a different home.
+            // The request above ended before `page`, at a page that is present or has a different
+            // home. Request `page` separately.
             self.request_range(page, 1);
         }
         let miss = Miss {
@@ -59,7 +60,8 @@ impl<V: View> Weak<'_, V> {
             is_isolated: window == 1,
         };
         // The first station to request a page becomes its home. Follow strides only through pages
-        // that already have a remote home, so that prefetching does not claim other stations' data.
+        // that already have a remote home, so that prefetching does not make this station the home
+        // of other stations' data.
         let (regions, own_rank) = (&self.pages.regions, self.context.rank);
         let is_remote = |page| {
             let home = regions.get(page).and_then(Entry::home);
@@ -97,8 +99,8 @@ impl<V: View> Weak<'_, V> {
         range.count
     }
 
-    /// Handles the manager's home assignments. Pages homed here become untouched, and the others
-    /// are fetched.
+    /// Handles the reply in which the pages' manager names their homes. Pages whose home is this
+    /// station become `Untouched`, and the others are fetched from their homes.
     pub(super) fn on_homes_assigned(&mut self, from: Rank, homes: &[Home]) -> Result<(), Error> {
         for page in homes.iter().flat_map(|home| home.range.pages()) {
             let state = self.pages.entry(from, page)?.state;
@@ -231,8 +233,8 @@ impl<V: View> Weak<'_, V> {
         };
         let following = following.skip(block.count as usize).take_while(is_next);
         let mut range = PageRange::new(block.first, block.count + following.count() as u32);
-        // Include the exclusive pages that follow. They cause no faults, so the stream's next fault
-        // comes after them.
+        // Extend the range over the `Exclusive` pages that follow. They are already writable, so
+        // the write stream's next fault comes after them.
         let end = range.first.0.saturating_add(range.count);
         let candidates = (end..end.saturating_add(settings.max_write_ahead)).map(PageNumber);
         let is_exclusive =

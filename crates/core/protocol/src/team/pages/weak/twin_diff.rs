@@ -128,9 +128,9 @@ impl<V: View> Weak<'_, V> {
             let home = home.expect("a cached page has a known home");
             let builder = &mut builders[usize::from(home.0)];
             let has_changed = self.context.view.take_diff(page, builder);
-            // With single-page blocks, a dirty page was certainly written, even if its diff is
-            // empty. Issue a write notice anyway, so that the home can migrate to a repeated
-            // writer.
+            // If a fault unprotects only one page, a dirty page was certainly written, even if its
+            // diff is empty. Issue a write notice anyway, so that the page's home can migrate to a
+            // station that writes it repeatedly.
             if has_changed || self.pages.regions.block(page).count == 1 {
                 self.pages.flush.write_notices.push(page);
             }

@@ -1,4 +1,5 @@
-//! The agent daemon: serves the attached launchers, and decides when to exit without one.
+//! The agent daemon on each host. It executes the requests of launchers (`plurix run` processes),
+//! and decides when to exit if none is connected.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader};
@@ -19,7 +20,7 @@ use crate::signals;
 use crate::threads::spawn;
 
 const TICK: Duration = Duration::from_millis(10);
-/// Failure timeout assumed until there is a job.
+/// Failure timeout that the daemon uses until it receives a job, which has its own.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of failure timeouts to wait for a new launcher after the connection has closed.
 const SHORT_GRACE_TIMEOUTS: u32 = 5;
@@ -113,7 +114,7 @@ impl Daemon {
         }
     }
 
-    /// Returns whether the daemon continues.
+    /// Handles one input event. Returns `false` if the daemon should exit.
     fn handle(&mut self, input: Input) -> anyhow::Result<bool> {
         match input {
             Input::Connected(stream) => self.attach(stream)?,
@@ -160,7 +161,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Carries out a request of the launcher `number`. Returns whether the daemon continues.
+    /// Executes a request of the launcher `number`. Returns `false` if the daemon should exit.
     fn execute(&mut self, number: u64, request: Request) -> anyhow::Result<bool> {
         match request {
             Request::Prepare { dir } => {

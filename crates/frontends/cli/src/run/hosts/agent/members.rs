@@ -44,7 +44,7 @@ pub(super) struct Members {
     presence: Presence,
     /// The page servers, with the last known leader first.
     address: Address,
-    /// Number of stations in the last status, if none was missing.
+    /// Number of stations in the last status, or `None` if any station was missing from it.
     settled: Option<usize>,
     /// Set while the page server runs standalone once, so that a resumed replica forgets the peers
     /// of its earlier cluster.
@@ -106,7 +106,8 @@ impl Members {
         self.job.servers.iter().find(|it| it.host == self.host)
     }
 
-    /// Records that the new cluster is complete, which makes older replicas obsolete.
+    /// Records that all members of the new cluster have joined, and removes the replica directories
+    /// of earlier launches.
     pub(super) fn commit(&mut self) {
         if !std::mem::replace(&mut self.job.is_committed, true)
             && let Some(dir) = &self.job.dir
@@ -139,7 +140,8 @@ impl Members {
                     _ => "--force-new-cluster".into(),
                 });
             }
-            // A standalone page server refuses the replicated durability levels.
+            // Omit `--durability` while the page server runs standalone to seed a new cluster,
+            // because a standalone server rejects the replicated levels.
             let applies = |it: &&OsString| {
                 !self.is_seeding || !it.as_encoded_bytes().starts_with(b"--durability=")
             };
@@ -276,7 +278,8 @@ impl Members {
         replies.extend(killed.into_iter().map(Reply::Notice));
         let members = status.stations.iter().map(|it| (it.station, it.connected));
         let connected: BTreeMap<_, _> = members.collect();
-        // After a restart of the whole cluster, the other agents need time to rejoin.
+        // Take over other hosts' stations only after this agent has been a member for one failure
+        // timeout. After a restart of the whole cluster, the other agents need that time to rejoin.
         let joined_at = self.presence.view().joined_at;
         let may_take_over = self.job.is_committed
             && joined_at.is_some_and(|at| requested_at > at + self.job.failure_timeout);
@@ -295,7 +298,8 @@ impl Members {
                 Some(_) if listed == Some(true) => drop(self.slots.remove(&member)),
                 Some(_) => self.launch(member)?,
                 None if host != self.host || listed == Some(true) => {}
-                // A disconnected station may return, unless it belongs to an earlier run.
+                // Do not replace a disconnected station, because it may reconnect. The exception is
+                // cluster start-up, when such an entry is left over from an earlier run.
                 None if listed.is_some() && self.job.is_committed => {}
                 None => {
                     let home = self.job.homes[number as usize - 1];
@@ -318,7 +322,8 @@ impl Members {
         now - self.status_at
     }
 
-    /// Time for which the heap has held no unfinished work. Only measured while `is_wanted`.
+    /// Returns how long the heap has held no unfinished work. Passing `false` for `is_wanted` turns
+    /// the check off and resets the time to zero.
     pub(super) fn idle_for(&mut self, now: Duration, is_wanted: bool) -> Duration {
         let is_idle = self.presence.is_idle(is_wanted);
         self.idle_at = is_idle.then(|| self.idle_at.unwrap_or(now));

@@ -50,7 +50,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    // Started through /proc, the process would be listed as "exe".
+    // Set the process name, which would be "exe" if the process was started through /proc.
     rustix::thread::set_name(c"plurix")?;
     match &options.name {
         None => output::print_line(executable_identity()?),

@@ -36,7 +36,8 @@ pub(super) struct View {
 pub(super) struct Presence(Arc<Mutex<View>>);
 
 impl Presence {
-    /// Joins under the station `number`, or under any number.
+    /// Starts a thread that joins the cluster as an observer, with the station number `number` if
+    /// one is given.
     pub(super) fn spawn(
         address: &Address,
         credentials: &Credentials,
@@ -57,7 +58,8 @@ impl Presence {
         lock(&self.0).clone()
     }
 
-    /// Whether the heap holds no unfinished work. This is only checked while `is_wanted`.
+    /// Returns whether the heap holds no unfinished work. `is_wanted` turns the background check on
+    /// or off, and the result is `false` while it is off.
     pub(super) fn is_idle(&self, is_wanted: bool) -> bool {
         let mut view = lock(&self.0);
         view.wants_idle = is_wanted;
@@ -71,7 +73,7 @@ impl Presence {
     }
 }
 
-/// Rejoins for as long as the agent runs the job. The daemon limits that time.
+/// Joins the cluster, and rejoins after every lost session, until the `Presence` is dropped.
 fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>) {
     let (mut delay, mut report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
     loop {
@@ -103,12 +105,13 @@ fn observe(
     shared: &Weak<Mutex<View>>,
 ) -> plurix::Result<()> {
     let (joined_at, incarnation) = (Instant::now(), station.incarnation());
-    // A station that was dropped rejoins automatically, possibly under another number.
+    // Stop observing if the station's identity changes. That happens when the cluster removes the
+    // station and it rejoins automatically, possibly under another number.
     while options.station.is_none_or(|it| it == station.number())
         && station.incarnation() == incarnation
     {
         station.latest()?;
-        // The member list changes only when a transaction begins.
+        // Run an empty transaction, because the member list is refreshed only when one begins.
         station.transaction(|_| Ok(()))?;
         let wants_idle = shared.upgrade().is_some_and(|it| lock(&it).wants_idle);
         let is_idle = wants_idle && !has_work(station)?;

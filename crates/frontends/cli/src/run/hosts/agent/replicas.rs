@@ -13,7 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 use crate::run::hosts::protocol::Replica;
 use crate::threads::spawn;
 
-/// The file that makes a directory a replica.
+/// Name of the file whose presence identifies a directory as a page server's replica.
 const IDENTITY: &str = "cluster";
 
 /// The replica in `dir` with the most recent checkpoint. The heap of a local run counts too.
@@ -36,8 +36,9 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
             Err(error) => failure = Some((path, error)),
         }
     }
-    // Ignore a few locked replicas, which a partitioned host may still hold. If most are locked,
-    // the job is running under other host names. Keep them then, so that opening one fails.
+    // If only a minority of the replicas is locked, skip those: a partitioned host may still hold
+    // them. Otherwise the job is probably running under other host names, so keep the locked
+    // replicas as candidates. Opening one then fails, which prevents a second copy of the job.
     let is_free = |replica: &Replica| lock(&dir.join(&replica.name)).is_some();
     let free: Vec<_> = replicas.iter().filter(|it| is_free(it)).cloned().collect();
     if 2 * free.len() > replicas.len() {

@@ -74,8 +74,8 @@ pub(crate) trait StateMachine {
     /// Registers the events and timeouts that the state machine needs with `poller`.
     fn update_interest(&mut self, poller: &Self::Poller);
     /// Signals to the peers that no thread is polling, so that they send a wake-up with their next
-    /// message. Returns `false` if input has arrived in the meantime. Without `has_waiters`,
-    /// deferrable messages need no wake-up.
+    /// message. Returns `false` if input has arrived in the meantime. If no worker is waiting
+    /// (`has_waiters` is false), peers skip the wake-up for non-urgent messages.
     fn prepare_sleep(&self, has_waiters: bool) -> bool;
     /// Signals to the peers that a thread is polling, so that they need not send wake-ups.
     fn mark_awake(&self);
@@ -176,8 +176,8 @@ impl<D: StateMachine> Monitor<D> {
             } else if !guard.machine.keep_spinning(&mut budget) {
                 (is_driver, guard.has_driver) = (false, false);
                 if has_slept {
-                    // Notify only spinning workers. Two workers that woke each other before
-                    // sleeping would never sleep.
+                    // This worker has slept before, so notify only the spinning workers. If it also
+                    // woke sleeping ones, two idle workers would keep waking each other.
                     self.progress.fetch_add(1, Ordering::Release);
                 } else {
                     self.notify_workers(&guard);

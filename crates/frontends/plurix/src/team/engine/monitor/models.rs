@@ -44,7 +44,7 @@ struct State {
     answers: u32,
     /// The station has set its sleep flag in shared memory.
     is_sleeping: bool,
-    /// The station needs no wake-up for deferrable messages.
+    /// The station is in deep sleep: the peer does not wake it for non-urgent messages.
     is_deep: bool,
     /// The peer has written a wake-up to the socket.
     is_signaled: bool,
@@ -245,8 +245,8 @@ fn station(
         has_failed: false,
     };
     let team = Arc::new(Monitor::new(machine, Arc::clone(&kernel), Duration::ZERO));
-    // A real station locks once to install its fault handler. Releasing the lock sets the sleep
-    // flag.
+    // Take and release the driver lock once, as a real station does at startup. The release tells
+    // the peer that no thread is polling.
     team.with(|_| ());
     let service = spawn_with(&team, serve);
     scenario(&team, &kernel);

@@ -150,7 +150,8 @@ fn observed_unknown_transaction_counts_as_committed() {
     let unknown = with_outcome(Outcome::Unknown, writer);
     let read_x = committed(2, (9, 10), &[(X, 1)], &[]);
     assert_valid(&[unknown.clone(), read_x.clone()]);
-    // Once observed, the transaction must be atomic and its reads must be valid.
+    // Once its writes are read, a transaction with an unknown outcome must be atomic, and its own
+    // reads must be valid.
     let fractured = committed(3, (11, 12), &[(X, 1), (Y, 0)], &[]);
     assert_invalid(&[unknown.clone(), fractured], CYCLE);
     let rival = committed(3, (3, 4), &[(X, 0)], &[(X, 3)]);
@@ -212,7 +213,8 @@ fn search_refutes_history_that_deduction_cannot() {
     let (a, b) = (1, 2);
     pair(X, a, &[11, 13]);
     pair(X, b, &[21, 23]);
-    // If A is first, 11 must precede 12 and 13 must precede 14. The same holds for B with 21 to 24.
+    // If writer A is first, writer 11 must precede 12 and writer 13 must precede 14, which forms a
+    // cycle. If writer B is first, the same holds for writers 21 to 24.
     for (base, second) in [(10, b), (20, a)] {
         let (y, z) = (base + 200, base + 201);
         pair(y, base + 1, &[base + 4]);

@@ -110,7 +110,8 @@ fn some_order_explains(history: &[Transaction]) -> bool {
                 Unknown => chosen,
             };
             if chosen && transaction.outcome != Unknown {
-                // Skip this subset, because it may contain only transactions with unknown outcomes.
+                // Skip this subset: only transactions with unknown outcomes can be chosen to take
+                // effect.
                 return false;
             }
             let update = effect && !transaction.writes.is_empty();

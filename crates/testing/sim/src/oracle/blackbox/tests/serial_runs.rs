@@ -38,7 +38,8 @@ fn detects_lost_update() {
 #[test]
 fn detects_stale_read() {
     assert_corruption_is_detected(|history, random| {
-        // Only real time reveals this anomaly, because the second does not write the register.
+        // Make the second transaction of a pair read the value that the first overwrote. Only
+        // real-time order exposes this, because the second does not write the register.
         let pairs = pairs(history, |first, second, register| {
             first.end < second.begin && !writes(second, register)
         });
