@@ -628,3 +628,38 @@ proptest! {
         prop_assert!(fixture.latest_ordinal == 0 || fixture.ended.contains(&fixture.latest_ordinal));
     }
 }
+
+#[test]
+fn stalled_upload_finishes_only_when_the_page_server_answers() {
+    for reconnects in [false, true] {
+        let mut client = new_client();
+        client.on_connected();
+        client.submit(upload(1));
+        drain(&mut client);
+        client.submit(CheckpointRequest::Abandon(barrier(1)));
+        let sent = drain(&mut client);
+        let is_abort = matches!(
+            sent[..],
+            [CheckpointCommand::Send(TeamCheckpointRequest::AbortShard(
+                _
+            ))]
+        );
+        assert!(is_abort, "{sent:?}");
+        assert_eq!(client.wants_pages(), None);
+        if reconnects {
+            client.on_disconnected();
+            client.on_connected();
+        } else {
+            receive(
+                &mut client,
+                TeamCheckpointResponse::Rejected(TeamCheckpointError::Aborted),
+            );
+        }
+        let first = client.poll();
+        let has_failed = matches!(
+            first,
+            Some(CheckpointCommand::Finished { commit: None, .. })
+        );
+        assert!(has_failed, "{first:?}");
+    }
+}

@@ -44,8 +44,8 @@ impl TeamCheckpointArgs {
         };
         let Some(mut policy) = base else {
             return Err(UsageError(format!(
-                "{option} requires an executable or a team with --model weak, tso or sequential, \
-                 and cannot be combined with --checkpoint none"
+                "{option} requires a team or an executable, and cannot be combined with --model \
+                 transactional or --checkpoint none"
             )));
         };
         if schedule.is_some() && matches!(policy.schedule, Schedule::Every(_)) {

@@ -212,8 +212,10 @@ impl CheckpointClient {
                 self.send_header();
             }
             CheckpointRequest::Abandon(barrier) => {
-                if self.shard.as_ref().is_some_and(|it| it.barrier == barrier) {
-                    self.abandon_shard();
+                if let Some(shard) = self.shard.as_mut().filter(|it| it.barrier == barrier) {
+                    // The shard finishes only with the page server's rejection or a new connection.
+                    // Otherwise the next checkpoint would start and stall the workers again.
+                    (shard.is_started, shard.is_collected, shard.state) = (true, true, None);
                     let header = self.shard_header(barrier);
                     self.send(TeamCheckpointRequest::AbortShard(header));
                 }

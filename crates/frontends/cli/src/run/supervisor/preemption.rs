@@ -60,11 +60,12 @@ impl Supervisor {
 
     pub(super) fn on_final_checkpoint(&mut self, result: &anyhow::Result<()>) {
         self.preemption.is_saved = result.is_ok();
-        if let Err(error) = result {
-            self.view.announce(format_args!(
+        match result {
+            Ok(()) => self.view.info("the final checkpoint has committed"),
+            Err(error) => self.view.announce(format_args!(
                 "warning: the final checkpoint failed: {error}; the job will resume from its \
                  previous checkpoint"
-            ));
+            )),
         }
     }
 }
