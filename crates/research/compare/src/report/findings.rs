@@ -97,7 +97,7 @@ fn fastest_models(study: &Study<'_>) -> Option<String> {
         let slowdown = others
             .filter(|(other, _)| *other == model)
             .map(|(_, it)| it.median);
-        Some(match slowdown.reduce(f64::max) {
+        Some(match slowdown.max_by(f64::total_cmp) {
             Some(worst) if wins == 0 => format!(
                 "{model} memory takes up to {worst:.1} times as long \
                 as the best"

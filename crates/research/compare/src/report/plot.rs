@@ -208,10 +208,9 @@ impl<'a> Plot<'a> {
 
     /// Returns an axis that covers all `estimates`. A linear axis also includes zero.
     fn axis_for<'e>(self, estimates: impl Iterator<Item = &'e Estimate>) -> Option<Axis> {
-        let ends = estimates
-            .filter(|it| self.can_show(it))
-            .map(|it| (it.low, it.high));
-        let (low, high) = ends.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+        let shown: Vec<_> = estimates.filter(|it| self.can_show(it)).collect();
+        let low = shown.iter().map(|it| it.low).min_by(f64::total_cmp)?;
+        let high = shown.iter().map(|it| it.high).max_by(f64::total_cmp)?;
         if !self.is_logarithmic {
             let margin = 0.05 * (high.max(0.0) - low.min(0.0)).max(1e-3);
             let range = low.min(0.0) - margin..high.max(0.0) + margin;

@@ -72,7 +72,7 @@ fn simulated_speed_up(all: &[Simulation], case: &Simulation, index: usize) -> Op
     let total_work = same
         .flat_map(|it| &it.speeds)
         .map(|it| it.seconds * it.speed_up);
-    Some(total_work.reduce(f64::min)? / speed(case, index)?.seconds)
+    Some(total_work.min_by(f64::total_cmp)? / speed(case, index)?.seconds)
 }
 
 pub(super) fn write(page: &mut Page, simulations: &[Simulation], studies: &[Study<'_>]) {
@@ -166,8 +166,8 @@ fn write_validation(page: &mut Page, simulations: &[Simulation], studies: &[Stud
         }
     }
     let describe_range = |name, ratios: Vec<f64>| {
-        let min = ratios.iter().copied().reduce(f64::min)?;
-        let max = ratios.iter().copied().reduce(f64::max)?;
+        let min = ratios.iter().copied().min_by(f64::total_cmp)?;
+        let max = ratios.iter().copied().max_by(f64::total_cmp)?;
         let [median, min, max] = [Estimate::of(ratios)?.median, min, max].map(number);
         Some(format!(
             " The median ratio of simulated to real {name} is {median} (from {min} to {max})."
