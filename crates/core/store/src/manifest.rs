@@ -49,7 +49,8 @@ impl Origin {
         Self::Taken(CheckpointStrategy::Log),
         Self::Restored,
         Self::Imported,
-        Self::Taken(CheckpointStrategy::Independent),
+        // Index 5 was the removed strategy `independent`, a variant of `log`.
+        Self::Taken(CheckpointStrategy::Log),
     ];
 
     /// Returns the name shown to users.
@@ -69,7 +70,7 @@ impl Origin {
     }
 }
 
-/// Encoded as the index in `Origin::ALL`.
+/// Encoded as the first index in `Origin::ALL`.
 impl Field for Origin {
     fn put(&self, out: &mut Vec<u8>) {
         let index = Self::ALL.iter().position(|origin| origin == self);
@@ -432,6 +433,15 @@ mod tests {
             ],
             files: (1..=3).map(file).collect(),
         }
+    }
+
+    #[test]
+    fn origin_of_removed_independent_strategy_is_read_as_log() {
+        let log = Origin::Taken(CheckpointStrategy::Log);
+        assert_eq!(Origin::take(&mut &[5][..]), Some(log));
+        let mut encoded = Vec::new();
+        log.put(&mut encoded);
+        assert_eq!(encoded, [2]);
     }
 
     #[test]

@@ -77,8 +77,6 @@ pub enum CheckpointStrategy {
     /// Commits continue, and checkpoint files are built from the WAL instead of the leader's
     /// memory.
     Log,
-    /// Like [`Log`](Self::Log), but the page servers write checkpoints in rotation.
-    Independent,
 }
 
 impl CheckpointStrategy {
@@ -94,7 +92,6 @@ choice!(CheckpointStrategy {
     Blocking = "blocking",
     NonBlocking = "nonblocking",
     Log = "log",
-    Independent = "independent",
 });
 
 /// The cache coherence protocol of the heap.

@@ -95,8 +95,7 @@ pub(crate) struct ServerSettings {
     segment_bytes: u64,
     /// Checkpoint strategy. `nonblocking`: commits continue during a checkpoint. `blocking`:
     /// commits wait until it is on disk. `log`: build checkpoints from the write-ahead log.
-    /// `independent`: like log, but the page servers checkpoint in rotation. `none`: take no
-    /// checkpoints and never truncate the log.
+    /// `none`: take no checkpoints and never truncate the log.
     #[arg(long, global = true, default_value = CheckpointStrategy::NonBlocking.name(), value_parser = checkpoint_mode_parser())]
     checkpoint: CheckpointMode,
     /// Interval between checkpoints: a time such as 5min, an amount of changed pages such as

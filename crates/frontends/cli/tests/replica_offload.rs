@@ -1,4 +1,4 @@
-//! Tests the work that replicated page servers share in addition to the WAL: checkpoint rotation
+//! Tests the work that replicated page servers share in addition to the WAL: checkpoint status
 //! and follower reads.
 
 use plurix::net::Address;
@@ -28,23 +28,24 @@ fn write(station: &mut Station) -> Ptr<[u64]> {
 }
 
 #[test]
-fn replicas_rotate_checkpoints_and_serve_follower_reads() {
+fn replicas_report_checkpoints_and_serve_follower_reads() {
     let dir = Scratch::new();
-    let options = "--checkpoint independent --checkpoint-interval 50ms --cache-bytes 1MiB --metrics 127.0.0.1:0";
+    let options =
+        "--checkpoint log --checkpoint-interval 50ms --cache-bytes 1MiB --metrics 127.0.0.1:0";
     let (servers, ready) = Servers::start_with(&dir, options);
     let address: Address = servers.addresses().parse().unwrap();
     let mut writer = Station::join(&address, Options::default()).unwrap();
     let numbers = write(&mut writer);
     drop(writer);
 
-    let rotation = wait_for("current checkpoints on all servers", || {
-        let rotation = json(&format!("checkpoint servers --join {address} --json"));
-        let all = rotation["servers"].as_array()?;
-        let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "independent";
-        let is_current = rotation["commit"] == rotation["newest"];
-        (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(rotation)
+    let summary = wait_for("current checkpoints on all servers", || {
+        let summary = json(&format!("checkpoint servers --join {address} --json"));
+        let all = summary["servers"].as_array()?;
+        let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "log";
+        let is_current = summary["commit"] == summary["newest"];
+        (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(summary)
     });
-    assert!(rotation["commit"].as_u64() > Some(16), "{rotation}");
+    assert!(summary["commit"].as_u64() > Some(16), "{summary}");
 
     let mut reader = Station::join(&address, Options::default()).unwrap();
     for at in (0..COUNT).step_by(CHUNK) {

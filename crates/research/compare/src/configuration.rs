@@ -77,7 +77,7 @@ impl Configuration {
         let has_pages = PAGE_MODELS.contains(&self.model.as_str());
         let has_checkpoints = match self.checkpoints.as_ref().map(|it| it.strategy.as_str()) {
             None => !matches!(self.faults, Faults::Periodic(_)),
-            Some("log" | "independent") => self.model == "transactional",
+            Some("log") => self.model == "transactional",
             Some("snooping") if self.stations == 1 => false,
             Some(strategy) => has_pages || look_up(&NONBLOCKING_VARIANTS, strategy).is_none(),
         };

@@ -309,19 +309,6 @@ impl Leader {
         self.cx.settings.checkpoint.map(|_| pages)
     }
 
-    /// Sets the number of page servers ahead of this one in the checkpoint rotation. Has no effect
-    /// unless the strategy is [`plurix_wire::CheckpointStrategy::Independent`].
-    pub fn set_rotation_index(&mut self, index: u64) {
-        self.checkpoints.set_rotation_index(index, &self.cx);
-    }
-
-    /// Records that another page server has completed a checkpoint, leaving `index`
-    /// servers ahead of this one. Has no effect unless the strategy is
-    /// [`plurix_wire::CheckpointStrategy::Independent`].
-    pub fn on_peer_checkpoint(&mut self, now: Time, index: u64) {
-        self.checkpoints.on_peer_checkpoint(now, index, &self.cx);
-    }
-
     /// Pauses or resumes new team checkpoints, which wait as if the log were full. A partly written
     /// team checkpoint continues, because heap checkpoints are blocked until it completes.
     pub fn pause_team_checkpoints(&mut self, paused: bool) {

@@ -14,7 +14,7 @@
 //!
 //! **Invariant**: after a page has failed to load, the core produces no further output.
 
-mod checkpoint_rotation;
+mod checkpoint_status;
 mod replication;
 
 use std::collections::VecDeque;
@@ -38,7 +38,7 @@ use plurix_wire::{
 };
 
 use crate::{ServerError, recovery};
-use checkpoint_rotation::PeerCheckpoints;
+use checkpoint_status::PeerCheckpoints;
 pub use replication::ReplicaConfig;
 
 /// An action for the driver to perform, or a notification for it.

@@ -132,7 +132,7 @@ impl<D: Disk> Core<D> {
     ) -> Result<(), ServerError> {
         let connected = match &event {
             replication::Event::Message(server, ToServer::Checkpointed(checkpoint)) => {
-                self.on_peer_checkpoint(now, *server, CheckpointStatus::clone(checkpoint));
+                self.on_peer_checkpoint(*server, CheckpointStatus::clone(checkpoint));
                 return Ok(());
             }
             replication::Event::Connected { server, .. } => Some(*server),

@@ -394,8 +394,8 @@ impl TeamOptions {
             "team checkpoints (--team-checkpoint-interval, or --checkpoint-interval of submit) \
              cannot be combined with --model transactional, which commits every phase"
         } else if strategy.is_some_and(|strategy| !strategy.collects_pages()) {
-            "--checkpoint log and independent require --model transactional, because other models \
-             do not write to the write-ahead log; use nonblocking or blocking"
+            "--checkpoint log requires --model transactional, because other models do not write \
+             to the write-ahead log; use nonblocking or blocking"
         } else if is_logging && self.shrink_on_failure {
             "--message-logging cannot be combined with --on-failure shrink, which restarts the \
              surviving workers; remove one of them"

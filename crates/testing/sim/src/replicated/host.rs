@@ -107,7 +107,7 @@ pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
         None,
         Some(CheckpointStrategy::NonBlocking),
         Some(CheckpointStrategy::Log),
-        Some(CheckpointStrategy::Independent),
+        Some(CheckpointStrategy::Log),
     ]);
     let interval = Span::from_millis(random.within(5..400));
     let mut settings = leader::Settings::new(heap_bytes, durability);

@@ -75,12 +75,6 @@ pub(super) struct HeapCheckpoints {
     current_waiters: Vec<ConnectionId>,
     /// After a failure, memory or disk pressure triggers no checkpoint before this time.
     retry_at: Unhashed<Time>,
-    /// If the page servers take checkpoints in rotation, the number of servers that take one before
-    /// this server does.
-    rotation_index: Unhashed<u64>,
-    /// This server's dirty-page count when another page server last took a checkpoint in the
-    /// rotation. Only pages dirtied since then count toward the `changed_bytes` trigger.
-    dirty_baseline: Unhashed<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
@@ -191,9 +185,8 @@ impl HeapCheckpoints {
         let scheduled = cx.settings.checkpoint;
         let is_due = scheduled.is_some_and(|settings| {
             let by_time = now >= self.next_scheduled(settings);
-            let changed = cx.pages.checkpoint.dirty_count();
-            let changed = changed.saturating_sub(*self.dirty_baseline) * PAGE_BYTES as u64;
-            let by_volume = changed / (1 + *self.rotation_index) >= settings.changed_bytes;
+            let changed = cx.pages.checkpoint.dirty_count() * PAGE_BYTES as u64;
+            let by_volume = changed >= settings.changed_bytes;
             has_changes(cx) && (by_time || by_volume)
         });
         let is_leader = cx.log.term_start.is_some();
@@ -222,7 +215,7 @@ impl HeapCheckpoints {
         cx: &mut Context,
     ) -> u64 {
         let pages = cx.pages.checkpoint.freeze(strategy.collects_pages());
-        (*self.last_attempt, *self.dirty_baseline) = (now, 0);
+        *self.last_attempt = now;
         debug_assert!(self.current_waiters.is_empty(), "checkpoint in progress");
         self.current_waiters = std::mem::take(&mut self.next_waiters);
         self.stage = Stage::Collecting(Collection {
@@ -301,24 +294,7 @@ impl HeapCheckpoints {
 
     /// Returns when this page server's next periodic checkpoint is due.
     fn next_scheduled(&self, settings: CheckpointSettings) -> Time {
-        *self.last_attempt + Span(settings.interval.0.saturating_mul(1 + *self.rotation_index))
-    }
-
-    /// If the page servers take checkpoints in rotation, sets the number of servers that take one
-    /// before this server does.
-    pub(super) fn set_rotation_index(&mut self, rotation_index: u64, cx: &Context) {
-        if rotates(cx) {
-            *self.rotation_index = rotation_index;
-        }
-    }
-
-    /// If the page servers take checkpoints in rotation, restarts this server's schedule after
-    /// another server's checkpoint.
-    pub(super) fn on_peer_checkpoint(&mut self, now: Time, rotation_index: u64, cx: &Context) {
-        if rotates(cx) {
-            (*self.last_attempt, *self.rotation_index) = (now, rotation_index);
-            *self.dirty_baseline = cx.pages.checkpoint.dirty_count();
-        }
+        *self.last_attempt + settings.interval
     }
 }
 
@@ -326,11 +302,6 @@ impl HeapCheckpoints {
 /// invalidate mode is missing.
 fn has_changes(cx: &Context) -> bool {
     cx.log.last_commit() > cx.log.checkpoint.number || cx.lacks_first_checkpoint()
-}
-
-fn rotates(cx: &Context) -> bool {
-    let settings = cx.settings.checkpoint;
-    settings.is_some_and(|it| it.strategy == CheckpointStrategy::Independent)
 }
 
 impl Collection {

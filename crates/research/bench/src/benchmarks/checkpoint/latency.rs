@@ -185,7 +185,7 @@ fn measurements(
             rate.target(Target::RatioAtLeast(0.9)),
             longest,
         ],
-        CheckpointStrategy::Log | CheckpointStrategy::Independent => vec![latency, rate, longest],
+        CheckpointStrategy::Log => vec![latency, rate, longest],
         CheckpointStrategy::Blocking => {
             let related_work = "for a 1 GiB image, DMTCP pauses for 1.2 to 3.6 s and CRIU for 0.4 s \
                           (not measured in this run)";

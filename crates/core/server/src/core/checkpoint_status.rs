@@ -1,18 +1,8 @@
-//! Rotates checkpointing among the replicated page servers (`--checkpoint independent`).
-//!
-//! ```text
-//!   every 1 s:  A ───── B ───── C ───── A     each writes what changed since its last one
-//!                       B fails: ─ C ── A ── …
-//! ```
-//!
-//! The server whose latest checkpoint is the oldest takes the next one. If it does not do so in
-//! time, the following server does. All checkpoints are positions in the same log, so the newest of
-//! them is the state that the disks can restore together, and no checkpoint depends on another
-//! server's.
+//! Exchanges the status of the latest checkpoint among the replicated page servers, for
+//! `plurix checkpoint servers`.
 
 use std::collections::BTreeMap;
 
-use plurix_protocol::Time;
 use plurix_protocol::replication::Replica;
 use plurix_store::Disk;
 use plurix_wire::ServerId;
@@ -35,15 +25,8 @@ impl<D: Disk> Core<D> {
     }
 
     /// Records the latest checkpoint that another server has reported.
-    pub(super) fn on_peer_checkpoint(
-        &mut self,
-        now: Time,
-        server: ServerId,
-        checkpoint: CheckpointStatus,
-    ) {
+    pub(super) fn on_peer_checkpoint(&mut self, server: ServerId, checkpoint: CheckpointStatus) {
         self.peer_checkpoints.0.insert(server, checkpoint);
-        let before = self.rotation_index();
-        self.leader.on_peer_checkpoint(now, before);
     }
 
     /// Notifies the other servers that this one has completed a checkpoint.
@@ -56,8 +39,6 @@ impl<D: Disk> Core<D> {
         others
             .into_iter()
             .for_each(|it| self.send_checkpoint_status(it));
-        let before = self.rotation_index();
-        self.leader.set_rotation_index(before);
     }
 
     /// Sends the status of this server's latest checkpoint to `server`.
@@ -68,24 +49,5 @@ impl<D: Disk> Core<D> {
             self.outputs
                 .push_back(Output::SendServer { server, message });
         }
-    }
-
-    /// Returns the number of servers that precede this one in the rotation.
-    fn rotation_index(&self) -> u64 {
-        let Some(replica) = &self.replica else {
-            return 0;
-        };
-        let sort_key = |server: ServerId| {
-            let checkpoint = self.checkpoint_of(server);
-            let position = checkpoint.map(|it| (it.generation, it.commit));
-            (position, server)
-        };
-        let own = sort_key(replica.id());
-        let others = replica.servers().all.iter().map(|server| server.id);
-        let before = others.filter(|it| {
-            let participates = replica.is_connected_to(*it) && !replica.is_witness(*it);
-            participates && sort_key(*it) < own
-        });
-        before.count() as u64
     }
 }
