@@ -27,6 +27,7 @@ mod page_server;
 mod reporter;
 mod restore;
 mod restore_point;
+mod resume_gate;
 mod run;
 mod server_settings;
 mod shutdown;

@@ -18,7 +18,10 @@ use crate::reporter::supervised::SupervisorArgs;
 use crate::threads::lock;
 use crate::timeline::{Lane, TimelineFile};
 use crate::units::{parse_bytes, parse_duration};
-use crate::{Exit, signals};
+use crate::{Exit, resume_gate, signals};
+
+/// Maximum time between two checks of the [`resume_gate`].
+const GATE_PERIOD: Duration = Duration::from_millis(20);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -51,6 +54,9 @@ pub(crate) struct Options {
     /// Do not run submitted jobs, which are executables that other users may have uploaded.
     #[arg(long)]
     no_jobs: bool,
+    /// Run nothing until `plurix run` has resumed its job under this id.
+    #[arg(long, hide = true)]
+    resume_id: Option<u64>,
     /// Print the ready message as JSON.
     #[arg(long)]
     json: bool,
@@ -135,6 +141,11 @@ fn run_session(
     *lock(&stop.interrupt) = Some(station.interrupt_handle());
     plurix_apps::register_all(&mut station);
     reporter.ready(&Ready::Station(StationReady::new(&station)), options.json);
+    if let Some(id) = options.resume_id {
+        while !stop.is_requested() && !resume_gate::is_open(&mut station, id)? {
+            station.wait_for_update(GATE_PERIOD)?;
+        }
+    }
     if options.no_jobs {
         return station.serve(|_| Ok(stop.is_requested()));
     }

@@ -32,6 +32,7 @@ mod raytrace_scenes;
 mod replica_offload;
 mod replication;
 mod replication_links;
+mod resume;
 mod run;
 mod silent_failures;
 mod snoop;

@@ -11,7 +11,7 @@ submit --join unix:x --model transactional --checkpoint-interval 1s ./a: --model
 run jacobi --message-logging --on-failure shrink: --message-logging --on-failure
 run jacobi --checkpoint log: --checkpoint --model
 run --checkpoint log ./a: --checkpoint --model
-run bank --checkpoint independent: --checkpoint nonblocking
+run bank --checkpoint independent: --checkpoint independent
 run jacobi --checkpoint-interval 64KiB: --checkpoint-interval --team-checkpoint-interval
 run bank --checkpoint-overhead 5: --checkpoint-overhead team
 run jacobi --model transactional --checkpoint-buffer 1GiB: --checkpoint-buffer --model

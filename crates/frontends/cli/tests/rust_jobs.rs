@@ -124,7 +124,7 @@ fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
     let output = Command::new("sh")
         .args(["-c", "printf $$ > launcher; exec \"$@\"", "sh"])
         .args([env!("CARGO_BIN_EXE_plurix"), "run", "--timeout", "120s"])
-        .args(["--stations", &WORKERS.to_string()])
+        .args((!options.contains("--stations")).then(|| format!("--stations={WORKERS}")))
         .args(options.split_whitespace())
         .arg(std::env::current_exe().unwrap())
         .args(["--ignored", "--nocapture", "-q", "not_a_test_job", "input"])
@@ -250,11 +250,26 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
         assert!(run.stderr.contains(input), "{}", run.stderr);
     };
     write_input("original");
-    assert_eq!(run("6").code, None);
+    let killed = run("6");
+    assert_eq!(killed.code, None);
     assert_refused(run("2"), "JOB_PHASES");
-    let resumed = run("6");
-    assert!(resumed.stderr.contains("resuming"), "{}", resumed.stderr);
-    assert_complete(resumed, 6);
+    let resumed = run_in(
+        dir.path(),
+        "--dir heap --stations 2",
+        "6",
+        "launcher@phase3-worker0",
+    );
+    assert!(
+        resumed.stderr.contains("3 workers on 2 stations"),
+        "{}",
+        resumed.stderr
+    );
+    // The finished job prints its whole output again. The two earlier runs must cover it, and may
+    // overlap because the first one was killed.
+    let whole = run("6");
+    assert!(whole.lines.starts_with(&killed.lines) && whole.lines.ends_with(&resumed.lines));
+    assert!(killed.lines.len() + resumed.lines.len() >= whole.lines.len());
+    assert_complete(whole, 6);
     write_input("modified");
     assert_refused(run("6"), "the file input");
 }

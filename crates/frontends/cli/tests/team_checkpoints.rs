@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::common::{Member, Scratch, items, json, output, text, verified, wait_for};
 
 /// Waits until the checkpoint timing of the team at `address` satisfies `condition`.
-fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool) -> Value {
+pub(crate) fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool) -> Value {
     wait_for("the checkpoint timing of a team", || {
         let status = output(&format!("status --join {address} --json"));
         let status: Value = serde_json::from_slice(&status.stdout).ok()?;

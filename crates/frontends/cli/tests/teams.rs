@@ -112,7 +112,9 @@ fn rerun_of_finished_job_reports_stored_result() {
     let (first, again) = (json(&line), json(&line));
     assert_eq!(first["verified"], true);
     assert_eq!(first["facts"], again["facts"]);
-    let other = output(&line.replace("--stations 2", "--stations 3"));
+    let larger = json(&line.replace("--stations 2", "--stations 3"));
+    assert_eq!(first["facts"], larger["facts"]);
+    let other = output(&format!("{line} --model sequential"));
     assert_fails(&other, 1, &["sort", "different"]);
 }
 

@@ -43,6 +43,7 @@ pub use output::{DEFAULT_MODELS, Entry, OutputReader, Stream};
 pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
 pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, restart_with_workers,
+    set_checkpoint_policy,
 };
 pub use slots::{WaitReporter, is_registered, register};
 pub use submit::{Submission, submit, submit_with};

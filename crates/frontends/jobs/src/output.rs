@@ -117,6 +117,31 @@ impl OutputReader {
         }
     }
 
+    /// Creates a reader for job `number` that continues at the [`position`](Self::position) of an
+    /// earlier reader. An empty position is the beginning.
+    #[must_use]
+    pub fn at(number: u64, position: &[u64]) -> Self {
+        let [epoch, chunks, consumed @ ..] = position else {
+            return Self::new(number);
+        };
+        Self {
+            epoch: *epoch,
+            chunks: *chunks,
+            consumed: consumed.iter().map(|bytes| *bytes as usize).collect(),
+            ..Self::new(number)
+        }
+    }
+
+    /// Encodes how much output has been read, for storage in the heap.
+    #[must_use]
+    pub fn position(&self) -> Vec<u64> {
+        let consumed = self.consumed.iter().map(|bytes| *bytes as u64);
+        [self.epoch, self.chunks]
+            .into_iter()
+            .chain(consumed)
+            .collect()
+    }
+
     /// Returns the job's number.
     #[must_use]
     pub fn number(&self) -> u64 {

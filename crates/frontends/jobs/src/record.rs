@@ -392,6 +392,23 @@ pub fn restart_with_workers(station: &mut Station, number: u64, workers: usize) 
     })
 }
 
+/// Replaces the checkpoint policy of a job. Returns `false` if the job is not running.
+///
+/// Call this only while no station runs the job, because all its workers must use the same policy.
+pub fn set_checkpoint_policy(
+    station: &mut Station,
+    number: u64,
+    policy: Option<CheckpointPolicy>,
+) -> Result<bool> {
+    station.transaction(|tx| {
+        let Some(at) = running_record(tx, number)? else {
+            return Ok(false);
+        };
+        tx.get_mut(at)?.checkpoint_policy = CheckpointPolicy::to_words(policy);
+        Ok(true)
+    })
+}
+
 impl Job {
     /// Returns the name of the job's team, which is unique to the job and its epoch.
     #[must_use]

@@ -26,6 +26,14 @@ pub trait App: Send {
     /// Must be atomic or idempotent, because it is called again after a crash.
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError>;
 
+    /// Applies this command's placement and checkpoint options to an unfinished run, which
+    /// continues on `stations` stations. Returns the number of workers if the run has a fixed one.
+    ///
+    /// Call this after [`setup`](Self::setup), and only while no station works on the run.
+    fn resume(&mut self, _station: &mut Station, _stations: u32) -> Result<Option<u64>, AppError> {
+        Ok(None)
+    }
+
     /// Returns the current progress of the run.
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError>;
 

@@ -24,6 +24,8 @@ const SESSION_VARIABLES: &str = "_ CI COLORTERM COLUMNS DISPLAY EDITOR HOME HOST
     LANGUAGE LINES LOGNAME MAIL NAME NO_COLOR OLDPWD PAGER PATH PWD SHELL SHLVL STY TEMP TERM TMP \
     TMPDIR TMUX TZ USER WINDOW";
 const SESSION_PREFIXES: &str = "CARGO CLICOLOR LC_ LD_ PLURIX_ RUST SLURM SSH_ TERM_ XDG_";
+/// The description of the job's options. Their value starts with the number of workers.
+const OPTIONS: &str = "the workers, model or memory size";
 
 /// Checksums of a job's inputs, each under a description for error messages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -46,7 +48,7 @@ impl Inputs {
             ("the executable".to_owned(), digest([executable])),
             ("the arguments".to_owned(), digest(arguments)),
             ("standard input".to_owned(), digest([&submission.input[..]])),
-            ("the workers, model or memory size".to_owned(), options),
+            (OPTIONS.to_owned(), options),
         ]);
         for (name, value) in &submission.environment {
             let text = name.to_string_lossy();
@@ -74,6 +76,19 @@ impl Inputs {
             values,
             files,
             modified,
+        }
+    }
+
+    /// Replaces the number of workers with that of the `original` run.
+    pub(crate) fn adopt_workers(&mut self, original: &Self) {
+        let theirs = original
+            .values
+            .get(OPTIONS)
+            .and_then(|it| it.split_once(' '));
+        let ours = self.values.get(OPTIONS).and_then(|it| it.split_once(' '));
+        if let Some(((workers, _), (_, rest))) = theirs.zip(ours) {
+            self.values
+                .insert(OPTIONS.to_owned(), format!("{workers} {rest}"));
         }
     }
 

@@ -12,17 +12,19 @@ use std::path::PathBuf;
 
 use bytesize::ByteSize;
 use plurix::team::{CheckpointPolicy, Consistency};
-use plurix::{Ptr, Station, Transaction, plain};
+use plurix::{ErrorKind, Ptr, Station, Transaction, plain};
 use plurix_apps::team::Placement;
 use plurix_apps::{App, AppError, Progress, Report};
 use plurix_jobs::{
     DEFAULT_MODELS, JobError, Language, OutputReader, State, Stream, Submission, WaitReporter,
-    check_executable, find, poll, submit_with,
+    check_executable, find, poll, set_checkpoint_policy, submit_with,
 };
 
 use inputs::Inputs;
 
 pub(crate) const NAME: &str = "program";
+/// The heap root of the [`OutputReader::position`] up to which `plurix run` has printed the output.
+const PRINTED: &str = "program/printed";
 const DEFAULT_MEMORY: ByteSize = ByteSize::gib(2);
 const EXAMPLES: &str = "\
 Examples:
@@ -141,6 +143,35 @@ fn store_inputs(tx: &mut Transaction<'_>, inputs: &Inputs) -> plurix::Result<Ptr
     tx.alloc_slice_from(&json)
 }
 
+/// Returns the output position that an earlier `plurix run` has stored, which may be empty.
+fn load_position(tx: &mut Transaction<'_>) -> plurix::Result<Vec<u64>> {
+    let position = tx.find_root::<[u64]>(PRINTED)?;
+    position.map_or(Ok(Vec::new()), |position| Ok(tx.get(position)?.to_vec()))
+}
+
+/// Stores the position up to which the output has been printed, or removes it if it is empty.
+fn store_position(station: &mut Station, position: &[u64]) -> plurix::Result<()> {
+    let stored = station.transaction(|tx| {
+        if let Some(old) = tx.find_root::<[u64]>(PRINTED)? {
+            if old.len() == position.len() {
+                return tx.set_slice(old, position);
+            }
+            tx.free(old)?;
+            tx.remove_root(PRINTED)?;
+        }
+        if position.is_empty() {
+            return Ok(());
+        }
+        let new = tx.alloc_slice_from(position)?;
+        tx.set_root(PRINTED, new)
+    });
+    match stored {
+        // A full disk must not stop the job. A later run then repeats some output.
+        Err(error) if matches!(error.kind(), ErrorKind::LogFull) => Ok(()),
+        stored => stored,
+    }
+}
+
 /// The [`App`] that submits an executable as a job and monitors it.
 pub(crate) struct JobApp {
     submission: Submission,
@@ -148,8 +179,12 @@ pub(crate) struct JobApp {
     inputs: Inputs,
     /// The inputs as the heap records them.
     stored: Inputs,
+    /// The value of `--workers`, if it was given.
+    workers: Option<u16>,
     number: u64,
     output: OutputReader,
+    /// Whether output has been printed since the position was last stored.
+    has_unrecorded_output: bool,
     waits: WaitReporter,
     /// The output so far, if it is captured.
     captured: Option<String>,
@@ -166,6 +201,8 @@ impl JobApp {
             stored: inputs.clone(),
             inputs,
             submission,
+            workers: start.workers,
+            has_unrecorded_output: false,
             number: 0,
             output: OutputReader::new(0),
             waits: WaitReporter::default(),
@@ -181,6 +218,12 @@ impl JobApp {
             if self.captured.is_none() || matches!(entry.stream, Stream::Stderr) {
                 print(entry.stream, &entry.bytes).map_err(AppError::file("standard output"))?;
             }
+            // Captured output reaches the user only in the final report.
+            self.has_unrecorded_output = self.captured.is_none();
+        }
+        if self.has_unrecorded_output {
+            store_position(station, &self.output.position())?;
+            self.has_unrecorded_output = false;
         }
         Ok(())
     }
@@ -225,6 +268,9 @@ impl App for JobApp {
             Some((number, original)) => {
                 let job = find(station, number).map_err(to_app_error)?;
                 let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
+                if self.workers.is_none_or(|it| usize::from(it) == job.workers) {
+                    self.inputs.adopt_workers(&original);
+                }
                 if let Some(input) = self.inputs.difference(&original, ended) {
                     return Err(AppError::Input(format!(
                         "the heap holds a job that differs from this command in {input}; repeat \
@@ -247,9 +293,21 @@ impl App for JobApp {
         // When `setup` is repeated after a lost session, keep the read position, so that no output
         // is printed twice.
         if self.output.number() != self.number {
-            self.output = OutputReader::new(self.number);
+            // The final report always contains the whole output.
+            let position = match self.captured {
+                Some(_) => Vec::new(),
+                None => station.transaction(load_position)?,
+            };
+            self.output = OutputReader::at(self.number, &position);
         }
         Ok(())
+    }
+
+    fn resume(&mut self, station: &mut Station, _: u32) -> Result<Option<u64>, AppError> {
+        // The stations spread the job's workers among themselves.
+        let is_running = set_checkpoint_policy(station, self.number, self.submission.checkpoints)?;
+        let job = poll(station, self.number).map_err(to_app_error)?;
+        Ok(is_running.then_some(job.workers as u64))
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
@@ -281,6 +339,8 @@ impl App for JobApp {
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         station.latest()?;
         self.print(station)?;
+        // Repeating the command from now on prints the job's whole output as its stored result.
+        store_position(station, &[])?;
         let job = find(station, self.number).map_err(to_app_error)?;
         if let Some(failure) = &job.failure {
             let _ = writeln!(io::stderr().lock(), "{failure}");

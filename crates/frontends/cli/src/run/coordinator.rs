@@ -2,15 +2,19 @@
 //! collects its result.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use plurix::net::Address;
+use plurix::{ErrorKind, Station};
 use plurix_apps::{App, AppError, Report};
 
 use super::event::{CoordinatorEvent, Event};
 use crate::client::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
+use crate::resume_gate::{self, Resumption};
 use crate::threads::spawn;
 
 /// Interval between two polls of the program's progress.
@@ -26,6 +30,10 @@ pub(super) struct Coordinator {
     pub(super) events: Sender<Event>,
     /// Whether an earlier session has reached the setup stage.
     pub(super) has_joined: bool,
+    /// Set if the stations were started on an existing heap.
+    pub(super) resumption: Option<Resumption>,
+    /// Makes the coordinator poll the progress one last time, which prints the job's output.
+    pub(super) should_stop: Arc<AtomicBool>,
 }
 
 impl Coordinator {
@@ -66,14 +74,23 @@ impl Coordinator {
         let mut is_resuming = has_run && !self.has_joined;
         self.has_joined = true;
         self.app.setup(&mut station)?;
+        let placement = self.release_stations(&mut station)?.unwrap_or_default();
         if is_resuming {
-            output::eprint_line(
-                "resuming the run that is stored in the heap; use a new --dir to start over",
-            );
+            output::eprint_line(format_args!(
+                "resuming the run that is stored in the heap{placement}; use a new --dir to start \
+                 over"
+            ));
         }
         self.send(CoordinatorEvent::SetUp(station.snapshot().0));
         loop {
+            let is_last = self.should_stop.load(Ordering::Acquire);
+            if is_last {
+                station.latest()?;
+            }
             let progress = self.app.progress(&mut station)?;
+            if is_last {
+                return Err(plurix::Error::from(ErrorKind::Interrupted).into());
+            }
             let commit = station.snapshot().0;
             self.send(CoordinatorEvent::Progress { progress, commit });
             if std::mem::take(&mut is_resuming) && progress.is_finished() {
@@ -89,6 +106,25 @@ impl Coordinator {
         self.report_status();
         station.latest()?;
         self.app.finish(&mut station)
+    }
+
+    /// Applies this command's options to the run and opens the [`resume_gate`], if the stations are
+    /// waiting there. Returns a description of the workers' new placement, if the run has workers.
+    fn release_stations(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
+        let Some(Resumption { id, stations }) = self.resumption else {
+            return Ok(None);
+        };
+        if resume_gate::is_open(station, id)? {
+            return Ok(None);
+        }
+        let workers = self.app.resume(station, stations)?;
+        resume_gate::open(station, id)?;
+        let count =
+            |count: u64, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        Ok(workers.map(|workers| {
+            let used = count(workers.min(stations.into()), "station");
+            format!(" with {} on {used}", count(workers, "worker"))
+        }))
     }
 
     fn report_status(&self) {

@@ -48,6 +48,12 @@ impl RunDir {
         })
     }
 
+    /// Returns whether the data directory may hold the heap of an earlier run.
+    pub(super) fn has_files(&self) -> bool {
+        let mut entries = std::fs::read_dir(&self.heap).into_iter().flatten();
+        self.is_persistent && entries.next().is_some()
+    }
+
     /// Returns the data directory of a page server. Number 0 is the standalone server.
     pub(super) fn dir(&self, server: u32) -> PathBuf {
         match server {

@@ -130,6 +130,20 @@ fn job_finished_without_launcher_is_collected_from_other_hosts() {
 }
 
 #[test]
+fn a_stopped_job_resumes_on_fewer_hosts() {
+    let hosts = Hosts::new();
+    let (mut first, line) = start_long_job(|line| hosts.run(&format!("--hosts a,b,c {line}")));
+    first.signal(Signal::TERM);
+    assert_eq!(first.wait(), Some(85), "{}", first.log());
+    assert_clean(&hosts.tmp);
+
+    let mut second = hosts.run(&format!("--hosts x,y {line}"));
+    assert!(second.summary()["facts"]["first_phase"].as_u64() > Some(0));
+    assert_contains(&second.log(), "with 3 workers on 2 stations");
+    assert_clean(&hosts.tmp);
+}
+
+#[test]
 fn failed_final_backup_fails_the_run() {
     let hosts = Hosts::new();
     let line = format!("--hosts a,b {JACOBI} 10 --backup-to");

@@ -24,9 +24,10 @@ pub enum TeamError {
     /// their command-line spelling.
     #[error("{0}")]
     IncompatibleOptions(&'static str),
-    /// A team with this name already exists and has a different number of stations.
+    /// A team with this name has a different number of stations, and some of them are alive.
     #[error(
-        "the team already exists with {found} stations, not {requested}; use another team name"
+        "the team is running with {found} stations, not {requested}; stop its stations first, or \
+         use another team name"
     )]
     SizeMismatch {
         /// Number of stations in the existing team.

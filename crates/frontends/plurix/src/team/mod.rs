@@ -266,10 +266,14 @@ impl<'a, 's> Setup<'a, 's> {
 pub struct TeamOptions {
     /// The name that identifies the team in the heap.
     pub name: String,
-    /// Number of stations.
+    /// Number of stations. An unfinished run can be resumed with another number once no live
+    /// station is inside it. The run keeps its workers, and spreads them over the new stations.
     pub stations: u16,
-    /// Number of workers per station.
+    /// Number of workers per station when the run starts.
     pub workers: u16,
+    /// Total number of workers, which need not be a multiple of [`stations`](Self::stations). If
+    /// `None`, the default, a new run has `stations * workers`, and a resumed run keeps its number.
+    pub total_workers: Option<usize>,
     /// The address on which this station accepts connections from its peers. If `None`, an address
     /// that all peers can reach is chosen.
     pub listen: Option<Address>,
@@ -349,6 +353,7 @@ impl TeamOptions {
             name: name.to_owned(),
             stations: 1,
             workers: 1,
+            total_workers: None,
             listen: None,
             mechanism: None,
             spin: Duration::from_millis(2),
@@ -377,7 +382,8 @@ impl TeamOptions {
     /// [`TeamError::InvalidSize`], [`TeamError::InvalidSetting`] or
     /// [`TeamError::IncompatibleOptions`].
     pub fn validate(&self) -> Result<(), TeamError> {
-        if self.stations == 0 || self.stations > TEAM_SIZE_MAX || self.workers == 0 {
+        let has_workers = self.workers > 0 && self.total_workers() > 0;
+        if self.stations == 0 || self.stations > TEAM_SIZE_MAX || !has_workers {
             return Err(TeamError::InvalidSize);
         }
         self.tuning.validate().map_err(TeamError::InvalidSetting)?;
@@ -409,7 +415,8 @@ impl TeamOptions {
     }
 
     fn total_workers(&self) -> usize {
-        usize::from(self.stations) * usize::from(self.workers)
+        let uniform = usize::from(self.stations) * usize::from(self.workers);
+        self.total_workers.unwrap_or(uniform)
     }
 
     /// Sets the [`fingerprint`](Self::fingerprint) to a hash of the `Debug` output of `input`,

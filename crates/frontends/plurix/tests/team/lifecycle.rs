@@ -93,6 +93,38 @@ fn an_unfinished_run_is_resumed_only_with_the_same_fingerprint() {
 }
 
 #[test]
+fn an_unfinished_run_resumes_on_another_number_of_stations() {
+    for consistency in [Consistency::Weak, Consistency::Transactional] {
+        let cluster = Cluster::local(0).unwrap();
+        let team = |stations| {
+            let mut team = checkpointed("count", stations).workers(2);
+            (team.consistency, team.retain) = (Some(consistency), true);
+            team.checkpoints
+                .take_if(|_| consistency == Consistency::Transactional);
+            team
+        };
+        for (stations, fails_at) in [(2, 3), (1, 5), (3, 7)] {
+            let program = Count {
+                fails_at: Some(fails_at),
+                ..Count::to(9)
+            };
+            let results = run_all(cluster.address(), &team(stations), &program);
+            assert!(results.iter().all(Result::is_err));
+        }
+        let mut contradicting = team(1);
+        contradicting.total_workers = Some(2);
+        let refused = run_all(cluster.address(), &contradicting, &Count::to(9)).remove(0);
+        assert_team_error!(refused, WorkerCountMismatch(4));
+        // The fifth station is a spare. It gets an error if it arrives after the end.
+        let results = run_all(cluster.address(), &team(5), &Count::to(9));
+        let reports = results.into_iter().flatten();
+        let reports = reports.filter(|report| !report.outputs.is_empty());
+        let found: Vec<_> = reports.map(|it| (it.first_phase, it.outputs)).collect();
+        assert_eq!(found, vec![(7, vec![9]); 4], "{consistency}");
+    }
+}
+
+#[test]
 fn a_removed_run_is_not_resumed() {
     let mut cluster = Cluster::local(1).unwrap();
     let (station, team) = (&mut cluster.stations()[0], checkpointed("count", 1));
@@ -225,7 +257,7 @@ fn a_replacement_waits_for_the_rank_of_its_predecessor() {
     let cluster = Cluster::local(0).unwrap();
     // The first execution of the phase sets the state to 1, waits until it is 2, and then fails.
     // Later executions succeed.
-    let (team, state) = (TeamOptions::new("gated"), AtomicU64::new(0));
+    let (team, state) = (TeamOptions::new("gated").workers(2), AtomicU64::new(0));
     let program = crate::program(crate::no_regions, |worker, _, _| {
         if state.fetch_max(1, Ordering::SeqCst) > 0 {
             return Ok(Phase::Done(()));
@@ -246,9 +278,11 @@ fn a_replacement_waits_for_the_rank_of_its_predecessor() {
         let mut impatient = team.clone();
         impatient.join_timeout = Duration::from_millis(100);
         let refused = run(&impatient);
+        let resized = run(&impatient.stations(2));
         let removed = team::remove(&mut cluster.join().unwrap(), "gated");
         state.store(2, Ordering::SeqCst);
         assert_team_error!(refused, Full(1));
+        assert_team_error!(resized, SizeMismatch { found: 1, .. });
         assert_team_error!(removed, InUse(_));
         replacement.join().unwrap().unwrap();
     });

@@ -327,8 +327,6 @@ fn invalid_or_incomplete_team_is_rejected() {
     let mut incomplete = TeamOptions::new("alone").stations(2);
     incomplete.join_timeout = Duration::from_millis(50);
     assert_team_error!(run(&incomplete), JoinTimeout(_));
-    let larger = run(&TeamOptions::new("alone").stations(3));
-    assert_team_error!(larger, SizeMismatch { found: 2, requested } if requested == 3);
 }
 
 #[test]

@@ -38,7 +38,10 @@ pub struct Options {
 /// The team program that replays a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replay {
+    /// The trace, adapted to the number of workers.
     trace: Trace,
+    /// The trace as it was recorded. Only the coordinator has it.
+    recorded: Option<Trace>,
 }
 
 /// The heap record from which each station reconstructs the [`Replay`].
@@ -54,8 +57,11 @@ pub(crate) fn new(options: &Options, placement: Placement) -> Result<TeamApp<Rep
     let workers = placement.stations as usize * usize::from(options.team.workers);
     // Clamp the worker count so that `for_workers` cannot panic. If the number of stations is
     // invalid, `TeamApp::new` reports the error.
-    let trace = trace.for_workers(workers.clamp(1, u16::MAX.into()));
-    TeamApp::new(Replay { trace }, options.team, placement)
+    let replay = Replay {
+        trace: trace.clone().for_workers(workers.clamp(1, u16::MAX.into())),
+        recorded: Some(trace),
+    };
+    TeamApp::new(replay, options.team, placement)
 }
 
 impl TeamProgram for Replay {
@@ -66,6 +72,12 @@ impl TeamProgram for Replay {
         self.trace.encode()
     }
 
+    fn set_workers(&mut self, workers: usize) {
+        if let Some(recorded) = &self.recorded {
+            self.trace = recorded.clone().for_workers(workers);
+        }
+    }
+
     fn settings(&self, tx: &mut Transaction<'_>) -> Result<Settings> {
         let trace = tx.alloc_slice_from(&self.trace.encode())?;
         Ok(Settings { trace })
@@ -74,7 +86,10 @@ impl TeamProgram for Replay {
     fn load(tx: &Transaction<'_>, settings: &Settings) -> Result<Self> {
         let trace = Trace::decode(tx.get(settings.trace)?);
         let trace = trace.map_err(|error| tx.abort(error))?;
-        Ok(Self { trace })
+        Ok(Self {
+            trace,
+            recorded: None,
+        })
     }
 
     fn phases(&self) -> u64 {

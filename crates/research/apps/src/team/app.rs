@@ -45,6 +45,10 @@ pub(crate) trait TeamProgram: Program<Output: Plain> + Send + Sized + 'static {
     /// Returns bytes that identify the program's input, for the run's fingerprint.
     fn identity(&self) -> Vec<u8>;
 
+    /// Sets the total number of workers to that of the run that is resumed. Needed only if the
+    /// program's identity or report depends on that number.
+    fn set_workers(&mut self, _workers: usize) {}
+
     /// Builds the program's settings, allocating any referenced data in the heap.
     fn settings(&self, tx: &mut Transaction<'_>) -> Result<Self::Settings>;
 
@@ -165,11 +169,26 @@ impl<P: TeamProgram> TeamApp<P> {
         })
     }
 
-    fn fingerprint(&self) -> run_record::Fingerprint {
-        let model = self.arguments.model as u16;
-        let size = [self.stations, self.arguments.workers, model];
+    /// Returns the fingerprint of a run that starts on `stations` stations with `workers` each.
+    fn fingerprint(&self, stations: u16, workers: u16) -> run_record::Fingerprint {
+        let size = [stations, workers, self.arguments.model as u16];
         let identity = self.program.identity();
         run_record::fingerprint([P::NAME.as_bytes(), size.as_bytes(), &identity])
+    }
+
+    /// Adopts the workers of the existing run `record`, and returns the fingerprint that this
+    /// command has with them.
+    fn adopt_workers(&mut self, record: &TeamRecord) -> Result<run_record::Fingerprint, AppError> {
+        let (workers, total) = (u64::from(self.arguments.workers), record.total_workers());
+        if workers != record.workers && workers * u64::from(self.stations) != total {
+            return Err(AppError::Input(format!(
+                "--workers {workers} contradicts the run in the heap, which has {total} workers; \
+                 resume it with --workers {}, or use a new directory",
+                record.workers
+            )));
+        }
+        self.program.set_workers(total as usize);
+        Ok(self.fingerprint(record.stations as u16, record.workers as u16))
     }
 }
 
@@ -195,8 +214,9 @@ impl<P: TeamProgram> Task for StationTask<P> {
             let settings = tx.root::<P::Settings>(&settings_name::<P>())?;
             let program = P::load(tx, tx.get(settings)?)?;
             let mut team = TeamOptions::new(P::NAME)
-                .stations(record.stations as u16)
+                .stations(record::team_size(tx, P::NAME)? as u16)
                 .workers(record.workers as u16);
+            team.total_workers = Some(record.total_workers() as usize);
             team.progress = Some(record.progress);
             team.checkpoints = record.checkpoint_policy();
             team.shrink_on_failure = record.shrink_on_failure != 0;
@@ -212,6 +232,9 @@ impl<P: TeamProgram> Task for StationTask<P> {
             team.retain = true;
             Ok((program, team))
         })?;
+        if number >= u64::from(team.stations) {
+            return work.complete(|tx| record::mark_done(tx, P::NAME, number));
+        }
         let result = work.run_team_to(&team, &program, |tx, report| {
             record::store_report(tx, P::NAME, number, report)
         });
@@ -241,12 +264,17 @@ impl<P: TeamProgram> App for TeamApp<P> {
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         station.latest()?;
-        let is_started =
-            station.transaction(|tx| Ok(tx.find_root::<TeamRecord>(P::NAME)?.is_some()))?;
-        if !is_started {
-            self.program.prepare()?;
-        }
-        let fingerprint = self.fingerprint();
+        let existing = station.transaction(|tx| {
+            let record = tx.find_root::<TeamRecord>(P::NAME)?;
+            record.map(|record| tx.get(record).copied()).transpose()
+        })?;
+        let fingerprint = match existing {
+            Some(record) => self.adopt_workers(&record)?,
+            None => {
+                self.program.prepare()?;
+                self.fingerprint(self.stations, self.arguments.workers)
+            }
+        };
         let fingerprint_of = |record: &TeamRecord| record.fingerprint;
         run_record::open(station, P::NAME, fingerprint, fingerprint_of, |tx| {
             let settings = self.program.settings(tx)?;
@@ -258,6 +286,23 @@ impl<P: TeamProgram> App for TeamApp<P> {
             TeamRecord::new(tx, fingerprint, self.arguments, self.placement)
         })?;
         Ok(())
+    }
+
+    fn resume(&mut self, station: &mut Station, stations: u32) -> Result<Option<u64>, AppError> {
+        let placement = Placement {
+            stations,
+            ..self.placement
+        };
+        Ok(station.transaction(|tx| {
+            let record = run_record::find::<TeamRecord>(tx, P::NAME)?;
+            if record.has_output != 0 {
+                return Ok(None);
+            }
+            for number in record::reconfigure(tx, P::NAME, self.arguments, placement)? {
+                tx.spawn::<StationTask<P>>(number)?;
+            }
+            Ok(Some(record.total_workers()))
+        })?)
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
@@ -295,7 +340,7 @@ fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationRepo
     let reported = || reports.iter().filter(|station| station.is_reported != 0);
     let sum = |count: fn(&StationReport) -> u64| reported().map(count).sum::<u64>();
     let max = |count: fn(&StationReport) -> u64| reported().map(count).max().unwrap_or(0);
-    let workers = record.stations * record.workers;
+    let workers = record.total_workers();
     let waited = sum(|station| station.waited_ns);
     let busy = sum(|station| station.busy_ns);
     let mean_busy = busy as f64 / sum(|station| station.workers).max(1) as f64;

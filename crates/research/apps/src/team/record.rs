@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!  root NAME ─► TeamRecord ─┬─► progress   number of completed phases, updated by the team
-//!                           └─► reports    one per station, written by that station's task
+//!                           └─► reports    one per task, written by the station that runs it
 //!  root NAME/settings ─► the settings from which the program is reconstructed
+//!  root NAME/stations ─► the size of the team, if the run was resumed
 //! ```
 
 use std::time::Duration;
@@ -21,8 +22,9 @@ pub(super) const MAX_OUTPUT_BYTES: usize = 64;
 #[plain]
 pub(super) struct TeamRecord {
     pub(super) fingerprint: Fingerprint,
+    /// Number of stations with which the run started.
     pub(super) stations: u64,
-    /// Number of workers per station.
+    /// Number of workers per station with which the run started.
     pub(super) workers: u64,
     /// Index into [`Consistency::ALL`].
     model: u64,
@@ -107,6 +109,11 @@ impl TeamRecord {
             output: [0; MAX_OUTPUT_BYTES],
             mismatches: 0,
         })
+    }
+
+    /// Returns the total number of workers, which never changes.
+    pub(super) fn total_workers(&self) -> u64 {
+        self.stations * self.workers
     }
 
     /// Returns the consistency model of the team's regions.
@@ -200,6 +207,53 @@ pub(super) fn store_report<T: Plain>(
     }
     let slot = element(record.reports, number as usize)?;
     tx.set(slot, StationReport::from_report(report))
+}
+
+fn size_root(name: &str) -> String {
+    format!("{name}/stations")
+}
+
+/// Returns the current number of stations in the team. Tasks with this or a higher number remain
+/// from a larger team, and have nothing to do.
+pub(super) fn team_size(tx: &Transaction<'_>, name: &str) -> Result<u64> {
+    match tx.find_root::<u64>(&size_root(name))? {
+        Some(size) => Ok(*tx.get(size)?),
+        None => Ok(tx.get(tx.root::<TeamRecord>(name)?)?.stations),
+    }
+}
+
+/// Stores the team size and fault tolerance options of a resumed run. Returns the numbers of the
+/// tasks that the caller must spawn.
+pub(super) fn reconfigure(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    arguments: TeamArguments,
+    placement: Placement,
+) -> Result<Vec<u64>> {
+    let at = tx.root::<TeamRecord>(name)?;
+    let mut record = *tx.get(at)?;
+    let size = record.total_workers().min(placement.stations.into());
+    let mut reports = tx.get(record.reports)?.to_vec();
+    let has_task = |number: &u64| {
+        reports
+            .get(*number as usize)
+            .is_some_and(|it| it.is_done == 0)
+    };
+    let missing: Vec<u64> = (0..size).filter(|number| !has_task(number)).collect();
+    reports.resize(reports.len().max(size as usize), StationReport::default());
+    reports[..size as usize].fill(StationReport::default());
+    tx.free(record.reports)?;
+    record.reports = tx.alloc_slice_from(&reports)?;
+    record.checkpoint_policy = CheckpointPolicy::to_words(placement.checkpoints);
+    record.message_logging = arguments.message_logging.into();
+    record.shrink_on_failure = placement.shrink_on_failure.into();
+    tx.set(at, record)?;
+    if let Some(old) = tx.find_root::<u64>(&size_root(name))? {
+        tx.free(old)?;
+    }
+    let size = tx.alloc(size)?;
+    tx.set_root(&size_root(name), size)?;
+    Ok(missing)
 }
 
 /// Marks task `number` as completed.

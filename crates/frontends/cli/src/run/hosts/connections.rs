@@ -17,6 +17,7 @@ use anyhow::{Context, bail};
 use super::Hosts;
 use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
 use super::protocol::{Job, Reply, Request};
+use crate::resume_gate::Resumption;
 use crate::run::clock::ActiveClock;
 use crate::run::kill_spec::MemberId;
 use crate::run::random;
@@ -167,6 +168,18 @@ impl Connections {
     /// The data directory on the hosts.
     pub(in crate::run) fn dir(&self) -> Option<&std::path::Path> {
         self.config.dir.as_deref()
+    }
+
+    /// Returns the job's stations if they were started on an existing heap.
+    pub(in crate::run) fn resumption(&self) -> Option<Resumption> {
+        let job = self.job.as_ref()?;
+        job.servers
+            .iter()
+            .any(|it| it.is_seed)
+            .then_some(Resumption {
+                id: job.id,
+                stations: job.homes.len() as u32,
+            })
     }
 
     fn open(&mut self, index: usize) {

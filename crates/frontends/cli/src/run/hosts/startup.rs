@@ -27,6 +27,7 @@ use super::keys::JobKeys;
 use super::network::{Endpoint, choose, reach};
 use super::options::default_page_servers;
 use super::protocol::{HostInfo, Job, Reply, Request, Server, agent_number};
+use crate::resume_gate::station_argument;
 use crate::run::event::Event;
 use crate::run::kill_spec::MemberId;
 use crate::run::options::Options;
@@ -422,7 +423,10 @@ impl Startup<'_> {
             servers,
             homes: slots.cycle().take(options.stations as usize).collect(),
             dir: self.remote.config.dir.clone().map(OsString::from),
-            station_arguments: logging.chain(cache).collect(),
+            station_arguments: logging
+                .chain(cache)
+                .chain(seed.map(|_| station_argument(id)))
+                .collect(),
             failure_timeout: options.settings.failure_timeout,
             keys: JobKeys::generate(addresses.into_iter().collect())?,
         })

@@ -11,6 +11,7 @@ use super::Supervisor;
 use crate::client::args::PLAIN_WARNING;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::reporter::ready::Ready;
+use crate::resume_gate::station_argument;
 use crate::run::event::ProcessEvent;
 use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
@@ -66,6 +67,7 @@ impl Supervisor {
             MemberId::Station(number) => {
                 arguments.extend(["station".into(), "--json".into()]);
                 arguments.push(format!("--station={number}").into());
+                arguments.extend(self.resumption.map(|it| station_argument(it.id)));
                 let cache = self.options.station_cache_bytes;
                 arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
                 arguments.push(format!("--join={}", self.join_address()?).into());

@@ -15,6 +15,8 @@ mod teardown;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -25,6 +27,7 @@ use plurix_apps::{App, AppError, Progress, Report};
 
 use crate::client::join::observer_options;
 use crate::reporter::ready::ServerReady;
+use crate::resume_gate::Resumption;
 use crate::run::chaos::ChaosSchedule;
 use crate::run::clock::ActiveClock;
 use crate::run::coordinator::Coordinator;
@@ -90,6 +93,10 @@ pub(super) struct Supervisor {
     /// Interrupt handle of the coordinator's station.
     interrupt: Option<Interrupt>,
     is_coordinator_running: bool,
+    /// See [`Coordinator::should_stop`].
+    stop_coordinator: Arc<AtomicBool>,
+    /// Set if the stations are started on an existing heap.
+    resumption: Option<Resumption>,
     /// The latest ready message of any page server. `None` until every page server has sent one.
     server: Option<ServerReady>,
     /// The last known leader among the page servers.
@@ -126,6 +133,10 @@ impl Supervisor {
         let unused = hosts.is_some().then(PathBuf::new);
         let dir = unused.or(options.dir.take());
         let run_dir = RunDir::new(dir, options.listen.take(), options.page_servers)?;
+        let resumption = run_dir.has_files().then(|| Resumption {
+            id: super::random(),
+            stations: options.stations,
+        });
         let (events, inbox) = channel();
         let stop = events.clone();
         // The supervisor may already have exited.
@@ -161,6 +172,8 @@ impl Supervisor {
             stats: RunStats::default(),
             interrupt: None,
             is_coordinator_running: false,
+            stop_coordinator: Arc::default(),
+            resumption,
             server: None,
             leader: None,
             has_lost_disk: false,
@@ -229,6 +242,7 @@ impl Supervisor {
         let mut app = Some(app);
         if let Some(mut remote) = self.remote.take() {
             let started = start(self, &mut remote);
+            self.resumption = remote.resumption();
             self.remote = Some(remote);
             let (address, credentials) = match started {
                 Err(error) if error.is::<Interrupted>() => return Ok(None),
@@ -317,6 +331,8 @@ impl Supervisor {
             options: observer_options(self.credentials.clone()),
             events: self.events.clone(),
             has_joined: false,
+            resumption: self.resumption,
+            should_stop: Arc::clone(&self.stop_coordinator),
         };
         coordinator.spawn()?;
         self.is_coordinator_running = true;

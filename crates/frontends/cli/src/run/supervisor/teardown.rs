@@ -1,6 +1,7 @@
 //! Shuts a run down: first the coordinator, then the stations, and last the page servers, which
 //! mark their logs clean. A process that exceeds its grace period is killed, which is safe.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -16,10 +17,22 @@ use crate::run::status_probe::Probe;
 
 /// Grace period for the coordinator, which may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
+/// Time allowed for printing the output up to a final checkpoint and recording its position.
+const OUTPUT_GRACE: Duration = Duration::from_secs(5);
 
 impl Supervisor {
     pub(super) fn shut_down(&mut self) {
         self.probe.iter().for_each(Probe::stop);
+        // An interrupt between printing output and recording its position would make the resumed
+        // run repeat that output, so first let the coordinator stop by itself.
+        self.stop_coordinator.store(true, Ordering::Release);
+        if self.stages.set_up.is_some() && self.stages.work_done.is_none() {
+            let grace = match self.preemption.is_saved {
+                true => OUTPUT_GRACE,
+                false => COORDINATOR_GRACE,
+            };
+            self.wait(grace, |run| !run.is_coordinator_running);
+        }
         if self.is_coordinator_running {
             if let Some(interrupt) = &self.interrupt {
                 interrupt.interrupt();

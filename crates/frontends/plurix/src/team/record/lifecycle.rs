@@ -24,6 +24,7 @@ use tracing::warn;
 use zerocopy::FromZeros;
 
 use super::fingerprint::Fingerprint;
+use super::resize::{self, Size};
 use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
@@ -75,7 +76,10 @@ enum Admission {
     Entered {
         id: TeamId,
         resumes: bool,
+        size: Size,
     },
+    /// The run has fewer workers than stations, and other stations hold all its ranks.
+    Spare(TeamId),
     /// The team's previous run has finished and all its stations have left. It must be removed
     /// before a new run can start.
     Finished(TeamId),
@@ -118,8 +122,18 @@ pub(crate) fn set_up(
     Ok(())
 }
 
+/// Returns `team` with the number of ranks and workers of the run.
+fn with_size(team: &TeamOptions, size: Size) -> TeamOptions {
+    TeamOptions {
+        stations: size.ranks,
+        total_workers: Some(size.workers),
+        ..team.clone()
+    }
+}
+
 /// Gives `station` a rank in the team, and starts a new run if there is no unfinished one.
-/// Returns the run's identifier.
+/// Returns the run's identifier, and `team` with the run's actual size. A station for which the run
+/// has no worker waits for a rank to become free, and gets `None` if the run finishes first.
 ///
 /// Waits for up to [`TeamOptions::join_timeout`] while all ranks are taken: the page server may not
 /// yet have noticed that the predecessor failed, or stations may still be leaving the previous run.
@@ -127,19 +141,37 @@ pub(crate) fn enter(
     station: &mut Station,
     team: &TeamOptions,
     fingerprint: Fingerprint,
-) -> Result<TeamId> {
+) -> Result<Option<(TeamId, TeamOptions)>> {
     let deadline = Instant::now() + team.join_timeout.min(MAX_TIMEOUT);
-    let mut is_reported = false;
+    let (mut is_reported, mut spare_of) = (false, None);
     loop {
         station.latest()?;
-        let error = match station.transaction(|tx| admit(tx, team, fingerprint)) {
-            Ok(Admission::Entered { id, resumes }) => {
+        let admission = station.transaction(|tx| match spare_of {
+            Some(run) if !is_running(tx, &team.name, run)? => Ok(None),
+            _ => admit(tx, team, fingerprint).map(Some),
+        });
+        let Some(admission) = admission.transpose() else {
+            return Ok(None);
+        };
+        let error = match admission {
+            Ok(Admission::Entered { id, resumes, size }) => {
                 if resumes && team.announce_resume {
                     // Print instead of tracing, because most programs have no tracing subscriber.
-                    let notice = format!("resuming the unfinished run of team '{}'", team.name);
-                    let _ = writeln!(std::io::stderr(), "plurix: {notice}");
+                    let _ = writeln!(
+                        std::io::stderr(),
+                        "plurix: resuming the unfinished run of team '{}' (workers: {}, \
+                         stations: {})",
+                        team.name,
+                        size.workers,
+                        size.ranks
+                    );
                 }
-                return Ok(id);
+                return Ok(Some((id, with_size(team, size))));
+            }
+            Ok(Admission::Spare(id)) => {
+                spare_of = Some(id);
+                std::thread::sleep(POLL_PERIOD);
+                continue;
             }
             Ok(Admission::Finished(id)) => {
                 free(station, &team.name, id)?;
@@ -147,7 +179,10 @@ pub(crate) fn enter(
             }
             Err(error) => error,
         };
-        let is_temporary = matches!(error.team(), Some(TeamError::Full(_) | TeamError::InUse(_)));
+        let is_temporary = matches!(
+            error.team(),
+            Some(TeamError::Full(_) | TeamError::InUse(_) | TeamError::SizeMismatch { .. })
+        );
         if !is_temporary || Instant::now() > deadline {
             return Err(error);
         }
@@ -156,6 +191,12 @@ pub(crate) fn enter(
         }
         station.wait_for_update(POLL_PERIOD)?;
     }
+}
+
+/// Returns whether `run` is the current run of team `name`, and has not finished.
+fn is_running(tx: &Transaction<'_>, name: &str, run: TeamId) -> Result<bool> {
+    let is_unfinished = record::stations(tx, name)?.is_some_and(|team| !team.is_over);
+    Ok(is_unfinished && id(tx, name)? == Some(run))
 }
 
 fn admit(
@@ -173,19 +214,33 @@ fn admit(
         check_empty(tx, name)?;
         return Ok(Admission::Finished(id));
     }
+    if stations.is_over {
+        return Err(TeamError::Finished.into());
+    }
     let is_set_up = record::regions(tx, name)?.is_some();
     let is_empty = count_inside(tx, name)? == 0;
-    let rank = usize::from(record::claim_rank(tx, team)?);
+    let changed = || TeamError::FingerprintMismatch(name.clone()).into();
+    let size = resize::adapt(tx, team, is_empty)?;
+    let rank = match record::claim_rank(tx, &with_size(team, size)) {
+        Err(error)
+            if size.ranks < team.stations && matches!(error.team(), Some(TeamError::Full(_))) =>
+        {
+            return match find(tx, name)? {
+                Some(run) if tx.get(run)?.fingerprint != fingerprint.team => Err(changed()),
+                _ => Ok(Admission::Spare(id)),
+            };
+        }
+        rank => usize::from(rank?),
+    };
     if is_set_up && tx.has_root(&old_mixed_root(name))? {
         return Err(TeamError::IncompatibleRun(name.clone()).into());
     }
-    let resumes = is_set_up && stations.incarnations[rank].is_some();
-    let changed = || TeamError::FingerprintMismatch(name.clone()).into();
+    let resumes = is_set_up && (size.is_resized || stations.incarnations[rank].is_some());
     let Some(run) = find(tx, name)? else {
         // An earlier release started this run and stored no fingerprint. Resume it only for a
         // launcher, which sets a fingerprint and has checked the program itself.
         return match team.fingerprint {
-            Some(_) => Ok(Admission::Entered { id, resumes }),
+            Some(_) => Ok(Admission::Entered { id, resumes, size }),
             None => Err(changed()),
         };
     };
@@ -203,7 +258,7 @@ fn admit(
         run.processes[rank] = fingerprint.process;
     }
     run.left[rank] = 0;
-    Ok(Admission::Entered { id, resumes })
+    Ok(Admission::Entered { id, resumes, size })
 }
 
 fn create(tx: &mut Transaction<'_>, team: &TeamOptions, fingerprint: Fingerprint) -> Result<()> {
@@ -235,6 +290,14 @@ pub(crate) fn departures<'t>(tx: &'t Transaction<'_>, name: &str) -> Result<&'t 
         Some(run) => Ok(&tx.get(run)?.left),
         None => Ok(&[]),
     }
+}
+
+/// Forgets which incarnations have left the team, after its ranks were cleared.
+pub(super) fn clear_departures(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    if let Some(run) = find(tx, name)? {
+        tx.get_mut(run)?.left.zero();
+    }
+    Ok(())
 }
 
 fn check_empty(tx: &Transaction<'_>, name: &str) -> Result<()> {

@@ -3,6 +3,7 @@
 mod discard;
 pub(super) mod fingerprint;
 pub(super) mod lifecycle;
+mod resize;
 
 use std::ops::Range;
 
@@ -69,9 +70,14 @@ impl Epoch {
 
     /// Returns the workers that run on this station, out of `count` in total.
     pub(super) fn workers(&self, count: usize) -> Range<usize> {
-        let begin = |rank: u16| count * usize::from(rank) / self.addresses.len();
-        begin(self.rank)..begin(self.rank + 1)
+        workers_of(self.rank, self.size(), count)
     }
+}
+
+/// Returns the workers of `rank` when `count` workers are spread over `size` stations.
+pub(super) fn workers_of(rank: u16, size: u16, count: usize) -> Range<usize> {
+    let begin = |rank: u16| count * usize::from(rank) / usize::from(size);
+    begin(rank)..begin(rank + 1)
 }
 
 /// Returns the heap root name of a team's record.
@@ -116,12 +122,12 @@ fn find_rank(
     let record = record.ok_or(TeamError::Finished)?;
     let own = tx.incarnation().0;
     let found = tx.get(record)?;
+    if found.is_over != 0 {
+        return Err(TeamError::Finished.into());
+    }
     if found.size != u64::from(team.stations) {
         let (found, requested) = (found.size as u16, team.stations);
         return Err(TeamError::SizeMismatch { found, requested }.into());
-    }
-    if found.is_over != 0 {
-        return Err(TeamError::Finished.into());
     }
     let slots = &found.slots[..usize::from(team.stations)];
     let incarnations: Vec<u64> = slots.iter().map(|slot| slot.incarnation).collect();
@@ -179,9 +185,10 @@ pub(super) fn register(
             // transaction commits.
             return Ok(None);
         }
-        // All stations must join before setup. Afterwards a shrinking team continues with the
-        // survivors.
-        let may_shrink = team.shrink_on_failure && tx.get(record)?.is_set_up == 1;
+        // All stations must join before setup and after a resize. Afterwards a shrinking team
+        // continues with the survivors.
+        let has_formed = tx.get(record)?.is_set_up == 1 && !incarnations.contains(&0);
+        let may_shrink = team.shrink_on_failure && has_formed;
         let ranks = 0..incarnations.len();
         let live: Vec<usize> = ranks.filter(|at| is_alive(tx, incarnations[*at])).collect();
         if live.len() < incarnations.len() && !may_shrink {
@@ -220,6 +227,7 @@ pub(super) fn offset(tx: &Transaction<'_>, name: &str) -> Result<Option<u64>> {
 
 /// Frees a team's record and name.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    resize::remove(tx, name)?;
     lifecycle::free_root::<Record>(tx, &root(name))
 }
 

@@ -50,7 +50,7 @@ const QUICK_RESTARTS_MAX: u32 = 60;
 pub struct Report<T> {
     /// The output of each worker of this station.
     pub outputs: Vec<T>,
-    /// The rank of this station.
+    /// The rank of this station, or `u16::MAX` if it was a spare and has run no worker.
     pub rank: u16,
     /// Number of completed phases, including those of earlier membership epochs.
     pub phases: u64,
@@ -79,6 +79,25 @@ pub struct Report<T> {
 }
 
 impl<T> Report<T> {
+    /// Returns the report of a station that has run no worker.
+    fn of_spare() -> Self {
+        Self {
+            outputs: Vec::new(),
+            rank: u16::MAX,
+            phases: 0,
+            first_phase: 0,
+            elapsed: Duration::ZERO,
+            waited: Vec::new(),
+            counts: Counts::default(),
+            mechanism: None,
+            restarts: 0,
+            checkpoints: 0,
+            checkpoint_pages: 0,
+            snooped_pages: 0,
+            preserved_phases: 0,
+        }
+    }
+
     /// Returns a copy of the report with different outputs.
     pub(super) fn with_outputs<U>(&self, outputs: Vec<U>) -> Report<U> {
         Report {
@@ -125,6 +144,10 @@ impl Station {
     /// [fingerprint](TeamOptions::fingerprint), the station resumes it and prints a notice. If all
     /// ranks are taken, it waits for up to [`TeamOptions::join_timeout`] for one to become free.
     ///
+    /// A run can be resumed with another number of [stations](TeamOptions::stations), and keeps its
+    /// number of workers. Stations in excess of that number are spares: each waits until it can
+    /// replace a failed station, or returns a report without outputs when the run has finished.
+    ///
     /// # Errors
     /// [`ErrorKind::Team`] if the team cannot start or continue; the first error that a local
     /// worker returns; otherwise as [`transaction`](Self::transaction).
@@ -151,7 +174,10 @@ impl Station {
     ) -> Result<Report<P::Output>> {
         team.validate()?;
         let fingerprint = Fingerprint::of::<P>(self, team)?;
-        let run = lifecycle::enter(self, team, fingerprint)?;
+        let Some((run, team)) = lifecycle::enter(self, team, fingerprint)? else {
+            return Ok(Report::of_spare());
+        };
+        let team = &team;
         let program = TypedProgram::new(program);
         let mut finish = |tx: &mut Transaction<'_>, report: &Report<OutputHandle>| {
             program.with_typed_report(report, |report| finish(tx, report))

@@ -10,6 +10,7 @@ use super::side_session::Missing;
 use super::worker_sessions::WorkerSessions;
 use crate::error::Result;
 use crate::station::Station;
+use crate::team::record::workers_of;
 use crate::team::{TeamError, TeamOptions};
 
 /// The sessions, progress table and team layout that a station's workers share.
@@ -19,8 +20,8 @@ pub(super) struct LocalWorkers {
     pub(super) incarnation: Incarnation,
     /// Total number of workers in the team.
     pub(super) count: usize,
-    /// Number of workers per station.
-    per_station: usize,
+    /// Number of stations in the team.
+    stations: u16,
     pub(super) join_timeout: Duration,
 }
 
@@ -31,14 +32,15 @@ impl LocalWorkers {
             table,
             incarnation: station.incarnation(),
             count: team.total_workers(),
-            per_station: team.workers.into(),
+            stations: team.stations,
             join_timeout: team.join_timeout,
         })
     }
 
     /// Returns the rank of the station that runs `worker`.
     pub(super) fn rank_of(&self, worker: usize) -> Rank {
-        Rank((worker / self.per_station) as u16)
+        let is_before = |rank: &u16| workers_of(*rank, self.stations, self.count).end <= worker;
+        Rank((0..self.stations).take_while(is_before).count() as u16)
     }
 
     /// Waits until all workers have completed `phase`. Fails unless they agree on whether it was

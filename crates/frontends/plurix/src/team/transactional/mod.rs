@@ -81,8 +81,7 @@ fn run_rank(
     program: &dyn ErasedProgram,
     rank: u16,
 ) -> Result<Report<OutputHandle>> {
-    let own = usize::from(rank) * usize::from(team.workers);
-    let own = own..own + usize::from(team.workers);
+    let own = record::workers_of(rank, team.stations, team.total_workers());
     let local = claim_workers(station, team, program, rank, &own)?;
     info!(target: "plurix::team", team = team.name, rank, "joined the team");
     let first: Vec<u64> = station.transaction(|tx| {
@@ -149,6 +148,14 @@ fn progress_root(name: &str) -> String {
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     let table = take_root::<ProgressTable>(tx, &progress_root(name))?;
     table.map_or(Ok(()), |table| table.destroy(tx))
+}
+
+/// Forgets which rank has aborted the team, because that rank may not exist after a resize.
+pub(super) fn clear_abort(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    match tx.find_root::<ProgressTable>(&progress_root(name))? {
+        Some(table) => tx.set(tx.get(table)?.aborted_by, 0),
+        None => Ok(()),
+    }
 }
 
 /// Runs setup if necessary, and assigns the `workers` of `rank` to this station.

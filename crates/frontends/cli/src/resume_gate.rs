@@ -1,0 +1,44 @@
+//! Makes the stations of a resumed run wait until `plurix run` has checked its command against the
+//! heap and stored the new placement and checkpoint options.
+//!
+//! Each start of a run's stations on an existing heap has a random id. The gate is open once the
+//! heap holds that id, so a launcher that attaches to running stations does not reconfigure them.
+
+use plurix::{Result, Station};
+
+const ROOT: &str = "run/resumed";
+
+/// Returns whether the stations that were started with `id` may run tasks and jobs.
+pub(crate) fn is_open(station: &mut Station, id: u64) -> Result<bool> {
+    station.transaction(|tx| match tx.find_root::<u64>(ROOT)? {
+        Some(stored) => Ok(*tx.get(stored)? == id),
+        None => Ok(false),
+    })
+}
+
+/// Lets the stations that were started with `id` run tasks and jobs.
+pub(crate) fn open(station: &mut Station, id: u64) -> Result<()> {
+    station.transaction(|tx| {
+        // A rollback must not restore the old placement while the stations use the new one.
+        tx.durable();
+        if let Some(stored) = tx.find_root::<u64>(ROOT)? {
+            return tx.set(stored, id);
+        }
+        let stored = tx.alloc(id)?;
+        tx.set_root(ROOT, stored)
+    })
+}
+
+/// The stations that were started on an existing heap, and wait at the gate.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Resumption {
+    /// The id that opens the gate.
+    pub(crate) id: u64,
+    /// Number of stations.
+    pub(crate) stations: u32,
+}
+
+/// Returns the argument of `plurix station` that makes it wait for `id`.
+pub(crate) fn station_argument(id: u64) -> std::ffi::OsString {
+    format!("--resume-id={id}").into()
+}

@@ -1,0 +1,91 @@
+//! Resumes an unfinished run on another number of stations.
+//!
+//! The number of workers is fixed by the run's setup, and only their placement changes. A run is
+//! resized only while no live station is inside it.
+
+use zerocopy::FromZeros as _;
+
+use super::{Record, lifecycle};
+use crate::error::Result;
+use crate::team::{TeamError, TeamOptions, record, statistics, transactional};
+use crate::transaction::Transaction;
+
+/// The number of workers of a run. A run without this record has [`TeamOptions::workers`] workers
+/// for each of its ranks.
+#[plurix::plain]
+struct WorkerCount {
+    workers: u64,
+    /// Nonzero if the run was resized after its setup.
+    is_resized: u64,
+}
+
+fn root(name: &str) -> String {
+    format!("wrks/{name}")
+}
+
+/// The size of the run that a station enters.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Size {
+    pub(super) workers: usize,
+    /// Number of ranks. Every rank has at least one worker.
+    pub(super) ranks: u16,
+    /// Whether the run was resized after its setup, so that all its stations resume it.
+    pub(super) is_resized: bool,
+}
+
+/// Adapts an unfinished run to `team.stations`, and returns its size. `is_empty` tells whether no
+/// other live station is inside the run.
+pub(super) fn adapt(tx: &mut Transaction<'_>, team: &TeamOptions, is_empty: bool) -> Result<Size> {
+    let name = &team.name;
+    let at = tx.root::<Record>(&super::root(name))?;
+    let found = tx.get(at)?.size as u16;
+    let regions = record::regions(tx, name)?;
+    let stored = tx.find_root::<WorkerCount>(&root(name))?;
+    let stored = stored.map(|it| tx.get(it).copied()).transpose()?;
+    let implied = |ranks: u16| usize::from(ranks) * usize::from(team.workers);
+    let current = stored.map_or(implied(found), |it| it.workers as usize);
+    let workers = match regions.is_none() && is_empty {
+        true => team.total_workers(),
+        false => current,
+    };
+    if team.total_workers.is_some_and(|total| total != workers) {
+        return Err(TeamError::WorkerCountMismatch(workers).into());
+    }
+    let ranks = usize::from(team.stations).min(workers) as u16;
+    let was_resized = stored.is_some_and(|it| it.is_resized != 0);
+    let size = Size {
+        workers,
+        ranks,
+        is_resized: was_resized || (ranks != found && regions.is_some()),
+    };
+    if (ranks, workers) == (found, current) {
+        return Ok(size);
+    }
+    if !is_empty {
+        let requested = team.stations;
+        return Err(TeamError::SizeMismatch { found, requested }.into());
+    }
+    let record = tx.get_mut(at)?;
+    record.size = ranks.into();
+    record.slots.zero();
+    lifecycle::clear_departures(tx, name)?;
+    remove(tx, name)?;
+    if size.is_resized || workers != implied(ranks) {
+        let count = tx.alloc(WorkerCount {
+            workers: workers as u64,
+            is_resized: size.is_resized.into(),
+        })?;
+        tx.set_root(&root(name), count)?;
+    }
+    if let Some(regions) = regions {
+        statistics::remove(tx, name)?;
+        statistics::set_up(tx, name, ranks, regions.len())?;
+        transactional::clear_abort(tx, name)?;
+    }
+    Ok(size)
+}
+
+/// Frees the worker count of a run, if it has one.
+pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    lifecycle::free_root::<WorkerCount>(tx, &root(name))
+}
