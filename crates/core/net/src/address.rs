@@ -9,6 +9,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use plurix_wire::HostId;
+
 /// The kernel's limit on the length of a Unix socket path, in bytes.
 pub(crate) const SOCKET_PATH_MAX: usize = 107;
 
@@ -168,6 +170,17 @@ impl FromStr for Address {
         }
         Ok(Self::Tcp(text.to_owned()))
     }
+}
+
+/// Returns the id of this host, derived from the kernel's boot id and the network namespace.
+/// Containers with their own network therefore count as separate hosts.
+#[must_use]
+pub fn host_id() -> HostId {
+    let boot = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let namespace = std::fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
+    let mut hasher = DefaultHasher::new();
+    (boot, namespace).hash(&mut hasher);
+    HostId(hasher.finish())
 }
 
 /// Decodes the percent-escapes for `%`, `,` and non-ASCII bytes in a socket path. Any other `%` is

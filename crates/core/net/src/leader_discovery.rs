@@ -91,6 +91,21 @@ impl LeaderLocator {
         Ok((connected.connection, connected.cluster))
     }
 
+    /// Connects to the shard store at `address`, where the empty address denotes the leader's.
+    ///
+    /// # Errors
+    /// [`ConnectError`].
+    pub fn connect_to_store(
+        &self,
+        address: &str,
+        client: &Client<'_>,
+    ) -> Result<Connection, ConnectError> {
+        let leader = || self.known().servers.first().cloned();
+        let address = address.parse().ok().or_else(leader);
+        let address = address.ok_or_else(|| ConnectError::TimedOut(self.address()))?;
+        Ok(connect_to(&address, client, ClientKind::Shards)?.connection)
+    }
+
     /// Tries the servers in `queue` and all servers that they list, until one accepts or each has
     /// failed once.
     fn search(

@@ -21,7 +21,7 @@ mod unix;
 
 use std::time::Duration;
 
-pub use address::{Address, AddressError};
+pub use address::{Address, AddressError, host_id};
 pub use connection::{Connection, NetError, Traffic};
 pub use credentials::{Credentials, CredentialsError};
 pub use handshake::ConnectError;

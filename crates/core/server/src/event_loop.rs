@@ -14,7 +14,6 @@ use tracing::{info, trace_span, warn};
 use super::core::{CheckpointProgress, Output};
 use super::events::ServerEvent;
 use super::peers::{PeerEvent, PeerEventKind, RecipientCpu};
-use super::snooper::Snooper;
 use super::{PageServer, ServerError, read_only};
 
 /// A placeholder connection id for requests that the server issues itself.
@@ -82,7 +81,6 @@ impl PageServer {
             let stalled = replication::Event::Message(replica.id(), ToServer::Stalled);
             self.core.handle_replica_event(now, stalled)?;
         }
-        self.forward_snooped_pages(now);
         let mut pending = events.drain(..);
         while let Some((connection, kind)) = pending.next() {
             let action = self.handle_event(now, connection, kind)?;
@@ -93,17 +91,6 @@ impl PageServer {
         }
         drop(pending);
         self.finish_iteration(now)
-    }
-
-    /// Passes snooped pages to the leader, before it handles checkpoint uploads that may refer to
-    /// them. On a follower, the pages stay in the snooper's queue, which retains the most recent
-    /// ones.
-    fn forward_snooped_pages(&mut self, now: Time) {
-        let snooper = self.peers.snooper.as_ref();
-        let snooped = snooper.filter(|_| self.core.is_leader()).map(Snooper::take);
-        if let Some(pages) = snooped.filter(|pages| !pages.is_empty()) {
-            self.core.handle(now, Event::Snooped(pages));
-        }
     }
 
     /// Waits for events or a timeout. Busy-polls the connections for a while before it sleeps.
@@ -189,6 +176,11 @@ impl PageServer {
                     read_only::serve(connection, message, &self.options.dir);
                 }
             }
+            PeerEventKind::ShardClient => {
+                if let Some(connection) = self.peers.remove(connection) {
+                    self.shards.serve(connection);
+                }
+            }
             PeerEventKind::Closed { process_exited } if self.replicated.is_some() => {
                 return self.on_closed(now, connection, process_exited);
             }
@@ -226,6 +218,9 @@ impl PageServer {
                 }
             }
             self.peers.blocking(|| self.core.tick(now))?;
+            while let Some(it) = (self.shards.take_warning()).or_else(|| self.core.take_warning()) {
+                self.events.emit(ServerEvent::ShardWarning(it));
+            }
             let mut next = LoopAction::Continue;
             for connection in self.peers.expire() {
                 let process_exited = false;
@@ -380,6 +375,7 @@ impl PageServer {
             self.advance_checkpoint(self.now())?;
         }
         let now = self.now();
+        drop(self.shards);
         self.core.close(now)?;
         self.peers.send(connection, &ToStation::Stopping);
         self.peers.shut_down();

@@ -92,6 +92,8 @@ pub enum ServerEvent {
     CheckpointsResumed,
     /// A station reports that its team is waiting, or that a checkpoint of the team is overdue.
     TeamWarning(String),
+    /// A shard of a team checkpoint could not be written, is corrupt, or has lost a copy.
+    ShardWarning(String),
 }
 
 impl ServerEvent {
@@ -173,7 +175,9 @@ impl fmt::Display for ServerEvent {
                 f,
                 "warning: checkpoint failed: {error}; earlier checkpoints are unaffected"
             ),
-            Self::TeamWarning(warning) => write!(f, "warning: {warning}"),
+            Self::TeamWarning(warning) | Self::ShardWarning(warning) => {
+                write!(f, "warning: {warning}")
+            }
             Self::CheckpointsResumed => write!(f, "checkpointing has resumed"),
         }
     }

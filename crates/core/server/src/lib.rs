@@ -20,6 +20,8 @@
 //! In memory mode, a station can still request that a commit become durable. The store then syncs
 //! in the background and wakes the loop when it has finished.
 //!
+//! The pages of team checkpoints bypass this loop and the WAL; see [`shards`].
+//!
 //! In a replicated cluster, one page server leads and the followers replicate its WAL. See [`core`]
 //! for the state machine, and `replica` for the communication between page servers.
 
@@ -33,6 +35,7 @@ mod peers;
 mod read_only;
 pub mod recovery;
 mod replica;
+pub mod shards;
 mod snooper;
 mod standalone;
 mod temp_dir;
@@ -64,6 +67,7 @@ use peers::Peers;
 use plurix_net::{Address, ConnectError, ListenError, Listener, Spinner};
 use replica::Replicated;
 pub use replica::Witness;
+use shards::ShardService;
 pub use temp_dir::TemporaryDir;
 
 /// Default heap size. It reserves address space, not memory.
@@ -197,6 +201,8 @@ pub struct StartupInfo {
 
 /// A page server that is ready to [`run`](Self::run).
 pub struct PageServer {
+    /// Declared before `core`, so that it stops before the directory is unlocked.
+    shards: ShardService,
     core: Core<RealDisk>,
     peers: Peers,
     startup_info: StartupInfo,
@@ -295,20 +301,28 @@ impl PageServer {
             core.start_preloading();
         }
         let peers = Peers::listen(&options, info.cluster, &wakers)?;
-        let mut server = Self::new((core, info), peers, options, wakers, Instant::now());
+        let (address, origin) = (String::new(), Instant::now());
+        let mut server = Self::new((core, info), peers, address, options, wakers, origin)?;
         server.process_outputs(Time(0))?;
         Ok(server)
     }
 
-    /// Assembles a standalone server whose clock starts at `origin`.
+    /// Assembles a standalone server whose clock starts at `origin`, and starts its shard store,
+    /// which other processes reach at `address`.
     fn new(
         (core, startup_info): OpenedHeap,
         peers: Peers,
+        address: String,
         options: ServerOptions,
         wakers: Wakers,
         origin: Instant,
-    ) -> Self {
-        Self {
+    ) -> Result<Self, ServerError> {
+        // Try a local socket first, because this server may not reach its own public address.
+        let local = peers.addresses().into_iter().take(1);
+        let servers = Address::Any(local.chain(options.servers.iter().cloned()).collect());
+        let (cluster, snooped) = (startup_info.cluster, peers.snoop_cache());
+        Ok(Self {
+            shards: ShardService::start(&options, cluster, (address, &servers), snooped)?,
             core,
             peers,
             startup_info,
@@ -321,7 +335,7 @@ impl PageServer {
             replicated: None,
             options,
             synced: wakers.synced,
-        }
+        })
     }
 
     /// Returns whether this page server is standalone or the leader of a replicated cluster.
@@ -384,7 +398,7 @@ fn leader_settings(options: &ServerOptions, heap_bytes: u64) -> Settings {
     settings.coherence = options.coherence;
     settings.station_checkpoints = options.station_checkpoints.unwrap_or_default();
     settings.snooping = options.snooping;
-    settings.snooped_pages_max = options.snooped_bytes / plurix_wire::PAGE_BYTES;
+    settings.replicas = options.replicas.max(1);
     settings.token_lease_max = options.token_lease_max.into_span();
     settings.backlog_bytes_max = options.backlog_bytes;
     settings.stations_max = options.stations_max;

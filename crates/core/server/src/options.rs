@@ -34,7 +34,7 @@ impl RestorePoint {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ServerOptions {
-    /// Directory for the WAL and the checkpoints. It is created if it does not exist.
+    /// Directory for the WAL, the checkpoints and the shards. It is created if it does not exist.
     pub dir: PathBuf,
     /// Addresses to listen on.
     pub listen: Vec<Address>,
@@ -70,6 +70,9 @@ pub struct ServerOptions {
     /// Maximum memory for snooped pages that are not part of a team checkpoint yet, in bytes.
     /// Default: 256 MiB.
     pub snooped_bytes: usize,
+    /// Number of page servers that store each shard of a team checkpoint, on different hosts if
+    /// possible. Fewer are used while fewer are running. The leader's value applies. Default: 2.
+    pub replicas: u8,
     /// Size of the heap, in bytes. If `None`, an existing heap keeps its size and a new one gets 1
     /// TiB.
     pub heap_bytes: Option<u64>,
@@ -103,7 +106,7 @@ pub struct ServerOptions {
     pub checkpoint: Option<CheckpointOptions>,
     /// Number of checkpoints to retain, at least two. Default: 4.
     pub keep_checkpoints: usize,
-    /// Compression of the pages in checkpoint files.
+    /// Compression of the pages in checkpoint files and shards.
     pub compression: Compression,
     /// Maximum memory for cached pages, in bytes. Pages modified since the last checkpoint do not
     /// count. Default: unlimited.
@@ -131,6 +134,7 @@ impl ServerOptions {
             snooping: Snooping::Off,
             snooped_interface: None,
             snooped_bytes: 256 << 20,
+            replicas: 2,
             heap_bytes: None,
             version_store_bytes: 64 << 20,
             token_lease_max: Duration::from_secs(1),

@@ -1,23 +1,19 @@
 //! Snoops on the page datagrams that the stations of a team exchange, so that team checkpoints need
 //! not upload those pages.
 //!
-//! A background thread receives the datagrams and queues their pages for the event loop.
+//! A background thread receives the datagrams and adds their pages to the shard store's cache.
 
-use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use plurix_net::datagrams::{PacketCapture, PageDatagram, PageReceiver, digest};
-use plurix_protocol::leader::SnoopedPage;
-use plurix_wire::{ClusterId, Snooping, UdpAddress};
+use plurix_wire::{ClusterId, PAGE_BYTES, Snooping, UdpAddress};
 
+use super::shards::{SnoopCache, SnoopedPage};
 use super::{ServerError, ServerOptions};
 
-/// Maximum number of queued pages (64 MiB). The event loop drains the queue at least once per
-/// station heartbeat.
-const QUEUED_PAGES_MAX: usize = 1 << 14;
 /// How often the thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -25,6 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Snooper {
     shared: Arc<Mutex<Shared>>,
+    pub(super) cache: Arc<Mutex<SnoopCache>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -32,7 +29,6 @@ pub(super) struct Snooper {
 struct Shared {
     /// Used to filter datagrams, because other clusters may use the same multicast group.
     cluster: ClusterId,
-    pages: VecDeque<SnoopedPage>,
     is_stopped: bool,
 }
 
@@ -66,16 +62,18 @@ impl Snooper {
         };
         let shared = Arc::new(Mutex::new(Shared {
             cluster,
-            pages: VecDeque::new(),
             is_stopped: false,
         }));
-        let for_thread = Arc::clone(&shared);
+        let cache = Arc::default();
+        let for_thread = (Arc::clone(&shared), Arc::clone(&cache));
+        let capacity = options.snooped_bytes / PAGE_BYTES;
         let thread = std::thread::Builder::new().name("plurix-snoop".to_owned());
         let thread = thread
-            .spawn(move || listen(source, &for_thread))
+            .spawn(move || listen(source, &for_thread.0, &for_thread.1, capacity))
             .map_err(failed("cannot start the snooping thread".to_owned()))?;
         Ok(Some(Self {
             shared,
+            cache,
             thread: Some(thread),
         }))
     }
@@ -83,12 +81,6 @@ impl Snooper {
     /// Sets the cluster whose datagrams are accepted.
     pub(super) fn set_cluster(&self, cluster: ClusterId) {
         lock(&self.shared).cluster = cluster;
-    }
-
-    /// Returns the pages snooped since the previous call.
-    pub(super) fn take(&self) -> Vec<SnoopedPage> {
-        let pages = std::mem::take(&mut lock(&self.shared).pages);
-        pages.into()
     }
 }
 
@@ -123,12 +115,12 @@ impl Source {
     }
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The main loop of the snooping thread.
-fn listen(mut source: Source, shared: &Mutex<Shared>) {
+/// The main loop of the snooping thread. `cache` holds at most `capacity` pages.
+fn listen(mut source: Source, shared: &Mutex<Shared>, cache: &Mutex<SnoopCache>, capacity: usize) {
     loop {
         let datagram = match source.receive() {
             Ok(datagram) => datagram,
@@ -151,11 +143,7 @@ fn listen(mut source: Source, shared: &Mutex<Shared>) {
                 digest: digest(&bytes),
                 bytes: Arc::new(bytes),
             };
-            let queue = &mut lock(shared).pages;
-            queue.push_back(page);
-            if queue.len() > QUEUED_PAGES_MAX {
-                queue.pop_front();
-            }
+            lock(cache).insert(page, capacity);
         }
     }
 }

@@ -67,6 +67,7 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
         LOCK_FILE,
         segment::DIRECTORY,
         file_format::DIRECTORY,
+        crate::shards::SHARDS_DIRECTORY,
         INCOMING_DIR,
         TIMELINE_FILE,
         // A replicated page server keeps its hard state when its heap is removed.

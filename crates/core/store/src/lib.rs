@@ -1,5 +1,6 @@
 //! Persistent storage of a page server: data directory, lock, identity file, write-ahead log (WAL)
-//! and checkpoints. Acknowledged commits survive the failures that the durability mode covers.
+//! and checkpoints. Acknowledged commits survive the failures that the durability mode covers. The
+//! pages of team checkpoints are separate from the heap, in a [`ShardStore`].
 //!
 //! ```text
 //!          create_or_open            replay             append(Term)
@@ -37,6 +38,7 @@ mod record_order;
 mod repair;
 mod replay;
 mod segment;
+mod shards;
 pub mod simulated;
 mod store;
 mod sync_frontier;
@@ -62,10 +64,11 @@ pub use inspect::{
 pub use manifest::{Checkpoint, Origin};
 pub use options::Options;
 pub use real::{
-    MappedSegment, RealDisk, WitnessState, WitnessStore, boot_id, install_snapshot,
+    MappedSegment, RealDisk, RealShardDisk, WitnessState, WitnessStore, boot_id, install_snapshot,
     mark_recovering, prepare_incoming_dir, remove_heap,
 };
 pub use replay::{Recovered, TornTail};
+pub use shards::{SHARDS_DIRECTORY, ShardDisk, ShardError, ShardStore, ShardWriter};
 pub use store::{CheckpointEstimate, DiskPressure, Store};
 pub use transfer::{
     CheckpointDescriptor, CheckpointFileRef, ExportOptions, Exported, ImportOptions, Imported,

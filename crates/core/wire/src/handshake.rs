@@ -33,7 +33,7 @@ use crate::ids::ClusterId;
 /// Identifies the Plurix protocol at the start of every connection.
 pub const MAGIC: [u8; 8] = *b"PLURIX\r\n";
 /// Version of the wire protocol. Both peers must use the same version.
-pub const VERSION: u32 = 23;
+pub const VERSION: u32 = 24;
 
 /// A random value generated for each connection.
 pub type Nonce = [u8; 16];
@@ -129,6 +129,8 @@ pub enum ClientKind {
     Server,
     /// A read-only station with its own fixed snapshot.
     Reader,
+    /// A client of the [shard store](crate::message::shards), which followers serve too.
+    Shards,
 }
 
 /// The reason for a failed handshake.

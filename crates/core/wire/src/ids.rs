@@ -76,6 +76,11 @@ number!(
     ServerId(u64), "server "
 );
 number!(
+    /// Identifies a failure domain: a network namespace of a running kernel. Copies of a checkpoint
+    /// shard are placed on different hosts.
+    HostId(u64), "host "
+);
+number!(
     /// Sequence number of a commit request within one incarnation, starting at 1.
     CommitSequence(u64), "#"
 );

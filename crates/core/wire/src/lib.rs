@@ -15,6 +15,7 @@
 //! - [`message`]: messages between stations and page servers.
 //! - [`policy`]: configuration enums, such as durability and consistency model.
 //! - [`rank_set`]: a bit set of team ranks.
+//! - [`team_manifest`]: the map from a team checkpoint's pages to its shards.
 //! - [`wal_record`]: the WAL record format.
 //! - [`redo`]: deferred redo for pages that are not in memory.
 //! - [`server_membership`]: Raft membership and hard state of the page servers.
@@ -37,6 +38,7 @@ pub mod rank_set;
 pub mod redo;
 pub mod server_membership;
 pub mod team_checkpoint_pages;
+pub mod team_manifest;
 pub mod wal_record;
 pub mod write_set;
 

@@ -1,6 +1,7 @@
-//! Storage of a team checkpoint's pages in the WAL.
+//! Storage of a team checkpoint's published pages in the WAL. All other pages are only in
+//! [shards](crate::message::shards).
 //!
-//! The pages do not fit in one record, so they are logged in chunks. The chunks take effect only
+//! The pages may not fit in one record, so they are logged in chunks. The chunks take effect only
 //! when the final `TeamCheckpoint` record confirms that all of them are present.
 //!
 //! ```text

@@ -110,7 +110,7 @@ pub enum Body {
         /// The station no longer needs the outcomes of its requests up to this sequence number.
         acknowledged: CommitSequence,
     },
-    /// Pages of a team checkpoint that is not complete yet. See
+    /// Published pages of a team checkpoint that is not complete yet. See
     /// [`team_checkpoint_pages`](crate::team_checkpoint_pages).
     TeamCheckpointChunk {
         /// The team that is being checkpointed.
@@ -124,9 +124,9 @@ pub enum Body {
     TeamCheckpoint {
         /// The team that was checkpointed.
         team: TeamId,
-        /// Number of preceding chunks that hold the checkpoint's pages.
+        /// Number of preceding chunks that hold the checkpoint's published pages.
         chunks: u32,
-        /// Encoded state of the team's coordinator.
+        /// The encoded [`ManifestUpdate`](crate::team_manifest::ManifestUpdate).
         state: Bytes,
     },
     /// A station joined the cluster.

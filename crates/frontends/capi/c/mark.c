@@ -5,7 +5,7 @@
 #include <stddef.h>
 
 /* The version must equal INTERFACE in crates/frontends/jobs/src/executable.rs. */
-__attribute__((used)) char plurix_mark[] = "plurix-interface=23";
+__attribute__((used)) char plurix_mark[] = "plurix-interface=24";
 
 /* Serves the allocations of static constructors. */
 __attribute__((aligned(64))) char plurix_early_memory[1 << 20];

@@ -93,7 +93,7 @@ fn restart_code(reason: &TeamError) -> i32 {
         | TeamError::JoinTimeout(_)
         | TeamError::RestartLimit { .. }
         | TeamError::IncompatibleCheckpoint(_)
-        | TeamError::CheckpointExpired(_) => EXIT_RETRY,
+        | TeamError::CheckpointUnavailable(_) => EXIT_RETRY,
         TeamError::Excluded { .. } => EXIT_EXCLUDED,
         _ => EXIT_RESTART,
     }

@@ -168,6 +168,12 @@ fn run(assignment: &Assignment, arguments: Arguments) -> Result<(), JobError> {
     memory::set_layout(layout);
     let mut team = TeamOptions::new(&job.team_name()).stations(layout.workers as u16);
     team.addresses = Some(addresses);
+    // The launcher reads each worker's output and its length from the heap.
+    let output = (0..layout.workers).flat_map(|slot| {
+        let length = layout.slot(slot).start;
+        [length..length + size_of::<u64>(), layout.output(slot)]
+    });
+    team.published = output.map(heap_range).collect();
     team.on_failure = Some(exit::on_team_failure);
     team.share_host_memory = !job.no_shared_memory;
     team.join_timeout = TEAM_JOIN_TIMEOUT;

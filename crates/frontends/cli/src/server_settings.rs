@@ -106,7 +106,12 @@ pub(crate) struct ServerSettings {
     /// Number of checkpoints to retain, from 2 to 1000. The heap can be rolled back to any of them.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..=1000))]
     keep_checkpoints: u32,
-    /// Compression of the pages in checkpoint files.
+    /// Number of page servers that store each shard of a team checkpoint, on different hosts if
+    /// possible. A checkpoint survives the loss of N - 1 of them with their disks. Fewer copies are
+    /// made while fewer page servers are running.
+    #[arg(long, global = true, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=8))]
+    pub(crate) replicas: u8,
+    /// Compression of the pages in checkpoint files and shards.
     #[arg(long, global = true, default_value_t, value_parser = one_of(Compression::ALL, Compression::name))]
     compress: Compression,
     /// Memory limit for cached checkpoint pages. Evicted pages are read from disk on demand
@@ -252,6 +257,7 @@ impl ServerSettings {
         options.election_timeout = self.election_timeout.unwrap_or(options.election_timeout);
         options.checkpoint = self.checkpoint_options();
         options.keep_checkpoints = self.keep_checkpoints as usize;
+        options.replicas = self.replicas;
         options.compression = self.compress;
         options.cache_bytes = self.cache_bytes.unwrap_or(u64::MAX);
         options.preload = self.preload;

@@ -10,7 +10,7 @@ use crate::JobError;
 
 /// Version of the interface between executables and stations, which equals the protocol version. It
 /// must also be raised when the layout of a job's memory or record changes.
-pub const INTERFACE: &str = "23";
+pub const INTERFACE: &str = "24";
 
 /// Marker that the C library embeds, followed by the interface version.
 const C_MARKER: &[u8] = b"plurix-interface=";

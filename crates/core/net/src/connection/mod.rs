@@ -468,6 +468,15 @@ impl Connection {
         self.transport.wait(self.is_sending(), timeout)
     }
 
+    /// Like [`wait`](Self::wait), for a caller that reads no input until its output has been sent.
+    pub fn wait_writable(&mut self, timeout: Duration) -> Result<(), NetError> {
+        // Pending input would end the wait immediately, so move it into the input buffer.
+        match self.receive()? {
+            true => Ok(()),
+            false => self.wait(timeout),
+        }
+    }
+
     /// Makes space in the input buffer for the next read, by compacting or growing it.
     fn reserve_input(&mut self) -> Result<(), NetError> {
         let buffered = &self.input[self.filled.clone()];

@@ -213,7 +213,9 @@ impl ServerRole {
         let can_serve = match caller {
             ClientKind::Station => false,
             ClientKind::Server => true,
-            ClientKind::Reader => cluster != ClusterId::default() && !self.is_witness,
+            ClientKind::Reader | ClientKind::Shards => {
+                cluster != ClusterId::default() && !self.is_witness
+            }
         };
         self.redirect.clone().filter(|_| !can_serve)
     }

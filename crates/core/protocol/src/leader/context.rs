@@ -72,6 +72,11 @@ impl Context {
         self.is_invalidate_mode() && self.log.checkpoint == Stamp::default()
     }
 
+    /// Returns the latest commit that will survive both a power failure and a change of leader.
+    pub(super) fn stable(&self) -> CommitNumber {
+        self.durable().min(self.log.logged())
+    }
+
     /// Returns the latest commit that will survive a power failure.
     ///
     /// The result never decreases. This holds across rollbacks, because a rollback point is always

@@ -6,7 +6,6 @@ use plurix_wire::message::{ToLeader, ToStation};
 use plurix_wire::wal_record::{Record, Stamp};
 use plurix_wire::{CheckpointStrategy, CommitNumber, Incarnation, PageBytes, PageNumber};
 
-use super::SnoopedPage;
 use crate::ConnectionId;
 #[cfg(doc)]
 use {super::Leader, plurix_wire::Durability};
@@ -49,8 +48,6 @@ pub enum Event {
         /// The page's contents in the latest checkpoint.
         bytes: Arc<PageBytes>,
     },
-    /// The driver has snooped these pages from the traffic between stations.
-    Snooped(Vec<SnoopedPage>),
 }
 
 /// An action that the driver must perform for the [`Leader`]. The driver must preserve the order of

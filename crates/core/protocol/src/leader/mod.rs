@@ -7,7 +7,7 @@
 //!               ├─► Sessions          joins, resumes and timeouts
 //!               ├─► HeapCheckpoints   schedules checkpoints ──────────► Leader::collect
 //!               ├─► Sequencer         validates and numbers commits ─┐
-//!               ├─► TeamCheckpoints   commits the shards of a team ──┤ deltas, replies,
+//!               ├─► TeamCheckpoints   commits team checkpoints ──────┤ deltas, replies,
 //!               ├─► InvalidateMode    recalls pages from owners ─────┤ recalls
 //!               └─► UpdateStreams ◄──────────────────────────────────┘
 //!                                     one queue per member ───────────► Leader::batch
@@ -51,8 +51,11 @@ use std::sync::Arc;
 
 use plurix_wire::message::{FollowerPage, SessionRejection, Status, ToStation};
 use plurix_wire::server_membership::Servers;
-use plurix_wire::wal_record::Body;
-use plurix_wire::{CommitNumber, Durability, Generation, Incarnation, PageBytes, PageNumber, Term};
+use plurix_wire::team_manifest::TeamManifests;
+use plurix_wire::wal_record::{Body, Stamp};
+use plurix_wire::{
+    CommitNumber, Durability, Generation, Incarnation, PageBytes, PageNumber, TeamId, Term,
+};
 
 use crate::state_hash::Unhashed;
 use crate::{ConnectionId, Span, Time};
@@ -67,7 +70,6 @@ use sequencer::Sequencer;
 use sessions::{ParkedMessages, Sessions};
 pub use settings::{FROZEN_BYTES_MIN, Settings};
 use slots::Slot;
-pub use team_checkpoints::SnoopedPage;
 use team_checkpoints::TeamCheckpoints;
 use update_streams::UpdateStreams;
 
@@ -322,6 +324,26 @@ impl Leader {
         self.teams.is_stalled()
     }
 
+    /// Sets the positions of the heap checkpoints on disk, whose shards must not be deleted. Call
+    /// it before each store report is handled. Pass `None` if this server may have been deposed, in
+    /// which case no shard is deleted.
+    pub fn set_heap_checkpoints(&mut self, mut positions: Option<Vec<Stamp>>) {
+        if let Some(positions) = &mut positions {
+            positions.extend(self.checkpoints.running_position());
+        }
+        self.teams.set_heap_checkpoints(positions);
+    }
+
+    /// Returns the manifests of each team's most recent checkpoints.
+    pub fn team_manifests(&self) -> impl Iterator<Item = (TeamId, &TeamManifests)> {
+        self.teams.catalog().iter()
+    }
+
+    /// Returns the next message for the operator about missing shard stores or lost shards.
+    pub fn take_shard_warning(&mut self) -> Option<String> {
+        self.teams.take_warning()
+    }
+
     /// Returns `true` each time that enough pages were discarded to make it worthwhile to return
     /// free memory to the operating system.
     pub fn should_trim_memory(&mut self) -> bool {
@@ -402,6 +424,7 @@ impl Leader {
             cached_pages: self.cx.pages.resident() as u64,
             uptime_ms: now.since(*self.started).as_millis(),
             stations: stations.collect(),
+            shards: self.teams.shard_status(&self.cx),
             ..Status::default()
         }
     }

@@ -232,5 +232,6 @@ impl Leader {
         let (election, resume) = (settings.election_timeout.0, settings.resume_timeout.0);
         let since = Time(now.0.saturating_sub(election.min(resume / 2)));
         self.sessions.reset_timeouts(since);
+        self.teams.restart_timeouts(now, &self.cx);
     }
 }

@@ -44,6 +44,7 @@ impl Leader {
                 self.cx.log.on_logged(through);
                 self.sessions.on_logged(through);
                 self.streams.on_logged();
+                self.teams.acknowledge(&mut self.cx);
             }
             Event::Durable(through) => {
                 self.cx.log.on_synced(through);
@@ -65,7 +66,6 @@ impl Leader {
                 let waiters = self.cx.pages.on_loaded(page, bytes);
                 self.resume_waiters(now, page, waiters);
             }
-            Event::Snooped(pages) => self.teams.on_snooped(pages, &self.cx),
         }
         if self.cx.is_invalidate_mode() {
             self.advance_invalidate_mode(now);
@@ -80,15 +80,15 @@ impl Leader {
         if now.since(*self.next_tick) > Span(settings.failure_timeout.0 / 2) {
             // The leader itself was stalled, so the members' heartbeats may still be unread.
             self.sessions.reset_timeouts(now);
+            self.teams.restart_timeouts(now, &self.cx);
         }
         *self.next_tick = now + Span(settings.heartbeat_interval.0 / 2);
         for slot in self.sessions.expired(now, settings) {
             self.expel(slot, None);
         }
         self.streams.schedule_lazy_flush(now, &self.cx);
-        let before = self.last_commit();
-        self.teams.write(now, &mut self.streams, &mut self.cx);
-        self.checkpoint_after_team_commit(now, before);
+        self.teams.expire_stores(now, &self.cx);
+        self.advance_teams(now, self.last_commit());
         self.checkpoint_if_due(now);
         self.streams.send_heartbeats(now, &self.sessions, &self.cx);
     }
@@ -178,6 +178,14 @@ impl Leader {
             ToLeader::TeamCheckpoint(sender, request) => {
                 self.team_request(now, connection, sender, request);
                 self.streams.schedule_lazy_flush(now, &self.cx);
+            }
+            ToLeader::StoreReport(report) => {
+                self.teams.on_report(now, connection, *report, &mut self.cx);
+                self.advance_teams(now, self.last_commit());
+            }
+            ToLeader::PinShards(shards) => {
+                let holders = self.teams.pin(connection, &shards);
+                self.cx.send(connection, ToStation::Holders(holders));
             }
         }
         if let Err(rejection) = result {
@@ -272,11 +280,10 @@ impl Leader {
         }
         let before = self.last_commit();
         let (teams, streams, cx) = (&mut self.teams, &mut self.streams, &mut self.cx);
-        let response = teams.handle(now, connection, sender.incarnation, request, streams, cx);
-        self.checkpoint_after_team_commit(now, before);
-        if let Some(response) = response {
-            reply(connection, response, &mut self.cx);
+        if let Some(it) = teams.handle(now, connection, sender.incarnation, request, streams, cx) {
+            reply(connection, it, cx);
         }
+        self.advance_teams(now, before);
     }
 
     fn query(&mut self, now: Time, query: &Query) -> QueryResponse {
@@ -464,7 +471,7 @@ impl Leader {
 
     fn on_closed(&mut self, now: Time, connection: ConnectionId, process_exited: bool) {
         self.checkpoints.remove_waiter(connection);
-        self.teams.on_closed(connection, &mut self.cx);
+        self.teams.on_closed(now, connection, &mut self.cx);
         let has_left = self.parked.remove(connection).unwrap_or(process_exited);
         match self.sessions.find_by_connection(connection) {
             None => return,
@@ -504,7 +511,9 @@ impl Leader {
     }
 
     fn notify_durable(&mut self, now: Time) {
-        if self.streams.notify_durable(&self.sessions, &self.cx) {
+        self.teams.acknowledge(&mut self.cx);
+        let is_awaited = self.streams.notify_durable(&self.sessions, &self.cx);
+        if is_awaited || self.teams.awaits_durability(&self.cx) {
             self.make_durable(now);
         }
     }
@@ -533,10 +542,17 @@ impl Leader {
         }
     }
 
-    /// Requests a heap checkpoint if a team has committed since commit `before` and needs one.
-    fn checkpoint_after_team_commit(&mut self, now: Time, before: CommitNumber) {
-        if self.last_commit() > before && HeapCheckpoints::is_due_after_team_commit(&self.cx) {
+    /// Advances the team checkpoints. If a team has committed since commit `before`, starts to make
+    /// that commit durable, and requests a heap checkpoint if one is due.
+    fn advance_teams(&mut self, now: Time, before: CommitNumber) {
+        self.teams.advance(now, &mut self.streams, &mut self.cx);
+        let has_committed = self.last_commit() > before;
+        if has_committed && HeapCheckpoints::is_due_after_team_commit(&self.cx) {
             self.request_checkpoint(now);
+        }
+        // Invalidate mode makes commits durable by the heap checkpoint that was just requested.
+        if self.teams.awaits_durability(&self.cx) && !self.cx.is_invalidate_mode() {
+            self.make_durable(now);
         }
     }
 

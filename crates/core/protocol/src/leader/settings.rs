@@ -25,10 +25,10 @@ pub struct Settings {
     pub coherence: Coherence,
     /// When stations write back their dirty data in invalidate mode.
     pub station_checkpoints: StationCheckpoints,
-    /// How the leader snoops the pages that a team's stations send to each other.
+    /// How the page servers snoop the pages that a team's stations send to each other.
     pub snooping: Snooping,
-    /// Capacity of the snoop cache in pages.
-    pub snooped_pages_max: usize,
+    /// Number of copies of each checkpoint shard, on different hosts if possible. At least one.
+    pub replicas: u8,
     /// Maximum number of concurrent members.
     pub stations_max: u32,
     /// Number of recently written pages for which conflicts are detected per cache line instead of
@@ -89,7 +89,7 @@ impl Settings {
             coherence: Coherence::Update,
             station_checkpoints: StationCheckpoints::default(),
             snooping: Snooping::Off,
-            snooped_pages_max: 1 << 16,
+            replicas: 2,
             stations_max: 1024,
             recent_pages: 1 << 16,
             version_store_bytes_max: 64 << 20,

@@ -113,6 +113,8 @@ impl Station {
             | ToStation::Checkpointed(_)
             | ToStation::TeamCheckpoint(_)
             | ToStation::FollowerPages(_)
+            | ToStation::StoreOrders(_)
+            | ToStation::Holders(_)
             | ToStation::QueryResponse(_) => Err(StreamError::Violation("unsolicited response")),
         }
     }

@@ -6,7 +6,7 @@
 //!   page fault ───────────► pages: one protocol per model ──────────────► the same protocol
 //!                              ▲ release, acquire, checkpoint
 //!   barrier, lock, flag ──► sync ── ToCoordinator ──────────────────────► coordinator (rank 0)
-//!   checkpoint barrier ───► checkpoint ── CheckpointClient ─────────────► page server
+//!   checkpoint barrier ───► checkpoint ── CheckpointClient ─────────────► page servers
 //! ```
 //!
 //! Optionally, [`message_log`] records what the workers store and receive, so that they do not have
@@ -45,7 +45,7 @@ use crate::Time;
 use checkpoint::CheckpointState;
 pub use checkpoint::{
     BufferLimits, CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
-    CheckpointRequest, UnexpectedReply,
+    CheckpointRequest, LinkId, UnexpectedReply,
 };
 use hold_window::HoldWindow;
 use message_log::{MessageLogging, ReplayGuard};

@@ -29,7 +29,7 @@ use plurix_store::{
     DiskPressure, LogSpace, Recovered, Store, StoredPages,
 };
 use plurix_wire::message::replication::ToServer;
-use plurix_wire::message::{Status, ToStation};
+use plurix_wire::message::{Status, ToLeader, ToStation};
 use plurix_wire::server_membership::Servers;
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
@@ -214,6 +214,11 @@ impl<D: Disk> Core<D> {
         // The leader rejects commits that do not fit into the WAL.
         let capacity = self.store.commit_capacity();
         self.leader.handle(now, Event::LogSpace(capacity));
+        if let Event::Message(_, ToLeader::StoreReport(_)) = event {
+            let positions = self.store.checkpoints().iter().map(|it| it.stamp);
+            let positions = self.has_lease(now).then(|| positions.collect());
+            self.leader.set_heap_checkpoints(positions);
+        }
         self.leader.handle(now, event);
     }
 
@@ -489,6 +494,11 @@ impl<D: Disk> Core<D> {
         self.leader.log_shutdown();
         while self.poll(now)?.is_some() {}
         Ok(())
+    }
+
+    /// Returns the next message for the operator about missing shard stores or lost shards.
+    pub fn take_warning(&mut self) -> Option<String> {
+        self.leader.take_shard_warning()
     }
 
     /// Returns the status of the leader and the store.

@@ -213,6 +213,8 @@ impl<D: Disk> Core<D> {
 
     /// Appends records received from the leader to the WAL, and applies them.
     fn append_from_leader(&mut self, now: Time, records: Vec<Record>) -> Result<(), ServerError> {
+        let is_manifest = |record: &Record| matches!(record.body, Body::TeamCheckpoint { .. });
+        let has_manifest = records.iter().any(is_manifest);
         for record in records {
             self.wait_for_log_space(now, record.encoded_bytes() as u64)?;
             self.store.append(&record)?;
@@ -224,6 +226,10 @@ impl<D: Disk> Core<D> {
         }
         if self.store.durability() == Durability::Durable {
             self.store.sync()?;
+        } else if has_manifest {
+            // The shards of older team checkpoints are about to be deleted, so this record should
+            // survive a power failure even if the leader's disk does not.
+            self.store.start_sync()?;
         }
         Ok(())
     }

@@ -30,6 +30,7 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::fd::{AsFd, OwnedFd};
 
+use super::shards::SnoopCache;
 use super::snooper::Snooper;
 use super::{ServerError, ServerOptions, Wakers, system_error};
 use admission::{Admission, UNAUTHENTICATED_MAX};
@@ -63,6 +64,8 @@ pub(super) enum PeerEventKind {
     Server(ToServer),
     /// A message from a read-only connection: a snapshot reader or a follower read.
     Reader(ToLeader),
+    /// The peer is a client of the shard store, which must take over the connection.
+    ShardClient,
     /// The connection has closed.
     Closed {
         /// Whether the close proves that the peer's process has exited.
@@ -109,7 +112,7 @@ pub(super) struct Peers {
     /// The role that future handshakes advertise.
     pub(super) role: ServerRole,
     /// Present if snooping is enabled.
-    pub(super) snooper: Option<Snooper>,
+    snooper: Option<Snooper>,
     pub(super) stopped: bool,
     /// Set when a background sync may have finished.
     pub(super) synced: bool,
@@ -185,6 +188,12 @@ impl Peers {
                 .map_err(system_error("cannot start a thread"))?;
         }
         Ok(peers)
+    }
+
+    /// Returns the cache of snooped pages, which stays empty if snooping is disabled.
+    pub(super) fn snoop_cache(&self) -> Arc<Mutex<SnoopCache>> {
+        let snooper = self.snooper.as_ref();
+        snooper.map_or_else(Arc::default, |snooper| Arc::clone(&snooper.cache))
     }
 
     /// Sets the id of the cluster that this server belongs to.

@@ -208,6 +208,10 @@ impl Peer {
                     ClientKind::Station => self.connection.next()?.map(PeerEventKind::Message),
                     ClientKind::Reader => self.connection.next()?.map(PeerEventKind::Reader),
                     ClientKind::Server => self.connection.next()?.map(PeerEventKind::Server),
+                    ClientKind::Shards => {
+                        emit(PeerEventKind::ShardClient);
+                        break;
+                    }
                 };
                 let Some(message) = next else {
                     if received? && self.kind == ClientKind::Server && self.is_slow_transfer() {

@@ -63,7 +63,8 @@ impl PageServer {
         let id = core.replica().expect("the server is replicated").id();
         let (address, dialed) = (bootstrap.own_address.clone(), Arc::clone(&wakers.dialed));
         let links = ReplicaLinks::new(address, (id, false), info.cluster, &options, dialed);
-        let mut server = Self::new((core, info), peers, options, wakers, origin);
+        let address = bootstrap.own_address.clone();
+        let mut server = Self::new((core, info), peers, address, options, wakers, origin)?;
         server.replicated = Some(Replicated {
             bootstrap,
             links,
@@ -269,6 +270,7 @@ impl PageServer {
     /// Shuts down this server only. The other page servers keep running.
     pub(crate) fn leave(mut self) -> Result<(), ServerError> {
         self.peers.close_stations();
+        drop(self.shards);
         self.core.leave()?;
         self.peers.shut_down();
         Ok(())
@@ -281,6 +283,7 @@ impl PageServer {
         }
         let now = self.now();
         self.core.replicate(now)?;
+        drop(self.shards);
         self.core.leave()?;
         self.peers.send(connection, &ToStation::Stopping);
         self.peers.shut_down();

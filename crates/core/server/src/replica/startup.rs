@@ -24,7 +24,7 @@ use tracing::{info, warn};
 use super::links::connect;
 use super::snapshot_transfer::{FetchOutcome, fetch};
 use crate::core::{Core, ReplicaConfig};
-use crate::peers::Peers;
+use crate::peers::{PeerEventKind, Peers};
 use crate::{
     IntoSpan as _, OpenedHeap, PAGES_PER_ITERATION, ServerError, ServerOptions, StartupInfo,
     Wakers, checkpoints, leader_settings, open_store, system_error,
@@ -357,6 +357,11 @@ pub(super) fn pause(peers: &mut Peers, duration: Duration) -> Result<(), ServerE
 fn serve_handshakes(peers: &mut Peers, limit: Duration) -> Result<(), ServerError> {
     let mut events = Vec::new();
     peers.wait(limit, &mut events)?;
+    for (connection, kind) in events {
+        if matches!(kind, PeerEventKind::ShardClient) {
+            peers.remove(connection);
+        }
+    }
     peers.expire();
     if peers.stopped {
         return Err(ServerError::Stopped);

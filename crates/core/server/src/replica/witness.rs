@@ -231,7 +231,9 @@ impl Witness {
                 let event = self.links.on_closed(connection, process_exited);
                 self.drive_replica(event)?;
             }
-            PeerEventKind::Message(_) | PeerEventKind::Reader(_) => self.peers.close(connection),
+            PeerEventKind::Message(_) | PeerEventKind::Reader(_) | PeerEventKind::ShardClient => {
+                self.peers.close(connection)
+            }
             PeerEventKind::Writable => {}
         }
         Ok(false)

@@ -211,6 +211,36 @@ pub(crate) fn read_page(
     RawFile::new(directory, format::name(id)).page(entry)
 }
 
+/// Reads and decodes the pages of `entries` from the file `name`, and returns them concatenated.
+/// Uncompressed pages that are adjacent in the file are read together.
+pub(crate) fn read_pages(
+    directory: &dyn Directory,
+    name: String,
+    entries: &[Entry],
+) -> Result<Vec<u8>, CheckpointFileError> {
+    let file = RawFile::new(directory, name);
+    let mut bytes = vec![0; entries.len() * PAGE_BYTES];
+    let is_raw = |entry: &Entry| entry.blob.codec == Codec::Raw;
+    let is_adjacent = |one: &Entry, next: &Entry| {
+        is_raw(one) && is_raw(next) && one.blob.offset + PAGE_BYTES as u64 == next.blob.offset
+    };
+    let mut rest = &mut bytes[..];
+    for extent in entries.chunk_by(is_adjacent) {
+        let into;
+        (into, rest) = rest.split_at_mut(extent.len() * PAGE_BYTES);
+        match extent[0].blob.codec {
+            Codec::Zero => {}
+            Codec::Raw => {
+                file.fill(extent[0].blob.offset, into)?;
+                let mut pages = extent.iter().zip(into.chunks(PAGE_BYTES));
+                pages.try_for_each(|(entry, page)| file.check_blob(entry, page))?;
+            }
+            Codec::Lz4 | Codec::Zstd => into.copy_from_slice(&file.page(&extent[0])?[..]),
+        }
+    }
+    Ok(bytes)
+}
+
 /// Decodes `index` and appends the result to `entries`. Returns whether the entries are valid: page
 /// numbers ascend and exceed `last`, and all blobs end by offset `end`.
 fn decode_entries(
@@ -274,7 +304,11 @@ impl<'a> RawFile<'a> {
     /// checksum.
     fn fill_blob(&self, entry: &Entry, buffer: &mut [u8]) -> Result<(), CheckpointFileError> {
         self.fill(entry.blob.offset, buffer)?;
-        if crc32fast::hash(buffer) != entry.blob.crc {
+        self.check_blob(entry, buffer)
+    }
+
+    fn check_blob(&self, entry: &Entry, blob: &[u8]) -> Result<(), CheckpointFileError> {
+        if crc32fast::hash(blob) != entry.blob.crc {
             let reason = format!("checksum mismatch in page {}", entry.page.0);
             return Err(self.damaged(entry.blob.offset, reason));
         }

@@ -83,7 +83,7 @@ impl CheckpointFileWriter {
         files: &mut dyn Files,
         page: PageNumber,
         bytes: &PageBytes,
-    ) -> Result<(), FileError> {
+    ) -> Result<Blob, FileError> {
         let mut blob = std::mem::take(&mut self.blob);
         let codec = compression::encode(bytes, self.compression, &mut blob);
         let appended = match codec {
@@ -101,7 +101,7 @@ impl CheckpointFileWriter {
         page: PageNumber,
         codec: Codec,
         bytes: &[u8],
-    ) -> Result<(), FileError> {
+    ) -> Result<Blob, FileError> {
         debug_assert!(bytes.len() <= PAGE_BYTES);
         self.append(files, bytes)?;
         let blob = Blob {
@@ -112,7 +112,7 @@ impl CheckpointFileWriter {
         };
         self.entries.push(Entry { page, blob });
         self.offset += bytes.len() as u64;
-        Ok(())
+        Ok(blob)
     }
 
     /// Sorts the entries written so far by page number and returns them.

@@ -26,6 +26,8 @@ pub(crate) struct RealDirectory {
     path: PathBuf,
     /// Files opened by `read_at`, cached by name.
     open: Mutex<BTreeMap<String, Arc<File>>>,
+    /// Maximum number of cached files.
+    open_max: usize,
 }
 
 impl RealDirectory {
@@ -33,7 +35,21 @@ impl RealDirectory {
         Self {
             path: path.into(),
             open: Mutex::default(),
+            open_max: usize::MAX,
         }
+    }
+
+    /// Limits the number of open files. A file that was read earlier may then become unreadable
+    /// when another process removes it.
+    pub(crate) fn with_open_max(self, open_max: usize) -> Self {
+        Self { open_max, ..self }
+    }
+
+    /// Returns the free space of the file system in bytes, if known.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        let found = rustix::fs::statvfs(&self.path).ok()?;
+        // A file system without a size limit reports zero blocks.
+        (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
     }
 
     fn file(&self, name: &str) -> io::Result<Arc<File>> {
@@ -42,6 +58,9 @@ impl RealDirectory {
             return Ok(Arc::clone(file));
         }
         let file = Arc::new(File::open(self.path(name))?);
+        if open.len() >= self.open_max {
+            open.pop_first();
+        }
         open.insert(name.to_owned(), Arc::clone(&file));
         Ok(file)
     }
@@ -81,7 +100,8 @@ impl Directory for RealDirectory {
     fn remove(&self, name: &str) -> Result<(), FileError> {
         // Close the cached handle, because removing an open file does not free its space.
         let mut open = self.open.lock().expect("the lock is not poisoned");
-        open.remove(name);
+        let _closed = open.remove(name);
+        drop(open);
         let path = self.path(name);
         let removed = fs::remove_file(&path).and_then(|()| sync_parent(&path));
         removed.map_err(|error| self.file_error("remove", name, error))

@@ -22,9 +22,10 @@ use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise};
 use rustix::io::Errno;
 
 use crate::directory::LOCK_FILE;
-use crate::disk::{Directory, Disk, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
+use crate::disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 use crate::identity::BootId;
 use crate::segment;
+use crate::shards::ShardDisk;
 pub(crate) use direct_io::RealFiles;
 pub(crate) use directory::{RealDirectory, make_directory, rename, temp_path};
 pub use install_snapshot::{install_snapshot, mark_recovering, prepare_incoming_dir, remove_heap};
@@ -32,6 +33,8 @@ use syncer::Syncer;
 pub use witness::{WitnessState, WitnessStore};
 use worker::Worker;
 
+/// Maximum number of shard files that are open for reading.
+const OPEN_SHARDS_MAX: usize = 32;
 const BLOCK_BYTES: usize = 4096;
 const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -173,9 +176,7 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self) -> Option<u64> {
-        let found = rustix::fs::statvfs(self.directory.path("")).ok()?;
-        // A file system without a size limit reports zero blocks.
-        (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
+        self.directory.free_bytes()
     }
 
     fn create(&mut self, segment: NewSegment) -> io::Result<MappedSegment> {
@@ -230,6 +231,32 @@ impl Disk for RealDisk {
             }
             workers.pending_jobs -= 1;
         }
+    }
+}
+
+/// A [`ShardDisk`] backed by a file system directory.
+pub struct RealShardDisk(Arc<RealDirectory>);
+
+impl RealShardDisk {
+    /// Creates a handle for the data directory at `path`.
+    #[must_use]
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        let directory = RealDirectory::new(path).with_open_max(OPEN_SHARDS_MAX);
+        Self(Arc::new(directory))
+    }
+}
+
+impl ShardDisk for RealShardDisk {
+    fn directory(&self) -> Arc<dyn Directory> {
+        self.0.clone()
+    }
+
+    fn files(&self) -> io::Result<Box<dyn Files + Send>> {
+        Ok(Box::new(RealFiles::new(Arc::clone(&self.0))?))
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.0.free_bytes()
     }
 }
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
+use super::team_checkpoint::TeamCheckpointRequest;
 use super::{FollowerPage, PageContent, Request, StreamItem, ToLeader, ToStation};
 use crate::Error;
 use crate::frame::Message;
@@ -41,6 +41,8 @@ impl Message for ToLeader {
             | Self::Checkpoint
             | Self::Query(_)
             | Self::FollowerRead(_)
+            | Self::StoreReport(_)
+            | Self::PinShards(_)
             | Self::ChangeServers { .. } => {}
         }
     }
@@ -59,9 +61,6 @@ impl Message for ToStation {
     fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
         let items = match self {
             Self::Batch(batch) => &batch.items,
-            Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
-                return visit(&pages.bytes);
-            }
             Self::FollowerPages(reply) => {
                 let contents = reply.pages.iter().filter_map(|page| page.content.bytes());
                 return contents.for_each(|bytes| visit(bytes));
@@ -96,9 +95,6 @@ impl Message for ToStation {
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         let batch = match self {
             Self::Batch(batch) => batch,
-            Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
-                return pages.attach(take()?);
-            }
             Self::FollowerPages(reply) => {
                 let fill = |page: &mut FollowerPage| attach_page(&mut page.content, &mut take);
                 return reply.pages.iter_mut().try_for_each(fill);

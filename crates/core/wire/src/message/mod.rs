@@ -10,6 +10,7 @@ pub mod introspection;
 pub mod peer;
 mod rejection;
 pub mod replication;
+pub mod shards;
 mod status;
 pub mod team_checkpoint;
 
@@ -29,7 +30,8 @@ pub use commit::{Commit, CommitRejection, PageCacheLines, WriteBack};
 pub use follower_reads::{FollowerPage, FollowerPages};
 use introspection::{Query, QueryResponse, StationStats};
 pub use rejection::{SessionRejection, Violation};
-pub use status::{CheckpointStatus, ServerStatus, StationStatus, Status};
+use shards::{Holder, ShardRef, StoreOrders, StoreReport};
+pub use status::{CheckpointStatus, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus};
 use team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
 
 /// Maximum size of a commit's write set, in bytes. A larger transaction fails with a typed error.
@@ -68,6 +70,13 @@ pub enum ToLeader {
     /// Requests these pages from any page server, which replies with [`FollowerPages`]. Requires no
     /// session.
     FollowerRead(Vec<PageRange>),
+    /// The periodic report of a shard store. The reply is [`ToStation::StoreOrders`]. Requires no
+    /// session.
+    StoreReport(Box<StoreReport>),
+    /// Requests the holders of these shards, and protects the shards from deletion until the next
+    /// such request or the end of the connection. The reply is [`ToStation::Holders`]. Requires no
+    /// session.
+    PinShards(Vec<ShardRef>),
 }
 
 impl ToLeader {
@@ -164,6 +173,12 @@ impl PageRange {
         Self { first, count }
     }
 
+    /// Returns the number of the first page after the range.
+    #[must_use]
+    pub const fn end(self) -> u64 {
+        self.first.0 as u64 + self.count as u64
+    }
+
     /// Returns `true` if the range contains `page`.
     #[must_use]
     pub fn contains(self, page: PageNumber) -> bool {
@@ -180,9 +195,8 @@ impl PageRange {
     /// Returns the pages that are in both ranges, or `None` if the ranges are disjoint.
     #[must_use]
     pub fn intersection(self, other: Self) -> Option<Self> {
-        let end = |range: Self| u64::from(range.first.0) + u64::from(range.count);
         let first = self.first.max(other.first);
-        let count = end(self).min(end(other)).checked_sub(first.0.into())?;
+        let count = self.end().min(other.end()).checked_sub(first.0.into())?;
         (count > 0).then(|| Self::new(first, count as u32))
     }
 
@@ -286,6 +300,10 @@ pub enum ToStation {
     QueryResponse(Box<QueryResponse>),
     /// The reply to [`ToLeader::FollowerRead`].
     FollowerPages(FollowerPages),
+    /// The reply to [`ToLeader::StoreReport`].
+    StoreOrders(StoreOrders),
+    /// The reply to [`ToLeader::PinShards`], with one entry per shard.
+    Holders(Vec<Vec<Holder>>),
 }
 
 /// The leader's reply to a successful join or resume.

@@ -47,6 +47,47 @@ pub struct Status {
     pub stations: Vec<StationStatus>,
     /// All page servers, if the cluster is replicated.
     pub servers: Vec<ServerStatus>,
+    /// The shards of the teams' latest checkpoints, and the stores that hold them.
+    pub shards: ShardStatus,
+}
+
+/// The leader's view of the shards that make up the latest checkpoint of each team.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct ShardStatus {
+    /// The configured number of copies of each shard.
+    pub replicas: u8,
+    /// Number of shards.
+    pub count: u64,
+    /// Number of pages that the shards provide.
+    pub pages: u64,
+    /// The lowest number of reachable copies of any shard, or `None` if there are no shards.
+    pub min_copies: Option<u64>,
+    /// Number of shards that are waiting to be copied to another store.
+    pub copying: u64,
+    /// Number of shards that no reachable store holds.
+    pub unavailable: u64,
+    /// The shard stores that currently report to the leader.
+    pub stores: Vec<StoreStatus>,
+}
+
+/// The leader's view of one shard store.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct StoreStatus {
+    /// The store's address. Empty for the store of a standalone leader.
+    pub address: String,
+    /// The id of the store's host.
+    pub host: u64,
+    /// Number of intact shard files, including those of older checkpoints.
+    pub shards: u64,
+    /// Total size of the intact shard files, in bytes.
+    pub bytes: u64,
+    /// Number of the store's shards that must be copied elsewhere before it can be removed. Only a
+    /// draining store's shards are copied for that purpose.
+    pub needed: u64,
+    /// Whether the store has run out of disk space.
+    pub is_full: bool,
+    /// Whether the store is being drained.
+    pub is_draining: bool,
 }
 
 /// The leader's view of one page server in a replicated cluster.

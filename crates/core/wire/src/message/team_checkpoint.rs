@@ -3,9 +3,9 @@
 //! A team checkpoint is the team's memory at one barrier. The team rolls back to it when a station
 //! fails.
 //!
-//! Each station uploads its shard, the modified pages that it is responsible for, over a dedicated
-//! connection. Once the leader has all shards, it applies them to the heap atomically as one
-//! commit.
+//! Each station uploads its shard, the modified pages that it is responsible for, to the [shard
+//! stores](super::shards) that the leader has chosen. Once all shards are stored, the leader
+//! commits the checkpoint by logging its [manifest](crate::team_manifest).
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::PageRange;
 use super::peer::Pages;
+use super::shards::{Holder, ShardId, ShardRef, StoreAddress};
 use crate::Error;
-use crate::digest::Digest;
-use crate::ids::{CommitNumber, PageNumber, Rank, SyncId, TeamId};
+use crate::ids::{CommitNumber, HostId, Rank, SyncId, TeamId};
 
 /// Maximum size of the coordinator state stored with a team checkpoint, in bytes.
 pub const TEAM_CHECKPOINT_STATE_BYTES_MAX: usize = 1 << 20;
@@ -26,29 +26,32 @@ pub enum TeamCheckpointRequest {
     /// Requests the team's latest checkpoint and starts a new membership epoch, after which shards
     /// from earlier epochs are rejected. The reply is [`TeamCheckpointResponse::Latest`].
     GetLatest(TeamId),
-    /// Requests pages that have not changed since a checkpoint. The reply is one or more
-    /// [`TeamCheckpointResponse::Pages`].
-    Load {
+    /// Requests the shards of the team's latest checkpoint and their holders. The reply is
+    /// [`TeamCheckpointResponse::Located`].
+    ///
+    /// The team's later checkpoints do not modify pages that it has not loaded yet, so the latest
+    /// checkpoint can stand in for the one that the team resumed from.
+    Locate {
         /// The team that owns the pages.
         team: TeamId,
         /// The checkpoint that the team resumed from.
         checkpoint: CommitNumber,
-        /// The requested pages.
-        range: PageRange,
     },
-    /// Starts the upload of the sender's shard of a new checkpoint.
-    BeginShard(ShardHeader),
-    /// Uploads pages of the current shard.
+    /// Announces the sender's shard of a new checkpoint. The reply is
+    /// [`TeamCheckpointResponse::Placed`].
+    BeginShard {
+        /// Identifies the shard.
+        header: ShardHeader,
+        /// The sender's host, which gets the first copy if it has a store.
+        host: HostId,
+        /// Stores to use only as a last resort, because a recent upload to them failed.
+        avoid: Vec<StoreAddress>,
+    },
+    /// Sends published pages of the current shard. They become visible in the heap when the
+    /// checkpoint commits.
     Pages(Pages),
-    /// Sends digests instead of pages of the current shard, because the leader may have snooped the
-    /// pages. The leader replies to each message in sequence with
-    /// [`TeamCheckpointResponse::Missing`].
-    Digests(Vec<PageDigests>),
-    /// Completes the upload of the current shard.
-    EndShard {
-        /// The coordinator's encoded [`TeamCheckpointState`].
-        state: Vec<u8>,
-    },
+    /// Reports that the current shard is on the disks of all its stores.
+    EndShard(ShardSummary),
     /// Reports that the sender cannot upload its shard. No station should wait for it, including
     /// stations that start their upload later.
     AbortShard(ShardHeader),
@@ -71,20 +74,28 @@ pub struct Discard {
     pub snapshot: CommitNumber,
 }
 
-/// A page range with the digest of each page.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PageDigests {
-    /// The pages that the digests describe.
-    pub range: PageRange,
-    /// One digest per page, in page order.
-    pub digests: Vec<Digest>,
+/// Describes a shard that has been stored.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct ShardSummary {
+    /// The encoded [`TeamCheckpointState`] if the sender is the coordinator, otherwise empty.
+    pub state: Vec<u8>,
+    /// The shard's pages, as ascending disjoint ranges. A shard without pages is not stored.
+    pub ranges: Vec<PageRange>,
+    /// The checksum that the stores have computed.
+    pub checksum: u64,
+    /// Number of pages that a store had snooped, or `None` if snooping is disabled.
+    pub snooped_pages: Option<u64>,
 }
 
-impl PageDigests {
-    /// Iterates over the page numbers and their digests.
-    pub fn iter(&self) -> impl Iterator<Item = (PageNumber, &Digest)> {
-        self.range.pages().zip(&self.digests)
-    }
+/// A shard of a checkpoint, with the stores that hold it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LocatedShard {
+    /// The shard.
+    pub shard: ShardRef,
+    /// The pages that the shard provides, as ascending disjoint ranges.
+    pub ranges: Vec<PageRange>,
+    /// The reachable stores that have an intact copy.
+    pub holders: Vec<Holder>,
 }
 
 /// Identifies one station's shard of a team checkpoint.
@@ -102,6 +113,19 @@ pub struct ShardHeader {
     pub rank: Rank,
     /// Number of stations in the team.
     pub size: u16,
+}
+
+impl ShardHeader {
+    /// Returns the id under which the shard is stored.
+    #[must_use]
+    pub fn id(&self) -> ShardId {
+        ShardId {
+            team: self.team,
+            epoch: self.epoch,
+            ordinal: self.ordinal,
+            rank: self.rank,
+        }
+    }
 }
 
 /// Whether a barrier ends a phase and can therefore be a checkpoint barrier.
@@ -151,15 +175,41 @@ pub enum TeamCheckpointResponse {
         /// The team's latest checkpoint, if any.
         checkpoint: Option<TeamCheckpoint>,
     },
-    /// Pages requested by [`TeamCheckpointRequest::Load`].
-    Pages(Pages),
-    /// The pages of a [`TeamCheckpointRequest::Digests`] message that the leader lacks, in
-    /// ascending order. The leader has added the other pages to the shard.
-    Missing(Vec<PageRange>),
-    /// All shards were applied to the heap as this commit.
-    Committed(CommitNumber),
-    /// The sender's oldest unanswered shard will not become part of a checkpoint.
-    Rejected(TeamCheckpointError),
+    /// The reply to [`TeamCheckpointRequest::GetLatest`] while the leader waits for the stores of
+    /// some shards to report. The sender repeats the request after a pause.
+    Retry,
+    /// The reply to [`TeamCheckpointRequest::Locate`].
+    Located {
+        /// The shards of the latest checkpoint. Pages that none of them provides are zero.
+        shards: Vec<LocatedShard>,
+        /// Whether the leader has stopped waiting for missing stores, so that a shard without
+        /// holders is lost.
+        is_final: bool,
+    },
+    /// The reply to [`TeamCheckpointRequest::BeginShard`].
+    Placed {
+        /// Ordinal of the checkpoint barrier.
+        ordinal: u32,
+        /// The stores to upload the shard to. There is at least one.
+        stores: Vec<StoreAddress>,
+    },
+    /// The checkpoint is committed, and its manifest is on disk.
+    Committed {
+        /// Ordinal of the checkpoint barrier.
+        ordinal: u32,
+        /// The commit that logged the manifest.
+        number: CommitNumber,
+        /// Pages to include in the next checkpoint even if they do not change, so that the mostly
+        /// superseded shards that hold them can be deleted.
+        rewrite: Vec<PageRange>,
+    },
+    /// The sender's shard will not become part of a checkpoint.
+    Rejected {
+        /// Ordinal of the checkpoint barrier.
+        ordinal: u32,
+        /// The reason for the rejection.
+        reason: TeamCheckpointError,
+    },
     /// The team cannot continue, because its membership is out of date or the checkpoint that it
     /// resumed from is gone.
     Fatal(TeamCheckpointError),
@@ -178,7 +228,7 @@ pub enum TeamCheckpointResponse {
 /// A committed checkpoint that a team can roll back to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TeamCheckpoint {
-    /// The commit that applied the checkpoint to the heap.
+    /// The commit that logged the checkpoint's manifest.
     pub number: CommitNumber,
     /// The coordinator's encoded [`TeamCheckpointState`].
     pub state: Vec<u8>,
@@ -230,6 +280,15 @@ pub enum TeamCheckpointError {
     /// The WAL has no space for the checkpoint's records.
     #[error("the write-ahead log is full; a heap checkpoint frees space")]
     LogFull,
+    /// No shard store reports to the leader.
+    #[error("no page server is available to store the checkpoint")]
+    NoStore,
+    /// No store that reports to the leader has an intact copy of a shard that the checkpoint needs.
+    #[error("no running page server has an intact copy of shard {0}")]
+    ShardLost(ShardId),
+    /// The station cannot read a shard from any of the stores that hold it.
+    #[error("this station cannot read shard {0} from any page server that holds it")]
+    ShardUnreachable(ShardId),
     /// The request violates the protocol.
     #[error("the checkpoint request is out of order or refers to pages outside the heap")]
     Malformed,

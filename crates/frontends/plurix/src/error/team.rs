@@ -111,12 +111,13 @@ pub enum TeamError {
     /// state of this station's workers. The team re-forms and the workers roll back.
     #[error("the message logs do not reach the state of this station's workers, so they roll back")]
     ReplayIncomplete,
-    /// The page server has evicted this team's checkpoint record in favor of those of newer teams.
+    /// The team cannot read all shards of its checkpoint. Nothing has been deleted, so the team
+    /// resumes if it is started again when the shards are available.
     #[error(
-        "cannot resume the team: the record of its checkpoint {0} was evicted by checkpoints of \
-         many other teams; use another team name to start over"
+        "cannot resume the team from its checkpoint: {0}; start the missing page servers or check \
+         the network and run the team again, or restore a backup"
     )]
-    CheckpointExpired(CommitNumber),
+    CheckpointUnavailable(TeamCheckpointError),
     /// The metadata of the team's checkpoint cannot be decoded.
     #[error(
         "the team's checkpoint {0} was written by another version of Plurix; use that version, \

@@ -302,6 +302,10 @@ pub struct TeamOptions {
     /// When to take checkpoints. After a station failure the team resumes from its latest
     /// checkpoint, or from the beginning if it has none. Default: no checkpoints.
     pub checkpoints: Option<CheckpointPolicy>,
+    /// Ranges of heap offsets within regions whose contents each checkpoint also commits to the
+    /// heap, where transactions can read them. These pages pass through the leader and its log, so
+    /// keep them few. Default: none.
+    pub published: Vec<std::ops::Range<u64>>,
     /// Enables message logging, with this maximum log size per station in bytes. Each station logs
     /// its workers' stores and the order of lock and counter operations since the last checkpoint.
     /// When a station fails, the surviving workers pause and only the replacement station
@@ -364,6 +368,7 @@ impl TeamOptions {
             consistency: None,
             block_size: None,
             checkpoints: None,
+            published: Vec::new(),
             message_logging: None,
             exit_after_failure: None,
             shrink_on_failure: false,

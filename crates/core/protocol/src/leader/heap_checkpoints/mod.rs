@@ -103,6 +103,16 @@ impl HeapCheckpoints {
         self.stage != Stage::Idle
     }
 
+    /// Returns the position of the checkpoint in progress, if any.
+    pub(super) fn running_position(&self) -> Option<Stamp> {
+        match self.stage {
+            Stage::Idle => None,
+            Stage::Collecting(Collection { position, .. }) | Stage::Writing { position } => {
+                Some(position)
+            }
+        }
+    }
+
     /// Makes a checkpoint due as soon as none is in progress.
     pub(super) fn request(&mut self) {
         self.requested = true;

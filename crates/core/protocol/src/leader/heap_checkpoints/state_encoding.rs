@@ -14,8 +14,8 @@
 //! still rejects any malformed state.
 
 use plurix_wire::message::Member;
-use plurix_wire::message::team_checkpoint::TeamCheckpoint;
 use plurix_wire::server_membership::Servers;
+use plurix_wire::team_manifest::TeamManifests;
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CommitNumber, CommitSequence, Generation, Incarnation, StationId, TeamId};
 
@@ -73,11 +73,12 @@ pub(crate) fn encode(log: &SavedLog, members: &[(Member, Outcomes)], teams: &Cat
     }
     let checkpoints = teams.iter();
     out.extend_from_slice(&(checkpoints.len() as u32).to_le_bytes());
-    for (team, number, state) in checkpoints {
+    for (team, manifests) in checkpoints {
+        let (number, state) = (manifests.latest.number, manifests.to_bytes());
         out.extend_from_slice(&team.0.to_le_bytes());
         out.extend_from_slice(&number.0.to_le_bytes());
         out.extend_from_slice(&(state.len() as u32).to_le_bytes());
-        out.extend_from_slice(state);
+        out.extend_from_slice(&state);
     }
     let mut servers = Vec::new();
     log.servers.encode(&mut servers);
@@ -134,11 +135,9 @@ impl SavedState {
         if version > 1 {
             for _ in 0..input.u32()? {
                 let team = TeamId(input.u64()?);
-                let checkpoint = TeamCheckpoint {
-                    number: CommitNumber(input.u64()?),
-                    state: input.bytes()?.to_vec(),
-                };
-                state.teams.insert(team, checkpoint);
+                let number = CommitNumber(input.u64()?);
+                let manifests = TeamManifests::from_bytes(number, input.bytes()?);
+                state.teams.insert(team, manifests);
             }
         }
         if version > 2 {
@@ -209,7 +208,10 @@ mod tests {
         let mut teams = Catalog::default();
         for team in 1..3 {
             let (number, state) = (CommitNumber(30 + team), vec![7; team as usize]);
-            teams.insert(TeamId(team << 13), TeamCheckpoint { number, state });
+            teams.insert(
+                TeamId(team << 13),
+                TeamManifests::from_bytes(number, &state),
+            );
         }
         let log = SavedLog {
             rollback_points: vec![(Generation(2), CommitNumber(40))],

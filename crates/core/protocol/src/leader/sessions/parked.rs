@@ -26,7 +26,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use plurix_wire::PageBytes;
-use plurix_wire::message::peer::SERVED_PAGES_MAX;
 use plurix_wire::message::team_checkpoint::TeamCheckpointRequest;
 use plurix_wire::message::{FETCH_PAGES_MAX, Request, ToLeader};
 
@@ -149,11 +148,6 @@ impl ParkedMessages {
                 let pages: Vec<_> = range.pages().filter(|page| !is_redirected(*page)).collect();
                 cx.pages.load(pages, waiter)
             }
-            ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::Load { range, .. })
-                if range.count <= SERVED_PAGES_MAX =>
-            {
-                cx.pages.load(range.pages(), waiter)
-            }
             _ => 0,
         }
     }
@@ -166,11 +160,7 @@ fn message_size(message: &ToLeader) -> usize {
         ToLeader::Request(_, Request::Evict { pages }) => size_of_val(&pages[..]),
         ToLeader::TeamCheckpoint(_, request) => match request {
             TeamCheckpointRequest::Pages(pages) => pages.bytes.len(),
-            TeamCheckpointRequest::EndShard { state } => state.len(),
-            TeamCheckpointRequest::Digests(entries) => {
-                let digests = entries.iter().map(|pages| size_of_val(&pages.digests[..]));
-                size_of_val(&entries[..]) + digests.sum::<usize>()
-            }
+            TeamCheckpointRequest::EndShard(it) => it.state.len() + size_of_val(&it.ranges[..]),
             _ => 0,
         },
         ToLeader::Resume(resume) => size_of_val(&resume.pages[..]),

@@ -12,7 +12,7 @@ use plurix_wire::message::team_checkpoint::{Discard, TeamCheckpointError, TeamCh
 use plurix_wire::wal_record::{Body, HEADER_BYTES, Record};
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, TeamId, WriteSetBuilder};
 
-use super::{TeamCheckpoints, next_commit};
+use super::{TeamCheckpoints, heap_pages, next_commit};
 use crate::leader::context::Context;
 use crate::leader::update_streams::UpdateStreams;
 
@@ -30,10 +30,8 @@ impl TeamCheckpoints {
         cx: &mut Context,
     ) -> TeamCheckpointResponse {
         let (team, range) = (request.team, request.range);
-        let end = u64::from(range.first.0) + u64::from(range.count);
-        let heap_pages = cx.settings.heap_bytes / PAGE_BYTES as u64;
-        if end > heap_pages || request.snapshot > cx.log.last_commit() {
-            return TeamCheckpointResponse::Rejected(TeamCheckpointError::Malformed);
+        if range.end() > heap_pages(cx) || request.snapshot > cx.log.last_commit() {
+            return TeamCheckpointResponse::Fatal(TeamCheckpointError::Malformed);
         }
         if let Some(team) = team {
             self.uploads.fence(team, cx);
@@ -93,6 +91,10 @@ impl TeamCheckpoints {
         for page in pages {
             streams.queue_page(*page, &[0; PAGE_BYTES], cx);
             cx.pages.discard(number, *page);
+        }
+        if let Some(team) = team {
+            (self.retention).on_commit(team, number, self.catalog.shards(team), &[]);
+            self.awaited = number;
         }
         self.remove_discarded_team(&state);
         self.last_discard = number;

@@ -1,13 +1,14 @@
-//! The leader's side of team checkpoints. The shards that a team's stations upload are staged until
-//! all are complete, and then replace their pages in the heap in a single commit.
+//! The leader's side of team checkpoints. It places the stations' shards on shard stores, and
+//! commits a checkpoint by logging its manifest. Only published pages pass through the leader.
 //!
 //! ```text
-//!   begin, pages …, end shard ─► staged ──all shards complete──► logged ──► one commit ──► reply
-//!                                  │ a member fails or withdraws, or a connection closes
-//!                                  └──────► dropped ──► rejected
+//!   begin shard ─► placed ─► end shard ──all shards stored──► logged ──► on disk ──► committed
+//!                     │ a member fails or withdraws, a connection closes, or a store is gone
+//!                     └──────► dropped ──► rejected
 //! ```
 //!
-//! See [`wal`] for how a checkpoint is logged, and for what happens if the log is full.
+//! See [`stores`] for placement and re-replication, [`retention`] for deletion and compaction, and
+//! [`wal`] for how a checkpoint is logged.
 //!
 //! **Invariants**
 //! 1. A checkpoint commits only while all stations that uploaded a shard are members. A team that
@@ -17,25 +18,29 @@
 //!    commits, even if the incarnations are the same.
 //! 4. A checkpoint never waits for a withdrawn shard, regardless of the order in which the messages
 //!    arrive.
+//! 5. A team commits, or resumes from, only a checkpoint of which every shard has a holder.
 
 mod catalog;
 mod discard;
-mod snooping;
+mod retention;
+mod shards;
+mod stores;
 mod uploads;
 mod wal;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
 use plurix_wire::message::team_checkpoint::{
-    PageDigests, TEAM_CHECKPOINT_STATE_BYTES_MAX, TeamCheckpoint, TeamCheckpointError,
-    TeamCheckpointRequest, TeamCheckpointResponse,
+    ShardSummary, TEAM_CHECKPOINT_STATE_BYTES_MAX, TeamCheckpointError, TeamCheckpointRequest,
+    TeamCheckpointResponse,
 };
 use plurix_wire::message::{PageRange, ToStation};
 use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
+use plurix_wire::team_manifest::{ManifestUpdate, TeamManifests, page_count};
 use plurix_wire::wal_record::Body;
-use plurix_wire::{CommitNumber, Incarnation, PAGE_BYTES, PageNumber, TeamId, WriteSet};
+use plurix_wire::{CommitNumber, Incarnation, PAGE_BYTES, TeamId, WriteSet};
 
 use super::ReplayError;
 use super::context::Context;
@@ -45,13 +50,12 @@ use crate::state_hash::Unhashed;
 use crate::{ConnectionId, Time};
 pub(super) use catalog::Catalog;
 use discard::DISCARDS;
-use snooping::SnoopCache;
-pub use snooping::SnoopedPage;
-use uploads::Uploads;
+use retention::{Retention, pages_to_rewrite};
+use stores::{Preference, Stores};
+use uploads::{Shard, Uploads};
 use wal::WalWriter;
 
-/// Maximum number of teams whose checkpoint state and current epoch are retained. Removed teams do
-/// not count.
+/// Maximum number of teams whose current membership epoch is remembered.
 const TEAMS_MAX: usize = 1024;
 
 type RequestResult = Result<(), TeamCheckpointError>;
@@ -61,18 +65,27 @@ type RequestResult = Result<(), TeamCheckpointError>;
 pub(super) struct TeamCheckpoints {
     catalog: Catalog,
     uploads: Uploads,
+    stores: Unhashed<Stores>,
+    retention: Unhashed<Retention>,
     wal: Unhashed<WalWriter>,
     /// During replay, the pages read so far of a team checkpoint that is not yet committed.
     replayed: Unhashed<StagedTeamCheckpoint>,
-    snoop_cache: SnoopCache,
     frame_pool: Unhashed<FramePool>,
     /// The commit of this leader's newest [`discard`](mod@discard).
     last_discard: CommitNumber,
+    /// The commit that must become durable before checkpoints are acknowledged or shards deleted.
+    awaited: CommitNumber,
+    /// The acknowledgments that wait until their commits are durable, oldest first.
+    acknowledgments: Vec<(CommitNumber, ConnectionId, TeamCheckpointResponse)>,
+    /// Numbers of snooped pages and of all pages in shards since the last heap checkpoint.
+    snooped: Unhashed<(u64, u64)>,
+    /// Messages for the operator.
+    warnings: Unhashed<VecDeque<String>>,
 }
 
 impl TeamCheckpoints {
-    /// Handles a member's request to upload, query, load or discard checkpoint data. Returns the
-    /// final reply, if the request has one.
+    /// Handles a member's request to upload, query or discard checkpoint data. Returns the
+    /// immediate reply, if the request has one.
     pub(super) fn handle(
         &mut self,
         now: Time,
@@ -84,23 +97,9 @@ impl TeamCheckpoints {
     ) -> Option<TeamCheckpointResponse> {
         let result = match request {
             TeamCheckpointRequest::Ping => return Some(TeamCheckpointResponse::Pong),
-            TeamCheckpointRequest::GetLatest(team) => {
-                let epoch = self.uploads.fence(team, cx);
-                return Some(match self.catalog.find(team) {
-                    Ok(checkpoint) => TeamCheckpointResponse::Latest { epoch, checkpoint },
-                    Err(error) => TeamCheckpointResponse::Fatal(error),
-                });
-            }
-            TeamCheckpointRequest::Load {
-                team,
-                checkpoint,
-                range,
-            } => {
-                let result = match self.catalog.number(team) {
-                    newest if newest < checkpoint => Err(TeamCheckpointError::BaseMismatch(newest)),
-                    _ => serve_pages(connection, range, cx),
-                };
-                return result.err().map(TeamCheckpointResponse::Fatal);
+            TeamCheckpointRequest::GetLatest(team) => return Some(self.get_latest(now, team, cx)),
+            TeamCheckpointRequest::Locate { team, checkpoint } => {
+                return Some(self.locate(now, team, checkpoint, cx));
             }
             TeamCheckpointRequest::Discard(request) => {
                 return Some(self.discard(&request, streams, cx));
@@ -109,29 +108,33 @@ impl TeamCheckpoints {
                 self.uploads.withdraw_shard(&header, cx);
                 Ok(())
             }
-            TeamCheckpointRequest::BeginShard(header) => {
-                let (uploads, newest) = (&mut self.uploads, self.catalog.number(header.team));
-                let result = uploads.begin_shard(connection, sender, &header, newest, cx);
-                result.inspect_err(|_| uploads.withdraw_shard(&header, cx))
-            }
-            TeamCheckpointRequest::Pages(pages) => self.stage_pages(connection, &pages, cx),
-            TeamCheckpointRequest::Digests(digests) => self.stage_snooped(connection, &digests, cx),
-            TeamCheckpointRequest::EndShard { state }
-                if state.len() > TEAM_CHECKPOINT_STATE_BYTES_MAX =>
-            {
-                Err(TeamCheckpointError::Malformed)
-            }
-            TeamCheckpointRequest::EndShard { state } => {
-                self.uploads.shard(connection)?.state = Some(state);
-                self.write(now, streams, cx);
+            TeamCheckpointRequest::BeginShard {
+                header,
+                host,
+                avoid,
+            } => {
+                let (host, rank, ordinal) = (Some(host), header.rank, header.ordinal);
+                let shard = Shard::new(
+                    connection,
+                    sender,
+                    &header,
+                    Preference { host, rank, avoid },
+                );
+                let newest = self.catalog.number(header.team);
+                if let Err(reason) = self.uploads.begin_shard(shard, &header, newest, cx) {
+                    self.uploads.withdraw_shard(&header, cx);
+                    return Some(TeamCheckpointResponse::Rejected { ordinal, reason });
+                }
+                self.retention.release_previous(header.team);
                 Ok(())
             }
+            TeamCheckpointRequest::Pages(pages) => self.stage_pages(connection, &pages, cx),
+            TeamCheckpointRequest::EndShard(summary) => self.end_shard(connection, summary, cx),
         };
-        let error = result.err()?;
-        // Abandon the checkpoint. The sender of this shard gets the specific error, and the other
-        // stations are only notified that the checkpoint was aborted.
-        self.uploads.drop_shard(connection, cx);
-        Some(TeamCheckpointResponse::Rejected(error))
+        if let Err(reason) = result {
+            self.uploads.reject_shard(connection, reason, cx);
+        }
+        None
     }
 
     fn stage_pages(
@@ -140,14 +143,13 @@ impl TeamCheckpoints {
         pages: &Pages,
         cx: &Context,
     ) -> RequestResult {
-        check_range(pages.range, cx)?;
-        let max_pages = cx.settings.heap_bytes / PAGE_BYTES as u64;
         let Some(shard) = self.uploads.shard(connection) else {
             // Ignore the pages, because their checkpoint was abandoned.
             return Ok(());
         };
         let count = shard.pages.len() as u64 + u64::from(pages.range.count);
-        if shard.state.is_some() || count > max_pages {
+        let is_valid = is_in_heap(pages.range, cx) && pages.range.count <= SERVED_PAGES_MAX;
+        if !is_valid || shard.summary.is_some() || count > heap_pages(cx) {
             return Err(TeamCheckpointError::Malformed);
         }
         for (page, bytes) in pages.iter() {
@@ -156,63 +158,96 @@ impl TeamCheckpoints {
         Ok(())
     }
 
-    /// Handles the page digests of a shard: adds the snooped pages to the shard, and requests the
-    /// others from the station.
-    fn stage_snooped(
+    fn end_shard(
         &mut self,
         connection: ConnectionId,
-        digests: &[PageDigests],
-        cx: &mut Context,
+        summary: ShardSummary,
+        cx: &Context,
     ) -> RequestResult {
-        for pages in digests {
-            check_range(pages.range, cx)?;
-            if pages.digests.len() != pages.range.count as usize {
-                return Err(TeamCheckpointError::Malformed);
-            }
+        let Some(shard) = self.uploads.shard(connection) else {
+            return Ok(());
+        };
+        let ranges = &summary.ranges;
+        let is_valid = summary.state.len() <= TEAM_CHECKPOINT_STATE_BYTES_MAX
+            && ranges.iter().all(|range| is_in_heap(*range, cx))
+            && ranges.is_sorted_by(|one, next| one.end() <= u64::from(next.first.0));
+        if !is_valid || shard.summary.is_some() || shard.stores.is_empty() {
+            return Err(TeamCheckpointError::Malformed);
         }
-        let mut missing = Vec::new();
-        // If the checkpoint was abandoned, no pages are requested.
-        if let Some(shard) = self.uploads.shard(connection) {
-            for (page, digest) in digests.iter().flat_map(PageDigests::iter) {
-                match self.snoop_cache.look_up(page, digest) {
-                    Some(bytes) => shard.pages.push((page, bytes)),
-                    None => missing.push(page),
-                }
-            }
+        if let Some(snooped) = summary.snooped_pages {
+            let ((hits, total), pages) = (*self.snooped, page_count(ranges));
+            *self.snooped = (hits + snooped.min(pages), total + pages);
         }
-        let missing = PageRange::coalesce(missing);
-        reply(connection, TeamCheckpointResponse::Missing(missing), cx);
+        shard.summary = Some(summary);
         Ok(())
     }
 
-    /// Writes the next batch of a complete checkpoint to the log, and commits the checkpoint after
-    /// its last batch.
-    pub(super) fn write(&mut self, now: Time, streams: &mut UpdateStreams, cx: &mut Context) {
+    /// Places new shards, writes the next batch of a complete checkpoint to the log, and commits
+    /// the checkpoint after its last batch.
+    pub(super) fn advance(&mut self, now: Time, streams: &mut UpdateStreams, cx: &mut Context) {
+        self.check_pending(now, cx);
         let Some(team) = self.wal.write(now, &mut self.uploads, &self.catalog, cx) else {
             return;
         };
         let pending = self.uploads.remove(team).expect("it was just written");
-        let (number, state) = (next_commit(cx), pending.state().to_vec());
         // Log the commit record before any station is sent the checkpoint's pages or its result.
-        cx.append(Body::TeamCheckpoint {
-            team,
-            chunks: pending.chunks(),
-            state: state.clone().into(),
-        });
+        let number = self.commit(team, pending.chunks(), pending.update(), cx);
+        let rewrite = pages_to_rewrite(self.catalog.shards(team), pending.size());
         for shard in pending.into_shards() {
+            if let Some((stored, _)) = shard.stored() {
+                self.stores.on_stored(stored, &shard.stores);
+            }
             for (page, frame) in shard.pages {
                 streams.queue_page(page, &frame, cx);
                 if let Some(replaced) = cx.pages.replace(number, page, frame) {
                     self.frame_pool.recycle(replaced);
                 }
             }
-            let response = TeamCheckpointResponse::Committed(number);
-            reply(shard.connection, response, cx);
+            let committed = TeamCheckpointResponse::Committed {
+                ordinal: shard.id.ordinal,
+                number,
+                rewrite: rewrite.clone(),
+            };
+            (self.acknowledgments).push((number, shard.connection, committed));
         }
-        self.catalog.insert(team, TeamCheckpoint { number, state });
     }
 
-    /// Returns when [`write`](Self::write) must next be called.
+    /// Logs and applies `update`, for which log space must be reserved. Returns its commit number.
+    fn commit(
+        &mut self,
+        team: TeamId,
+        chunks: u32,
+        update: ManifestUpdate,
+        cx: &mut Context,
+    ) -> CommitNumber {
+        let (number, state) = (next_commit(cx), update.to_bytes().into());
+        cx.append(Body::TeamCheckpoint {
+            team,
+            chunks,
+            state,
+        });
+        let before = self.catalog.shards(team).to_vec();
+        self.catalog.apply(team, number, update);
+        (self.retention).on_commit(team, number, &before, self.catalog.shards(team));
+        self.awaited = number;
+        number
+    }
+
+    /// Acknowledges the checkpoints that have become durable.
+    pub(super) fn acknowledge(&mut self, cx: &mut Context) {
+        let is_stable = |(number, ..): &mut (CommitNumber, _, _)| *number <= cx.stable();
+        let stable: Vec<_> = self.acknowledgments.extract_if(.., is_stable).collect();
+        for (_, connection, committed) in stable {
+            reply(connection, committed, cx);
+        }
+    }
+
+    /// Returns whether a commit of a team is not durable yet.
+    pub(super) fn awaits_durability(&self, cx: &Context) -> bool {
+        self.awaited > cx.durable()
+    }
+
+    /// Returns when [`advance`](Self::advance) must next be called.
     pub(super) fn due(&self) -> Option<Time> {
         self.wal.due()
     }
@@ -236,23 +271,22 @@ impl TeamCheckpoints {
         self.wal.set_paused(is_paused);
     }
 
-    pub(super) fn on_closed(&mut self, connection: ConnectionId, cx: &mut Context) {
+    pub(super) fn on_closed(&mut self, now: Time, connection: ConnectionId, cx: &mut Context) {
         self.uploads.abandon_by_connection(connection, cx);
+        self.acknowledgments.retain(|(_, to, _)| *to != connection);
+        self.stores.on_closed(now, connection, &cx.settings);
+        self.retention.pin(connection, &[]);
     }
 
     pub(super) fn on_member_removed(&mut self, incarnation: Incarnation, cx: &mut Context) {
         self.uploads.abandon_by_member(incarnation, cx);
     }
 
-    pub(super) fn on_snooped(&mut self, pages: Vec<SnoopedPage>, cx: &Context) {
-        for page in pages {
-            self.snoop_cache.insert(page, cx.settings.snooped_pages_max);
-        }
-    }
-
-    /// Returns the hit rate of the snoop cache since the last call, if there were lookups.
+    /// Returns the percentage of shard pages that stores have snooped since the last call, if any
+    /// station has used snooping.
     pub(super) fn take_snooped_percent(&mut self) -> Option<u8> {
-        self.snoop_cache.take_hit_percent()
+        let (snooped, pages) = std::mem::take(&mut *self.snooped);
+        (pages > 0).then(|| (100 * snooped / pages) as u8)
     }
 
     /// Frees the pooled frames and returns `true` each time that 16 MiB of pages were discarded.
@@ -306,9 +340,10 @@ impl TeamCheckpoints {
         let number = cx.log.next_commit(false);
         if team == DISCARDS {
             self.remove_discarded_team(state);
+        } else if let Some(update) = ManifestUpdate::from_bytes(state) {
+            self.catalog.apply(team, number, update);
         } else {
-            let state = state.to_vec();
-            self.catalog.insert(team, TeamCheckpoint { number, state });
+            (self.catalog).insert(team, TeamManifests::from_bytes(number, state));
         }
         Ok(())
     }
@@ -327,29 +362,10 @@ pub(super) fn reply(connection: ConnectionId, response: TeamCheckpointResponse, 
     cx.send(connection, ToStation::TeamCheckpoint(response));
 }
 
-/// Sends a range of pages of the checkpoint that a team resumed from. The current heap contents can
-/// be used, because the team's later checkpoints do not modify pages that it has not loaded yet.
-fn serve_pages(connection: ConnectionId, range: PageRange, cx: &mut Context) -> RequestResult {
-    check_range(range, cx)?;
-    let frames: Vec<_> = range.pages().map(|page| cx.pages.contents(page)).collect();
-    let mut first = range.first;
-    for chunk in frames.chunk_by(|one, other| one.is_some() == other.is_some()) {
-        let mut bytes = BytesMut::with_capacity(chunk.len() * PAGE_BYTES);
-        let known = chunk.iter().flatten();
-        known.for_each(|frame| bytes.extend_from_slice(&frame[..]));
-        let pages = Pages {
-            range: PageRange::new(first, chunk.len() as u32),
-            bytes: bytes.freeze(),
-        };
-        first = PageNumber(first.0.wrapping_add(chunk.len() as u32));
-        reply(connection, TeamCheckpointResponse::Pages(pages), cx);
-    }
-    Ok(())
+fn heap_pages(cx: &Context) -> u64 {
+    cx.settings.heap_bytes / PAGE_BYTES as u64
 }
 
-fn check_range(range: PageRange, cx: &Context) -> RequestResult {
-    let last = u64::from(range.first.0) + u64::from(range.count) - u64::from(range.count.min(1));
-    let is_valid = (1..=SERVED_PAGES_MAX).contains(&range.count)
-        && u32::try_from(last).is_ok_and(|last| cx.pages.contains(PageNumber(last)));
-    is_valid.then_some(()).ok_or(TeamCheckpointError::Malformed)
+fn is_in_heap(range: PageRange, cx: &Context) -> bool {
+    range.count > 0 && range.end() <= heap_pages(cx)
 }

@@ -1,17 +1,21 @@
-//! Stages the shards that a team's stations upload, and rejects those of superseded membership
+//! Tracks the shards that a team's stations upload, and rejects those of superseded membership
 //! epochs and abandoned checkpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
+use plurix_wire::message::shards::{ShardId, ShardRef, StoreAddress};
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBase, ShardHeader, TeamCheckpointError, TeamCheckpointResponse,
+    CheckpointBase, ShardHeader, ShardSummary, TeamCheckpointError, TeamCheckpointResponse,
 };
 use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::team_manifest::ManifestUpdate;
 use plurix_wire::{CommitNumber, Incarnation, PageBytes, PageNumber, TeamId};
 
 use super::discard::DISCARDS;
+use super::stores::Preference;
 use super::{RequestResult, TEAMS_MAX, reply};
 use crate::ConnectionId;
 use crate::leader::context::Context;
@@ -39,6 +43,8 @@ pub(super) struct PendingCheckpoint {
     base: CheckpointBase,
     /// The shards, indexed by rank.
     shards: Vec<Option<Shard>>,
+    /// Set once all shards are stored and every shard that the checkpoint needs has a holder.
+    pub(super) is_approved: bool,
     cursor: WriteCursor,
 }
 
@@ -47,10 +53,40 @@ pub(super) struct PendingCheckpoint {
 pub(super) struct Shard {
     pub(super) connection: ConnectionId,
     incarnation: Incarnation,
-    /// The pages in order of arrival.
+    pub(super) id: ShardId,
+    pub(super) preference: Preference,
+    /// The stores that the station uploads to. Empty until the shard is placed.
+    pub(super) stores: Vec<StoreAddress>,
+    /// The published pages in order of arrival.
     pub(super) pages: Vec<(PageNumber, Arc<PageBytes>)>,
-    /// The station's state. Set once the shard is complete.
-    pub(super) state: Option<Vec<u8>>,
+    /// Set once the shard is on the disks of its stores.
+    pub(super) summary: Option<ShardSummary>,
+}
+
+impl Shard {
+    pub(super) fn new(
+        connection: ConnectionId,
+        incarnation: Incarnation,
+        header: &ShardHeader,
+        preference: Preference,
+    ) -> Self {
+        Self {
+            connection,
+            incarnation,
+            id: header.id(),
+            preference,
+            stores: Vec::new(),
+            pages: Vec::new(),
+            summary: None,
+        }
+    }
+
+    /// Returns the shard and its pages, unless it is empty or not stored yet.
+    pub(super) fn stored(&self) -> Option<(ShardRef, &[PageRange])> {
+        let summary = self.summary.as_ref().filter(|it| !it.ranges.is_empty())?;
+        let (id, checksum) = (self.id, summary.checksum);
+        Some((ShardRef { id, checksum }, &summary.ranges))
+    }
 }
 
 /// Progress of writing a team checkpoint to the log.
@@ -77,11 +113,10 @@ impl Uploads {
         epoch
     }
 
-    /// Starts to stage a shard for a team whose latest checkpoint is commit `newest`.
+    /// Adds a shard for a team whose latest checkpoint is commit `newest`.
     pub(super) fn begin_shard(
         &mut self,
-        connection: ConnectionId,
-        incarnation: Incarnation,
+        shard: Shard,
         header: &ShardHeader,
         newest: CommitNumber,
         cx: &mut Context,
@@ -91,7 +126,7 @@ impl Uploads {
             return Err(TeamCheckpointError::Malformed);
         }
         // A new shard on this connection means that the sender has abandoned its previous shard.
-        self.abandon_by_connection(connection, cx);
+        self.abandon_by_connection(shard.connection, cx);
         if !self.is_current(header) || self.is_abandoned(header) {
             return Err(TeamCheckpointError::Aborted);
         }
@@ -115,20 +150,15 @@ impl Uploads {
                 ordinal: header.ordinal,
                 base: header.base,
                 shards: vec![None; usize::from(header.size)],
+                is_approved: false,
                 cursor: WriteCursor::default(),
             };
             self.pending.insert(header.team, pending);
         }
         let pending = self.pending.get_mut(&header.team);
-        let shard = pending.and_then(|pending| pending.shards.get_mut(usize::from(header.rank.0)));
-        match shard {
-            Some(shard) if shard.is_none() => {
-                *shard = Some(Shard {
-                    connection,
-                    incarnation,
-                    pages: Vec::new(),
-                    state: None,
-                });
+        match pending.and_then(|pending| pending.shards.get_mut(usize::from(header.rank.0))) {
+            Some(slot @ None) => {
+                *slot = Some(shard);
                 Ok(())
             }
             _ => Err(TeamCheckpointError::Malformed),
@@ -147,21 +177,21 @@ impl Uploads {
         self.mark_abandoned(header.team, (header.epoch, header.ordinal));
     }
 
-    /// Drops the shard from `connection` without a reply, and abandons its checkpoint.
-    pub(super) fn drop_shard(&mut self, connection: ConnectionId, cx: &mut Context) {
+    /// Rejects the checkpoint that has a shard from `connection`, if any.
+    pub(super) fn reject_shard(
+        &mut self,
+        connection: ConnectionId,
+        reason: TeamCheckpointError,
+        cx: &mut Context,
+    ) {
         if let Some(team) = self.team_with(|shard| shard.connection == connection) {
-            for shard in self.pending.values_mut().flat_map(|it| &mut it.shards) {
-                shard.take_if(|shard| shard.connection == connection);
-            }
-            self.abandon(team, cx);
+            self.reject(team, reason, cx);
         }
     }
 
     /// Abandons the checkpoint that has a shard from `connection`, if any.
     pub(super) fn abandon_by_connection(&mut self, connection: ConnectionId, cx: &mut Context) {
-        if let Some(team) = self.team_with(|shard| shard.connection == connection) {
-            self.abandon(team, cx);
-        }
+        self.reject_shard(connection, TeamCheckpointError::Aborted, cx);
     }
 
     /// Abandons every checkpoint that has a shard from `incarnation`.
@@ -180,11 +210,23 @@ impl Uploads {
     pub(super) fn reject(&mut self, team: TeamId, reason: TeamCheckpointError, cx: &mut Context) {
         if let Some(pending) = self.remove(team) {
             self.mark_abandoned(team, (pending.epoch, pending.ordinal));
-            let response = TeamCheckpointResponse::Rejected(reason);
+            let ordinal = pending.ordinal;
+            let response = TeamCheckpointResponse::Rejected { ordinal, reason };
             for shard in pending.into_shards() {
                 reply(shard.connection, response.clone(), cx);
             }
         }
+    }
+
+    /// Returns the teams that have a pending checkpoint.
+    pub(super) fn teams(&self) -> Vec<TeamId> {
+        self.pending.keys().copied().collect()
+    }
+
+    /// Returns whether `shard` belongs to a pending checkpoint.
+    pub(super) fn contains(&self, shard: ShardId) -> bool {
+        let pending = self.get(shard.team);
+        pending.is_some_and(|it| (it.epoch, it.ordinal) == (shard.epoch, shard.ordinal))
     }
 
     pub(super) fn get(&self, team: TeamId) -> Option<&PendingCheckpoint> {
@@ -199,10 +241,10 @@ impl Uploads {
         self.pending.remove(&team)
     }
 
-    /// Returns a team whose checkpoint has all of its shards, preferably `current`.
+    /// Returns a team whose checkpoint is ready to be logged, preferably `current`.
     pub(super) fn next_complete(&self, current: Option<TeamId>) -> Option<TeamId> {
         let mut teams = current.into_iter().chain(self.pending.keys().copied());
-        teams.find(|team| self.get(*team).is_some_and(PendingCheckpoint::is_complete))
+        teams.find(|team| self.get(*team).is_some_and(|it| it.is_approved))
     }
 
     /// Returns the shard that is being uploaded on `connection`, unless it was abandoned.
@@ -250,16 +292,32 @@ impl PendingCheckpoint {
         is_compatible && key == (header.epoch, header.ordinal, usize::from(header.size))
     }
 
-    fn is_complete(&self) -> bool {
+    /// Returns whether all stations have stored their shards.
+    pub(super) fn is_stored(&self) -> bool {
         let mut shards = self.shards.iter();
-        shards.all(|shard| shard.as_ref().is_some_and(|shard| shard.state.is_some()))
+        shards.all(|shard| shard.as_ref().is_some_and(|shard| shard.summary.is_some()))
     }
 
-    /// Returns the state uploaded by the coordinator, which has rank 0.
-    pub(super) fn state(&self) -> &[u8] {
-        let first = self.shards.first().and_then(Option::as_ref);
-        let state = first.and_then(|shard| shard.state.as_deref());
-        state.unwrap_or_default()
+    /// Returns the number of stations in the team.
+    pub(super) fn size(&self) -> usize {
+        self.shards.len()
+    }
+
+    /// Returns the update that commits the checkpoint, with the state of the coordinator (rank 0).
+    pub(super) fn update(&self) -> ManifestUpdate {
+        let shards = || self.shards.iter().flatten();
+        let summary = shards().next().and_then(|shard| shard.summary.as_ref());
+        let copies = shards().map(|shard| shard.stores.len()).min();
+        let stored = shards().filter_map(Shard::stored);
+        ManifestUpdate::Commit {
+            state: summary.map(|it| it.state.clone()).unwrap_or_default(),
+            copies: u8::try_from(copies.unwrap_or(0)).unwrap_or(u8::MAX),
+            shards: stored.map(|(it, ranges)| (it, ranges.to_vec())).collect(),
+        }
+    }
+
+    pub(super) fn shards_mut(&mut self) -> impl Iterator<Item = &mut Shard> {
+        self.shards.iter_mut().flatten()
     }
 
     pub(super) fn into_shards(self) -> impl Iterator<Item = Shard> {

@@ -1,6 +1,6 @@
-//! Writes team checkpoints to the write-ahead log. Once all shards have arrived, the pages are
-//! appended in small batches so that transactions can commit in between. A final record commits the
-//! checkpoint.
+//! Writes team checkpoints to the write-ahead log. Once all shards are stored, the published pages
+//! are appended in small batches so that transactions can commit in between. A final record with the
+//! manifest commits the checkpoint.
 //!
 //! ```text
 //!   all shards ──► page record ──► … ──► commit record
@@ -17,6 +17,7 @@
 
 use plurix_wire::message::team_checkpoint::TeamCheckpointError;
 use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::team_manifest::ManifestUpdate;
 use plurix_wire::wal_record::{Body, HEADER_BYTES, Record};
 use plurix_wire::{PAGE_BYTES, TeamId, team_checkpoint_pages};
 
@@ -29,7 +30,7 @@ use crate::{Span, Time};
 const BATCH_PAGES: usize = 16;
 /// Maximum log space for one page in bytes, including record headers.
 const PAGE_RECORD_BYTES: u64 = (PAGE_BYTES + 2 * HEADER_BYTES) as u64;
-/// Size of a team checkpoint's commit record in bytes, excluding the team's state.
+/// Size of a team checkpoint's commit record in bytes, excluding the manifest update.
 const COMMIT_RECORD_BYTES: u64 = HEADER_BYTES as u64 + 24;
 /// Polling interval while waiting for log space or for replication.
 const POLL_INTERVAL: Span = Span::from_millis(1);
@@ -78,7 +79,7 @@ impl WalWriter {
     }
 
     /// Appends the next batch of a team checkpoint to the WAL. If no checkpoint is being written,
-    /// selects one whose shards have all arrived. Returns the team once its pages are written and
+    /// selects one whose shards are all stored. Returns the team once its pages are written and
     /// space for its commit record is reserved.
     pub(super) fn write(
         &mut self,
@@ -123,6 +124,11 @@ impl WalWriter {
     }
 }
 
+/// Returns the log space that the record of `update` needs, in bytes.
+pub(super) fn commit_record_bytes(update: &ManifestUpdate) -> u64 {
+    COMMIT_RECORD_BYTES + update.to_bytes().len() as u64
+}
+
 /// Writes up to `BATCH_PAGES` pages. Returns whether the checkpoint is ready to commit, or `None`
 /// if the log is full.
 fn write_batch(team: TeamId, uploads: &mut Uploads, cx: &mut Context) -> Option<bool> {
@@ -132,7 +138,7 @@ fn write_batch(team: TeamId, uploads: &mut Uploads, cx: &mut Context) -> Option<
         // Leave half of the log space for concurrent commits.
         let fits = (cx.log.space() / 2 / PAGE_RECORD_BYTES).min(left as u64) as usize;
         let Some(pages) = pending.next_unwritten(fits) else {
-            let bytes = COMMIT_RECORD_BYTES + pending.state().len() as u64;
+            let bytes = commit_record_bytes(&pending.update());
             return cx.log.reserve(bytes).then_some(true);
         };
         let count = pages.len();

@@ -9,7 +9,7 @@
 //!
 //! [`CheckpointChain`] decides when the next checkpoint may start and what it is based on. The page
 //! protocols select its pages, [`CheckpointState`] preserves their contents in a bounded
-//! [`buffer`], and [`CheckpointClient`] uploads them to the page server.
+//! [`buffer`], and [`CheckpointClient`] uploads them to the shard stores.
 //!
 //! Each page is checkpointed by exactly one station, its home or owner. Remote writes reach that
 //! station before the barrier opens, and writes of the next interval are not applied until it has
@@ -43,7 +43,7 @@ use buffer::Buffer;
 pub use buffer::BufferLimits;
 pub use chain::CheckpointChain;
 pub use client::{
-    CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest,
+    CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest, LinkId,
     UnexpectedReply,
 };
 
@@ -62,6 +62,8 @@ pub(super) struct CheckpointState {
     cursor: PageNumber,
     /// Before-images of pages that were written before they were collected.
     buffer: Buffer,
+    /// Pages that the leader wants in the next checkpoint even if they do not change.
+    rewrite: Vec<PageRange>,
     /// Set if the checkpoint of `barrier` cannot commit, so that its pages need not be preserved.
     is_abandoned: bool,
 }
@@ -192,6 +194,20 @@ impl<V: View> Peer<V> {
             checkpoint.is_abandoned = true;
             checkpoint.pending = PageSet::default();
             checkpoint.buffer.clear();
+        }
+    }
+
+    /// Includes this station's resident pages among `ranges` in the next checkpoint, even if they
+    /// do not change. See [`CheckpointCommand::Rewrite`].
+    pub fn rewrite(&mut self, ranges: Vec<PageRange>) {
+        self.context.checkpoint.rewrite = ranges;
+    }
+
+    /// Marks the pages of [`rewrite`](Self::rewrite) as modified. Like a store of the program, this
+    /// must happen before the station arrives at a barrier.
+    pub(super) fn mark_rewritten(&mut self) {
+        for range in std::mem::take(&mut self.context.checkpoint.rewrite) {
+            self.each_protocol(|it| it.rewrite(range));
         }
     }
 

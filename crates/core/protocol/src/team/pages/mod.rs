@@ -12,7 +12,7 @@
 //! | release: `release`, `is_released`, `take_write_notices` | Flushes diffs to the homes, waits for acknowledgments and issues write notices. | Nothing, because a writer has the only copy. Total store order waits for all invalidation acknowledgments. |
 //! | acquire: `acquire` | Invalidates the copies named in the write notices. | Applies delayed invalidations. |
 //! | barrier: `quiesce`, `arrive`, `can_pass`, `pass` | Release and acquire in one exchange. Homes migrate to sole writers. | Waits until no page is in transit, so that each has an owner at a checkpoint. Pushes copies needed after the barrier. |
-//! | checkpoint: `begin_checkpoint`, `has_unloaded_pages` | Homes write-protect their dirty pages to detect the next store. | Owners do the same. |
+//! | checkpoint: `begin_checkpoint`, `rewrite`, `has_unloaded_pages` | Homes write-protect their dirty pages to detect the next store. | Owners do the same. |
 //!
 //! If all stations run on one host, they need none of this and can use [`host_shared`] pages
 //! instead.

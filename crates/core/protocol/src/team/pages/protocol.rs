@@ -138,6 +138,9 @@ pub(in crate::team) trait PageProtocol {
     /// the [checkpoint state](crate::team::checkpoint) is notified before one of them changes.
     fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64;
 
+    /// Marks the resident pages in `range` that this station is responsible for as modified.
+    fn rewrite(&mut self, range: PageRange);
+
     /// Copies up to `max_pages` unmodified pages of the shard, and returns whether they are the
     /// last. Only a protocol that tracks the whole shard itself implements this.
     fn collect(&mut self, _max_pages: usize) -> Option<(Vec<Pages>, bool)> {

@@ -11,11 +11,6 @@ use crate::team::Settings;
 /// request for a range usually involves only one manager. All stations must agree on it.
 const MANAGER_CHUNK_PAGES: u32 = 256;
 
-/// Returns the number of the first page after `range`.
-pub(super) fn end(range: PageRange) -> u64 {
-    u64::from(range.first.0) + u64::from(range.count)
-}
-
 /// A set of disjoint regions with an entry of type `E` for each page.
 #[derive(Debug, Clone, Default)]
 pub(in crate::team) struct Regions<E> {
@@ -52,7 +47,7 @@ impl<E: Copy> Regions<E> {
     pub(super) fn is_disjoint(&self, region: &Region) -> bool {
         let overlaps = |other: &Region| other.range.intersection(region.range).is_some();
         region.range.count > 0
-            && end(region.range) <= 1 << 32
+            && region.range.end() <= 1 << 32
             && region.block_pages.is_power_of_two()
             && !self.regions.iter().any(|(other, _)| overlaps(other))
     }
@@ -76,12 +71,12 @@ impl<E: Copy> Regions<E> {
     /// Returns whether `range` is non-empty and covered by one region or by several adjacent ones.
     pub(super) fn contains(&self, range: PageRange) -> bool {
         let mut page = u64::from(range.first.0);
-        while page < end(range) {
+        while page < range.end() {
             let region = u32::try_from(page).ok().map(PageNumber);
             let Some(region) = region.and_then(|page| self.region(page)) else {
                 return false;
             };
-            page = end(region.range);
+            page = region.range.end();
         }
         range.count > 0
     }

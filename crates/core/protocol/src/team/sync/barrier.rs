@@ -44,6 +44,7 @@ impl<V: View> Peer<V> {
         contribution: Option<Vec<u8>>,
         kind: BarrierKind,
     ) -> Result<(), Error> {
+        self.mark_rewritten();
         let state = &mut self.sync.barrier.state;
         assert!(*state == BarrierState::Running, "already at the barrier");
         *state = BarrierState::Draining(Arrive {

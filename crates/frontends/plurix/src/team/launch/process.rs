@@ -295,7 +295,7 @@ fn restart_code(reason: &TeamError) -> Option<i32> {
         | AddressTooLong(_)
         | JoinTimeout(_)
         | IncompatibleCheckpoint(_)
-        | CheckpointExpired(_)
+        | CheckpointUnavailable(_)
         | RestartLimit { .. } => Some(EXIT_RETRY),
         Excluded { .. } => Some(EXIT_EXCLUDED),
         // The peer that aborted reports the cause and ends the job.

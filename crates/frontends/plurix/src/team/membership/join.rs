@@ -3,15 +3,17 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix_memory::{Error as MemoryError, View};
 use plurix_net::datagrams::digest;
-use plurix_net::{Address, Listener, MAX_TIMEOUT};
+use plurix_net::{Address, Listener, MAX_TIMEOUT, host_id};
 use plurix_protocol::team::{CheckpointClientSettings, Peer};
-use plurix_wire::{Incarnation, Rank, Snooping};
+use plurix_wire::message::PageRange;
+use plurix_wire::{Incarnation, PAGE_BYTES, PageNumber, Rank, Snooping};
 
 use super::mesh::MeshBuilder;
 use super::watchdog::{Warnings, Watchdog};
@@ -22,7 +24,6 @@ use crate::team::engine::{Engine, EpochResources};
 use crate::team::record::{self, Epoch};
 use crate::team::recovery::checkpoint::Checkpoints;
 use crate::team::recovery::checkpoint_client::{CheckpointConnector, Mailbox};
-use crate::team::recovery::schedule::CheckpointPolicy;
 use crate::team::{TeamError, TeamOptions};
 
 /// Interval at which a joining station checks for membership changes.
@@ -223,13 +224,28 @@ pub(crate) fn checkpoint_connector(
             team: epoch.team,
             rank: Rank(epoch.rank),
             size: epoch.size(),
-            is_blocking: team.checkpoints.is_some_and(CheckpointPolicy::is_blocking),
+            host: host_id(),
+            failure_timeout: station.watch_session().failure_timeout(),
+            published: team.published.iter().filter_map(pages_of).collect(),
             digest: snoops.then_some(digest),
         },
         delay: policy.map_or(Duration::ZERO, |policy| {
             policy.schedule.interval(Duration::ZERO) / SNOOP_DELAY_DIVISOR
         }),
     })
+}
+
+/// Returns the pages that overlap a range of heap offsets, or `None` if there are none.
+fn pages_of(bytes: &Range<u64>) -> Option<PageRange> {
+    let first = u32::try_from(bytes.start / PAGE_BYTES as u64).ok()?;
+    let count = bytes
+        .end
+        .div_ceil(PAGE_BYTES as u64)
+        .checked_sub(first.into())?;
+    Some(PageRange::new(
+        PageNumber(first),
+        u32::try_from(count).ok()?,
+    ))
 }
 
 /// Registers this station, and waits until all stations have registered mutually reachable

@@ -20,7 +20,6 @@ use std::thread::JoinHandle;
 
 use plurix_protocol::team::Consistency;
 use plurix_wire::Incarnation;
-use plurix_wire::message::team_checkpoint::{TeamCheckpoint, TeamCheckpointError};
 use tracing::{info, warn};
 
 use super::engine::{Core, Engine, ParkedWorkers};
@@ -174,7 +173,9 @@ impl<'t> Membership<'t> {
         if epoch.rank == 0 {
             // Only rank 0 asks the page server for the latest checkpoint, so that all stations use
             // the same one even if the page server fails in between.
-            if let Some((epoch, found)) = connector.map(latest_checkpoint).transpose()? {
+            if let Some((epoch, found)) =
+                connector.map(CheckpointConnector::get_latest).transpose()?
+            {
                 let mut bytes = epoch.to_le_bytes().to_vec();
                 if let Some(found) = found {
                     bytes.extend_from_slice(&found.number.0.to_le_bytes());
@@ -266,17 +267,4 @@ impl Supervisor for Membership<'_> {
 /// Returns whether the team can recover from `error` by starting a new epoch.
 pub(super) fn is_recoverable(error: &Error) -> bool {
     error.team().is_some_and(TeamError::is_recoverable)
-}
-
-/// Returns the number of the new epoch and the checkpoint to resume from. A checkpoint that the
-/// page server has forgotten is a fatal error, because re-forming the team would not restore it.
-fn latest_checkpoint(
-    connector: &CheckpointConnector,
-) -> std::result::Result<(u64, Option<TeamCheckpoint>), TeamError> {
-    connector.get_latest().map_err(|error| match error {
-        TeamError::CheckpointLost(TeamCheckpointError::BaseMismatch(checkpoint)) => {
-            TeamError::CheckpointExpired(checkpoint)
-        }
-        error => error,
-    })
 }

@@ -110,10 +110,7 @@ impl Station {
                     // the discards that the old leader had not replicated.
                     (connection, done) = (None, 0);
                     match failed {
-                        Ok(
-                            TeamCheckpointResponse::Rejected(reason)
-                            | TeamCheckpointResponse::Fatal(reason),
-                        ) => reason.to_string(),
+                        Ok(TeamCheckpointResponse::Fatal(reason)) => reason.to_string(),
                         Ok(_) => "it sent an unexpected answer".to_owned(),
                         Err(error) => error.to_string(),
                     }

@@ -1,9 +1,9 @@
-//! The checkpoint thread of a station. It has its own connection to the page server, and drives the
-//! protocol's [`CheckpointClient`].
+//! The checkpoint thread of a station. It has its own connections to the leader and to the shard
+//! stores, and drives the protocol's [`CheckpointClient`].
 //!
 //! ```text
-//!   engine ── jobs ───────────────────► client ── BeginShard, Pages …, EndShard ──► page server
-//!          ◄── collects pages in batches ──┘   ◄── Committed, Rejected, Pages ──────┘
+//!   engine ── jobs ───────────────────► client ◄── placement, commit ──► leader
+//!          ◄── collects pages in batches ──┘   ◄── pages ──────────────► shard stores
 //! ```
 //!
 //! This driver adds what the protocol leaves open: retries with a back-off, a [`ConnectionMonitor`]
@@ -23,12 +23,15 @@ use plurix_protocol::team::{
     CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest,
 };
 use plurix_wire::message::team_checkpoint::{
-    TeamCheckpoint, TeamCheckpointRequest, TeamCheckpointResponse,
+    CheckpointBarrier, TeamCheckpoint, TeamCheckpointError, TeamCheckpointRequest,
+    TeamCheckpointResponse,
 };
 use plurix_wire::message::{IncarnationTag, ToLeader, ToStation};
 use plurix_wire::{ClusterId, Generation, Incarnation};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use tracing::warn;
 
+use super::store_links::StoreLinks;
 use crate::admin::wait_until;
 use crate::session::{HANDSHAKE_TIMEOUT, SessionWatch};
 use crate::team::TeamError;
@@ -80,7 +83,7 @@ impl Mailbox {
         self.wake();
     }
 
-    fn wake(&self) {
+    pub(super) fn wake(&self) {
         // The write fails only if the counter is full, in which case a wake-up is already pending.
         let _ = rustix::io::write(&self.0.waker, &1_u64.to_ne_bytes());
     }
@@ -115,18 +118,21 @@ pub(crate) struct CheckpointConnector {
 }
 
 impl CheckpointConnector {
-    fn connect(&self) -> Result<(Connection, Liveness), ConnectError> {
-        // Read the leader's term before connecting, so that a leader change during the attempt is
-        // detected later. The connection may then be to the old leader.
-        let term = self.session.view().term;
-        let client = Client {
+    pub(super) fn client(&self) -> Client<'_> {
+        Client {
             credentials: &self.credentials,
             cluster: Some(self.cluster),
             shm_transport: true,
             timeout: HANDSHAKE_TIMEOUT,
             read_only: false,
-        };
-        let (connection, _) = self.route.connect(&client)?;
+        }
+    }
+
+    fn connect(&self) -> Result<(Connection, Liveness), ConnectError> {
+        // Read the leader's term before connecting, so that a leader change during the attempt is
+        // detected later. The connection may then be to the old leader.
+        let term = self.session.view().term;
+        let (connection, _) = self.route.connect(&self.client())?;
         let liveness = Liveness {
             monitor: ConnectionMonitor::new(Time(0), self.session.failure_timeout(), term),
             opened: Instant::now(),
@@ -148,11 +154,11 @@ impl CheckpointConnector {
     /// checkpoint.
     pub(crate) fn get_latest(&self) -> Result<(u64, Option<TeamCheckpoint>), TeamError> {
         let start = Instant::now();
-        let deadline = start + self.timeout.min(MAX_TIMEOUT);
+        let mut deadline = start + self.timeout.min(MAX_TIMEOUT);
         loop {
             let answer = self.connect().and_then(|(connection, liveness)| {
                 let address = self.route.address();
-                self.get_latest_on(connection, liveness, deadline)
+                self.get_latest_on(connection, liveness, &mut deadline)
                     .map_err(|source| ConnectError::HandshakeFailed { address, source })
             });
             match answer {
@@ -163,7 +169,12 @@ impl CheckpointConnector {
                     return Ok((epoch, checkpoint));
                 }
                 Ok(Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Fatal(reason)))) => {
-                    return Err(TeamError::CheckpointLost(reason));
+                    return Err(match reason {
+                        TeamCheckpointError::ShardLost(_) => {
+                            TeamError::CheckpointUnavailable(reason)
+                        }
+                        _ => TeamError::CheckpointLost(reason),
+                    });
                 }
                 Err(error) if error.is_transient() && Instant::now() < deadline => {
                     std::thread::sleep(retry_pause(start));
@@ -183,16 +194,24 @@ impl CheckpointConnector {
         &self,
         mut connection: Connection,
         mut liveness: Liveness,
-        deadline: Instant,
+        deadline: &mut Instant,
     ) -> Result<Option<ToStation>, NetError> {
-        connection.queue(&self.request(TeamCheckpointRequest::GetLatest(self.settings.team)))?;
-        while Instant::now() < deadline {
+        let request = self.request(TeamCheckpointRequest::GetLatest(self.settings.team));
+        let start = Instant::now();
+        connection.queue(&request)?;
+        while Instant::now() < *deadline {
             match wait_until(
                 &mut connection,
                 Instant::now() + CHECK_PERIOD,
                 Connection::next,
             )? {
                 None | Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Pong)) => {}
+                // The leader limits its own wait for the shard stores.
+                Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Retry)) => {
+                    std::thread::sleep(retry_pause(start));
+                    *deadline = Instant::now() + self.timeout.min(MAX_TIMEOUT);
+                    connection.queue(&request)?;
+                }
                 answer => return Ok(answer),
             }
             liveness.check(&mut connection, self)?;
@@ -256,6 +275,9 @@ pub(crate) struct CheckpointDriver<'e> {
     connection: Option<Connection>,
     /// Set together with `connection`.
     liveness: Option<Liveness>,
+    stores: StoreLinks,
+    /// The origin of the client's clock.
+    origin: Instant,
     /// When the first of the current series of attempts to connect failed.
     failing_since: Option<Instant>,
     /// The earliest time at which pages of the current checkpoint may be collected.
@@ -270,9 +292,11 @@ impl<'e> CheckpointDriver<'e> {
     ) -> Self {
         Self {
             engine,
+            stores: StoreLinks::new(mailbox.clone()),
+            origin: Instant::now(),
             mailbox,
             connector,
-            machine: CheckpointClient::new(connector.settings),
+            machine: CheckpointClient::new(connector.settings.clone()),
             connection: None,
             liveness: None,
             failing_since: None,
@@ -290,28 +314,28 @@ impl<'e> CheckpointDriver<'e> {
                 self.machine.submit(job);
                 self.run_commands();
             }
+            let mut is_busy = self.stores.exchange(&mut self.machine);
+            self.machine.tick(Time(ns(self.origin.elapsed())));
+            self.run_commands();
+            let mut timeout = Some(CHECK_PERIOD);
             if self.machine.is_idle() {
-                self.sleep(None);
+                timeout = timeout.filter(|_| !self.stores.is_empty());
+            } else if self.connection.is_none() && !self.reconnect() {
+                timeout = Some(self.failing_since.map_or(RETRY_MIN, retry_pause));
+            } else if let Ok(has_received) = self.exchange() {
+                is_busy |= has_received | self.collect();
+                timeout = timeout.min(self.next_collect_in().or(timeout));
+            } else {
+                self.disconnect();
                 continue;
             }
-            if self.connection.is_none() && !self.reconnect() {
-                self.sleep(Some(self.failing_since.map_or(RETRY_MIN, retry_pause)));
-                continue;
-            }
-            match self.exchange() {
-                Ok(true) => {}
-                Ok(false) => self.sleep(Some(
-                    self.next_collect_in()
-                        .unwrap_or(CHECK_PERIOD)
-                        .min(CHECK_PERIOD),
-                )),
-                Err(_) => self.disconnect(),
+            if !is_busy {
+                self.sleep(timeout);
             }
         }
     }
 
-    /// Handles responses, flushes the connection and collects one batch of pages. Returns whether
-    /// more work may be ready.
+    /// Handles the leader's responses and flushes its connection. Returns whether any input arrived.
     fn exchange(&mut self) -> Result<bool, NetError> {
         let Some(connection) = &mut self.connection else {
             return Ok(false);
@@ -329,11 +353,18 @@ impl<'e> CheckpointDriver<'e> {
             }
             self.run_commands();
         }
-        let Some(connection) = &mut self.connection else {
-            return Ok(false);
-        };
-        let is_sent = connection.flush()?;
-        Ok(received || (is_sent && self.collect()))
+        self.connection
+            .as_mut()
+            .map(Connection::flush)
+            .transpose()?;
+        Ok(received)
+    }
+
+    /// Returns the checkpoint whose pages can be sent without queuing behind earlier ones.
+    fn wants_pages(&self) -> Option<CheckpointBarrier> {
+        let is_congested = self.connection.as_ref().is_some_and(Connection::is_sending);
+        let wanted = self.machine.wants_pages();
+        wanted.filter(|_| !is_congested && !self.stores.is_congested())
     }
 
     /// Returns the time until pages may be collected, if it is not zero.
@@ -344,13 +375,13 @@ impl<'e> CheckpointDriver<'e> {
 
     /// Returns the time until the next attempt to collect pages, or `None` if none are needed.
     fn next_collect_in(&self) -> Option<Duration> {
-        let wanted = self.machine.wants_pages();
+        let wanted = self.wants_pages();
         wanted.map(|_| self.remaining_delay().unwrap_or(COLLECT_RETRY_PERIOD))
     }
 
     /// Collects the next batch of pages of this station's shard. Returns whether it made progress.
     fn collect(&mut self) -> bool {
-        let wanted = self.machine.wants_pages();
+        let wanted = self.wants_pages();
         if self.remaining_delay().is_some()
             && self
                 .engine
@@ -378,7 +409,17 @@ impl<'e> CheckpointDriver<'e> {
         while let Some(command) = self.machine.poll() {
             match command {
                 CheckpointCommand::Send(request) => self.send(&self.connector.request(request)),
-                CheckpointCommand::RequestHeapCheckpoint => self.send(&ToLeader::Checkpoint),
+                CheckpointCommand::Connect(link, address) => {
+                    self.stores.connect(link, address, self.connector);
+                }
+                CheckpointCommand::SendToStore(link, request) => self.stores.send(link, request),
+                CheckpointCommand::Close(link) => self.stores.close(link),
+                CheckpointCommand::StoreFailed { address, reason } => {
+                    warn!(target: "plurix::team", store = address, reason, "shard store failed");
+                }
+                CheckpointCommand::Rewrite(ranges) => {
+                    self.engine.with(|core| core.peer.rewrite(ranges));
+                }
                 CheckpointCommand::Loaded(pages) => {
                     // Ignore a failure of the team, which the workers report.
                     let _ = self.engine.with_peer(|peer| peer.on_pages_loaded(&pages));
@@ -388,6 +429,9 @@ impl<'e> CheckpointDriver<'e> {
                     commit: number,
                     snooped_pages: snooped,
                 } => self.engine.end_checkpoint(barrier, number, snooped),
+                CheckpointCommand::Unavailable(it @ TeamCheckpointError::ShardUnreachable(_)) => {
+                    self.fail(TeamError::CheckpointUnavailable(it));
+                }
                 CheckpointCommand::Unavailable(reason) => {
                     self.fail(TeamError::CheckpointLost(reason))
                 }
@@ -443,26 +487,16 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    /// Sleeps until a job arrives, the connection is ready, or `timeout` expires.
+    /// Sleeps until a job arrives, a connection is ready, or `timeout` expires.
     fn sleep(&self, timeout: Option<Duration>) {
-        let waker = PollFd::new(&self.mailbox.0.waker, PollFlags::IN);
+        let connections = || self.connection.iter().chain(self.stores.connections());
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        let mut fds = Vec::with_capacity(2);
-        fds.push(waker);
-        if let Some(connection) = &self.connection {
-            fds.push(PollFd::from_borrowed_fd(
-                connection.as_fd(),
-                connection.interest(),
-            ));
-        }
-        if self
-            .connection
-            .as_ref()
-            .is_none_or(Connection::prepare_sleep)
-        {
+        let mut fds = vec![PollFd::new(&self.mailbox.0.waker, PollFlags::IN)];
+        fds.extend(connections().map(|it| PollFd::from_borrowed_fd(it.as_fd(), it.interest())));
+        if connections().all(Connection::prepare_sleep) {
             // The result is irrelevant, because the caller checks all conditions again.
             let _ = poll(&mut fds, timeout.as_ref());
         }
-        self.connection.iter().for_each(Connection::mark_awake);
+        connections().for_each(Connection::mark_awake);
     }
 }

@@ -5,3 +5,4 @@ pub(super) mod checkpoint_client;
 pub(super) mod message_logging;
 pub(super) mod request;
 pub(super) mod schedule;
+mod store_links;

@@ -283,6 +283,14 @@ impl<V: View> PageProtocol for HostShared<'_, V> {
         Some((chunks, is_shard_done && pages.is_checkpoint_copied()))
     }
 
+    fn rewrite(&mut self, range: PageRange) {
+        for page in self.pages.regions.select(range.pages(), |_| true) {
+            if self.pages.state(page) != PageState::Untouched {
+                self.begin_write(page);
+            }
+        }
+    }
+
     /// Always returns `true`, because no single station knows whether all pages are loaded.
     fn has_unloaded_pages(&self) -> bool {
         true

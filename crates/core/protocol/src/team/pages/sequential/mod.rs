@@ -322,6 +322,13 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
         self.context.checkpoint.add_to_shard(&shard)
     }
 
+    fn rewrite(&mut self, range: PageRange) {
+        let regions = &self.pages.regions;
+        for page in regions.select(range.pages(), |entry| entry.state.is_resident()) {
+            self.context.checkpoint.mark_dirty(page);
+        }
+    }
+
     fn has_unloaded_pages(&self) -> bool {
         let mut states = self.pages.regions.entries().map(|(_, entry)| entry.state);
         states.any(|state| state.is_owned() && !state.is_resident())

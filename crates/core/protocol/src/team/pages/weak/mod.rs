@@ -214,6 +214,13 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         self.context.checkpoint.add_to_shard(&shard)
     }
 
+    fn rewrite(&mut self, range: PageRange) {
+        let regions = &self.pages.regions;
+        for page in regions.select(range.pages(), |entry| entry.state.is_resident()) {
+            self.context.checkpoint.mark_dirty(page);
+        }
+    }
+
     fn has_unloaded_pages(&self) -> bool {
         let is_unloaded = |(page, entry): (PageNumber, Entry)| match entry.home() {
             Some(_) => entry.state.is_home() && !entry.state.is_resident(),

@@ -7,7 +7,6 @@ use plurix_wire::message::peer::ToCoordinator::{Arrive, ReturnLocks, SetFlag};
 use plurix_wire::message::peer::{Home, ToPeer, WeakMessage};
 
 use super::WeakPages;
-use crate::team::pages::regions::end;
 
 impl WeakPages {
     pub(super) fn is_valid(&self, message: &ToPeer) -> bool {
@@ -48,7 +47,7 @@ impl WeakPages {
     }
 
     fn are_valid_ranges(&self, ranges: &[PageRange]) -> bool {
-        ranges.is_sorted_by(|one, next| end(*one) <= u64::from(next.first.0))
+        ranges.is_sorted_by(|one, next| one.end() <= u64::from(next.first.0))
             && ranges.iter().all(|range| self.regions.contains(*range))
     }
 }

@@ -2,7 +2,7 @@
 //! upload a page that is in this cache.
 //!
 //! ```text
-//!   Event::Snooped ──► cache of the most recent pages
+//!   snooped pages ───► cache of the most recent pages
 //!                         ▲ lookup
 //!   (page, digest) list ──┴─ hit ───► added to the shard, as if uploaded
 //!                            miss ──► requested from the station ──► uploaded
@@ -22,27 +22,23 @@ use plurix_wire::{Digest, PageBytes, PageNumber};
 pub struct SnoopedPage {
     /// The page number claimed by the sender.
     pub page: PageNumber,
-    /// The digest of `bytes`, computed by the driver.
+    /// The digest of `bytes`, computed by the snooper.
     pub digest: Digest,
     /// The page's contents.
     pub bytes: Arc<PageBytes>,
 }
 
 /// A FIFO cache of snooped pages, keyed by page number and digest.
-#[derive(Debug, Clone, Default, Hash)]
-pub(super) struct SnoopCache {
+#[derive(Debug, Clone, Default)]
+pub struct SnoopCache {
     pages: BTreeMap<(PageNumber, Digest), Arc<PageBytes>>,
     /// The keys in insertion order.
     order: VecDeque<(PageNumber, Digest)>,
-    /// Number of lookups since the last heap checkpoint.
-    lookups: u64,
-    /// Number of cache misses since the last heap checkpoint.
-    misses: u64,
 }
 
 impl SnoopCache {
     /// Inserts a page, and evicts the oldest pages in excess of `capacity`.
-    pub(super) fn insert(&mut self, snooped: SnoopedPage, capacity: usize) {
+    pub fn insert(&mut self, snooped: SnoopedPage, capacity: usize) {
         let key = (snooped.page, snooped.digest);
         if self.pages.insert(key, snooped.bytes).is_none() {
             self.order.push_back(key);
@@ -54,30 +50,14 @@ impl SnoopCache {
         }
     }
 
-    /// Like [`find`](Self::find), but counts toward the hit rate.
-    pub(super) fn look_up(&mut self, page: PageNumber, digest: &Digest) -> Option<Arc<PageBytes>> {
-        let found = self.find(page, digest).cloned();
-        self.lookups += 1;
-        self.misses += u64::from(found.is_none());
-        found
-    }
-
     /// Looks up the version of `page` that has this digest.
-    fn find(&self, page: PageNumber, digest: &Digest) -> Option<&Arc<PageBytes>> {
+    pub(super) fn find(&self, page: PageNumber, digest: &Digest) -> Option<&Arc<PageBytes>> {
         if mutant::triggers(Mutant::TrustSnoopedPage) {
             let (first, last) = (Digest([0; 32]), Digest([u8::MAX; 32]));
             let mut candidates = self.pages.range((page, first)..=(page, last));
             return candidates.next().map(|(_, bytes)| bytes);
         }
         self.pages.get(&(page, *digest))
-    }
-
-    /// Returns the hit rate in percent and resets the counters. Returns `None` if there were no
-    /// lookups.
-    pub(super) fn take_hit_percent(&mut self) -> Option<u8> {
-        let lookups = std::mem::take(&mut self.lookups);
-        let misses = std::mem::take(&mut self.misses);
-        (lookups > 0).then(|| (100 * (lookups - misses) / lookups) as u8)
     }
 }
 

@@ -1,0 +1,131 @@
+//! Decides which shards may be deleted, and which pages are rewritten so that more shards can be.
+//!
+//! **Invariant**: a shard is deleted only if no state that the heap can return to refers to it.
+//! Those states are the latest commit, any commit that a power failure or a leader change can make
+//! the latest again, and the leader's heap checkpoints.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use plurix_wire::message::PageRange;
+use plurix_wire::message::shards::{ShardId, ShardRef};
+use plurix_wire::team_manifest::{LiveShard, page_count};
+use plurix_wire::wal_record::Stamp;
+use plurix_wire::{CommitNumber, TeamId};
+
+use super::catalog::Catalog;
+use crate::ConnectionId;
+use crate::leader::context::Context;
+
+/// A shard is compacted when at most this fraction of its pages is live.
+const LIVE_FRACTION_MIN: u64 = 4;
+/// Number of shards per station above which the smallest ones are compacted.
+const SHARDS_PER_STATION_MAX: usize = 64;
+
+/// The reasons to retain shards that are not part of a team's latest checkpoint.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Retention {
+    /// The shards that were superseded in this term, with the commits at which they were live.
+    retired: BTreeMap<ShardRef, Range<CommitNumber>>,
+    /// Teams that have started their next checkpoint. They no longer retain the previous one, so
+    /// that the disks need space for only two.
+    released: BTreeSet<TeamId>,
+    /// The shards that clients are reading, for example for a backup.
+    pins: BTreeMap<ConnectionId, BTreeSet<ShardId>>,
+    /// The positions of the heap checkpoints. `None` if another server may be the leader by now.
+    pub(super) heap_checkpoints: Option<Vec<Stamp>>,
+}
+
+impl Retention {
+    /// Records that commit `number` changed the shards of `team` from `before` to `after`.
+    pub(super) fn on_commit(
+        &mut self,
+        team: TeamId,
+        number: CommitNumber,
+        before: &[LiveShard],
+        after: &[LiveShard],
+    ) {
+        self.released.remove(&team);
+        let live: BTreeSet<_> = after.iter().map(|it| it.shard).collect();
+        for old in before.iter().filter(|it| !live.contains(&it.shard)) {
+            self.retired.insert(old.shard, old.added..number);
+        }
+    }
+
+    pub(super) fn release_previous(&mut self, team: TeamId) {
+        self.released.insert(team);
+    }
+
+    /// Replaces the shards that `connection` protects from deletion.
+    pub(super) fn pin(&mut self, connection: ConnectionId, shards: &[ShardRef]) {
+        match shards {
+            [] => self.pins.remove(&connection),
+            _ => (self.pins).insert(connection, shards.iter().map(|it| it.id).collect()),
+        };
+    }
+
+    /// Forgets the retired shards that are not needed and that no store `holds` any more.
+    pub(super) fn prune(&mut self, holds: impl Fn(ShardRef) -> bool, cx: &Context) {
+        if let Some(checkpoints) = &self.heap_checkpoints {
+            let is_needed = |live: &_| is_reachable(live, checkpoints, cx);
+            self.retired
+                .retain(|it, live| is_needed(live) || holds(*it));
+        }
+    }
+
+    /// Returns a predicate for the shards that may be deleted, unless they are being uploaded.
+    pub(super) fn garbage(
+        &self,
+        catalog: &Catalog,
+        cx: &Context,
+    ) -> impl Fn(ShardId) -> bool + use<> {
+        let checkpoints = self.heap_checkpoints.as_deref().unwrap_or_default();
+        let mut needed: BTreeSet<_> = self.pins.values().flatten().copied().collect();
+        for (team, manifests) in catalog.iter() {
+            let previous = manifests.previous.iter();
+            let previous = previous.filter(|_| !self.released.contains(&team));
+            let shards = previous
+                .chain([&manifests.latest])
+                .flat_map(|it| &it.shards);
+            needed.extend(shards.map(|live| live.shard.id));
+        }
+        let mut retired = BTreeSet::new();
+        for (shard, live) in &self.retired {
+            match is_reachable(live, checkpoints, cx) {
+                true => needed.insert(shard.id),
+                false => retired.insert(shard.id),
+            };
+        }
+        // Any other shard was never committed, or was superseded in an earlier term.
+        let term = cx.log.stamp().term;
+        let needs_earlier_terms = cx.log.term_start.is_none_or(|start| start > cx.stable())
+            || checkpoints.iter().any(|position| position.term < term);
+        let is_leader = self.heap_checkpoints.is_some();
+        move |id| {
+            let is_unused = retired.contains(&id) || id.term() == term || !needs_earlier_terms;
+            is_leader && is_unused && !needed.contains(&id)
+        }
+    }
+}
+
+/// Returns whether the heap can return to one of the commits in `live`.
+fn is_reachable(live: &Range<CommitNumber>, checkpoints: &[Stamp], cx: &Context) -> bool {
+    live.end > cx.stable() || checkpoints.iter().any(|it| live.contains(&it.number))
+}
+
+/// Returns the live pages of the shards that a team of `stations` should compact.
+///
+/// The stations still have these pages in memory and add them to their next shards. Compaction
+/// therefore needs no disk reads, and no agreement among the stores on a new set of files.
+pub(super) fn pages_to_rewrite(shards: &[LiveShard], stations: usize) -> Vec<PageRange> {
+    let shards = shards.iter().map(|it| (page_count(&it.ranges), it));
+    let (mut compacted, mut others): (Vec<_>, Vec<_>) =
+        shards.partition(|(live, it)| live * LIVE_FRACTION_MIN <= it.pages);
+    let excess = others
+        .len()
+        .saturating_sub(SHARDS_PER_STATION_MAX * stations);
+    others.sort_by_key(|(live, _)| *live);
+    compacted.extend(others.drain(..excess));
+    let ranges = compacted.into_iter().flat_map(|(_, it)| &it.ranges);
+    ranges.copied().collect()
+}

@@ -1,0 +1,225 @@
+//! Loads pages of the checkpoint that the team resumed from.
+//!
+//! ```text
+//!   waiting ── in no shard ──► loaded as zeros
+//!     ▲  └──── a store holds its shard ──► read ──► loaded
+//!     └─────── the read fails: drop that holder, and ask the leader again when none is left
+//! ```
+//!
+//! **Invariant**: every requested page is waiting, or part of exactly one outstanding read, until
+//! it has been loaded.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::Pages;
+use plurix_wire::message::shards::{Holder, ShardId, ShardRef, StoreRequest};
+use plurix_wire::message::team_checkpoint::{
+    LocatedShard, TeamCheckpointError, TeamCheckpointRequest,
+};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{CommitNumber, PageNumber};
+
+use super::links::{Expected, Links};
+use super::{CheckpointClientSettings, CheckpointCommand};
+use crate::{Span, Time};
+
+/// Maximum number of pages in one read. Several reads are in flight, so that the store reads from
+/// its disk while the station installs earlier pages.
+const READ_PAGES: u32 = 64;
+/// Number of consecutive pages that are read from the same holder if none is on this host.
+const STRIPE_PAGES: u32 = 128;
+/// Number of times per failure timeout that the leader is asked for the holders of a shard.
+const LOCATES_PER_TIMEOUT: u64 = 16;
+/// Number of failure timeouts without a successful read after which the station gives up.
+const TIMEOUTS_UNTIL_UNREACHABLE: u64 = 30;
+/// The timeout of a read doubles at most this many times.
+const BACK_OFF_STEPS_MAX: u32 = 3;
+
+/// The pages that the station has requested.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Loads {
+    /// The checkpoint that the team resumed from.
+    checkpoint: CommitNumber,
+    /// The leader's latest answer to a `Locate` request.
+    locations: Option<Locations>,
+    /// Pages for which no holder is known.
+    waiting: VecDeque<PageRange>,
+    /// Whether a `Locate` request is outstanding on the current connection to the leader.
+    is_locating: bool,
+    /// When the holders are requested again, once some pages have run out of them.
+    locate_at: Option<Time>,
+    /// The last shard that could not be read, and the first tick since which no read has succeeded.
+    failing: Option<(ShardId, Option<Time>)>,
+    /// Number of connections that have failed since the last successful read.
+    failed_links: u32,
+}
+
+#[derive(Debug, Clone)]
+struct Locations {
+    shards: BTreeMap<ShardId, (ShardRef, Vec<Holder>)>,
+    /// The ranges of all shards, in ascending order.
+    ranges: Vec<(PageRange, ShardId)>,
+}
+
+impl Loads {
+    pub(super) fn needs_leader(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Returns the time after which a store that has not answered a read is considered failed.
+    pub(super) fn timeout(&self, settings: &CheckpointClientSettings) -> Span {
+        let factor = 1 << self.failed_links.min(BACK_OFF_STEPS_MAX);
+        Span(settings.failure_timeout.0.saturating_mul(factor))
+    }
+
+    pub(super) fn request(
+        &mut self,
+        checkpoint: CommitNumber,
+        range: PageRange,
+        links: &mut Links,
+        settings: &CheckpointClientSettings,
+    ) {
+        self.checkpoint = checkpoint;
+        self.read(range, links, settings);
+        if self.locations.is_none() {
+            self.locate(links, settings);
+        }
+    }
+
+    pub(super) fn on_leader_connected(
+        &mut self,
+        links: &mut Links,
+        settings: &CheckpointClientSettings,
+    ) {
+        self.is_locating &= mutant::triggers(Mutant::ForgetLoad);
+        self.locate(links, settings);
+    }
+
+    pub(super) fn on_located(
+        &mut self,
+        shards: Vec<LocatedShard>,
+        is_final: bool,
+        links: &mut Links,
+        settings: &CheckpointClientSettings,
+    ) {
+        self.is_locating = false;
+        let mut ranges = Vec::new();
+        let shards = shards.into_iter().map(|located| {
+            let id = located.shard.id;
+            ranges.extend(located.ranges.iter().map(|range| (*range, id)));
+            (id, (located.shard, located.holders))
+        });
+        let shards = shards.collect();
+        ranges.sort_unstable_by_key(|(range, _)| range.first);
+        self.locations = Some(Locations { shards, ranges });
+        for range in std::mem::take(&mut self.waiting) {
+            self.read(range, links, settings);
+        }
+        if let Some((shard, _)) = self.failing.filter(|_| is_final && self.needs_leader()) {
+            let lost = TeamCheckpointError::ShardLost(shard);
+            links.emit(CheckpointCommand::Unavailable(lost));
+        }
+    }
+
+    pub(super) fn on_loaded(&mut self, pages: Pages, links: &mut Links) {
+        self.failing.take_if(|_| self.waiting.is_empty());
+        self.failed_links = 0;
+        links.emit(CheckpointCommand::Loaded(pages));
+    }
+
+    /// Repeats a read of `shard` that the store at `address` has failed, with another holder.
+    pub(super) fn on_read_failed(
+        &mut self,
+        address: &str,
+        (shard, range): (ShardId, PageRange),
+        links: &mut Links,
+        settings: &CheckpointClientSettings,
+    ) {
+        let locations = self.locations.as_mut();
+        if let Some((_, holders)) = locations.and_then(|it| it.shards.get_mut(&shard)) {
+            holders.retain(|holder| holder.address != address);
+        }
+        self.read(range, links, settings);
+    }
+
+    /// Stops reading from the store at `address`, whose connection has failed during a read.
+    pub(super) fn on_store_failed(&mut self, address: &str) {
+        self.failed_links += 1;
+        for (_, holders) in self
+            .locations
+            .iter_mut()
+            .flat_map(|it| it.shards.values_mut())
+        {
+            holders.retain(|holder| holder.address != address);
+        }
+    }
+
+    pub(super) fn tick(
+        &mut self,
+        now: Time,
+        links: &mut Links,
+        settings: &CheckpointClientSettings,
+    ) {
+        let Span(timeout) = settings.failure_timeout;
+        if self.needs_leader() && !self.is_locating {
+            let pause = Span(timeout / LOCATES_PER_TIMEOUT);
+            if now >= *self.locate_at.get_or_insert(now + pause) {
+                self.locate(links, settings);
+            }
+        }
+        if let Some((shard, since)) = &mut self.failing {
+            // An outage of the leader has its own timeout.
+            since.take_if(|_| !links.is_leader_connected);
+            let waited = now.since(*since.get_or_insert(now));
+            if waited.0 > timeout.saturating_mul(TIMEOUTS_UNTIL_UNREACHABLE) {
+                let unreachable = TeamCheckpointError::ShardUnreachable(*shard);
+                links.emit(CheckpointCommand::Unavailable(unreachable));
+                self.failing = None;
+            }
+        }
+    }
+
+    fn locate(&mut self, links: &mut Links, settings: &CheckpointClientSettings) {
+        if self.needs_leader() && !self.is_locating && links.is_leader_connected {
+            (self.is_locating, self.locate_at) = (true, None);
+            let (team, checkpoint) = (settings.team, self.checkpoint);
+            links.send_to_leader(TeamCheckpointRequest::Locate { team, checkpoint });
+        }
+    }
+
+    /// Reads each part of `range` from a holder of its shard, or adds the part to `waiting`.
+    fn read(&mut self, range: PageRange, links: &mut Links, settings: &CheckpointClientSettings) {
+        let Some(Locations { shards, ranges }) = &self.locations else {
+            return self.waiting.push_back(range);
+        };
+        let load_zeros = |links: &mut Links, first: u64, end: u64| {
+            if first < end {
+                let range = PageRange::new(PageNumber(first as u32), (end - first) as u32);
+                let bytes = Bytes::new();
+                links.emit(CheckpointCommand::Loaded(Pages { range, bytes }));
+            }
+        };
+        let mut next = u64::from(range.first.0);
+        let following = ranges[ranges.partition_point(|(it, _)| it.end() <= next)..].iter();
+        for (part, id) in following.map_while(|(it, id)| Some((it.intersection(range)?, *id))) {
+            load_zeros(links, next, part.first.0.into());
+            next = part.end();
+            let (shard, holders) = &shards[&id];
+            if holders.is_empty() {
+                self.failing = Some((id, self.failing.and_then(|(_, since)| since)));
+                self.waiting.push_back(part);
+                continue;
+            }
+            let local = holders.iter().find(|holder| holder.host == settings.host);
+            for piece in part.chunks(READ_PAGES) {
+                let stripe = (piece.first.0 / STRIPE_PAGES) as usize % holders.len();
+                let link = links.open(&local.unwrap_or(&holders[stripe]).address);
+                let request = StoreRequest::Read(*shard, piece);
+                links.send(link, request, Some(Expected::Read(id, piece)));
+            }
+        }
+        load_zeros(links, next, range.end());
+    }
+}

@@ -1,0 +1,505 @@
+//! The shard files of a page server, which hold the pages of team checkpoints.
+//!
+//! A shard is stored as `shards/ID.shard`, in the format of a [checkpoint
+//! file](crate::checkpoint_file) whose state section is the shard's checksum and id. Its pages are
+//! written once, in order of arrival, through a few fixed-size buffers. The store does not know
+//! which shards are needed; the leader orders their deletion.
+//!
+//! **Invariants**
+//! 1. A shard is [listed](ShardStore::report) only after it has been synced to disk.
+//! 2. Every page that is returned has passed its checksum. A shard that fails a check is listed as
+//!    corrupt until it is replaced or deleted.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
+use plurix_wire::message::shards::{ShardId, ShardRef, StoreReport};
+use plurix_wire::wal_record::Stamp;
+use plurix_wire::{Compression, PAGE_BYTES, PageBytes, PageNumber};
+
+use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
+use crate::checkpoint_file::format::{BLOCK_BYTES, Codec, Entry};
+use crate::checkpoint_file::reader::{CheckpointFile, read_pages};
+use crate::checkpoint_file::writer::CheckpointFileWriter;
+use crate::directory::TEMP_SUFFIX;
+use crate::disk::{Directory, Files};
+use crate::error::{CheckpointFileError, FileError};
+use crate::preamble;
+
+/// Subdirectory of the data directory that holds the shard files.
+pub const SHARDS_DIRECTORY: &str = "shards";
+
+const MAGIC: &[u8; 8] = b"PLURIXSH";
+const SUFFIX: &str = ".shard";
+/// Number of pages written between two checks of the free disk space.
+const SPACE_CHECK_PAGES: u64 = 256;
+/// A full disk is considered usable again when this many bytes have been freed.
+const FREED_BYTES_MIN: u64 = 1 << 20;
+/// Maximum number of idle sets of write buffers that are retained for later uploads.
+const IDLE_FILES_MAX: usize = 4;
+/// Maximum number of warnings that wait for [`ShardStore::take_warning`].
+const WARNINGS_MAX: usize = 16;
+
+/// The storage of a [`ShardStore`]. Unlike a [`Disk`](crate::Disk), it supports concurrent writers.
+pub trait ShardDisk: Send + Sync {
+    /// Returns a shared handle to the data directory.
+    fn directory(&self) -> Arc<dyn Directory>;
+
+    /// Creates the file access for one writer.
+    fn files(&self) -> io::Result<Box<dyn Files + Send>>;
+
+    /// Returns the free disk space in bytes, if known.
+    fn free_bytes(&self) -> Option<u64>;
+}
+
+/// Failure to read or write a shard.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ShardError {
+    /// The disk is full, apart from the space that is reserved for the WAL.
+    #[error("not enough space for a checkpoint shard in {}; free some disk space", .0.display())]
+    NoSpace(PathBuf),
+    /// The store has no intact copy of the shard.
+    #[error("this page server has no intact copy of shard {0}")]
+    NotStored(ShardId),
+    /// A read names pages that are not in the shard, or too many pages.
+    #[error("cannot read {1} from shard {0}: the range is too long or not in the shard")]
+    InvalidRange(ShardId, PageRange),
+    /// An upload has duplicate or missing pages, or a copy has the wrong checksum.
+    #[error("the pages received for shard {0} differ from those that were announced")]
+    Mismatch(ShardId),
+    /// A shard file is corrupt, or a file system operation failed.
+    #[error(transparent)]
+    File(#[from] CheckpointFileError),
+}
+
+impl From<FileError> for ShardError {
+    fn from(error: FileError) -> Self {
+        match error.source.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Self::NoSpace(error.path),
+            _ => Self::File(error.into()),
+        }
+    }
+}
+
+/// The shard files in one data directory. All methods may be called concurrently.
+pub struct ShardStore {
+    disk: Box<dyn ShardDisk>,
+    directory: Arc<dyn Directory>,
+    compression: Compression,
+    reserved_bytes: u64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    intact: BTreeMap<ShardId, StoredShard>,
+    corrupt: BTreeSet<ShardId>,
+    /// The most free space that a writer had before it ran out, if the last write failed that way.
+    insufficient_bytes: Option<u64>,
+    /// Whether the last write failed, so that repeated failures cause one warning.
+    is_failing: bool,
+    is_draining: bool,
+    idle_files: Vec<Box<dyn Files + Send>>,
+    warnings: VecDeque<String>,
+}
+
+struct StoredShard {
+    checksum: u64,
+    bytes: u64,
+    /// The index, sorted by page number. It is loaded by the first read.
+    index: Option<Arc<Vec<Entry>>>,
+    /// Whether the index was used since the last [`ShardStore::release_indexes`].
+    is_used: bool,
+}
+
+impl State {
+    fn warn(&mut self, warning: String) {
+        if self.warnings.len() < WARNINGS_MAX {
+            self.warnings.push_back(warning);
+        }
+    }
+}
+
+impl ShardStore {
+    /// Opens the shards on `disk`, whose directory the caller must have locked, and removes
+    /// unfinished files. Writes fail rather than leave less than `reserved_bytes` of free space.
+    pub fn open(
+        disk: impl ShardDisk + 'static,
+        compression: Compression,
+        reserved_bytes: u64,
+    ) -> Result<Self, FileError> {
+        let store = Self {
+            directory: disk.directory(),
+            disk: Box::new(disk),
+            compression,
+            reserved_bytes,
+            state: Mutex::default(),
+        };
+        for entry in store.directory.list(SHARDS_DIRECTORY)? {
+            if entry.ends_with(TEMP_SUFFIX) {
+                let name = format!("{SHARDS_DIRECTORY}/{entry}");
+                store.directory.remove(&name)?;
+            } else if let Some(id) = id_of(&entry) {
+                let length = store.directory.length(&file_name(id))?;
+                match store.open_file(id) {
+                    Ok((_, checksum)) => store.insert(ShardRef { id, checksum }, length),
+                    Err(error) => store.mark_corrupt(id, &error),
+                }
+            }
+        }
+        Ok(store)
+    }
+
+    /// Returns the store's inventory, after dropping the shards whose files have disappeared. The
+    /// caller fills in the address and the host.
+    #[must_use]
+    pub fn report(&self) -> StoreReport {
+        // Take the ids before listing the files, because a writer may add a shard in between.
+        let before: Vec<ShardId> = self.state().intact.keys().copied().collect();
+        let listed = self.directory.list(SHARDS_DIRECTORY);
+        let free_bytes = self.disk.free_bytes();
+        let mut state = self.state();
+        if let Ok(entries) = listed {
+            let present: BTreeSet<_> = entries.iter().filter_map(|it| id_of(it)).collect();
+            for id in before.iter().filter(|id| !present.contains(id)) {
+                state.intact.remove(id);
+            }
+            state.corrupt.retain(|id| present.contains(id));
+        }
+        let shards = state.intact.iter().map(|(&id, stored)| ShardRef {
+            id,
+            checksum: stored.checksum,
+        });
+        let is_full = |bytes| free_bytes.is_some_and(|free| free < bytes + FREED_BYTES_MIN);
+        StoreReport {
+            shards: shards.collect(),
+            corrupt: state.corrupt.iter().copied().collect(),
+            bytes: state.intact.values().map(|stored| stored.bytes).sum(),
+            is_full: state.insufficient_bytes.is_some_and(is_full),
+            is_draining: state.is_draining,
+            ..StoreReport::default()
+        }
+    }
+
+    /// Returns whether the store has a copy of `shard` that is not known to be corrupt.
+    #[must_use]
+    pub fn contains(&self, shard: ShardRef) -> bool {
+        let stored = self.state().intact.get(&shard.id).map(|it| it.checksum);
+        stored == Some(shard.checksum)
+    }
+
+    /// Reports the store as draining from now on, so that the leader moves its shards elsewhere.
+    pub fn drain(&self) {
+        self.state().is_draining = true;
+    }
+
+    /// Starts to write shard `id`. Dropping the writer removes the unfinished file.
+    pub fn create(self: &Arc<Self>, id: ShardId) -> Result<ShardWriter, ShardError> {
+        let name = file_name(id);
+        let create = || {
+            let idle = self.state().idle_files.pop();
+            let files = idle.map_or_else(|| self.disk.files(), Ok);
+            let mut files = files.map_err(|it| self.directory.file_error("write", &name, it))?;
+            let header = preamble::encode(MAGIC, CHECKPOINT_FILE_VERSION, &0_u8, BLOCK_BYTES);
+            let (ids, codec) = (Default::default(), self.compression);
+            let file =
+                CheckpointFileWriter::create_with_header(&mut *files, &name, &header, ids, codec);
+            let file = file.inspect_err(|_| files.abort())?;
+            Ok(ShardWriter {
+                store: Arc::clone(self),
+                id,
+                files: Some(files),
+                file,
+                pages: 0,
+                checksum: 0,
+                free_bytes_max: 0,
+            })
+        };
+        create().inspect_err(|error| self.on_write_failure(error, 0))
+    }
+
+    /// Reads up to [`SERVED_PAGES_MAX`] pages, all of which must be in the shard.
+    pub fn read(&self, shard: ShardRef, range: PageRange) -> Result<Pages, ShardError> {
+        let index = self.index(shard)?;
+        let first = index.partition_point(|entry| entry.page < range.first);
+        let entries = index[first..].get(..range.count as usize);
+        let last = entries.and_then(<[Entry]>::last);
+        let is_complete = last.is_some_and(|last| u64::from(last.page.0) + 1 == range.end());
+        let entries = entries.filter(|_| is_complete && range.count <= SERVED_PAGES_MAX);
+        let entries = entries.ok_or(ShardError::InvalidRange(shard.id, range))?;
+        let bytes = match entries.iter().all(|it| it.blob.codec == Codec::Zero) {
+            true => Bytes::new(),
+            false => {
+                let read = read_pages(&*self.directory, file_name(shard.id), entries);
+                self.check(shard.id, read)?.into()
+            }
+        };
+        Ok(Pages { range, bytes })
+    }
+
+    /// Returns the pages of a shard as ascending disjoint ranges.
+    pub fn ranges(&self, shard: ShardRef) -> Result<Vec<PageRange>, ShardError> {
+        let index = self.index(shard)?;
+        Ok(PageRange::coalesce(index.iter().map(|entry| entry.page)))
+    }
+
+    /// Reads a whole shard from disk and verifies all checksums, with constant memory. Calls
+    /// `proceed` after each batch of pages, and stops early if that returns `false`.
+    pub fn verify(
+        &self,
+        shard: ShardRef,
+        proceed: &mut dyn FnMut() -> bool,
+    ) -> Result<(), ShardError> {
+        let mut is_stopped = false;
+        let verified = self.open_file(shard.id).and_then(|(file, _)| {
+            file.verify_tail()?;
+            file.visit_index(|entries| {
+                for batch in entries.chunks(SERVED_PAGES_MAX as usize) {
+                    if !is_stopped {
+                        read_pages(&*self.directory, file_name(shard.id), batch)?;
+                        is_stopped = !proceed();
+                    }
+                }
+                Ok(())
+            })
+        });
+        self.check(shard.id, verified)
+    }
+
+    /// Removes a shard from the inventory without touching the disk. Call
+    /// [`delete_file`](Self::delete_file) afterwards.
+    pub fn forget(&self, id: ShardId) {
+        let mut state = self.state();
+        state.intact.remove(&id);
+        state.corrupt.remove(&id);
+    }
+
+    /// Deletes the file of a [forgotten](Self::forget) shard. If that fails, the shard is listed
+    /// again when the store is next opened.
+    pub fn delete_file(&self, id: ShardId) {
+        let _ = self.directory.remove(&file_name(id));
+    }
+
+    /// Frees the indexes that no read has used since the previous call.
+    pub fn release_indexes(&self) {
+        for stored in self.state().intact.values_mut() {
+            stored.index.take_if(|_| !stored.is_used);
+            stored.is_used = false;
+        }
+    }
+
+    /// Returns the next message for the operator about a corrupt shard or a failed write.
+    pub fn take_warning(&self) -> Option<String> {
+        self.state().warnings.pop_front()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn insert(&self, shard: ShardRef, bytes: u64) {
+        let stored = StoredShard {
+            checksum: shard.checksum,
+            bytes,
+            index: None,
+            is_used: false,
+        };
+        let mut state = self.state();
+        state.corrupt.remove(&shard.id);
+        state.intact.insert(shard.id, stored);
+    }
+
+    /// Opens the file of shard `id`, and returns it with the shard's checksum.
+    fn open_file(&self, id: ShardId) -> Result<(CheckpointFile<'_>, u64), CheckpointFileError> {
+        let bad_magic = "expected magic bytes PLURIXSH";
+        let header =
+            |it: &[u8]| preamble::decode::<u8>(it, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic);
+        let (file, _) = CheckpointFile::open_exported(&*self.directory, &file_name(id), header)?;
+        match file.state()?.split_first_chunk() {
+            Some((checksum, name)) if name == id.to_string().as_bytes() => {
+                Ok((file, u64::from_le_bytes(*checksum)))
+            }
+            _ => Err(file.damaged("the shard id does not match the file name")),
+        }
+    }
+
+    fn index(&self, shard: ShardRef) -> Result<Arc<Vec<Entry>>, ShardError> {
+        let access = |loaded: Option<Arc<Vec<Entry>>>| {
+            let mut state = self.state();
+            let stored = state.intact.get_mut(&shard.id);
+            let stored = stored.filter(|stored| stored.checksum == shard.checksum);
+            let stored = stored.ok_or(ShardError::NotStored(shard.id))?;
+            stored.is_used = true;
+            stored.index = stored.index.take().or(loaded);
+            Ok::<_, ShardError>(stored.index.clone())
+        };
+        if let Some(index) = access(None)? {
+            return Ok(index);
+        }
+        let loaded = self.open_file(shard.id);
+        let loaded = Arc::new(self.check(shard.id, loaded.and_then(|(file, _)| file.entries()))?);
+        access(Some(Arc::clone(&loaded)))?;
+        Ok(loaded)
+    }
+
+    /// Marks shard `id` as corrupt if `read` failed for a reason that a retry cannot fix.
+    fn check<T>(&self, id: ShardId, read: Result<T, CheckpointFileError>) -> Result<T, ShardError> {
+        if let Err(error) = &read {
+            let is_permanent = match error {
+                CheckpointFileError::Io(error) => {
+                    error.source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+                }
+                _ => true,
+            };
+            if is_permanent && self.state().intact.remove(&id).is_some() {
+                self.mark_corrupt(id, error);
+            }
+        }
+        Ok(read?)
+    }
+
+    fn mark_corrupt(&self, id: ShardId, error: &CheckpointFileError) {
+        let reason = match error {
+            CheckpointFileError::Damaged { reason, .. } => reason.clone(),
+            CheckpointFileError::Missing { .. } => "the file is missing".to_owned(),
+            other => other.to_string(),
+        };
+        let path = self.directory.path(&file_name(id));
+        let mut state = self.state();
+        state.corrupt.insert(id);
+        state.warn(format!(
+            "checkpoint shard {} is corrupt ({reason}); it is replaced from another page server if \
+             one has a copy",
+            path.display()
+        ));
+    }
+
+    fn on_write_failure(&self, error: &ShardError, free_bytes_max: u64) {
+        let mut state = self.state();
+        state.insufficient_bytes =
+            matches!(error, ShardError::NoSpace(_)).then_some(free_bytes_max);
+        if !std::mem::replace(&mut state.is_failing, true) {
+            state.warn(format!(
+                "a team checkpoint was not stored: {error}; the computation continues, and the \
+                 previous checkpoint is unaffected"
+            ));
+        }
+    }
+}
+
+/// An unfinished shard file. After an error, the writer must be dropped.
+pub struct ShardWriter {
+    store: Arc<ShardStore>,
+    id: ShardId,
+    /// `None` only while the writer is dropped.
+    files: Option<Box<dyn Files + Send>>,
+    file: CheckpointFileWriter,
+    pages: u64,
+    checksum: u64,
+    /// The most free disk space that the writer has observed, in bytes.
+    free_bytes_max: u64,
+}
+
+impl ShardWriter {
+    /// Appends a page, which is zero if `bytes` is `None`. Pages may arrive in any order.
+    pub fn write(&mut self, page: PageNumber, bytes: Option<&PageBytes>) -> Result<(), ShardError> {
+        let written = self.try_write(page, bytes.unwrap_or(&[0; PAGE_BYTES]));
+        written.inspect_err(|error| self.store.on_write_failure(error, self.free_bytes_max))
+    }
+
+    /// Syncs the shard to disk and adds it to the store. Fails unless `is_expected` accepts the
+    /// number of pages and the checksum.
+    pub fn finish(
+        mut self,
+        is_expected: impl FnOnce(u64, u64) -> bool,
+    ) -> Result<ShardRef, ShardError> {
+        let mut pairs = self.file.sorted_entries().windows(2);
+        let has_duplicates = pairs.any(|pair| pair[0].page == pair[1].page);
+        if has_duplicates || !is_expected(self.pages, self.checksum) {
+            return Err(ShardError::Mismatch(self.id));
+        }
+        let finished = self.try_finish();
+        finished.inspect_err(|error| self.store.on_write_failure(error, self.free_bytes_max))
+    }
+
+    fn try_write(&mut self, page: PageNumber, bytes: &PageBytes) -> Result<(), ShardError> {
+        if self.pages.is_multiple_of(SPACE_CHECK_PAGES)
+            && let Some(free) = self.store.disk.free_bytes()
+        {
+            self.free_bytes_max = self.free_bytes_max.max(free);
+            if free < self.store.reserved_bytes {
+                let path = self.store.directory.path(SHARDS_DIRECTORY);
+                return Err(ShardError::NoSpace(path));
+            }
+        }
+        let files = self
+            .files
+            .as_deref_mut()
+            .expect("the writer is not dropped");
+        let blob = self.file.write_page(files, page, bytes)?;
+        let crc = match blob.codec {
+            Codec::Zero | Codec::Raw => blob.crc,
+            Codec::Lz4 | Codec::Zstd => crc32fast::hash(bytes),
+        };
+        self.checksum = self.checksum.wrapping_add(page_checksum(page, crc));
+        self.pages += 1;
+        Ok(())
+    }
+
+    fn try_finish(&mut self) -> Result<ShardRef, ShardError> {
+        let (id, checksum, store) = (self.id, self.checksum, &self.store);
+        let files = self
+            .files
+            .as_deref_mut()
+            .expect("the writer is not dropped");
+        let state = [&checksum.to_le_bytes()[..], id.to_string().as_bytes()].concat();
+        let written = self.file.complete(files, Stamp::default(), &state)?;
+        let mut known = store.state();
+        let is_replacing = known.intact.remove(&id).is_some() || known.corrupt.contains(&id);
+        drop(known);
+        if is_replacing {
+            // A rename would leave the directory's cached handle of the old file in place.
+            store.delete_file(id);
+        }
+        self.file.finish(files)?;
+        store.insert(ShardRef { id, checksum }, written.record.bytes);
+        let mut known = store.state();
+        (known.insufficient_bytes, known.is_failing) = (None, false);
+        Ok(ShardRef { id, checksum })
+    }
+}
+
+impl Drop for ShardWriter {
+    fn drop(&mut self) {
+        if let Some(mut files) = self.files.take() {
+            files.abort();
+            let idle = &mut self.store.state().idle_files;
+            if idle.len() < IDLE_FILES_MAX {
+                idle.push(files);
+            }
+        }
+    }
+}
+
+/// Mixes a page's number and CRC with the output function of SplitMix64. A shard's checksum is the
+/// sum over its pages, so it does not depend on their order.
+fn page_checksum(page: PageNumber, crc: u32) -> u64 {
+    let word = (u64::from(page.0) << 32 | u64::from(crc)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    word ^ (word >> 31)
+}
+
+fn file_name(id: ShardId) -> String {
+    format!("{SHARDS_DIRECTORY}/{id}{SUFFIX}")
+}
+
+fn id_of(entry: &str) -> Option<ShardId> {
+    ShardId::parse(entry.strip_suffix(SUFFIX)?)
+}
