@@ -16,7 +16,7 @@
 //!
 //! The stations of a [`team`] also communicate directly. Each runs a `team::Peer` for barriers and
 //! shared pages, and a `team::CheckpointClient` that uploads its shard of a team checkpoint to the
-//! page servers.
+//! page servers' shard stores.
 //!
 //! In a replicated cluster, each page server runs a [`replication::Replica`], which replicates the
 //! log with Raft.

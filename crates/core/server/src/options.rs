@@ -67,7 +67,7 @@ pub struct ServerOptions {
     pub snooping: Snooping,
     /// The network interface for [`Snooping::Capture`], or `None` for all interfaces.
     pub snooped_interface: Option<String>,
-    /// Maximum memory for snooped pages that are not part of a team checkpoint yet, in bytes.
+    /// Maximum memory for the shard store's cache of snooped pages, in bytes.
     /// Default: 256 MiB.
     pub snooped_bytes: usize,
     /// Number of page servers that store each shard of a team checkpoint, on different hosts if

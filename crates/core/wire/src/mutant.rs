@@ -209,7 +209,7 @@ mutants! {
         /// The leader forgets that a team checkpoint was aborted, so stations wait for the missing
         /// shard.
         ForgetAbortedCheckpoint = "forget-aborted-checkpoint", one in 1;
-        /// A page of a team checkpoint is omitted from the WAL.
+        /// A published page of a team checkpoint is omitted from the WAL.
         DropCheckpointPage = "drop-checkpoint-page", one in 5;
         /// A shard upload that was interrupted by a disconnect continues on the next connection.
         ResumeShard = "resume-shard", one in 1;

@@ -67,7 +67,7 @@ impl StagedTeamCheckpoint {
     }
 }
 
-/// The pages of a complete team checkpoint.
+/// The published pages of a complete team checkpoint.
 #[derive(Debug)]
 pub struct TeamCheckpointPages(Vec<WriteSet>);
 

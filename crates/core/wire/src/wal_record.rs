@@ -120,7 +120,7 @@ pub enum Body {
         /// The page contents.
         writes: WriteSet,
     },
-    /// A team checkpoint was completed. Its chunks are applied to the heap as one commit.
+    /// Changes a team's manifest, and applies the preceding chunks to the heap, as one commit.
     TeamCheckpoint {
         /// The team that was checkpointed.
         team: TeamId,

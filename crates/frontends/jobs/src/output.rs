@@ -1,8 +1,8 @@
 //! Reads a job's output once no rollback can undo it: up to the latest checkpoint while the job
 //! runs, and all of it after the job has ended.
 //!
-//! Each worker appends *entries* to its own output area, which is checkpointed like all other
-//! memory. An entry's sequence number orders it among those of all workers, and is taken before the
+//! Each worker appends *entries* to its own output area, which each checkpoint publishes to the
+//! heap. An entry's sequence number orders it among those of all workers, and is taken before the
 //! worker lets others proceed. The output after the last checkpoint is stored as the *tail* when
 //! the job ends.
 //!

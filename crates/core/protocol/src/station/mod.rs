@@ -310,7 +310,7 @@ impl Station {
         self.heap_bytes
     }
 
-    /// Returns how the leader snoops on page transfers within a team.
+    /// Returns how the page servers snoop on page transfers within a team.
     #[must_use]
     pub fn snooping(&self) -> Snooping {
         *self.snooping

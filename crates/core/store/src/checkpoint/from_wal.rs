@@ -71,7 +71,7 @@ struct PageBuilder<'a> {
     locations: &'a RwLock<Locations>,
     redo: RedoBuffer,
     changed: FxHashMap<PageNumber, ChangedPage>,
-    /// Pages of a team checkpoint whose final record has not been read yet.
+    /// Published pages of a team checkpoint whose final record has not been read yet.
     staged: StagedTeamCheckpoint,
 }
 

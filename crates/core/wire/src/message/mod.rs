@@ -330,7 +330,7 @@ pub struct Welcome {
     pub coherence: Coherence,
     /// When the station must write back dirty pages in invalidate mode.
     pub station_checkpoints: StationCheckpoints,
-    /// How the leader snoops on page transfers within teams.
+    /// How the page servers snoop on page transfers within teams.
     pub snooping: Snooping,
     /// In invalidate mode, the commit up to which all stations have written back their modified
     /// bytes to the leader.

@@ -1,7 +1,7 @@
 //! Teams: SPMD programs that run on several stations and access distributed shared memory with
 //! ordinary loads and stores.
 //!
-//! A [`Program`] keeps its data in the heap. [`Setup`] allocates its [`Region`]s once, in a
+//! A [`Program`] keeps its data in [`Region`]s, which [`Setup`] allocates in the heap once, in a
 //! transaction. All workers then run a sequence of phases separated by barriers, and writes made in
 //! one phase are visible to every worker in the next. Regions are mapped into each station's
 //! process: a page is fetched on first access, and pages that no other station has cached are

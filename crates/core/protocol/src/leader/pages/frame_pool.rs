@@ -1,6 +1,5 @@
-//! Recycles the page frames that team checkpoints replace. With one checkpoint per second, each
-//! replaces most pages of the previous one, and allocating a frame would take longer than copying
-//! its contents.
+//! Recycles the page frames that the published pages of team checkpoints replace, because
+//! allocating a frame would take longer than copying its contents.
 
 use std::sync::Arc;
 

@@ -9,8 +9,8 @@
 //! **Invariants**
 //! 1. A local write fault adds no page to a full buffer. The fault that fills the buffer may exceed
 //!    the limit by the pages that it makes writable.
-//! 2. A page server that accepts no pages delays a worker by at most the stall timeout, because no
-//!    further checkpoint starts until it answers.
+//! 2. A shard store that accepts no pages delays a worker by at most the stall timeout, because no
+//!    further checkpoint starts until it answers or times out.
 //!
 //! Diffs and ownership requests from other stations are never delayed, because their senders may
 //! hold locks. The pages that they modify are saved even if the buffer is full.

@@ -14,7 +14,7 @@ use tracing::debug;
 use super::checkpoint_client::Mailbox;
 use super::schedule::{CheckpointPolicy, CostModel};
 
-/// Time for which a full copy-on-write buffer may block the workers while the page server accepts
+/// Time for which a full copy-on-write buffer may block the workers while a shard store accepts
 /// no pages. The checkpoint is then abandoned.
 const STALL_TIMEOUT: Span = Span::from_millis(3_000);
 

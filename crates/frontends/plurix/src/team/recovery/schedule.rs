@@ -1,7 +1,7 @@
 //! The checkpoint policy of a team, and the choice of the interval from the cost of a checkpoint.
 //!
-//! The *cost* of a checkpoint is the time from its barrier until it has committed. Workers compute
-//! during part of that time, which offsets the page server's work after the commit.
+//! The *cost* of a checkpoint is the time from its barrier until it has committed, which includes
+//! syncing its shards to disk. Workers compute during part of that time.
 
 use std::time::Duration;
 
