@@ -20,7 +20,8 @@
 //! In memory mode, a station can still request that a commit become durable. The store then syncs
 //! in the background and wakes the loop when it has finished.
 //!
-//! The pages of team checkpoints bypass this loop and the WAL; see [`shards`].
+//! The pages of team checkpoints bypass this loop and the WAL; see [`shards`]. A [`StoreServer`]
+//! stores only those.
 //!
 //! In a replicated cluster, one page server leads and the followers replicate its WAL. See [`core`]
 //! for the state machine, and `replica` for the communication between page servers.
@@ -38,6 +39,7 @@ mod replica;
 pub mod shards;
 mod snooper;
 mod standalone;
+mod store_only;
 mod temp_dir;
 
 use std::io;
@@ -68,6 +70,7 @@ use plurix_net::{Address, ConnectError, ListenError, Listener, Spinner};
 use replica::Replicated;
 pub use replica::Witness;
 use shards::ShardService;
+pub use store_only::StoreServer;
 pub use temp_dir::TemporaryDir;
 
 /// Default heap size. It reserves address space, not memory.
@@ -139,6 +142,20 @@ pub enum ServerError {
          start with an empty directory to receive a snapshot"
     )]
     ConflictingHeap(String),
+    /// The directory of a store-only page server belongs to another cluster than the leader.
+    #[error(
+        "{} holds checkpoint shards of cluster {stored}, but the leader belongs to cluster \
+         {joined}; join the right cluster, or choose an empty directory",
+        dir.display()
+    )]
+    WrongCluster {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cluster that the directory belongs to.
+        stored: ClusterId,
+        /// The leader's cluster.
+        joined: ClusterId,
+    },
     /// This leader's disk is full, and a quorum of up-to-date followers can take over.
     #[error(
         "no disk space left for the WAL, so another page server takes over; free some disk space"

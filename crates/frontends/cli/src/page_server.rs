@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
-use plurix::{PageServer, ServerError, ServerOptions, StopHandle};
+use plurix::{PageServer, ServerError, ServerOptions, StopHandle, StoreServer};
 use plurix_backup::BackupAgent;
 use rustix::process::Signal;
 
@@ -18,7 +18,7 @@ use crate::backup::{BackupArgs, FINAL_BACKUP_FAILED, SharedBackupStatus};
 use crate::metrics::MetricsOptions;
 use crate::reporter::Reporter;
 use crate::reporter::events::MemberEvent;
-use crate::reporter::ready::{Ready, ServerReady};
+use crate::reporter::ready::{Ready, ServerReady, StoreReady};
 use crate::reporter::supervised::SupervisorArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
@@ -38,6 +38,8 @@ Examples:
       Also accept remote stations; create keys with 'plurix keys init' and 'plurix keys issue'
   plurix page-server --dir heap --peers one:7700,two:7700,three:7700 --keys keys
       Run this on three machines to replicate the heap; any one of them may fail
+  plurix page-server --dir shards --store-only --join one:7700 --listen four:7700 --keys keys
+      Add a page server that only stores shards of team checkpoints
   plurix page-server --dir heap --durability durable --segment-bytes 256MiB
   plurix page-server --dir heap --metrics 127.0.0.1:9100
       Serve Prometheus metrics at http://127.0.0.1:9100/metrics
@@ -60,12 +62,22 @@ pub(crate) struct Options {
     listen: Vec<Address>,
     /// Addresses of all page servers, including this one. Each holds a replica of the heap, and a
     /// minority may fail.
-    #[arg(long, value_name = "ADDR,ADDR,...")]
+    #[arg(long, value_name = "ADDR,ADDR,...", group = "cluster")]
     peers: Option<Address>,
     /// Advertised address of this page server, if it differs from --listen (NAT, port forwarding).
-    /// Must be one of --peers.
-    #[arg(long = "address", value_name = "ADDR", requires = "peers")]
+    /// With --peers, it must be one of them.
+    #[arg(long = "address", value_name = "ADDR", requires = "cluster")]
     advertised: Option<Address>,
+    /// Store only shards of team checkpoints: hold no replica of the heap, and do not vote. The
+    /// directory may be that of a former page server of the same cluster.
+    #[arg(
+        long, group = "cluster", requires_all = ["join", "listen"],
+        conflicts_with_all = ["force_new_cluster", "backup_to", "address", "restore"]
+    )]
+    store_only: bool,
+    /// Addresses of the voting page servers, for --store-only.
+    #[arg(long, value_name = "ADDR,ADDR,...", requires = "store_only")]
+    join: Option<Address>,
     /// Run standalone after all other page servers are permanently lost. Acknowledged commits that
     /// only they stored are lost. They must never be restarted with their old data.
     #[arg(long, conflicts_with = "peers")]
@@ -106,15 +118,22 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     config.force_standalone = options.force_new_cluster;
     config.address.clone_from(&options.advertised);
     options.settings.resolve(&mut config, matches)?;
-    (options.settings).check_servers(config.servers.len(), "--peers")?;
+    let join = options.join.as_ref().filter(|_| options.store_only);
+    if join.is_none() {
+        (options.settings).check_servers(config.servers.len(), "--peers")?;
+    }
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
-    let served = serve(config, &reporter, options);
+    let served = match join {
+        Some(join) => serve_shards(&config, join, &reporter, options.json),
+        None => serve(config, &reporter, options),
+    };
     served.and(reporter.finish()).map(|()| Exit::Done)
 }
 
-fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
-    // Install the handler early: PID 1 of a container ignores signals that have no handler.
+/// Makes SIGINT and SIGTERM stop the server whose handle is stored in the result. Call this early,
+/// because PID 1 of a container ignores signals that have no handler.
+fn stop_on_signal() -> anyhow::Result<Arc<Mutex<Option<Arc<StopHandle>>>>> {
     let stop = Arc::new(Mutex::new(None::<Arc<StopHandle>>));
     let signal_stop = Arc::clone(&stop);
     signals::on_stop(move || match &*lock(&signal_stop) {
@@ -123,6 +142,31 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
         // nothing, or it has already stopped.
         None => exit(0),
     })?;
+    Ok(stop)
+}
+
+/// Runs a store-only page server for the cluster of the page servers `join`.
+fn serve_shards(
+    config: &ServerOptions,
+    join: &Address,
+    reporter: &Reporter,
+    json: bool,
+) -> anyhow::Result<()> {
+    let stop = stop_on_signal()?;
+    let mut server = StoreServer::open(config, join)?;
+    *lock(&stop) = Some(server.stop_handle());
+    let event_reporter = reporter.clone();
+    server.on_event(move |event| event_reporter.server_event(&event));
+    let ready = StoreReady {
+        cluster: server.cluster().to_string(),
+        address: server.address().to_string(),
+    };
+    reporter.ready(&Ready::Store(ready), json);
+    Ok(server.run()?)
+}
+
+fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
+    let stop = stop_on_signal()?;
     let monitor = Arc::new(OnceLock::new());
     let backup_status = SharedBackupStatus::default();
     let metrics = (options.metrics).serve(Arc::clone(&monitor), Arc::clone(&backup_status))?;

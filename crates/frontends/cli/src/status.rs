@@ -1,6 +1,6 @@
 //! `plurix status`: shows the status of a page server and its stations.
 
-use plurix::{CheckpointTiming, Status};
+use plurix::{CheckpointTiming, ShardStatus, Status, StoreStatus};
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
@@ -75,6 +75,11 @@ fn print_text(status: &Status) {
     if !status.servers.is_empty() {
         members::print_servers(status);
     }
+    if let Some(shards) = describe_shards(&status.shards) {
+        output::print_line(format_args!("shards    {shards}"));
+        let header = "store|state|shards|size";
+        table::print(header, status.shards.stores.iter().map(store_row));
+    }
     let rows = status.stations.iter().map(|station| {
         vec![
             station.station.to_string(),
@@ -100,6 +105,43 @@ fn print_text(status: &Status) {
         };
         output::print_line(format_args!("warning   {warning}{age}"));
     }
+}
+
+/// Describes the shards of the latest team checkpoints in one line. Returns `None` for a single
+/// page server without shards.
+pub(crate) fn describe_shards(shards: &ShardStatus) -> Option<String> {
+    let stores = shards.stores.len();
+    let Some(copies) = shards.min_copies else {
+        return (stores > 1).then(|| format!("none; stores: {stores}"));
+    };
+    let mut text = format!(
+        "{} with {}; stores: {stores}; copies: {copies} of {}",
+        shards.count,
+        format_bytes(shards.pages * PAGE_BYTES),
+        shards.replicas
+    );
+    let problems = [
+        (shards.copying, "being re-replicated"),
+        (shards.unavailable, "unavailable"),
+    ];
+    for (count, problem) in problems.into_iter().filter(|(count, _)| *count > 0) {
+        text += &format!("; {count} {problem}");
+    }
+    Some(text)
+}
+
+fn store_row(store: &StoreStatus) -> Vec<String> {
+    let address = match store.address.as_str() {
+        "" => "leader",
+        address => address,
+    };
+    let state = match (store.is_draining, store.is_full) {
+        (true, _) => "draining",
+        (false, true) => "full",
+        (false, false) => "ok",
+    };
+    let (shards, size) = (store.shards.to_string(), format_bytes(store.bytes));
+    vec![address.to_owned(), state.to_owned(), shards, size]
 }
 
 /// Returns, for each running team, the number of its rank-0 station and its checkpoint timing.

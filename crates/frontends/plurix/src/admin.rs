@@ -12,7 +12,9 @@ pub use plurix_wire::message::introspection::{
     CacheLineConflicts, CheckpointTiming, Conflicts, PageRangeInfo, StationConflicts, StationStats,
 };
 use plurix_wire::message::introspection::{Query, QueryResponse};
-pub use plurix_wire::message::{CheckpointStatus, ServerStatus, StationStatus, Status};
+pub use plurix_wire::message::{
+    CheckpointStatus, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus,
+};
 use plurix_wire::message::{ToLeader, ToStation};
 
 use crate::error::{ErrorKind, Result};

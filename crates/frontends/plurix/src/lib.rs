@@ -77,8 +77,9 @@ mod transaction;
 
 pub use admin::{
     CacheLineConflicts, CheckpointStatus, CheckpointTiming, Conflicts, LatencyHistogram,
-    PageRangeInfo, Percentiles, ServerStatus, StationConflicts, StationStats, StationStatus,
-    Status, change_servers, checkpoint, conflicts, page_holders, shutdown, status,
+    PageRangeInfo, Percentiles, ServerStatus, ShardStatus, StationConflicts, StationStats,
+    StationStatus, Status, StoreStatus, change_servers, checkpoint, conflicts, page_holders,
+    shutdown, status,
 };
 #[cfg(feature = "page-server")]
 pub use cluster::{Cluster, ClusterOptions};
@@ -91,8 +92,8 @@ pub use plurix_memory::{interpose_libc_io, simd};
 #[cfg(feature = "page-server")]
 pub use plurix_server::{
     Checkpoint, CheckpointId, CheckpointOptions, Monitor, PageServer, RestorePoint, ServerError,
-    ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, TemporaryDir, Witness,
-    checkpoints,
+    ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, StoreServer, TemporaryDir,
+    Witness, checkpoints,
 };
 pub use plurix_sys::retain_freed_memory;
 pub use plurix_wire::{

@@ -3,7 +3,8 @@
 use std::fmt::Write;
 
 use plurix::{
-    CheckpointStatus, LatencyHistogram, ServerStatus, StationStats, StationStatus, Status,
+    CheckpointStatus, LatencyHistogram, ServerStatus, ShardStatus, StationStats, StationStatus,
+    Status, StoreStatus,
 };
 
 use crate::backup::BackupStatus;
@@ -64,6 +65,20 @@ const BACKUPS: Metrics<BackupStatus> = metrics! { BackupStatus:
     plurix_backups_failing gauge is_failing "Whether backups are failing."
     plurix_backup_objects_repaired_total counter repaired "Backup objects that disappeared and were uploaded again."
     plurix_backups_incomplete gauge incomplete "Retained backups that lack objects and cannot be repaired."
+};
+
+const SHARDS: Metrics<ShardStatus> = metrics! { ShardStatus:
+    plurix_shards gauge count "Shards of the latest team checkpoints."
+    plurix_shard_replicas gauge replicas "Configured number of copies of each shard."
+    plurix_shards_copying gauge copying "Shards that are being re-replicated."
+    plurix_shards_unavailable gauge unavailable "Shards without a reachable copy."
+};
+
+const STORE: Metrics<StoreStatus> = metrics! { StoreStatus:
+    plurix_store_shards gauge shards "Shard files in the store."
+    plurix_store_bytes gauge bytes "Size of the shard files in the store."
+    plurix_store_full gauge is_full "Whether the store has run out of disk space."
+    plurix_store_draining gauge is_draining "Whether the store is being drained."
 };
 
 const STATION: Metrics<StationStatus> = metrics! { StationStatus:
@@ -141,6 +156,7 @@ pub(super) fn encode(status: &Status, backups: &BackupStatus) -> String {
         text.metrics(NEWEST_BACKUP, &[("", newest)]);
     }
     text.servers(&status.servers);
+    text.shards(&status.shards);
     let stations = status.stations.iter();
     let stations: Vec<_> = stations.map(|it| (labels_of(it), it)).collect();
     text.metrics(STATION, &stations);
@@ -183,6 +199,23 @@ impl Encoder {
                 self.sample(name, &labels(server), records as f64);
             }
         }
+    }
+
+    /// Writes the state of the shards and their stores. Writes nothing on a follower, because the
+    /// stores report only to the leader.
+    fn shards(&mut self, shards: &ShardStatus) {
+        if shards.stores.is_empty() {
+            return;
+        }
+        self.metrics(SHARDS, &[("", shards)]);
+        if let Some(copies) = shards.min_copies {
+            let name =
+                self.family("plurix_shard_copies_min gauge Fewest reachable copies of any shard.");
+            self.sample(name, "", copies as f64);
+        }
+        let stores = shards.stores.iter();
+        let stores = stores.map(|it| (format!("store=\"{}\"", it.address), it));
+        self.metrics(STORE, &stores.collect::<Vec<_>>());
     }
 
     /// Writes the `HELP` and `TYPE` lines for `family`, given as "name type help". Returns the

@@ -16,6 +16,7 @@ use crate::units::{format_bytes, format_duration};
 #[serde(rename_all = "snake_case", tag = "ready")]
 pub(crate) enum Ready {
     PageServer(ServerReady),
+    Store(StoreReady),
     Station(StationReady),
 }
 
@@ -48,6 +49,14 @@ pub(crate) struct ServerReady {
     pub(crate) metrics: Option<String>,
 }
 
+/// Ready message of a store-only page server that has found its cluster and is listening.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StoreReady {
+    pub(crate) cluster: String,
+    /// The advertised address.
+    pub(crate) address: String,
+}
+
 /// Ready message of a station that has joined the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StationReady {
@@ -69,6 +78,7 @@ impl Ready {
                 ]);
                 (format!("term {}", server.term), attributes)
             }
+            Self::Store(_) => ("store-only".to_owned(), details([])),
             Self::Station(station) => (
                 // Label the span with the pid, which the chaos report also shows.
                 pid.map_or_else(String::new, |pid| format!("pid {pid}")),
@@ -137,6 +147,12 @@ impl fmt::Display for Ready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PageServer(server) => server.fmt(f),
+            Self::Store(StoreReady { cluster, address }) => {
+                write!(
+                    f,
+                    "store-only page server ready on {address}: cluster {cluster}"
+                )
+            }
             Self::Station(StationReady {
                 station,
                 incarnation,

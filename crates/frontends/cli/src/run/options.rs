@@ -118,6 +118,10 @@ pub(super) struct HostOptions {
     /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
     #[arg(long, global = true, value_name = "COMMAND")]
     pub(super) ssh: Option<String>,
+    /// Number of hosts that store the shards of team checkpoints. Those beyond --page-servers run a
+    /// store-only page server [default: all hosts].
+    #[arg(long, global = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) shard_servers: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]

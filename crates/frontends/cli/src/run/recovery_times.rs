@@ -143,7 +143,7 @@ impl FaultRecord {
                 self.replay_ms = Some(server.replay_ms);
                 self.rolled_back = Some(server.rolled_back);
             }
-            Ready::PageServer(_) => {}
+            Ready::PageServer(_) | Ready::Store(_) => {}
         }
     }
 

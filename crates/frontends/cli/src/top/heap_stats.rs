@@ -34,6 +34,7 @@ pub(crate) struct HeapSummary {
     pub(crate) checkpoint_age_ms: Option<u64>,
     /// The replicated page servers. Empty for a standalone server.
     pub(crate) servers: Vec<ServerStatus>,
+    pub(crate) shards: plurix::ShardStatus,
     /// For each running team, the number of its rank-0 station and its checkpoint timing.
     pub(crate) team_checkpoints: Vec<(u32, CheckpointTiming)>,
     pub(crate) recent: Rates,
@@ -152,6 +153,7 @@ impl HeapView {
             checkpoint_commit: latest.map(|checkpoint| checkpoint.commit),
             checkpoint_age_ms: latest.map(age_ms),
             servers: now.servers.clone(),
+            shards: now.shards.clone(),
             team_checkpoints: crate::status::checkpoint_timings(now).collect(),
             recent: Rates::total(before, now, &stations, seconds),
             commit_latency: all(|n| &n.commit_latency),

@@ -70,6 +70,8 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         line(LineKind::Plain, text)
     });
     lines.extend(servers);
+    let shards = crate::status::describe_shards(&heap.shards);
+    lines.extend(shards.map(|it| line(LineKind::Plain, format!("shards: {it}"))));
     let teams = heap.team_checkpoints.iter();
     lines.extend(teams.map(|it| line(LineKind::Plain, crate::status::describe_timing(*it))));
     lines

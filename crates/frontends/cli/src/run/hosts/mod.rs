@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   launcher                      each host
-//!     coordinator ─── TLS ──────►   page server (on three hosts) ◄─┐
+//!     coordinator ─── TLS ──────►   page server (three vote) ◄─────┐
 //!     link ── ssh or srun ──► relay ── Unix socket ──► agent ──────┴─► stations
 //! ```
 //!
@@ -19,6 +19,7 @@ mod network;
 mod options;
 mod protocol;
 mod startup;
+mod stores;
 
 pub(super) use connections::{Connections, HostEvent};
 pub(super) use options::Hosts;

@@ -166,6 +166,13 @@ fn read_token(address: SocketAddr) -> io::Result<u64> {
     Ok(u64::from_le_bytes(token))
 }
 
+/// Returns the number of `hosts` that do not reach endpoint number `index` at `address`. Each
+/// element of `hosts` is a result of [`reach`].
+pub(super) fn misses(hosts: &[&[Vec<IpAddr>]], index: usize, address: &IpAddr) -> usize {
+    let hosts = hosts.iter();
+    hosts.filter(|it| !it[index].contains(address)).count()
+}
+
 /// Chooses up to `count` endpoints, each with the address that most hosts reach. Only addresses
 /// that the launcher reaches qualify, and earlier endpoints and addresses win ties.
 /// `launcher` and each element of `hosts` are results of [`reach`].
@@ -175,10 +182,7 @@ pub(super) fn choose(
     hosts: &[&[Vec<IpAddr>]],
     count: usize,
 ) -> Vec<(usize, IpAddr)> {
-    let misses = |index: usize, address: &IpAddr| {
-        let hosts = hosts.iter();
-        hosts.filter(|it| !it[index].contains(address)).count()
-    };
+    let misses = |index: usize, address: &IpAddr| misses(hosts, index, address);
     let best = |(index, endpoint): (usize, &Endpoint)| {
         let usable = endpoint.addresses.iter();
         let usable = usable.filter(|address| launcher[index].contains(address));

@@ -38,6 +38,8 @@ impl Hosts {
             return Err(UsageError("--ssh needs --hosts or --hostfile".to_owned()).into());
         } else if let Some(nodes) = slurm_nodes()? {
             (nodes, Shell::Slurm)
+        } else if given.shard_servers.is_some() {
+            return Err(UsageError::new("--shard-servers needs --hosts or --hostfile").into());
         } else {
             return Ok(None);
         };
@@ -52,6 +54,15 @@ impl Hosts {
         } else if servers as usize > count {
             let text = format!("--page-servers {servers} needs {servers} hosts, not {count}");
             return Err(UsageError(text).into());
+        }
+        let valid = options.page_servers..=count as u32;
+        if let Some(stores) = options.hosts.shard_servers.filter(|it| !valid.contains(it)) {
+            let (servers, count) = valid.into_inner();
+            return Err(UsageError(format!(
+                "invalid --shard-servers {stores}: expected at least --page-servers ({servers}) and \
+                 at most the number of hosts ({count})"
+            ))
+            .into());
         }
         let dir = options.dir.take().map(std::path::absolute).transpose();
         let dir = dir

@@ -79,6 +79,8 @@ pub(super) struct HostInfo {
     pub(super) endpoint: Endpoint,
     /// The most recent replica in the data directory.
     pub(super) replica: Option<Replica>,
+    /// Names of the directories within the data directory that hold shards.
+    pub(super) shard_dirs: Vec<String>,
 }
 
 /// A page server's directory from an earlier run.
@@ -98,7 +100,10 @@ pub(super) struct Job {
     /// tolerate the loss of a host, so an uncommitted job is never attached to.
     pub(super) is_committed: bool,
     pub(super) hosts: Vec<String>,
+    /// The voting page servers.
     pub(super) servers: Vec<Server>,
+    /// The store-only page servers. A host has at most one page server of either kind.
+    pub(super) stores: Vec<Server>,
     /// The host on which each station runs while that host is alive.
     pub(super) homes: Vec<usize>,
     pub(super) dir: Option<OsString>,
@@ -117,11 +122,23 @@ pub(super) struct Server {
     pub(super) name: String,
     /// Set if the directory holds the replica from which the job resumes.
     pub(super) is_seed: bool,
+    /// The directories of earlier launches whose shards are moved into this server's directory.
+    pub(super) inherited: Vec<String>,
     pub(super) arguments: Vec<OsString>,
 }
 
 impl Job {
-    /// The addresses of all page servers.
+    /// Iterates over the voting and the store-only page servers.
+    pub(super) fn all_servers(&self) -> impl Iterator<Item = &Server> {
+        self.servers.iter().chain(&self.stores)
+    }
+
+    /// Returns the voting or store-only page server on `host`.
+    pub(super) fn server_on(&self, host: usize) -> Option<&Server> {
+        self.all_servers().find(|it| it.host == host)
+    }
+
+    /// The addresses of the voting page servers.
     pub(super) fn address(&self) -> Address {
         match self.servers.as_slice() {
             [only] => only.address.into(),

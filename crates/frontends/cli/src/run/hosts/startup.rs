@@ -24,9 +24,10 @@ use plurix::net::{Address, Credentials};
 
 use super::connections::{Connections, Host, HostEvent, State};
 use super::keys::JobKeys;
-use super::network::{Endpoint, choose, reach};
+use super::network::{Endpoint, choose, misses, reach};
 use super::options::default_page_servers;
 use super::protocol::{HostInfo, Job, Reply, Request, Server, agent_number};
+use super::stores::Candidate;
 use crate::resume_gate::station_argument;
 use crate::run::event::Event;
 use crate::run::kill_spec::MemberId;
@@ -48,8 +49,14 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 const STATUS_PERIOD: Duration = Duration::from_millis(25);
-/// Number of hosts that are tested as page servers beyond those needed.
-const SPARE_CANDIDATES: usize = 2;
+
+/// The outcome of the connection tests. Hosts are indices into the list of their [`HostInfo`].
+struct Addresses {
+    /// The hosts of the voting page servers, each with an address that all hosts reach.
+    voters: Vec<(usize, IpAddr)>,
+    /// Every host, with the address that most hosts reach.
+    all: Vec<(usize, IpAddr)>,
+}
 
 /// The user has interrupted the start-up.
 #[derive(Debug, thiserror::Error)]
@@ -309,15 +316,11 @@ impl Startup<'_> {
         Ok(())
     }
 
-    /// Chooses the page servers as indices into `infos`, each with an address that all hosts reach.
+    /// Tests the connections between the hosts, and chooses the voting page servers.
     /// Returns `None` if a host was lost, or was excluded because a connection test failed.
-    fn choose_servers(
-        &mut self,
-        infos: &[(usize, HostInfo)],
-    ) -> anyhow::Result<Option<Vec<(usize, IpAddr)>>> {
+    fn choose_servers(&mut self, infos: &[(usize, HostInfo)]) -> anyhow::Result<Option<Addresses>> {
         let count = self.run.options().page_servers as usize;
-        let candidates = &infos[..infos.len().min(count + SPARE_CANDIDATES)];
-        let endpoints = candidates.iter().map(|(_, it)| it.endpoint.clone());
+        let endpoints = infos.iter().map(|(_, it)| it.endpoint.clone());
         let endpoints: Vec<Endpoint> = endpoints.collect();
         let mut problems = Vec::new();
         for is_thorough in [false, true] {
@@ -336,7 +339,7 @@ impl Startup<'_> {
             let (indices, reached): (Vec<_>, Vec<_>) = reached.unzip();
             let chosen = choose(&endpoints, &own, &reached, count);
             let describe = |candidate: usize, addresses: &[IpAddr]| {
-                let (index, info) = &candidates[candidate];
+                let (index, info) = &infos[candidate];
                 let (name, port) = (&self.remote.hosts[*index].name, info.endpoint.port);
                 format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
             };
@@ -344,16 +347,24 @@ impl Startup<'_> {
             if chosen.len() < count {
                 for (at, endpoint) in endpoints.iter().enumerate() {
                     let problem = format!("this machine {}", describe(at, &endpoint.addresses));
-                    problems.extend(own[at].is_empty().then_some((candidates[at].0, problem)));
+                    problems.extend(own[at].is_empty().then_some((infos[at].0, problem)));
                 }
                 continue;
             }
-            for (index, reached) in indices.into_iter().zip(reached) {
+            for (index, reached) in indices.into_iter().zip(&reached) {
                 let missed = chosen.iter().find(|(at, it)| !reached[*at].contains(it));
                 problems.extend(missed.map(|(at, it)| (index, describe(*at, &[*it]))));
             }
             if problems.is_empty() {
-                return Ok(Some(chosen));
+                let best = |(at, endpoint): (usize, &Endpoint)| {
+                    let addresses = endpoint.addresses.iter();
+                    Some((at, *addresses.min_by_key(|it| misses(&reached, at, it))?))
+                };
+                let all = endpoints.iter().enumerate().filter_map(best).collect();
+                return Ok(Some(Addresses {
+                    voters: chosen,
+                    all,
+                }));
             }
         }
         for (index, problem) in problems {
@@ -371,14 +382,14 @@ impl Startup<'_> {
         arguments
     }
 
-    /// Builds the job for the hosts `up`, with the page servers `chosen` from `infos`.
+    /// Builds the job for the hosts `up`, with page servers at `addresses`.
     fn plan(
         &self,
         up: &[usize],
         infos: &[(usize, HostInfo)],
-        chosen: &[(usize, IpAddr)],
+        addresses: &Addresses,
     ) -> anyhow::Result<Job> {
-        let id = random();
+        let (id, chosen) = (random(), &addresses.voters);
         let position = |index: &usize| up.iter().position(|it| it == index);
         let replica = |at: usize| infos[at].1.replica.as_ref();
         let seed = chosen.iter().map(|(at, _)| *at).min();
@@ -393,6 +404,13 @@ impl Startup<'_> {
                 "cannot resume: host {host} has the heap, but not all hosts can connect to it; \
                  check its firewall, or copy --dir to a host that all others can reach"
             );
+        } else if let Some((index, _)) = infos.iter().find(|(_, it)| !it.shard_dirs.is_empty()) {
+            // The leader of a new cluster would order the deletion of these shards.
+            let host = &self.remote.hosts[*index].name;
+            bail!(
+                "cannot resume: --dir on host {host} holds checkpoint shards, but no host has their \
+                 heap; add a host that ran a voting page server, or use a new --dir to start over"
+            );
         }
         let mut servers = Vec::new();
         for (number, (at, address)) in (1..).zip(chosen) {
@@ -406,6 +424,7 @@ impl Startup<'_> {
                 address: SocketAddr::new(*address, info.endpoint.port),
                 name: seed.map_or(fresh, |(_, replica)| replica.name.clone()),
                 is_seed: seed.is_some(),
+                inherited: Vec::new(),
                 arguments: self.server_arguments(member),
             });
         }
@@ -414,13 +433,24 @@ impl Startup<'_> {
         let cache = options.station_cache_bytes;
         let cache = cache.map(|bytes| format!("--cache-bytes={bytes}").into());
         let logging = options.forwarded.logging.iter().cloned();
+        let candidates = addresses.all.iter().filter_map(|(at, address)| {
+            let (index, info) = &infos[*at];
+            Some(Candidate {
+                host: position(index)?,
+                address: SocketAddr::new(*address, info.endpoint.port),
+                shard_dirs: &info.shard_dirs,
+            })
+        });
+        let mut candidates: Vec<_> = candidates.collect();
+        candidates.sort_by_key(|it| it.host);
         let addresses = infos.iter().flat_map(|(_, it)| &it.endpoint.addresses);
         let addresses: BTreeSet<_> = addresses.map(ToString::to_string).collect();
-        Ok(Job {
+        let mut job = Job {
             id,
             is_committed: false,
             hosts: self.names(up),
             servers,
+            stores: Vec::new(),
             homes: slots.cycle().take(options.stations as usize).collect(),
             dir: self.remote.config.dir.clone().map(OsString::from),
             station_arguments: logging
@@ -429,7 +459,11 @@ impl Startup<'_> {
                 .collect(),
             failure_timeout: options.settings.failure_timeout,
             keys: JobKeys::generate(addresses.into_iter().collect())?,
-        })
+        };
+        let count = (options.hosts.shard_servers).map_or(up.len(), |it| it as usize);
+        let arguments = [&options.forwarded.settings[..], &options.forwarded.logging].concat();
+        job.plan_stores(&candidates, count, &arguments);
+        Ok(job)
     }
 
     /// Waits until the cluster's status satisfies `is_ready`. Returns `None` if one of the
@@ -447,6 +481,8 @@ impl Startup<'_> {
         let is_copying = !job.is_committed && job.servers.iter().any(|it| it.is_seed);
         let mut stall = StallDetector::new(job.homes.len() as u32);
         let started_at = self.remote.clock.now();
+        // When the cluster was first ready except for a shard store, and the host of that store.
+        let mut missing_store = None;
         loop {
             let waited = self.poll()? - started_at;
             let hosts = &self.remote.hosts;
@@ -456,6 +492,15 @@ impl Startup<'_> {
             for event in statuses.try_iter() {
                 match event {
                     Event::Probe { status, .. } if is_ready(&status) => {
+                        // A resumed team would consider the shards of a late store lost.
+                        if let Some(server) =
+                            job.missing_store(&status).filter(|_| !job.is_committed)
+                        {
+                            let since = missing_store.map_or(waited, |(since, _)| since);
+                            missing_store = Some((since, &job.hosts[server.host]));
+                            stall.on_status(waited, *status);
+                            continue;
+                        }
                         return Ok(Some((leader_first(job.address(), &status), credentials)));
                     }
                     Event::Probe { status, .. } => stall.on_status(waited, *status),
@@ -464,12 +509,15 @@ impl Startup<'_> {
                 }
             }
             let reason = stall.fault(waited);
+            let store = missing_store.map(|(_, it)| format!("waiting for the shard store on {it}"));
+            let reason = reason.or(store);
             let reason = reason.unwrap_or("waiting for all page servers and agents".to_owned());
             if stall.check(waited, 0).is_some() {
                 let text = format_args!("the cluster is not ready: {reason}");
                 self.run.view().warning(text);
             }
-            if waited > FORM_TIMEOUT && !is_copying {
+            let is_store_overdue = missing_store.is_some_and(|(at, _)| waited > at + FORM_TIMEOUT);
+            if (waited > FORM_TIMEOUT && !is_copying) || is_store_overdue {
                 let timeout = format_duration(FORM_TIMEOUT);
                 bail!("the cluster was not ready after {timeout}: {reason}");
             }

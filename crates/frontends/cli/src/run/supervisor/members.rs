@@ -231,6 +231,7 @@ impl Supervisor {
                 }
                 (None, detail)
             }
+            Ready::Store(_) => (None, "as a store-only server".to_owned()),
             Ready::Station(station) => {
                 let incarnation = station.incarnation;
                 (Some(incarnation), format!("as incarnation i{incarnation}"))
@@ -252,7 +253,9 @@ impl Supervisor {
         }
         let term = match &ready {
             Ready::PageServer(server) => server.term,
-            Ready::Station(_) => self.server.as_ref().map_or(0, |server| server.term),
+            Ready::Store(_) | Ready::Station(_) => {
+                self.server.as_ref().map_or(0, |server| server.term)
+            }
         };
         self.faults.on_ready(member, at, &ready, term);
         if let Ready::PageServer(server) = ready {

@@ -167,10 +167,12 @@ impl Daemon {
             Request::Prepare { dir } => {
                 self.stop_members();
                 let responder = Responder::start().context("cannot listen on a TCP port")?;
-                let replica = dir.map(|dir| replicas::newest(Path::new(&dir)));
+                let dir = dir.as_ref().map(Path::new);
+                let replica = dir.map(replicas::newest);
                 let info = HostInfo {
                     endpoint: self.responder.insert(responder).endpoint.clone(),
                     replica: replica.transpose()?.flatten(),
+                    shard_dirs: dir.map(replicas::with_shards).unwrap_or_default(),
                 };
                 self.reply(number, Reply::Prepared(info));
             }

@@ -97,13 +97,16 @@ impl Members {
         if let Some(server) = members.server().cloned() {
             let job = &members.job;
             members.is_seeding = server.is_seed && !job.is_committed && job.servers.len() > 1;
+            if let Some(dir) = job.dir.as_ref().filter(|_| !job.is_committed) {
+                replicas::inherit_shards(Path::new(dir), &server)?;
+            }
             members.launch(server.member)?;
         }
         Ok(members)
     }
 
     fn server(&self) -> Option<&Server> {
-        self.job.servers.iter().find(|it| it.host == self.host)
+        self.job.server_on(self.host)
     }
 
     /// Records that all members of the new cluster have joined, and removes the replica directories
@@ -112,7 +115,7 @@ impl Members {
         if !std::mem::replace(&mut self.job.is_committed, true)
             && let Some(dir) = &self.job.dir
         {
-            let current = self.job.servers.iter().map(|it| it.name.clone());
+            let current = self.job.all_servers().map(|it| it.name.clone());
             replicas::remove_obsolete(dir.into(), current.collect());
         }
     }
@@ -133,6 +136,10 @@ impl Members {
             if self.is_seeding {
                 let listen = format!("--listen=unix:@plurix-seed-{:x}", self.job.id);
                 arguments.extend(["--force-new-cluster".into(), listen.into()]);
+            } else if self.job.stores.iter().any(|it| it.host == self.host) {
+                arguments.push(format!("--listen={}", server.address).into());
+                let join = format!("--join={}", self.address);
+                arguments.extend(["--store-only".into(), join.into()]);
             } else {
                 arguments.push(format!("--listen={}", server.address).into());
                 arguments.push(match self.job.address() {

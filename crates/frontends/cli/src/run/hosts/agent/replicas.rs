@@ -1,20 +1,26 @@
 //! The page servers' directories within a job's data directory.
 //!
-//! Each is named `server-N-ID` after its page server and the launch that created it, so hosts may
-//! share the data directory or each have their own.
+//! Each is named `server-N-ID`, or `store-N-ID` for a store-only server, after its page server and
+//! the launch that created it, so hosts may share the data directory or each have their own.
+//!
+//! A launch reuses only the directory of the replica from which it resumes. The shards in the other
+//! directories are moved into the new ones.
 
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use plurix::checkpoints::inspect;
 use rustix::fs::{FlockOperation, flock};
 
-use crate::run::hosts::protocol::Replica;
+use crate::run::hosts::protocol::{Replica, Server};
 use crate::threads::spawn;
 
 /// Name of the file whose presence identifies a directory as a page server's replica.
 const IDENTITY: &str = "cluster";
+/// Name of the subdirectory in which a page server stores its shards.
+const SHARDS: &str = "shards";
 
 /// The replica in `dir` with the most recent checkpoint. The heap of a local run counts too.
 ///
@@ -52,7 +58,43 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
     }
 }
 
-/// Removes, in the background, the replicas of earlier launches that no page server is using.
+/// Returns the names of the directories in `dir` that hold shards and that no page server is using.
+pub(super) fn with_shards(dir: &Path) -> Vec<String> {
+    let names = names(dir).chain([".".to_owned()]);
+    let is_available = |path: &Path| shard_files(path).next().is_some() && lock(path).is_some();
+    names.filter(|it| is_available(&dir.join(it))).collect()
+}
+
+/// Moves the shards that `server` inherits into its directory. If this is interrupted, each shard
+/// is in one of the two directories, where the next launch finds it.
+pub(super) fn inherit_shards(dir: &Path, server: &Server) -> anyhow::Result<()> {
+    let target = dir.join(&server.name).join(SHARDS);
+    for name in &server.inherited {
+        let source = dir.join(name);
+        let inherit = || -> io::Result<()> {
+            fs::create_dir_all(&target)?;
+            let sync = |path: &Path| File::open(path)?.sync_all();
+            target.ancestors().skip(1).take(2).try_for_each(sync)?;
+            for file in shard_files(&source) {
+                fs::rename(file.path(), target.join(file.file_name()))?;
+            }
+            sync(&target)
+        };
+        let (from, to) = (source.display(), target.display());
+        inherit().with_context(|| format!("cannot move the shards in {from} to {to}"))?;
+    }
+    Ok(())
+}
+
+/// Iterates over the complete shard files of the page server directory `path`.
+fn shard_files(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    let entries = fs::read_dir(path.join(SHARDS)).into_iter().flatten();
+    let is_shard = |file: &fs::DirEntry| file.path().extension().is_some_and(|it| it == "shard");
+    entries.flatten().filter(is_shard)
+}
+
+/// Removes, in the background, the directories of earlier launches that no page server is using.
+/// Shards that no page server has inherited are retained for the next launch.
 pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
     // What cannot be removed now is removed after the next launch.
     let _ = spawn("plurix-remove", move || {
@@ -65,7 +107,9 @@ pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
             if let Some(_lock) = lock(&path) {
                 // Remove the identity first, so that a partly removed directory is not a replica.
                 let _ = fs::remove_file(path.join(IDENTITY));
-                let _ = fs::remove_dir_all(&path);
+                if shard_files(&path).next().is_none() {
+                    let _ = fs::remove_dir_all(&path);
+                }
             }
         }
     });
@@ -81,7 +125,7 @@ fn lock(path: &Path) -> Option<File> {
 fn names(dir: &Path) -> impl Iterator<Item = String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| name.starts_with("server-"))
+    names.filter(|name| name.starts_with("server-") || name.starts_with("store-"))
 }
 
 #[cfg(test)]
