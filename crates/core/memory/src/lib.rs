@@ -104,8 +104,8 @@ pub use heap::{HeapMemory, HeapSlices};
 pub use host_shared::{Arrival, BarrierResult, HostMemory, LockResult, LockWord};
 pub use sys::TrapBaseline;
 pub use view::{
-    Access, Cell, FaultHandler, FixedAddresses, Mechanism, Number, PageRange, View, ViewHandle,
-    with_fault_stack,
+    Access, Cell, FaultHandler, FixedAddresses, Mechanism, Number, PageRange, RetainedPages, View,
+    ViewHandle, with_fault_stack,
 };
 
 /// Panics if a `T` cannot be stored in a heap or view. Callers evaluate this at compile time.

@@ -62,7 +62,17 @@ impl PageSet {
 
     /// Adds all pages of `other`.
     pub(crate) fn extend(&mut self, other: &Self) {
-        self.insert_all(other.iter());
+        if self.chunks.len() < other.chunks.len() {
+            self.chunks.resize_with(other.chunks.len(), || None);
+        }
+        for (chunk, added) in self.chunks.iter_mut().zip(&other.chunks) {
+            let Some(added) = added else { continue };
+            let words = chunk.get_or_insert_with(|| Box::new([0; WORDS]));
+            for (word, added) in words.iter_mut().zip(added.iter()) {
+                self.len += u64::from((added & !*word).count_ones());
+                *word |= added;
+            }
+        }
     }
 
     /// Iterates over the pages in ascending order.
@@ -132,6 +142,11 @@ mod tests {
                 prop_assert_eq!(set.contains(PageNumber(page)), model.contains(&page));
             }
             prop_assert!(set.iter().map(|page| page.0).eq(model.iter().copied()));
+            let mut union: PageSet = (0..first).step_by(3).map(PageNumber).collect();
+            union.extend(&set);
+            let expected: BTreeSet<_> = (0..first).step_by(3).chain(model.clone()).collect();
+            prop_assert_eq!(union.len(), expected.len() as u64);
+            prop_assert!(union.iter().map(|page| page.0).eq(expected));
             let rest = set.iter_from(PageNumber(first)).map(|page| page.0);
             prop_assert!(rest.eq(model.range(first..).copied()));
         }

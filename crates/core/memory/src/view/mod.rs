@@ -37,6 +37,7 @@ mod handle;
 mod masked_store;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod prefault;
+mod retained;
 mod signal_stack;
 mod twins;
 
@@ -66,6 +67,7 @@ pub use atomic_cell::{Cell, Number};
 pub use fault_dispatch::FaultHandler;
 pub use fixed_addresses::FixedAddresses;
 pub use handle::ViewHandle;
+pub use retained::RetainedPages;
 pub use signal_stack::with_fault_stack;
 #[cfg(all(target_os = "linux", not(miri)))]
 pub(crate) use {fault_dispatch::is_any_view_registered, prefault::prefault};
@@ -107,6 +109,8 @@ pub struct View {
     comparer: Comparer,
     patcher: Patcher,
     system_calls: u64,
+    /// The pages that outlive the view as [`RetainedPages`].
+    retained: Vec<PageRange>,
     /// The first failed protection change. The protocol has no way to handle such an error, so the
     /// driver collects it with [`take_failure`](Self::take_failure).
     pub(crate) failure: Option<Error>,
@@ -205,6 +209,7 @@ impl View {
             comparer: Comparer::detect(),
             patcher: Patcher::detect(),
             system_calls: 0,
+            retained: Vec::new(),
             failure: None,
         })
     }
@@ -391,6 +396,7 @@ impl Drop for View {
         if let Some(registration) = self.inner.registration.get() {
             registration.set_handler(None);
         }
+        self.release_unretained();
     }
 }
 

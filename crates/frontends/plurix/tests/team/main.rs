@@ -15,6 +15,7 @@ mod data_races;
 mod foreign_api;
 mod lifecycle;
 mod litmus;
+mod local_recovery;
 mod message_logging;
 mod mixed_models;
 mod statistics;

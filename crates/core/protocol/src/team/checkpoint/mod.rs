@@ -54,6 +54,8 @@ pub(super) struct CheckpointState {
     pub(super) is_restored: bool,
     /// Owned pages that may have changed since the last checkpoint barrier.
     dirty: PageSet,
+    /// Owned pages that were dirty at a checkpoint barrier since the last committed checkpoint.
+    uncommitted: PageSet,
     /// The last checkpoint barrier.
     barrier: Option<CheckpointBarrier>,
     /// Pages that still have to be collected and are unchanged since the barrier.
@@ -186,6 +188,36 @@ impl<V: View> Peer<V> {
         self.context.checkpoint.dirty.len() + tracked_by_protocols
     }
 
+    /// Records that the checkpoint of `barrier` has committed.
+    pub fn commit_checkpoint(&mut self, barrier: CheckpointBarrier) {
+        if self.context.checkpoint.barrier == Some(barrier) {
+            self.context.checkpoint.uncommitted = PageSet::default();
+        }
+    }
+
+    /// Returns the resident pages that this station is responsible for and that still have their
+    /// contents of the last [committed](Self::commit_checkpoint) checkpoint, or of the checkpoint
+    /// that the team resumed from if none has committed since.
+    ///
+    /// The result is empty with host-shared memory or message logging, which write to pages
+    /// without this station's page protocol.
+    #[must_use]
+    pub fn unchanged_pages(&self) -> Vec<PageRange> {
+        let CheckpointState {
+            dirty, uncommitted, ..
+        } = &self.context.checkpoint;
+        let mut pages = PageSet::default();
+        for protocol in self
+            .protocols
+            .states()
+            .filter(|_| self.message_logging.is_none())
+        {
+            pages.extend(&protocol.resident_pages());
+        }
+        let is_unchanged = |page: &_| !dirty.contains(*page) && !uncommitted.contains(*page);
+        PageRange::coalesce(pages.iter().filter(is_unchanged))
+    }
+
     /// Stops preserving pages for the checkpoint of `barrier`, whose upload has failed. Does
     /// nothing if a later checkpoint has started.
     pub fn abandon_checkpoint(&mut self, barrier: CheckpointBarrier) {
@@ -231,6 +263,7 @@ impl<V: View> Peer<V> {
             barrier.base = CheckpointBase::Cumulative(CommitNumber(0));
         }
         let dirty = std::mem::take(&mut self.context.checkpoint.dirty);
+        self.context.checkpoint.uncommitted.extend(&dirty);
         let dirty = (!is_cumulative).then_some(&dirty);
         self.context.checkpoint.pending = PageSet::default();
         let mut pages = 0;

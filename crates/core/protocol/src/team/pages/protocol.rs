@@ -43,6 +43,12 @@ pub(in crate::team) trait ProtocolState {
         0
     }
 
+    /// Returns the pages in memory that this station is responsible for, if the protocol reports
+    /// all their modifications to the [checkpoint state](crate::team::checkpoint).
+    fn resident_pages(&self) -> PageSet {
+        PageSet::default()
+    }
+
     /// Returns the sharing state of a page if this station is its home or owner.
     fn sharing(&self, _page: PageNumber) -> Option<Sharing> {
         None

@@ -210,7 +210,7 @@ impl Engine {
     }
 
     /// Records the result of a checkpoint: its commit number, or `None` if it was aborted.
-    /// `snooped` is the number of pages of this station's shard that the page server had snooped.
+    /// `snooped` is the number of pages of this station's shard that a store had snooped.
     pub(super) fn end_checkpoint(
         &self,
         barrier: CheckpointBarrier,
@@ -219,8 +219,9 @@ impl Engine {
     ) {
         // The result is irrelevant if the team has failed.
         let _ = self.wait(|core| {
-            if number.is_none() {
-                core.peer.abandon_checkpoint(barrier);
+            match number {
+                Some(_) => core.peer.commit_checkpoint(barrier),
+                None => core.peer.abandon_checkpoint(barrier),
             }
             core.checkpoints.end(barrier, number, snooped);
             core.peer.truncate_log(core.checkpoints.committed_phase);
@@ -483,12 +484,6 @@ impl Core {
             }
         }
         Ok(barrier_released)
-    }
-
-    fn fail_on_error(&mut self, outcome: Result<(), TeamError>) {
-        if let Err(error) = outcome {
-            self.fail(error);
-        }
     }
 }
 

@@ -145,6 +145,12 @@ impl Core {
         }
     }
 
+    pub(super) fn fail_on_error(&mut self, outcome: Result<(), TeamError>) {
+        if let Err(error) = outcome {
+            self.fail(error);
+        }
+    }
+
     /// Aborts the workers if they are suspended.
     pub(super) fn abort_suspension(&mut self) {
         if std::mem::take(&mut self.is_suspended) {
@@ -192,9 +198,14 @@ impl Core {
         if let Some((on_failure, error)) = self.on_failure.zip(self.failure.as_ref()) {
             on_failure(error);
         }
-        // Errors can be ignored: an access to a page that stays protected faults again, and the
-        // fault handler then sees the team's failure.
-        let _ = self.peer.view_mut().abandon();
+        // For local recovery, the fault handler unprotects only the pages that the workers access.
+        let is_recoverable = self.failure.as_ref().is_some_and(TeamError::is_recoverable);
+        let has_checkpoint = self.checkpoints.latest.is_some();
+        if !(is_recoverable && has_checkpoint) || self.peer.unchanged_pages().is_empty() {
+            // Errors can be ignored: an access to a page that stays protected faults again, and the
+            // fault handler then sees the team's failure.
+            let _ = self.peer.view_mut().abandon();
+        }
         self.resume_workers();
     }
 }

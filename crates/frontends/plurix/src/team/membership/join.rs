@@ -24,6 +24,7 @@ use crate::team::engine::{Engine, EpochResources};
 use crate::team::record::{self, Epoch};
 use crate::team::recovery::checkpoint::Checkpoints;
 use crate::team::recovery::checkpoint_client::{CheckpointConnector, Mailbox};
+use crate::team::recovery::local::LocalPages;
 use crate::team::{TeamError, TeamOptions};
 
 /// Interval at which a joining station checks for membership changes.
@@ -105,21 +106,29 @@ fn advertised_address(listener: &Listener, host: IpAddr) -> Result<Address, Team
     Ok(listener.address()?.with_default_host(host))
 }
 
-/// Reserves address space for the team's regions. If that fails, waits for `unmap_thread` to
-/// release the previous epoch's mapping, and retries.
+/// What remains of the memory of the previous membership epoch.
+pub(crate) struct PreviousMemory {
+    /// Releases everything except `local_pages`.
+    pub(crate) unmap_thread: JoinHandle<()>,
+    pub(crate) local_pages: Option<LocalPages>,
+}
+
+/// Reserves address space for the team's regions. If that fails, releases the `previous` epoch's
+/// mapping, and retries.
 fn reserve_view(
     station: &Station,
     team: &TeamOptions,
-    unmap_thread: Option<JoinHandle<()>>,
+    previous: &mut Option<PreviousMemory>,
 ) -> Result<View, TeamError> {
     let bytes = station.heap_bytes();
     let addresses = team.addresses.as_ref();
     let mut view = View::reserve_at(bytes, team.mechanism, addresses);
     if view.is_err()
-        && let Some(thread) = unmap_thread
+        && let Some(previous) = previous.take()
     {
+        drop(previous.local_pages);
         // If the thread panicked, the panic has already been printed.
-        let _ = thread.join();
+        let _ = previous.unmap_thread.join();
         view = View::reserve_at(bytes, team.mechanism, addresses);
     }
     view.map_err(|error| match &error {
@@ -135,11 +144,12 @@ pub(crate) fn create_engine(
     station: &mut Station,
     team: &TeamOptions,
     endpoint: &mut Endpoint,
-    unmap_thread: Option<JoinHandle<()>>,
+    mut previous: Option<PreviousMemory>,
 ) -> Result<(Engine, Epoch)> {
     // Reserve memory first, so that peers do not wait for a station that is going to fail.
-    let view = reserve_view(station, team, unmap_thread)?;
-    let (resources, epoch) = connect(station, team, endpoint)?;
+    let view = reserve_view(station, team, &mut previous)?;
+    let (mut resources, epoch) = connect(station, team, endpoint)?;
+    resources.checkpoints.local_pages = previous.and_then(|it| it.local_pages);
     let peer = Peer::new(Rank(epoch.rank), epoch.size(), team.tuning.clone(), view);
     let engine = Engine::new(peer, resources, team.spin).map_err(ErrorKind::system)?;
     engine.with(|core| core.on_failure = team.on_failure);

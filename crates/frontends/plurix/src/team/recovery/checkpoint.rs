@@ -12,6 +12,7 @@ use plurix_wire::{CommitNumber, PAGE_BYTES};
 use tracing::debug;
 
 use super::checkpoint_client::Mailbox;
+use super::local::LocalPages;
 use super::schedule::{CheckpointPolicy, CostModel};
 
 /// Time for which a full copy-on-write buffer may block the workers while a shard store accepts
@@ -54,6 +55,12 @@ pub(crate) struct Checkpoints {
     /// The most recent checkpoint was abandoned.
     has_failed: bool,
     chain: CheckpointChain,
+    /// The last checkpoint that has committed, or else the one that the team resumed from.
+    pub(crate) latest: Option<CommitNumber>,
+    /// The pages retained from the previous epoch, until the checkpoint thread takes them.
+    pub(crate) local_pages: Option<LocalPages>,
+    /// Number of pages that were restored from `local_pages`.
+    pub(crate) retained: u64,
     /// Number of committed checkpoints.
     pub(crate) taken: u64,
     /// Pages that this station contributed to committed checkpoints.
@@ -81,6 +88,9 @@ impl Checkpoints {
             served_request: 0,
             has_failed: false,
             chain: CheckpointChain::default(),
+            latest: None,
+            local_pages: None,
+            retained: 0,
             taken: 0,
             pages: 0,
             snooped: 0,
@@ -101,7 +111,7 @@ impl Checkpoints {
 
     /// Resumes at `phase` from the checkpoint that was committed as `start`.
     pub(crate) fn resume_from(&mut self, start: CommitNumber, phase: u64) {
-        self.committed_phase = phase;
+        (self.committed_phase, self.latest) = (phase, Some(start));
         self.chain.restore(start);
         self.interval_start = Instant::now();
     }
@@ -229,7 +239,7 @@ impl Checkpoints {
         snooped: u64,
     ) {
         self.chain.finish(barrier, number);
-        self.has_failed = number.is_none();
+        (self.has_failed, self.latest) = (number.is_none(), number.or(self.latest));
         debug!(
             target: "plurix::team",
             ordinal = barrier.ordinal,

@@ -31,6 +31,7 @@ use plurix_wire::{ClusterId, Generation, Incarnation};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use tracing::warn;
 
+use super::local::LocalPages;
 use super::store_links::StoreLinks;
 use crate::admin::wait_until;
 use crate::session::{HANDSHAKE_TIMEOUT, SessionWatch};
@@ -276,6 +277,7 @@ pub(crate) struct CheckpointDriver<'e> {
     /// Set together with `connection`.
     liveness: Option<Liveness>,
     stores: StoreLinks,
+    local_pages: Option<LocalPages>,
     /// The origin of the client's clock.
     origin: Instant,
     /// When the first of the current series of attempts to connect failed.
@@ -293,6 +295,7 @@ impl<'e> CheckpointDriver<'e> {
         Self {
             engine,
             stores: StoreLinks::new(mailbox.clone()),
+            local_pages: engine.with(|core| core.checkpoints.local_pages.take()),
             origin: Instant::now(),
             mailbox,
             connector,
@@ -308,18 +311,16 @@ impl<'e> CheckpointDriver<'e> {
     pub(crate) fn run(mut self) {
         while !self.mailbox.is_closed() {
             for job in self.mailbox.take() {
-                if matches!(job, CheckpointRequest::Upload { .. }) {
-                    self.collect_at = Instant::now() + self.connector.delay;
-                }
-                self.machine.submit(job);
+                self.submit(job);
                 self.run_commands();
             }
+            self.local_pages.take_if(LocalPages::is_expired);
             let mut is_busy = self.stores.exchange(&mut self.machine);
             self.machine.tick(Time(ns(self.origin.elapsed())));
             self.run_commands();
             let mut timeout = Some(CHECK_PERIOD);
             if self.machine.is_idle() {
-                timeout = timeout.filter(|_| !self.stores.is_empty());
+                timeout = timeout.filter(|_| !self.stores.is_empty() || self.local_pages.is_some());
             } else if self.connection.is_none() && !self.reconnect() {
                 timeout = Some(self.failing_since.map_or(RETRY_MIN, retry_pause));
             } else if let Ok(has_received) = self.exchange() {
@@ -332,6 +333,30 @@ impl<'e> CheckpointDriver<'e> {
             if !is_busy {
                 self.sleep(timeout);
             }
+        }
+    }
+
+    fn submit(&mut self, job: CheckpointRequest) {
+        match job {
+            CheckpointRequest::Load { checkpoint, range } => {
+                let (found, rest) =
+                    LocalPages::split_load(&mut self.local_pages, checkpoint, range);
+                for range in rest {
+                    (self.machine).submit(CheckpointRequest::Load { checkpoint, range });
+                }
+                for pages in found {
+                    // Ignore a failure of the team, which the workers report.
+                    let _ = self.engine.wait(|core| {
+                        core.checkpoints.retained += u64::from(pages.range.count);
+                        Ok(Some(core.peer.on_pages_loaded(&pages)?))
+                    });
+                }
+            }
+            CheckpointRequest::Upload { .. } => {
+                self.collect_at = Instant::now() + self.connector.delay;
+                self.machine.submit(job);
+            }
+            CheckpointRequest::Abandon(_) => self.machine.submit(job),
         }
     }
 

@@ -2,6 +2,7 @@
 
 pub(super) mod checkpoint;
 pub(super) mod checkpoint_client;
+pub(super) mod local;
 pub(super) mod message_logging;
 pub(super) mod request;
 pub(super) mod schedule;

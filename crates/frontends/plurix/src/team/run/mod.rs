@@ -22,6 +22,7 @@ use super::membership::watchdog::Warnings;
 use super::membership::{Membership, is_recoverable};
 use super::record::fingerprint::Fingerprint;
 use super::record::lifecycle;
+use super::recovery::local::LocalPages;
 use super::recovery::schedule::CheckpointPolicy;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
@@ -73,6 +74,9 @@ pub struct Report<T> {
     pub checkpoint_pages: u64,
     /// Number of checkpoint pages that were not uploaded, because the page server had snooped them.
     pub snooped_pages: u64,
+    /// Number of pages that this station did not have to read from the checkpoint after the last
+    /// failure, because it had not changed them.
+    pub retained_pages: u64,
     /// Completed phases that this station's workers did not have to repeat after a failure, because
     /// of [`TeamOptions::message_logging`].
     pub preserved_phases: u64,
@@ -94,6 +98,7 @@ impl<T> Report<T> {
             checkpoints: 0,
             checkpoint_pages: 0,
             snooped_pages: 0,
+            retained_pages: 0,
             preserved_phases: 0,
         }
     }
@@ -113,6 +118,7 @@ impl<T> Report<T> {
             checkpoints: self.checkpoints,
             checkpoint_pages: self.checkpoint_pages,
             snooped_pages: self.snooped_pages,
+            retained_pages: self.retained_pages,
             preserved_phases: self.preserved_phases,
         }
     }
@@ -230,11 +236,10 @@ impl Station {
         finish: &mut Finish<'_>,
     ) -> Result<Report<OutputHandle>> {
         let mut endpoint = join::Endpoint::open(self, team)?;
-        let (mut restarts, mut quick_restarts, mut unmap_thread) = (0, 0, None);
+        let (mut restarts, mut quick_restarts, mut previous) = (0, 0, None);
         let mut log = team.message_logging.map(MessageLog::new);
         loop {
-            let (engine, epoch) =
-                join::create_engine(self, team, &mut endpoint, unmap_thread.take())?;
+            let (engine, epoch) = join::create_engine(self, team, &mut endpoint, previous.take())?;
             let (engine, formed) = (Arc::new(engine), Instant::now());
             if let Some(log) = log.take() {
                 engine.with(|core| core.peer.enable_message_log(log));
@@ -255,9 +260,13 @@ impl Station {
                 quick_restarts = 0;
             }
             log = engine.with(|core| core.peer.take_message_log());
+            let local_pages = engine.with(LocalPages::retain);
             // Unmapping takes as long as hundreds of messages, so it runs in the background while
             // the next epoch forms.
-            unmap_thread = Some(spawn_named("plurix-memory", move || drop(engine))?);
+            previous = Some(join::PreviousMemory {
+                unmap_thread: spawn_named("plurix-memory", move || drop(engine))?,
+                local_pages,
+            });
             self.back_off(team, quick_restarts, &error)?;
         }
     }
@@ -311,6 +320,7 @@ fn run_member(
         checkpoints: core.checkpoints.taken,
         checkpoint_pages: core.checkpoints.pages,
         snooped_pages: core.checkpoints.snooped,
+        retained_pages: core.checkpoints.retained,
         preserved_phases: (core.peer.message_log()).map_or(0, MessageLog::phases_preserved),
     });
     station.transaction(|tx| {
@@ -453,9 +463,7 @@ impl FaultHandler for EngineFaultHandler {
     fn fault(&self, page: PageNumber, access: Access) {
         if let Some(engine) = self.0.upgrade() {
             let (start, mut is_new) = (Instant::now(), true);
-            // If the team has failed, all pages are accessible, and the worker gets the error
-            // later.
-            let _ = engine.wait_for_worker(|core| {
+            let resolved = engine.wait_for_worker(|core| {
                 let is_first = std::mem::take(&mut is_new);
                 if is_first {
                     core.counts.faults += 1;
@@ -469,6 +477,10 @@ impl FaultHandler for EngineFaultHandler {
                 }
                 Ok(ready.then_some(()))
             });
+            if resolved.is_err() {
+                // The team has failed. The worker continues, and gets the error later.
+                engine.with(|core| core.peer.view_mut().unprotect_around(page));
+            }
         }
     }
 }

@@ -135,6 +135,7 @@ fn run_rank(
         checkpoints: 0,
         checkpoint_pages: 0,
         snooped_pages: 0,
+        retained_pages: 0,
         preserved_phases: 0,
     })
 }

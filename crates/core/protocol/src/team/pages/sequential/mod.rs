@@ -122,6 +122,10 @@ impl ProtocolState for SequentialPages {
         !self.deferred.is_empty()
     }
 
+    fn resident_pages(&self) -> PageSet {
+        (self.regions).checkpoint_shard(None, |entry| entry.state.is_resident())
+    }
+
     fn sharing(&self, page: PageNumber) -> Option<Sharing> {
         let entry = self.regions.get(page)?;
         entry.state.is_owned().then(|| Sharing {
@@ -417,6 +421,8 @@ impl<V: View> Sequential<'_, V> {
                 self.complete_request(page);
             } else {
                 entry.state = State::Shared;
+                // The previous owner may have changed the page since the last checkpoint.
+                self.context.checkpoint.mark_dirty(page);
                 self.pages.pending_writes.entry(page).or_default().copyset = Some(copyset.clone());
             }
         }

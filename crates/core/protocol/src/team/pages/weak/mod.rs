@@ -87,6 +87,10 @@ impl ProtocolState for WeakPages {
         !self.prefetch_queue.is_empty()
     }
 
+    fn resident_pages(&self) -> PageSet {
+        (self.regions).checkpoint_shard(None, |entry| entry.state.is_resident())
+    }
+
     fn sharing(&self, page: PageNumber) -> Option<Sharing> {
         let entry = self.regions.get(page)?;
         entry.state.is_home().then(|| Sharing {
