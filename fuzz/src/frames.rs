@@ -9,6 +9,7 @@ use plurix_wire::frame::{self, FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX, HEADER_BYTE
 use plurix_wire::handshake::{ClientHello, ClientProof, Greeting, MAGIC, ServerFrame, VERSION};
 use plurix_wire::message::peer::{PeerHello, PeerHelloAck, ToPeer};
 use plurix_wire::message::replication::ToServer;
+use plurix_wire::message::shards::{StoreRequest, StoreResponse};
 use plurix_wire::{ClusterId, PAGE_BYTES};
 use serde::de::DeserializeOwned;
 
@@ -26,6 +27,19 @@ pub(crate) fn check_to_peer(bytes: &[u8]) {
     check::<ToServer>(bytes);
     check::<PeerHello>(bytes);
     check::<PeerHelloAck>(bytes);
+}
+
+pub(crate) fn check_store(bytes: &[u8]) {
+    check::<StoreRequest>(bytes);
+    check::<StoreResponse>(bytes);
+}
+
+pub(crate) fn store_seeds() -> Seeds {
+    let mut requests = seeds::<StoreRequest>();
+    // Both directions have a message called `Pages`.
+    let rename = |(kind, body)| (&*format!("Response-{kind}").leak(), body);
+    requests.extend(seeds::<StoreResponse>().into_iter().map(rename));
+    requests
 }
 
 /// Checks the handshake decoders: the greeting as a whole frame including its header, and the other

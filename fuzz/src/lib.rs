@@ -27,6 +27,7 @@ mod record;
 mod scenes;
 mod station;
 mod team;
+mod team_manifest;
 mod text;
 mod wal;
 mod write_set;
@@ -70,6 +71,7 @@ targets! {
     frame_to_leader: frames::check::<ToLeader>, frames::seeds::<ToLeader>, 4096;
     frame_to_station: frames::check::<ToStation>, frames::seeds::<ToStation>, 8192;
     frame_to_peer: frames::check_to_peer, frames::seeds::<ToPeer>, 8192;
+    frame_store: frames::check_store, frames::store_seeds, 8192;
     handshake: frames::check_handshake, frames::handshake_seeds, 600;
     write_set: write_set::check, write_set::seeds, 4096;
     diffs: diffs::check, diffs::seeds, 4096;
@@ -78,6 +80,7 @@ targets! {
     log_segment: wal::check_log, wal::log_seeds, 512;
     checkpoints: checkpoints::check, checkpoints::seeds, 512;
     leader_state: leader_state::check, leader_state::seeds, 1024;
+    team_manifest: team_manifest::check, team_manifest::seeds, 512;
     nff: scenes::check_nff, scenes::nff_seeds, 2048;
     obj: scenes::check_obj, scenes::obj_seeds, 2048;
     address: text::check, text::seeds, 256;

@@ -94,6 +94,10 @@ impl World {
         };
         let mut leader = Leader::new(settings.clone());
         leader.start(Time(0), TERM, None);
+        leader.set_heap_checkpoints(Some(Vec::new()));
+        // Start with one shard store, so that short inputs can commit team checkpoints.
+        let report = ToLeader::StoreReport(Box::default());
+        leader.handle(Time(0), Event::Message(ConnectionId(0), report));
         let mut world = Self {
             now: Time(1),
             settings,
@@ -330,7 +334,9 @@ impl World {
             | ToStation::Stopping
             | ToStation::Checkpointed(_)
             | ToStation::FollowerPages(_)
+            | ToStation::Holders(_)
             | ToStation::QueryResponse(_) => {}
+            ToStation::StoreOrders(orders) => self.check_store_orders(orders),
             ToStation::TeamCheckpoint(response) => self.check_team_checkpoint_response(response),
         }
     }

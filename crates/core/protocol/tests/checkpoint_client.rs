@@ -1,81 +1,76 @@
-//! Tests of a station's checkpoint client: the requests that it sends on each connection, and the
-//! outcome of each shard upload.
+//! Tests of a station's checkpoint client: the requests that it sends to the leader and the shard
+//! stores, and the outcome of each upload and load.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use CheckpointCommand::{Close, Connect, Loaded, SendToStore, StoreFailed, Unavailable};
 use bytes::Bytes;
 use plurix_protocol::team::{
-    CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest,
+    CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest, LinkId,
 };
+use plurix_protocol::{Span, Time};
 use plurix_wire::message::peer::Pages;
+use plurix_wire::message::shards::{Holder, PageDigests, ShardRef, StoreRequest, StoreResponse};
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBarrier, CheckpointBase, PageDigests, ShardHeader, SyncState, TeamCheckpointError,
-    TeamCheckpointRequest, TeamCheckpointResponse, TeamCheckpointState,
+    CheckpointBarrier, CheckpointBase, LocatedShard, ShardHeader, ShardSummary,
+    TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse, TeamCheckpointState,
 };
-use plurix_wire::message::{CheckpointStatus, PageRange, ToStation};
-use plurix_wire::{CommitNumber, Digest, PAGE_BYTES, PageBytes, PageNumber, Rank, TeamId};
+use plurix_wire::message::{PageRange, ToStation};
+use plurix_wire::{CommitNumber, Digest, HostId, PAGE_BYTES, PageBytes, PageNumber, Rank, TeamId};
 use proptest::prelude::*;
 
 const TEAM: TeamId = TeamId(8);
 const EPOCH: u64 = 3;
-const BASE_CHECKPOINT: CommitNumber = CommitNumber(5);
+const BASE: CommitNumber = CommitNumber(5);
 const NUMBER: CommitNumber = CommitNumber(9);
+const CHECKSUM: u64 = 77;
+/// The failure timeout, in the unit of [`Time`].
+const TIMEOUT: u64 = 1600;
+/// The first two connections that a client opens to stores.
+const LINKS: [LinkId; 2] = [LinkId(0), LinkId(1)];
+const LOCATE: CheckpointCommand = CheckpointCommand::Send(TeamCheckpointRequest::Locate {
+    team: TEAM,
+    checkpoint: BASE,
+});
 
-fn client_for(rank: Rank, is_blocking: bool) -> CheckpointClient {
-    CheckpointClient::new(settings(rank, is_blocking))
-}
-
-fn settings(rank: Rank, is_blocking: bool) -> CheckpointClientSettings {
+/// Returns the settings of a station on the host of store "a".
+fn settings() -> CheckpointClientSettings {
     CheckpointClientSettings {
         team: TEAM,
-        rank,
+        rank: Rank(1),
         size: 4,
-        is_blocking,
+        host: host('a'),
+        failure_timeout: Span(TIMEOUT),
+        published: Vec::new(),
         digest: None,
     }
 }
 
-fn new_client() -> CheckpointClient {
-    client_for(Rank(1), false)
+fn host(store: char) -> HostId {
+    HostId(store.into())
 }
 
-fn barrier(ordinal: u32) -> CheckpointBarrier {
-    CheckpointBarrier {
-        ordinal,
-        base: CheckpointBase::Incremental(BASE_CHECKPOINT),
-    }
+fn connected(settings: CheckpointClientSettings) -> CheckpointClient {
+    let mut client = CheckpointClient::new(settings);
+    client.on_connected();
+    client
 }
 
-fn state() -> TeamCheckpointState {
-    TeamCheckpointState {
-        phase: 7,
-        sync_state: SyncState::default(),
-    }
+/// Returns a client whose first shard is placed on `stores`, which has one letter per address.
+fn uploading(settings: CheckpointClientSettings, stores: &str) -> CheckpointClient {
+    let mut client = connected(settings);
+    client.submit(upload(1));
+    receive(&mut client, placed(1, stores));
+    drain(&mut client);
+    client
 }
 
-fn upload(ordinal: u32) -> CheckpointRequest {
-    CheckpointRequest::Upload {
-        epoch: EPOCH,
-        barrier: barrier(ordinal),
-        state: state(),
-    }
-}
-
-fn page_range(first: u32, count: u32) -> PageRange {
-    PageRange::new(PageNumber(first), count)
-}
-
-fn load(first: u32, count: u32) -> CheckpointRequest {
-    let range = page_range(first, count);
-    CheckpointRequest::Load {
-        checkpoint: BASE_CHECKPOINT,
-        range,
-    }
-}
-
-fn pages(first: u32, count: u32) -> Pages {
-    Pages {
-        range: page_range(first, count),
-        bytes: Bytes::new(),
-    }
+/// Returns a client that has sent the first pages of its shard, and a ping, to "a" and "b".
+fn started() -> CheckpointClient {
+    let mut client = uploading(settings(), "ab");
+    client.on_collected(Some((vec![pages(0, 256)], false)));
+    drain(&mut client);
+    client
 }
 
 fn receive(client: &mut CheckpointClient, response: TeamCheckpointResponse) {
@@ -83,22 +78,22 @@ fn receive(client: &mut CheckpointClient, response: TeamCheckpointResponse) {
     result.expect("the response was requested");
 }
 
-fn receive_heap_checkpoint(client: &mut CheckpointClient, succeeds: bool) {
-    let success = Ok(Box::new(CheckpointStatus::default()));
-    let outcome = if succeeds {
-        success
-    } else {
-        Err(String::new())
-    };
-    let result = client.handle(ToStation::Checkpointed(outcome));
-    result.expect("the response was requested");
-}
-
 fn drain(client: &mut CheckpointClient) -> Vec<CheckpointCommand> {
     std::iter::from_fn(|| client.poll()).collect()
 }
 
-fn shard_header(ordinal: u32) -> ShardHeader {
+fn reconnect(client: &mut CheckpointClient) -> Vec<CheckpointCommand> {
+    client.on_disconnected();
+    client.on_connected();
+    drain(client)
+}
+
+fn barrier(ordinal: u32) -> CheckpointBarrier {
+    let base = CheckpointBase::Incremental(BASE);
+    CheckpointBarrier { ordinal, base }
+}
+
+fn header(ordinal: u32) -> ShardHeader {
     ShardHeader {
         team: TEAM,
         epoch: EPOCH,
@@ -109,499 +104,535 @@ fn shard_header(ordinal: u32) -> ShardHeader {
     }
 }
 
-fn ended(ordinal: u32, number: Option<CommitNumber>) -> CheckpointCommand {
-    let checkpoint = barrier(ordinal);
+fn shard() -> ShardRef {
+    let (id, checksum) = (header(0).id(), CHECKSUM);
+    ShardRef { id, checksum }
+}
+
+fn range(first: u32, count: u32) -> PageRange {
+    PageRange::new(PageNumber(first), count)
+}
+
+fn pages(first: u32, count: u32) -> Pages {
+    let (range, bytes) = (range(first, count), Bytes::new());
+    Pages { range, bytes }
+}
+
+fn addresses(stores: &str) -> Vec<String> {
+    stores.chars().map(String::from).collect()
+}
+
+fn upload(ordinal: u32) -> CheckpointRequest {
+    CheckpointRequest::Upload {
+        epoch: EPOCH,
+        barrier: barrier(ordinal),
+        state: TeamCheckpointState::default(),
+    }
+}
+
+fn load(first: u32, count: u32) -> CheckpointRequest {
+    let (checkpoint, range) = (BASE, range(first, count));
+    CheckpointRequest::Load { checkpoint, range }
+}
+
+fn placed(ordinal: u32, stores: &str) -> TeamCheckpointResponse {
+    let stores = addresses(stores);
+    TeamCheckpointResponse::Placed { ordinal, stores }
+}
+
+fn committed(ordinal: u32) -> TeamCheckpointResponse {
+    TeamCheckpointResponse::Committed {
+        ordinal,
+        number: NUMBER,
+        rewrite: Vec::new(),
+    }
+}
+
+fn rejected(ordinal: u32) -> TeamCheckpointResponse {
+    let reason = TeamCheckpointError::Aborted;
+    TeamCheckpointResponse::Rejected { ordinal, reason }
+}
+
+/// Locates one shard with the pages 10 to 299 on `stores`.
+fn located(stores: &str, is_final: bool) -> TeamCheckpointResponse {
+    let holder = |store: char| Holder {
+        address: store.into(),
+        host: host(store),
+    };
+    let shards = vec![LocatedShard {
+        shard: shard(),
+        ranges: vec![range(10, 290)],
+        holders: stores.chars().map(holder).collect(),
+    }];
+    TeamCheckpointResponse::Located { shards, is_final }
+}
+
+fn begin(ordinal: u32, avoid: &str) -> CheckpointCommand {
+    CheckpointCommand::Send(TeamCheckpointRequest::BeginShard {
+        header: header(ordinal),
+        host: host('a'),
+        avoid: addresses(avoid),
+    })
+}
+
+fn abort(ordinal: u32) -> CheckpointCommand {
+    CheckpointCommand::Send(TeamCheckpointRequest::AbortShard(header(ordinal)))
+}
+
+fn finished(ordinal: u32, commit: Option<CommitNumber>) -> CheckpointCommand {
     CheckpointCommand::Finished {
-        barrier: checkpoint,
-        commit: number,
+        barrier: barrier(ordinal),
+        commit,
         snooped_pages: 0,
     }
 }
 
-fn send_begin_shard(ordinal: u32) -> CheckpointCommand {
-    CheckpointCommand::Send(TeamCheckpointRequest::BeginShard(shard_header(ordinal)))
-}
-
-fn send_abort_shard(ordinal: u32) -> CheckpointCommand {
-    CheckpointCommand::Send(TeamCheckpointRequest::AbortShard(shard_header(ordinal)))
-}
-
-fn send_pages(first: u32, count: u32) -> CheckpointCommand {
-    CheckpointCommand::Send(TeamCheckpointRequest::Pages(pages(first, count)))
-}
-
-fn send_load(first: u32, count: u32) -> CheckpointCommand {
-    CheckpointCommand::Send(TeamCheckpointRequest::Load {
-        team: TEAM,
-        checkpoint: BASE_CHECKPOINT,
-        range: page_range(first, count),
-    })
-}
-
-fn send_end_shard() -> CheckpointCommand {
-    let state = Vec::new();
-    CheckpointCommand::Send(TeamCheckpointRequest::EndShard { state })
+fn read(link: LinkId, first: u32, count: u32) -> CheckpointCommand {
+    SendToStore(link, StoreRequest::Read(shard(), range(first, count)))
 }
 
 #[test]
-fn shard_is_uploaded_and_committed() {
-    let mut client = new_client();
+fn shard_is_reported_once_all_stores_have_it() {
+    let mut client = CheckpointClient::new(CheckpointClientSettings {
+        published: vec![range(1, 2)],
+        ..settings()
+    });
     assert!(client.is_idle());
     client.submit(upload(1));
     assert!(!client.is_idle(), "the client needs a connection");
-    assert_eq!((drain(&mut client), client.wants_pages()), (vec![], None));
     client.on_connected();
-    assert_eq!(drain(&mut client), [send_begin_shard(1)]);
+    assert_eq!(drain(&mut client), [begin(1, "")]);
+    assert_eq!(client.wants_pages(), None, "the shard is not placed");
+    receive(&mut client, placed(1, "ab"));
     assert_eq!(client.wants_pages(), Some(barrier(1)));
-    client.on_collected(Some((vec![pages(0, 2)], false)));
-    assert_eq!(drain(&mut client), [send_pages(0, 2)]);
-    assert_eq!(client.wants_pages(), Some(barrier(1)));
-    client.on_collected(Some((vec![pages(4, 1)], true)));
-    assert_eq!(drain(&mut client), [send_pages(4, 1), send_end_shard()]);
+    client.on_collected(Some((vec![pages(0, 2)], true)));
     assert_eq!(client.wants_pages(), None);
-    receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
-    assert_eq!(drain(&mut client), [ended(1, Some(NUMBER))]);
-    client.on_disconnected();
-    assert!(client.is_idle(), "no work is pending");
-}
 
-#[test]
-fn coordinator_shard_includes_program_state() {
-    let mut client = client_for(Rank(0), false);
-    client.on_connected();
-    client.submit(upload(1));
-    client.on_collected(Some((Vec::new(), true)));
-    let state = state().to_bytes();
-    let complete = CheckpointCommand::Send(TeamCheckpointRequest::EndShard { state });
-    assert_eq!(drain(&mut client).pop(), Some(complete));
-}
-
-#[test]
-fn partly_sent_shard_is_aborted_after_reconnect() {
-    let mut client = new_client();
-    client.on_connected();
-    client.submit(upload(1));
-    client.on_collected(Some((vec![pages(0, 2)], false)));
-    drain(&mut client);
-    client.on_disconnected();
-    assert_eq!((drain(&mut client), client.wants_pages()), (vec![], None));
-    client.on_connected();
-    let aborted = [ended(1, None), send_abort_shard(1)];
-    assert_eq!(drain(&mut client), aborted);
-    assert_eq!(client.wants_pages(), None);
-    // The abort is repeated, because the next connection may go to a different page server.
-    client.on_disconnected();
-    assert!(!client.is_idle());
-    client.on_connected();
-    assert_eq!(drain(&mut client), [send_abort_shard(1)]);
-    client.submit(upload(2));
-    client.on_disconnected();
-    client.on_connected();
-    assert_eq!(
-        drain(&mut client),
-        [send_begin_shard(2)],
-        "the next shard is not aborted"
-    );
-}
-
-#[test]
-fn shard_without_sent_pages_restarts_after_reconnect() {
-    let mut client = new_client();
-    client.on_connected();
-    client.submit(upload(1));
-    drain(&mut client);
-    client.on_disconnected();
-    client.on_connected();
-    assert_eq!(drain(&mut client), [send_begin_shard(1)]);
-    receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
-    let committed = [ended(1, Some(NUMBER))];
-    assert_eq!(
-        drain(&mut client),
-        committed,
-        "the header sent on the old connection expects no response"
-    );
-}
-
-#[test]
-fn load_resumes_at_first_missing_page() {
-    let mut client = new_client();
-    client.submit(load(10, 3));
-    client.on_connected();
-    client.submit(load(40, 2));
-    assert_eq!(drain(&mut client), [send_load(10, 3), send_load(40, 2)]);
-    receive(&mut client, TeamCheckpointResponse::Pages(pages(10, 1)));
-    let loaded = CheckpointCommand::Loaded(pages(10, 1));
-    assert_eq!(drain(&mut client), [loaded]);
-    client.on_disconnected();
-    client.submit(load(7, 1));
-    client.on_connected();
-    let again = [send_load(11, 2), send_load(40, 2), send_load(7, 1)];
-    assert_eq!(drain(&mut client), again);
-    for (first, count) in [(11, 2), (40, 2), (7, 1)] {
-        receive(
-            &mut client,
-            TeamCheckpointResponse::Pages(pages(first, count)),
-        );
+    let published = TeamCheckpointRequest::Pages(pages(1, 1));
+    let mut expected = vec![CheckpointCommand::Send(published)];
+    for (link, address) in LINKS.into_iter().zip(addresses("ab")) {
+        expected.push(Connect(link, address));
+        expected.push(SendToStore(link, StoreRequest::Begin(header(1).id())));
+        expected.push(SendToStore(link, StoreRequest::Pages(pages(0, 2))));
     }
+    expected.extend(LINKS.map(|link| SendToStore(link, StoreRequest::Finish { pages: 2 })));
+    assert_eq!(drain(&mut client), expected);
+    client.handle_store(LINKS[0], StoreResponse::Stored(CHECKSUM));
+    assert_eq!(drain(&mut client), []);
+    client.handle_store(LINKS[1], StoreResponse::Stored(CHECKSUM));
+    let end = TeamCheckpointRequest::EndShard(ShardSummary {
+        ranges: vec![range(0, 2)],
+        checksum: CHECKSUM,
+        ..ShardSummary::default()
+    });
+    assert_eq!(drain(&mut client), [CheckpointCommand::Send(end)]);
+
+    let (ordinal, number, rewrite) = (1, NUMBER, vec![range(7, 1)]);
+    let expected = [
+        CheckpointCommand::Rewrite(rewrite.clone()),
+        finished(1, Some(NUMBER)),
+    ];
+    receive(
+        &mut client,
+        TeamCheckpointResponse::Committed {
+            ordinal,
+            number,
+            rewrite,
+        },
+    );
     client.on_disconnected();
+    assert_eq!(drain(&mut client), expected, "results survive a disconnect");
     assert!(client.is_idle());
 }
 
 #[test]
-fn response_to_old_shard_does_not_end_the_new_one() {
-    for response in [
-        TeamCheckpointResponse::Committed(NUMBER),
-        TeamCheckpointResponse::Rejected(TeamCheckpointError::Aborted),
-    ] {
-        let mut client = new_client();
-        client.on_connected();
-        client.submit(upload(1));
-        client.on_collected(Some((Vec::new(), true)));
-        client.submit(upload(2));
-        drain(&mut client);
-        receive(&mut client, response);
-        assert_eq!(drain(&mut client), []);
-        assert_eq!(client.wants_pages(), Some(barrier(2)));
-        receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
-        assert_eq!(drain(&mut client), [ended(2, Some(NUMBER))]);
-    }
-}
-
-#[test]
-fn rejected_shard_is_aborted_on_the_next_connection() {
-    let mut client = new_client();
-    client.on_connected();
-    client.submit(upload(1));
-    drain(&mut client);
-    let rejected = TeamCheckpointResponse::Rejected(TeamCheckpointError::Aborted);
-    receive(&mut client, rejected);
-    assert_eq!(
-        drain(&mut client),
-        [ended(1, None)],
-        "the page server that rejected the shard needs no abort"
-    );
-    assert_eq!(client.wants_pages(), None);
-    client.on_disconnected();
-    client.on_connected();
-    assert_eq!(drain(&mut client), [send_abort_shard(1)]);
-}
-
-#[test]
-fn blocking_checkpoint_waits_for_heap_checkpoint() {
-    for (succeeds, number) in [(true, Some(NUMBER)), (false, None)] {
-        let mut client = client_for(Rank(1), true);
-        client.on_connected();
-        client.submit(upload(1));
-        client.on_collected(Some((Vec::new(), true)));
-        receive_heap_checkpoint(&mut client, true);
-        drain(&mut client);
-        receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
-        assert_eq!(
-            drain(&mut client),
-            [CheckpointCommand::RequestHeapCheckpoint]
-        );
-        receive_heap_checkpoint(&mut client, succeeds);
-        assert_eq!(drain(&mut client), [ended(1, number)]);
-        receive_heap_checkpoint(&mut client, succeeds);
-        assert_eq!(drain(&mut client), []);
-    }
-}
-
-#[test]
-fn blocking_checkpoint_fails_on_disconnect() {
-    let mut client = client_for(Rank(1), true);
-    client.on_connected();
-    client.submit(upload(1));
+fn coordinator_sends_its_state_and_an_empty_shard_needs_no_store() {
+    let rank = Rank(0);
+    let mut client = uploading(CheckpointClientSettings { rank, ..settings() }, "ab");
     client.on_collected(Some((Vec::new(), true)));
-    receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
-    client.on_disconnected();
-    assert_eq!(drain(&mut client), [], "unsent requests are dropped");
-    client.on_connected();
-    let aborted = [ended(1, None), send_abort_shard(1)];
-    assert_eq!(drain(&mut client), aborted);
+    let end = TeamCheckpointRequest::EndShard(ShardSummary {
+        state: TeamCheckpointState::default().to_bytes(),
+        ..ShardSummary::default()
+    });
+    assert_eq!(drain(&mut client), [CheckpointCommand::Send(end)]);
 }
 
 #[test]
-fn superseded_shard_is_dropped() {
-    let mut client = new_client();
-    client.on_connected();
-    client.submit(upload(1));
-    drain(&mut client);
-    client.on_collected(None);
-    assert_eq!((drain(&mut client), client.wants_pages()), (vec![], None));
+fn only_an_unstarted_shard_survives_a_reconnect() {
+    assert_eq!(reconnect(&mut uploading(settings(), "a")), [begin(1, "")]);
+    let mut client = started();
+    let [first, second] = LINKS.map(|link| SendToStore(link, StoreRequest::Cancel));
+    let expected = [first, second, abort(1), finished(1, None)];
+    assert_eq!(reconnect(&mut client), expected);
+    // The abort is repeated, because the next connection may go to a different page server.
+    assert_eq!(reconnect(&mut client), [abort(1)]);
     client.submit(upload(2));
-    receive(
-        &mut client,
-        TeamCheckpointResponse::Rejected(TeamCheckpointError::Aborted),
-    );
-    assert_eq!(drain(&mut client), [send_begin_shard(2)]);
+    assert_eq!(reconnect(&mut client), [begin(2, "")]);
+}
+
+#[test]
+fn rejected_shard_is_aborted_only_on_the_next_connection() {
+    let mut client = uploading(settings(), "a");
+    receive(&mut client, rejected(1));
+    assert_eq!(drain(&mut client), [finished(1, None)]);
+    assert_eq!(reconnect(&mut client), [abort(1)]);
+}
+
+#[test]
+fn stale_and_unsolicited_responses_have_no_effect() {
+    let mut client = started();
+    client.on_collected(None);
+    client.submit(upload(2));
+    assert_eq!(drain(&mut client).pop(), Some(begin(2, "")));
+    for response in [placed(1, "a"), rejected(1), committed(1)] {
+        receive(&mut client, response);
+    }
+    client.handle_store(LINKS[0], StoreResponse::Failed(String::new()));
+    let retry = ToStation::TeamCheckpoint(TeamCheckpointResponse::Retry);
+    assert!(client.handle(retry).is_err() && client.handle(ToStation::Stopping).is_err());
+    assert_eq!((drain(&mut client), client.wants_pages()), (vec![], None));
+    receive(&mut client, placed(2, "a"));
     assert_eq!(client.wants_pages(), Some(barrier(2)));
 }
 
 #[test]
-fn received_results_survive_disconnect() {
-    let mut client = new_client();
-    client.on_connected();
-    client.submit(load(1, 1));
-    client.submit(upload(1));
-    receive(&mut client, TeamCheckpointResponse::Pages(pages(1, 1)));
-    receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
-    receive(
-        &mut client,
-        TeamCheckpointResponse::Fatal(TeamCheckpointError::NotAMember),
-    );
-    client.on_disconnected();
-    let expected = [
-        CheckpointCommand::Loaded(pages(1, 1)),
-        ended(1, Some(NUMBER)),
-        CheckpointCommand::Unavailable(TeamCheckpointError::NotAMember),
+fn failed_store_ends_the_upload_and_is_avoided_for_some_checkpoints() {
+    let faults: [fn(&mut CheckpointClient); 4] = [
+        |client| client.on_store_closed(LINKS[1], "reset"),
+        |client| client.handle_store(LINKS[1], StoreResponse::Failed("full".to_owned())),
+        |client| client.handle_store(LINKS[1], StoreResponse::Stored(CHECKSUM + 1)),
+        |client| {
+            client.tick(Time(0));
+            client.tick(Time(5 * TIMEOUT));
+            assert_eq!(drain(client), [], "a sync may take this long");
+            client.tick(Time(5 * TIMEOUT + 1));
+        },
     ];
-    assert_eq!(drain(&mut client), expected);
+    for fault in faults {
+        let mut client = uploading(settings(), "ab");
+        client.on_collected(Some((vec![pages(0, 2)], true)));
+        client.handle_store(LINKS[0], StoreResponse::Stored(CHECKSUM));
+        drain(&mut client);
+        fault(&mut client);
+        let commands = drain(&mut client);
+        assert!(
+            matches!(&commands[..], [.., StoreFailed { address, .. }, _, _] if address == "b"),
+            "{commands:?}"
+        );
+        assert!(commands.ends_with(&[abort(1), finished(1, None)]));
+        for ordinal in 2..=10 {
+            client.submit(upload(ordinal));
+            let avoid = if ordinal < 10 { "b" } else { "" };
+            assert_eq!(drain(&mut client), [begin(ordinal, avoid)]);
+        }
+    }
 }
 
 #[test]
-fn unsolicited_response_has_no_effect() {
-    let mut client = new_client();
-    client.on_connected();
-    client.submit(upload(1));
-    let latest = TeamCheckpointResponse::Latest {
-        epoch: EPOCH,
-        checkpoint: None,
-    };
-    for response in [ToStation::TeamCheckpoint(latest), ToStation::Stopping] {
-        assert!(client.handle(response).is_err());
+fn slowest_store_limits_the_data_in_flight() {
+    let mut client = started();
+    let mut batches = 1;
+    while client.wants_pages().is_some() {
+        client.handle_store(LINKS[0], StoreResponse::Done);
+        client.on_collected(Some((vec![pages(batches * 256, 256)], false)));
+        batches += 1;
+        assert!(
+            batches < 100,
+            "the upload does not wait for the second store"
+        );
     }
-    assert_eq!(drain(&mut client), [send_begin_shard(1)]);
+    client.handle_store(LINKS[1], StoreResponse::Done);
     assert_eq!(client.wants_pages(), Some(barrier(1)));
 }
 
 #[test]
+fn stalled_upload_finishes_only_when_the_leader_and_the_stores_answer() {
+    let mut client = started();
+    client.handle_store(LINKS[0], StoreResponse::Done);
+    client.submit(CheckpointRequest::Abandon(barrier(1)));
+    receive(&mut client, rejected(1));
+    assert_eq!(drain(&mut client), [abort(1)]);
+    assert_eq!(client.wants_pages(), None);
+    client.handle_store(LINKS[1], StoreResponse::Done);
+    assert_eq!(drain(&mut client).pop(), Some(finished(1, None)));
+    client.submit(upload(2));
+    assert_eq!(drain(&mut client), [begin(2, "b")]);
+}
+
+#[test]
 fn digests_are_sent_first_and_only_missing_pages_follow() {
-    let digest = |bytes: &PageBytes| Digest([bytes[0]; 32]);
-    let mut client = CheckpointClient::new(CheckpointClientSettings {
-        digest: Some(digest),
-        ..settings(Rank(1), false)
-    });
-    client.on_connected();
-    client.submit(upload(1));
-    let full = |first, values: &[u8]| {
-        let bytes = values.iter().flat_map(|value| [*value; PAGE_BYTES]);
-        Pages {
-            range: page_range(first, values.len() as u32),
-            bytes: bytes.collect(),
-        }
-    };
-    let (some, more) = (full(4, &[1, 2, 3]), full(7, &[4]));
-    client.on_collected(Some((vec![some, pages(20, 2), more], true)));
-    assert_eq!(client.wants_pages(), None, "all pages have been collected");
-    let digests_of = |first, values: &[u8]| PageDigests {
-        range: page_range(first, values.len() as u32),
-        digests: values.iter().map(|value| Digest([*value; 32])).collect(),
-    };
-    let digests =
-        TeamCheckpointRequest::Digests(vec![digests_of(4, &[1, 2, 3]), digests_of(7, &[4])]);
-    let expected = [
-        send_begin_shard(1),
-        CheckpointCommand::Send(digests),
-        send_pages(20, 2),
-    ];
-    assert_eq!(drain(&mut client), expected);
-
-    receive(
-        &mut client,
-        TeamCheckpointResponse::Missing(vec![page_range(4, 1), page_range(6, 2)]),
+    let digest: fn(&PageBytes) -> Digest = |bytes| Digest([bytes[0]; 32]);
+    let digest = Some(digest);
+    let mut client = uploading(
+        CheckpointClientSettings {
+            digest,
+            ..settings()
+        },
+        "a",
     );
-    let sent = [full(4, &[1]), full(6, &[3]), full(7, &[4])];
-    let sent = sent.map(|pages| CheckpointCommand::Send(TeamCheckpointRequest::Pages(pages)));
-    let expected: Vec<_> = sent.into_iter().chain([send_end_shard()]).collect();
-    assert_eq!(drain(&mut client), expected);
+    let filled = |first, values: &[u8]| Pages {
+        range: range(first, values.len() as u32),
+        bytes: values.iter().flat_map(|it| [*it; PAGE_BYTES]).collect(),
+    };
+    let send = |request| SendToStore(LINKS[0], request);
+    client.on_collected(Some((vec![filled(4, &[1, 2, 3]), pages(20, 2)], true)));
+    let digests = StoreRequest::Digests(vec![PageDigests {
+        range: range(4, 3),
+        digests: [1, 2, 3].map(|value| Digest([value; 32])).to_vec(),
+    }]);
+    let expected = [StoreRequest::Pages(pages(20, 2)), digests].map(send);
+    assert_eq!(drain(&mut client)[2..], expected);
 
-    receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
-    let ended = CheckpointCommand::Finished {
+    let missing = StoreResponse::Missing(vec![range(4, 1), range(6, 1)]);
+    client.handle_store(LINKS[0], missing);
+    let [first, second] = [filled(4, &[1]), filled(6, &[3])].map(StoreRequest::Pages);
+    let expected = [first, second, StoreRequest::Finish { pages: 5 }].map(send);
+    assert_eq!(drain(&mut client), expected);
+    client.handle_store(LINKS[0], StoreResponse::Stored(CHECKSUM));
+    receive(&mut client, committed(1));
+    let finished = CheckpointCommand::Finished {
         barrier: barrier(1),
         commit: Some(NUMBER),
         snooped_pages: 1,
     };
-    assert_eq!(drain(&mut client), [ended]);
+    assert_eq!(drain(&mut client).pop(), Some(finished));
+}
+
+#[test]
+fn pages_are_read_from_the_own_host_or_else_from_all_holders() {
+    for (stores, expected) in [("ba", "a"), ("bc", "bc")] {
+        let mut client = connected(settings());
+        client.submit(load(8, 294));
+        assert_eq!(drain(&mut client), [LOCATE]);
+        assert_eq!(reconnect(&mut client), [LOCATE]);
+        receive(&mut client, located(stores, false));
+        let (mut used, mut zeros, mut stored) = (String::new(), Vec::new(), Vec::new());
+        for command in drain(&mut client) {
+            match command {
+                Connect(_, address) => used += &address,
+                Loaded(pages) => zeros.push(pages),
+                SendToStore(_, StoreRequest::Read(_, range)) => stored.extend(range.pages()),
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(used, expected);
+        assert_eq!(zeros, [pages(8, 2), pages(300, 2)]);
+        assert_eq!(PageRange::coalesce(stored), [range(10, 290)]);
+    }
+}
+
+#[test]
+fn failed_read_is_repeated_with_another_holder() {
+    let faults: [fn(&mut CheckpointClient); 4] = [
+        |client| client.on_store_closed(LINKS[0], "reset"),
+        |client| client.handle_store(LINKS[0], StoreResponse::Failed("corrupt".to_owned())),
+        |client| client.handle_store(LINKS[0], StoreResponse::Pages(pages(11, 2))),
+        |client| {
+            client.tick(Time(0));
+            client.tick(Time(TIMEOUT + 1));
+            assert_eq!(client.poll(), Some(Close(LINKS[0])));
+        },
+    ];
+    for fault in faults {
+        let mut client = connected(settings());
+        client.submit(load(10, 2));
+        receive(&mut client, located("ab", true));
+        assert_eq!(drain(&mut client).pop(), Some(read(LINKS[0], 10, 2)));
+        fault(&mut client);
+        let commands = drain(&mut client);
+        assert!(commands.contains(&read(LINKS[1], 10, 2)), "{commands:?}");
+        client.handle_store(LINKS[1], StoreResponse::Pages(pages(10, 2)));
+        assert_eq!(drain(&mut client), [Loaded(pages(10, 2))]);
+    }
+}
+
+#[test]
+fn shard_without_holders_is_lost_once_the_leader_stops_waiting() {
+    let mut client = connected(settings());
+    client.submit(load(10, 2));
+    drain(&mut client);
+    receive(&mut client, located("", false));
+    client.tick(Time(0));
+    assert_eq!(drain(&mut client), []);
+    client.tick(Time(TIMEOUT));
+    assert_eq!(drain(&mut client), [LOCATE]);
+    receive(&mut client, located("", true));
+    let lost = TeamCheckpointError::ShardLost(shard().id);
+    assert_eq!(drain(&mut client), [Unavailable(lost)]);
+}
+
+#[test]
+fn load_fails_if_only_the_leader_can_reach_the_holders() {
+    let mut client = connected(settings());
+    client.submit(load(10, 2));
+    let unreachable = TeamCheckpointError::ShardUnreachable(shard().id);
+    for timeouts in 0..100 {
+        client.tick(Time(timeouts * TIMEOUT));
+        while let Some(command) = client.poll() {
+            match command {
+                Connect(link, _) => client.on_store_closed(link, "refused"),
+                Unavailable(reason) => return assert_eq!(reason, unreachable),
+                _ if command == LOCATE => receive(&mut client, located("b", true)),
+                _ => {}
+            }
+        }
+    }
+    panic!("the client retries forever");
 }
 
 /// An operation on the checkpoint client.
 #[derive(Debug, Clone)]
 enum Op {
     Upload,
-    Collect { is_last: bool },
-    Supersede,
+    Collect {
+        is_last: bool,
+    },
+    Abandon,
     Load(u32),
     Connect,
     Disconnect,
-    Commit,
-    Reject,
-    Serve(u32),
+    /// Delivers the leader's next response.
+    Leader,
+    /// Delivers the next response on one of the links.
+    Store(usize),
+    CloseStore(usize),
 }
 
 fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         2 => Just(Op::Upload),
-        6 => any::<bool>().prop_map(|is_last| Op::Collect { is_last }),
-        1 => Just(Op::Supersede),
-        2 => (1..4_u32).prop_map(Op::Load),
+        8 => any::<bool>().prop_map(|is_last| Op::Collect { is_last }),
+        1 => Just(Op::Abandon),
+        2 => (1..100_u32).prop_map(Op::Load),
         6 => Just(Op::Connect),
-        2 => Just(Op::Disconnect),
-        2 => Just(Op::Commit),
-        1 => Just(Op::Reject),
-        3 => (1..3_u32).prop_map(Op::Serve),
+        1 => Just(Op::Disconnect),
+        8 => Just(Op::Leader),
+        8 => (0..2_usize).prop_map(Op::Store),
+        1 => (0..2_usize).prop_map(Op::CloseStore),
     ]
 }
 
-/// A checkpoint client with a simulated page server, and a simulated station that collects pages 0,
-/// 1, ... for each shard.
-struct Fixture {
-    client: CheckpointClient,
-    is_connected: bool,
-    latest_ordinal: u32,
+/// Number of pages that [`Op::Collect`] adds to a shard.
+const BATCH_PAGES: u32 = 200;
+
+/// A simulated leader, two stores, and a station that collects and loads consecutive pages.
+#[derive(Default)]
+struct World {
+    now: u64,
+    /// The undelivered responses of the leader, if it is connected.
+    leader: Option<VecDeque<TeamCheckpointResponse>>,
+    links: BTreeMap<LinkId, StoreLink>,
+    /// Ordinal of the latest checkpoint.
+    ordinal: u32,
     /// Number of pages collected for the latest checkpoint.
     collected: u32,
-    /// Ordinals of the checkpoints that ended while they were the latest.
-    ended: Vec<u32>,
-    /// Shards begun on this connection that have no response yet.
-    open_shards: Vec<u32>,
-    /// Number of pages received for the latest shard.
-    pages_received: u32,
-    /// Ranges requested on this connection and not yet served.
-    pending_loads: Vec<PageRange>,
-    /// Total number of pages requested by loads.
+    /// Number of stores that have all pages of the latest checkpoint.
+    copies: u32,
+    finished: BTreeSet<u32>,
     requested: u32,
-    served: u32,
+    loaded: BTreeSet<PageNumber>,
 }
 
-impl Fixture {
-    fn new() -> Self {
-        Self {
-            client: new_client(),
-            is_connected: false,
-            latest_ordinal: 0,
-            collected: 0,
-            ended: Vec::new(),
-            open_shards: Vec::new(),
-            pages_received: 0,
-            pending_loads: Vec::new(),
-            requested: 0,
-            served: 0,
-        }
-    }
+#[derive(Default)]
+struct StoreLink {
+    /// Number of pages received for the current shard.
+    pages: u32,
+    responses: VecDeque<StoreResponse>,
+}
 
-    fn apply(&mut self, op: &Op) {
+impl World {
+    fn apply(&mut self, client: &mut CheckpointClient, op: &Op) {
+        let link = |index: usize| self.links.keys().copied().cycle().nth(index);
         match *op {
             Op::Upload => {
-                self.latest_ordinal += 1;
-                self.collected = 0;
-                self.client.submit(upload(self.latest_ordinal));
+                (self.ordinal, self.collected, self.copies) = (self.ordinal + 1, 0, 0);
+                client.submit(upload(self.ordinal));
             }
-            Op::Collect { is_last } => {
-                if let Some(checkpoint) = self.client.wants_pages() {
-                    assert_eq!(checkpoint, barrier(self.latest_ordinal));
-                    let pages = pages(self.collected, 1);
-                    self.collected += 1;
-                    self.client.on_collected(Some((vec![pages], is_last)));
-                }
+            Op::Collect { is_last } if client.wants_pages().is_some() => {
+                client.on_collected(Some((vec![pages(self.collected, BATCH_PAGES)], is_last)));
+                self.collected += BATCH_PAGES;
             }
-            Op::Supersede => {
-                if self.client.wants_pages().is_some() {
-                    self.client.on_collected(None);
-                    self.ended.push(self.latest_ordinal);
-                }
-            }
+            Op::Abandon => client.submit(CheckpointRequest::Abandon(barrier(self.ordinal))),
             Op::Load(count) => {
-                self.client.submit(load(self.requested, count));
+                client.submit(load(self.requested, count));
                 self.requested += count;
             }
-            Op::Connect if !self.is_connected => {
-                self.is_connected = true;
-                self.client.on_connected();
+            Op::Connect if self.leader.is_none() => {
+                self.leader = Some(VecDeque::new());
+                client.on_connected();
             }
-            Op::Connect => {}
+            Op::Collect { .. } | Op::Connect => {}
             Op::Disconnect => {
-                self.is_connected = false;
-                self.open_shards.clear();
-                self.pending_loads.clear();
-                self.client.on_disconnected();
+                self.leader = None;
+                client.on_disconnected();
             }
-            Op::Commit => self.respond(TeamCheckpointResponse::Committed(NUMBER)),
-            Op::Reject => self.respond(TeamCheckpointResponse::Rejected(
-                TeamCheckpointError::Aborted,
-            )),
-            Op::Serve(max_pages) => self.serve(max_pages),
-        }
-        self.run_commands();
-    }
-
-    fn respond(&mut self, response: TeamCheckpointResponse) {
-        if !self.open_shards.is_empty() {
-            self.open_shards.remove(0);
-            receive(&mut self.client, response);
-        }
-    }
-
-    fn serve(&mut self, max_pages: u32) {
-        let Some(first) = self.pending_loads.first_mut() else {
-            return;
-        };
-        assert_eq!(
-            first.first.0, self.served,
-            "pages are requested consecutively"
-        );
-        let count = max_pages.min(first.count);
-        self.served += count;
-        let response = pages(first.first.0, count);
-        *first = page_range(first.first.0 + count, first.count - count);
-        self.pending_loads.retain(|range| range.count > 0);
-        receive(&mut self.client, TeamCheckpointResponse::Pages(response));
-    }
-
-    fn run_commands(&mut self) {
-        while let Some(command) = self.client.poll() {
-            let CheckpointCommand::Send(request) = command else {
-                if let CheckpointCommand::Finished {
-                    barrier: checkpoint,
-                    ..
-                } = command
+            Op::Leader => {
+                if let Some(response) = self.leader.as_mut().and_then(VecDeque::pop_front) {
+                    receive(client, response);
+                }
+            }
+            Op::Store(index) => {
+                if let Some(id) = link(index)
+                    && let Some(response) = self.links.entry(id).or_default().responses.pop_front()
                 {
-                    assert_eq!(checkpoint.ordinal, self.latest_ordinal);
-                    assert!(
-                        !self.ended.contains(&self.latest_ordinal),
-                        "checkpoint {} ended twice",
-                        self.latest_ordinal
-                    );
-                    self.ended.push(self.latest_ordinal);
+                    client.handle_store(id, response);
                 }
-                continue;
-            };
-            assert!(self.is_connected, "{request:?} sent while disconnected");
-            match request {
-                TeamCheckpointRequest::BeginShard(header) => {
-                    assert_eq!(header.ordinal, self.latest_ordinal);
-                    self.open_shards.push(header.ordinal);
-                    self.pages_received = 0;
-                }
-                TeamCheckpointRequest::Pages(pages) => {
-                    assert_eq!(
-                        pages.range.first.0, self.pages_received,
-                        "pages are sent without gaps"
-                    );
-                    self.pages_received += 1;
-                }
-                TeamCheckpointRequest::EndShard { .. } => {
-                    assert_eq!(self.pages_received, self.collected)
-                }
-                TeamCheckpointRequest::AbortShard(header) => {
-                    assert!(self.open_shards.is_empty() && self.ended.contains(&header.ordinal));
-                }
-                TeamCheckpointRequest::Load { range, .. } => self.pending_loads.push(range),
-                TeamCheckpointRequest::GetLatest(_)
-                | TeamCheckpointRequest::Digests(_)
-                | TeamCheckpointRequest::Ping
-                | TeamCheckpointRequest::Discard(_) => panic!("unexpected request"),
             }
+            Op::CloseStore(index) => {
+                if let Some(id) = link(index) {
+                    client.on_store_closed(id, "reset");
+                }
+            }
+        }
+        while let Some(command) = client.poll() {
+            self.execute(command);
+        }
+    }
+
+    fn execute(&mut self, command: CheckpointCommand) {
+        match command {
+            CheckpointCommand::Send(request) => {
+                let response = match request {
+                    TeamCheckpointRequest::BeginShard { .. } => placed(self.ordinal, "ab"),
+                    TeamCheckpointRequest::AbortShard(header) => rejected(header.ordinal),
+                    TeamCheckpointRequest::Locate { .. } => located("ab", true),
+                    TeamCheckpointRequest::EndShard(summary) => {
+                        assert_eq!(summary.ranges, [range(0, self.collected)]);
+                        assert_eq!(self.copies, 2);
+                        committed(self.ordinal)
+                    }
+                    other => panic!("{other:?}"),
+                };
+                let responses = self.leader.as_mut().expect("the leader is connected");
+                responses.push_back(response);
+            }
+            Connect(id, _) => drop(self.links.insert(id, StoreLink::default())),
+            Close(id) => drop(self.links.remove(&id)),
+            SendToStore(id, request) => {
+                let link = self.links.get_mut(&id).expect("the link is open");
+                match request {
+                    StoreRequest::Begin(_) | StoreRequest::Cancel => link.pages = 0,
+                    StoreRequest::Pages(pages) => link.pages += pages.range.count,
+                    StoreRequest::Ping => link.responses.push_back(StoreResponse::Done),
+                    StoreRequest::Finish { pages } => {
+                        assert_eq!((pages, link.pages), (self.collected.into(), self.collected));
+                        self.copies += 1;
+                        link.responses.push_back(StoreResponse::Stored(CHECKSUM));
+                    }
+                    StoreRequest::Read(_, range) => {
+                        let pages = pages(range.first.0, range.count);
+                        link.responses.push_back(StoreResponse::Pages(pages));
+                    }
+                    other => panic!("{other:?}"),
+                }
+            }
+            CheckpointCommand::Finished { barrier, .. } => {
+                assert_eq!(barrier.ordinal, self.ordinal);
+                assert!(self.finished.insert(self.ordinal), "finished twice");
+            }
+            Loaded(pages) => assert!(pages.range.pages().all(|it| self.loaded.insert(it))),
+            StoreFailed { .. } => {}
+            other => panic!("{other:?}"),
         }
     }
 }
@@ -611,55 +642,20 @@ proptest! {
 
     #[test]
     fn shards_are_complete_and_all_loads_finish(
-        ops in proptest::collection::vec(op(), 1..80),
+        ops in proptest::collection::vec(op(), 1..120),
     ) {
-        let mut fixture = Fixture::new();
-        ops.iter().for_each(|op| fixture.apply(op));
-        // Finally, a page server responds to all outstanding requests.
-        fixture.apply(&Op::Connect);
-        fixture.apply(&Op::Collect { is_last: true });
-        while !fixture.open_shards.is_empty() {
-            fixture.apply(&Op::Commit);
+        let (mut world, mut client) = (World::default(), CheckpointClient::new(settings()));
+        ops.iter().for_each(|op| world.apply(&mut client, op));
+        // Finally, the leader and the stores answer all requests.
+        for _ in 0..100 {
+            let collect = Op::Collect { is_last: true };
+            for op in [Op::Connect, Op::Leader, collect, Op::Store(0), Op::Store(1)] {
+                world.apply(&mut client, &op);
+            }
+            world.now += TIMEOUT / 16;
+            client.tick(Time(world.now));
         }
-        while !fixture.pending_loads.is_empty() {
-            fixture.apply(&Op::Serve(9));
-        }
-        prop_assert_eq!(fixture.served, fixture.requested);
-        prop_assert!(fixture.latest_ordinal == 0 || fixture.ended.contains(&fixture.latest_ordinal));
-    }
-}
-
-#[test]
-fn stalled_upload_finishes_only_when_the_page_server_answers() {
-    for reconnects in [false, true] {
-        let mut client = new_client();
-        client.on_connected();
-        client.submit(upload(1));
-        drain(&mut client);
-        client.submit(CheckpointRequest::Abandon(barrier(1)));
-        let sent = drain(&mut client);
-        let is_abort = matches!(
-            sent[..],
-            [CheckpointCommand::Send(TeamCheckpointRequest::AbortShard(
-                _
-            ))]
-        );
-        assert!(is_abort, "{sent:?}");
-        assert_eq!(client.wants_pages(), None);
-        if reconnects {
-            client.on_disconnected();
-            client.on_connected();
-        } else {
-            receive(
-                &mut client,
-                TeamCheckpointResponse::Rejected(TeamCheckpointError::Aborted),
-            );
-        }
-        let first = client.poll();
-        let has_failed = matches!(
-            first,
-            Some(CheckpointCommand::Finished { commit: None, .. })
-        );
-        assert!(has_failed, "{first:?}");
+        prop_assert_eq!(world.loaded.len(), world.requested as usize);
+        prop_assert!(world.ordinal == 0 || world.finished.contains(&world.ordinal));
     }
 }

@@ -4,11 +4,11 @@
 use plurix_protocol::ConnectionId;
 use plurix_protocol::leader::Event;
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBase, Discard, ShardHeader, TeamCheckpointError, TeamCheckpointRequest,
+    CheckpointBase, Discard, ShardHeader, ShardSummary, TeamCheckpointError, TeamCheckpointRequest,
     TeamCheckpointResponse,
 };
 use plurix_wire::message::{PageRange, ToLeader, ToStation};
-use plurix_wire::{CheckpointStrategy, CommitNumber, PageNumber, Rank, TeamId};
+use plurix_wire::{CheckpointStrategy, CommitNumber, HostId, PageNumber, Rank, TeamId};
 
 use crate::harness::server::{Server, ZERO, checkpoint_request, settings};
 
@@ -104,18 +104,24 @@ fn discard_removes_the_team_checkpoint() {
     else {
         panic!("expected a `Latest` response");
     };
-    let begin_shard = |ordinal| {
-        TeamCheckpointRequest::BeginShard(ShardHeader {
+    let begin_shard = |ordinal| TeamCheckpointRequest::BeginShard {
+        host: HostId(0),
+        avoid: Vec::new(),
+        header: ShardHeader {
             team: TEAM,
             epoch,
             ordinal,
             base: CheckpointBase::Cumulative(CommitNumber(0)),
             rank: Rank(0),
             size: 1,
-        })
+        },
     };
+    server.exchange(ConnectionId(98), ToLeader::StoreReport(Box::default()));
     send(&mut server, begin_shard(1));
-    let end_shard = TeamCheckpointRequest::EndShard { state: vec![1] };
+    let end_shard = TeamCheckpointRequest::EndShard(ShardSummary {
+        state: vec![1],
+        ..ShardSummary::default()
+    });
     send(&mut server, end_shard);
     assert!(server.leader.encode_state().len() > empty.len());
     let snapshot = server.leader.last_commit();
@@ -123,6 +129,9 @@ fn discard_removes_the_team_checkpoint() {
     assert_eq!(server.leader.encode_state().len(), empty.len());
     assert_eq!(server.recovered().encode_state().len(), empty.len());
     let late = send(&mut server, begin_shard(2));
-    let aborted = TeamCheckpointResponse::Rejected(TeamCheckpointError::Aborted);
+    let aborted = TeamCheckpointResponse::Rejected {
+        ordinal: 2,
+        reason: TeamCheckpointError::Aborted,
+    };
     assert_eq!(late, Some(aborted));
 }

@@ -1,18 +1,20 @@
 //! Team checkpoints on the leader: when the members' shards are committed as a checkpoint, when
 //! they are rejected, and what survives a restart.
-use std::sync::Arc;
+
+mod stores;
 
 use bytes::Bytes;
-use plurix_protocol::leader::{CheckpointSettings, Event, Settings, SnoopedPage};
+use plurix_protocol::leader::{CheckpointSettings, Event, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::peer::Pages;
+use plurix_wire::message::shards::{ShardRef, StoreAddress, StoreOrders, StoreReport};
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBase, PageDigests, ShardHeader, TeamCheckpoint, TeamCheckpointError,
+    CheckpointBase, ShardHeader, ShardSummary, TeamCheckpoint, TeamCheckpointError,
     TeamCheckpointRequest, TeamCheckpointResponse,
 };
 use plurix_wire::message::{PageRange, ToLeader, ToStation};
 use plurix_wire::{
-    CheckpointStrategy, CommitNumber, Digest, Durability, Incarnation, PAGE_BYTES, PageNumber,
+    CheckpointStrategy, CommitNumber, Durability, HostId, Incarnation, PAGE_BYTES, PageNumber,
     Rank, TeamId,
 };
 
@@ -24,10 +26,22 @@ const PAGES: u64 = 32;
 const SESSION: [ConnectionId; 2] = [ConnectionId(1), ConnectionId(2)];
 const SHARD: [ConnectionId; 2] = [ConnectionId(11), ConnectionId(12)];
 
-/// A leader with two members.
+/// The connection of the first shard store. The others have the following numbers.
+const FIRST_STORE: u64 = 30;
+const CHECKSUM: u64 = 77;
+
+/// A leader with two members, on the hosts 0 and 1, and with simulated shard stores.
 struct Fixture {
     server: Server,
     epoch: u64,
+    /// The state of each store. The addresses are "a", "b" and so on.
+    stores: Vec<StoreReport>,
+    /// Each member's current shard, with the stores on which the leader has placed it.
+    uploads: [Option<(ShardRef, Vec<StoreAddress>)>; 2],
+    /// The responses to each member's shards that the test has not consumed yet.
+    inboxes: [Vec<TeamCheckpointResponse>; 2],
+    /// Whether a requested WAL sync completes immediately.
+    syncs_log: bool,
 }
 
 impl Fixture {
@@ -36,15 +50,62 @@ impl Fixture {
     }
 
     fn with(settings: Settings) -> Self {
+        Self::with_stores(settings, &[0])
+    }
+
+    /// Creates a fixture with one store on each of `hosts`.
+    fn with_stores(settings: Settings, hosts: &[u64]) -> Self {
         let mut server = Server::with_member(settings);
         server.join();
-        let mut fixture = Self { server, epoch: 0 };
+        let store = |(address, host): (char, &u64)| StoreReport {
+            address: address.to_string(),
+            host: HostId(*host),
+            ..StoreReport::default()
+        };
+        let mut fixture = Self {
+            server,
+            epoch: 0,
+            stores: ('a'..).zip(hosts).map(store).collect(),
+            uploads: [None, None],
+            inboxes: [Vec::new(), Vec::new()],
+            syncs_log: true,
+        };
+        (0..hosts.len()).for_each(|store| drop(fixture.report(store)));
         assert_eq!(fixture.latest(), None);
         fixture
     }
 
     fn handle(&mut self, event: Event) {
         self.server.handle(event);
+        let (_, requested) = self.server.syncs;
+        if self.syncs_log && requested > self.server.leader.durable() {
+            self.server.handle(Event::Durable(requested));
+        }
+        for rank in [0, 1] {
+            for response in self.take_sent_on(SHARD[rank]) {
+                match (response, &mut self.uploads[rank]) {
+                    (TeamCheckpointResponse::Placed { stores, .. }, Some((_, placed))) => {
+                        *placed = stores;
+                    }
+                    (other, _) => self.inboxes[rank].push(other),
+                }
+            }
+        }
+    }
+
+    /// Sends the report of a store, executes the deletions that the leader orders, and returns the
+    /// orders.
+    fn report(&mut self, store: usize) -> StoreOrders {
+        let connection = ConnectionId(FIRST_STORE + store as u64);
+        let report = ToLeader::StoreReport(Box::new(self.stores[store].clone()));
+        self.handle(Event::Message(connection, report));
+        let Some(ToStation::StoreOrders(orders)) = self.server.take_sent_on(connection).pop()
+        else {
+            panic!("expected the orders for store {store}");
+        };
+        let shards = &mut self.stores[store].shards;
+        shards.retain(|shard| !orders.delete.contains(&shard.id));
+        orders
     }
 
     fn tick(&mut self, now: Time) {
@@ -57,8 +118,15 @@ impl Fixture {
         self.handle(Event::Message(connection, message));
     }
 
-    /// Removes and returns the responses sent on `connection`.
+    /// Removes and returns the responses on `connection`, except for the placements of shards.
     fn responses(&mut self, connection: ConnectionId) -> Vec<TeamCheckpointResponse> {
+        match SHARD.iter().position(|it| *it == connection) {
+            Some(rank) => std::mem::take(&mut self.inboxes[rank]),
+            None => self.take_sent_on(connection),
+        }
+    }
+
+    fn take_sent_on(&mut self, connection: ConnectionId) -> Vec<TeamCheckpointResponse> {
         let messages = self.server.take_sent_on(connection).into_iter();
         let responses = messages.map(|message| match message {
             ToStation::TeamCheckpoint(response) => response,
@@ -67,17 +135,19 @@ impl Fixture {
         responses.collect()
     }
 
-    /// Requests the latest checkpoint on behalf of rank 0, which starts a new epoch.
-    fn latest(&mut self) -> Option<TeamCheckpoint> {
+    /// Sends a request of rank 0 on a separate connection, and returns the response.
+    fn ask(&mut self, request: TeamCheckpointRequest) -> TeamCheckpointResponse {
         let connection = ConnectionId(99);
-        self.send(0, connection, TeamCheckpointRequest::GetLatest(TEAM));
-        match self.responses(connection).pop() {
-            Some(TeamCheckpointResponse::Latest {
-                epoch,
-                checkpoint: latest,
-            }) => {
+        self.send(0, connection, request);
+        self.responses(connection).pop().expect("a response")
+    }
+
+    /// Requests the latest checkpoint, which starts a new epoch.
+    fn latest(&mut self) -> Option<TeamCheckpoint> {
+        match self.ask(TeamCheckpointRequest::GetLatest(TEAM)) {
+            TeamCheckpointResponse::Latest { epoch, checkpoint } => {
                 self.epoch = epoch;
-                latest
+                checkpoint
             }
             other => panic!("{other:?}"),
         }
@@ -94,17 +164,40 @@ impl Fixture {
         }
     }
 
-    /// Begins a member's shard and uploads one page filled with `value`.
+    /// Announces a member's shard. `avoid` has the addresses of the stores to avoid.
+    fn announce(&mut self, header: ShardHeader, avoid: &str) {
+        let (rank, id, checksum) = (usize::from(header.rank.0), header.id(), CHECKSUM);
+        self.uploads[rank] = Some((ShardRef { id, checksum }, Vec::new()));
+        self.send(rank, SHARD[rank], begin_request(header, avoid));
+    }
+
+    /// Announces a member's shard, and publishes the page with its rank, filled with `value`.
     fn begin_shard(&mut self, rank: usize, ordinal: u32, base: CheckpointBase, value: u8) {
-        let header = self.shard_header(rank, ordinal, base);
-        self.send(rank, SHARD[rank], TeamCheckpointRequest::BeginShard(header));
+        self.announce(self.shard_header(rank, ordinal, base), "");
         let pages = TeamCheckpointRequest::Pages(page(rank as u32, value));
         self.send(rank, SHARD[rank], pages);
     }
 
+    /// Completes a member's shard, which consists of the page with its rank.
     fn end_shard(&mut self, rank: usize) {
-        let state = vec![rank as u8 + 7];
-        self.send(rank, SHARD[rank], TeamCheckpointRequest::EndShard { state });
+        self.end_shard_with(rank, vec![PageNumber(rank as u32).into()]);
+    }
+
+    /// Adds a member's shard to its stores, and reports it as complete.
+    fn end_shard_with(&mut self, rank: usize, ranges: Vec<PageRange>) {
+        let (shard, placed) = self.uploads[rank].as_ref().expect("a shard was begun");
+        for store in self.stores.iter_mut().filter(|_| !ranges.is_empty()) {
+            store
+                .shards
+                .extend(placed.contains(&store.address).then_some(*shard));
+        }
+        let summary = ShardSummary {
+            state: vec![rank as u8 + 7],
+            ranges,
+            checksum: CHECKSUM,
+            snooped_pages: None,
+        };
+        self.send(rank, SHARD[rank], TeamCheckpointRequest::EndShard(summary));
     }
 
     /// Uploads both members' shards and returns the responses, which must be the same for both.
@@ -157,14 +250,28 @@ fn page(page: u32, value: u8) -> Pages {
     }
 }
 
-fn committed(number: u64) -> Vec<TeamCheckpointResponse> {
-    vec![TeamCheckpointResponse::Committed(CommitNumber(number))]
+fn begin_request(header: ShardHeader, avoid: &str) -> TeamCheckpointRequest {
+    TeamCheckpointRequest::BeginShard {
+        header,
+        host: HostId(header.rank.0.into()),
+        avoid: avoid.chars().map(String::from).collect(),
+    }
 }
 
-fn aborted() -> Vec<TeamCheckpointResponse> {
-    vec![TeamCheckpointResponse::Rejected(
-        TeamCheckpointError::Aborted,
-    )]
+fn committed(ordinal: u32, number: u64) -> Vec<TeamCheckpointResponse> {
+    vec![TeamCheckpointResponse::Committed {
+        ordinal,
+        number: CommitNumber(number),
+        rewrite: Vec::new(),
+    }]
+}
+
+fn rejected(ordinal: u32, reason: TeamCheckpointError) -> Vec<TeamCheckpointResponse> {
+    vec![TeamCheckpointResponse::Rejected { ordinal, reason }]
+}
+
+fn aborted(ordinal: u32) -> Vec<TeamCheckpointResponse> {
+    rejected(ordinal, TeamCheckpointError::Aborted)
 }
 
 fn incremental(number: u64) -> CheckpointBase {
@@ -188,8 +295,8 @@ fn all_shards_form_one_commit() {
         "uncommitted pages are not visible"
     );
     fixture.end_shard(1);
-    assert_eq!(fixture.responses(SHARD[0]), committed(1));
-    assert_eq!(fixture.responses(SHARD[1]), committed(1));
+    assert_eq!(fixture.responses(SHARD[0]), committed(1, 1));
+    assert_eq!(fixture.responses(SHARD[1]), committed(1, 1));
     assert_eq!((fixture.first_byte(0), fixture.first_byte(1)), (5, 5));
     let latest = fixture.latest().expect("a checkpoint exists");
     assert_eq!(
@@ -211,7 +318,7 @@ fn failure_or_disconnect_aborts_the_checkpoint() {
             false => fixture.close(SHARD[1], false),
         }
         fixture.end_shard(0);
-        assert_eq!(fixture.responses(SHARD[0]), aborted());
+        assert_eq!(fixture.responses(SHARD[0]), aborted(1));
         assert_eq!((fixture.latest(), fixture.first_byte(1)), (None, 0));
     }
 }
@@ -229,7 +336,7 @@ fn aborted_shard_aborts_the_checkpoint() {
         if !is_early {
             fixture.send(1, SHARD[1], abort);
         }
-        assert_eq!(fixture.responses(SHARD[0]), aborted());
+        assert_eq!(fixture.responses(SHARD[0]), aborted(2));
         fixture.end_shard(0);
         assert_eq!(
             fixture.responses(SHARD[0]),
@@ -238,7 +345,7 @@ fn aborted_shard_aborts_the_checkpoint() {
         );
         let cumulative = CheckpointBase::Cumulative(CommitNumber(0));
         let next = fixture.checkpoint(3, cumulative, 6);
-        assert_eq!(next, committed(1));
+        assert_eq!(next, committed(3, 1));
     }
 }
 
@@ -248,7 +355,7 @@ fn late_shard_of_aborted_checkpoint_is_rejected() {
     fixture.begin_shard(0, 1, incremental(0), 5);
     fixture.close(SHARD[0], false);
     fixture.begin_shard(1, 1, incremental(0), 5);
-    assert_eq!(fixture.responses(SHARD[1]), aborted());
+    assert_eq!(fixture.responses(SHARD[1]), aborted(1));
 }
 
 #[test]
@@ -261,13 +368,13 @@ fn later_checkpoint_supersedes_incomplete_one() {
     fixture.begin_shard(1, 2, cumulative, 6);
     assert_eq!(
         fixture.responses(SHARD[1]),
-        aborted(),
+        aborted(1),
         "the earlier checkpoint is aborted"
     );
     fixture.begin_shard(0, 2, cumulative, 6);
     fixture.end_shard(0);
     fixture.end_shard(1);
-    assert_eq!(fixture.responses(SHARD[1]), committed(1));
+    assert_eq!(fixture.responses(SHARD[1]), committed(2, 1));
     fixture.begin_shard(0, 1, incremental(1), 7);
     assert_eq!(fixture.first_byte(0), 6);
 }
@@ -275,9 +382,8 @@ fn later_checkpoint_supersedes_incomplete_one() {
 #[test]
 fn incremental_checkpoint_requires_matching_base() {
     let mut fixture = Fixture::new();
-    assert_eq!(fixture.checkpoint(1, incremental(0), 5), committed(1));
-    let mismatch =
-        TeamCheckpointResponse::Rejected(TeamCheckpointError::BaseMismatch(CommitNumber(1)));
+    assert_eq!(fixture.checkpoint(1, incremental(0), 5), committed(1, 1));
+    let mismatch = TeamCheckpointError::BaseMismatch(CommitNumber(1));
     for (ordinal, base) in [
         (2, incremental(0)),
         (3, incremental(2)),
@@ -286,7 +392,7 @@ fn incremental_checkpoint_requires_matching_base() {
         fixture.begin_shard(0, ordinal, base, 6);
         assert_eq!(
             fixture.responses(SHARD[0]),
-            vec![mismatch.clone()],
+            rejected(ordinal, mismatch),
             "{base:?}"
         );
     }
@@ -295,10 +401,13 @@ fn incremental_checkpoint_requires_matching_base() {
         (6, CheckpointBase::Cumulative(CommitNumber(1))),
     ] {
         let number = u64::from(ordinal) - 3;
-        assert_eq!(fixture.checkpoint(ordinal, base, 7), committed(number));
+        assert_eq!(
+            fixture.checkpoint(ordinal, base, 7),
+            committed(ordinal, number)
+        );
     }
     let cumulative = CheckpointBase::Cumulative(CommitNumber(1));
-    assert_eq!(fixture.checkpoint(7, cumulative, 8), committed(4));
+    assert_eq!(fixture.checkpoint(7, cumulative, 8), committed(7, 4));
 }
 
 #[test]
@@ -313,43 +422,40 @@ fn base_is_validated_for_each_shard() {
     fixture.begin_shard(1, 2, none, 6);
     fixture.end_shard(1);
     fixture.begin_shard(0, 2, lost, 6);
-    let mismatch =
-        TeamCheckpointResponse::Rejected(TeamCheckpointError::BaseMismatch(CommitNumber(1)));
-    assert_eq!(fixture.responses(SHARD[0]), vec![mismatch]);
-    assert_eq!(fixture.responses(SHARD[1]), aborted());
-    assert_eq!(fixture.checkpoint(3, none, 7), committed(2));
+    let mismatch = TeamCheckpointError::BaseMismatch(CommitNumber(1));
+    assert_eq!(fixture.responses(SHARD[0]), rejected(2, mismatch));
+    assert_eq!(fixture.responses(SHARD[1]), aborted(2));
+    assert_eq!(fixture.checkpoint(3, none, 7), committed(3, 2));
     // A checkpoint of the team exists again, so a shard that needs a base checkpoint is now
     // accepted.
     fixture.begin_shard(1, 4, none, 8);
     fixture.end_shard(1);
     fixture.begin_shard(0, 4, lost, 8);
     fixture.end_shard(0);
-    assert_eq!(fixture.responses(SHARD[0]), committed(3));
-    assert_eq!(fixture.responses(SHARD[1]), committed(3));
+    assert_eq!(fixture.responses(SHARD[0]), committed(4, 3));
+    assert_eq!(fixture.responses(SHARD[1]), committed(4, 3));
 }
 
 #[test]
 fn shards_from_an_old_epoch_are_rejected() {
     let mut fixture = Fixture::new();
-    let old = [0, 1].map(|rank| {
-        TeamCheckpointRequest::BeginShard(fixture.shard_header(rank, 1, incremental(0)))
-    });
+    let old = [0, 1].map(|rank| begin_request(fixture.shard_header(rank, 1, incremental(0)), ""));
     fixture.begin_shard(0, 1, incremental(0), 5);
     fixture.end_shard(0);
     fixture.begin_shard(1, 1, incremental(0), 5);
     // The same incarnations start a new epoch, and messages of the old epoch arrive afterward.
     assert_eq!(fixture.latest(), None);
     fixture.end_shard(1);
-    assert_eq!(fixture.responses(SHARD[0]), aborted());
+    assert_eq!(fixture.responses(SHARD[0]), aborted(1));
     fixture.responses(SHARD[1]);
     for (rank, old) in old.into_iter().enumerate() {
         fixture.send(rank, ConnectionId(20 + rank as u64), old);
         let response = fixture.responses(ConnectionId(20 + rank as u64));
-        assert_eq!(response, aborted());
+        assert_eq!(response, aborted(1));
     }
     assert_eq!(fixture.first_byte(0), 0);
     let next = fixture.checkpoint(1, incremental(0), 6);
-    assert_eq!(next, committed(1), "ordinals restart at 1");
+    assert_eq!(next, committed(1, 1), "ordinals restart at 1");
 }
 
 #[test]
@@ -364,17 +470,19 @@ fn non_member_gets_a_fatal_error() {
 #[test]
 fn malformed_shard_is_rejected() {
     let mut fixture = Fixture::new();
-    let malformed = vec![TeamCheckpointResponse::Rejected(
-        TeamCheckpointError::Malformed,
-    )];
+    let malformed = |ordinal| rejected(ordinal, TeamCheckpointError::Malformed);
     for (rank, size) in [(2, 2), (0, 0), (0, 65)] {
         let header = ShardHeader {
             rank: Rank(rank),
             size,
             ..fixture.shard_header(0, 1, incremental(0))
         };
-        fixture.send(0, SHARD[0], TeamCheckpointRequest::BeginShard(header));
-        assert_eq!(fixture.responses(SHARD[0]), malformed, "{rank} of {size}");
+        fixture.send(0, SHARD[0], begin_request(header, ""));
+        assert_eq!(
+            fixture.responses(SHARD[0]),
+            malformed(1),
+            "{rank} of {size}"
+        );
     }
     fixture.begin_shard(0, 2, incremental(0), 5);
     fixture.send(
@@ -384,15 +492,25 @@ fn malformed_shard_is_rejected() {
     );
     assert_eq!(
         fixture.responses(SHARD[0]),
-        malformed,
+        malformed(2),
         "the page is outside the heap"
     );
     fixture.begin_shard(1, 2, incremental(0), 5);
     assert_eq!(
         fixture.responses(SHARD[1]),
-        aborted(),
+        aborted(2),
         "the checkpoint is aborted"
     );
+    let range = |first, count| PageRange::new(PageNumber(first), count);
+    for (ordinal, ranges) in (3..).zip([
+        vec![range(4, 2), range(5, 1)],
+        vec![range(4, 0)],
+        vec![range(1, PAGES as u32)],
+    ]) {
+        fixture.begin_shard(0, ordinal, incremental(0), 5);
+        fixture.end_shard_with(0, ranges);
+        assert_eq!(fixture.responses(SHARD[0]), malformed(ordinal));
+    }
 }
 
 #[test]
@@ -410,9 +528,7 @@ fn full_log_rejects_the_checkpoint() {
     fixture.tick(after(2_000));
     assert_eq!(fixture.responses(SHARD[0]), vec![]);
     fixture.tick(after(4_000));
-    let full = vec![TeamCheckpointResponse::Rejected(
-        TeamCheckpointError::LogFull,
-    )];
+    let full = rejected(1, TeamCheckpointError::LogFull);
     assert_eq!(
         (fixture.responses(SHARD[0]), fixture.responses(SHARD[1])),
         (full.clone(), full)
@@ -424,7 +540,7 @@ fn full_log_rejects_the_checkpoint() {
     // With log space available again, the next checkpoint commits, and all of its pages survive a
     // restart.
     fixture.handle(Event::LogSpace(1 << 20));
-    assert_eq!(fixture.checkpoint(2, incremental(0), 6), committed(1));
+    assert_eq!(fixture.checkpoint(2, incremental(0), 6), committed(2, 1));
     let page = fixture.server.page(1);
     let (log, term) = (
         fixture.server.log.clone(),
@@ -438,14 +554,34 @@ fn full_log_rejects_the_checkpoint() {
 }
 
 #[test]
+fn commit_is_acknowledged_only_when_it_is_on_disk_and_on_a_quorum() {
+    let events: [fn(CommitNumber) -> Event; 2] = [Event::Durable, Event::Logged];
+    for [first, second] in [events, [events[1], events[0]]] {
+        let mut fixture = Fixture::with(Settings {
+            is_replicated: true,
+            ..settings()
+        });
+        fixture.syncs_log = false;
+        assert_eq!(fixture.checkpoint(1, incremental(0), 5), vec![]);
+        assert_eq!(fixture.server.syncs.1, CommitNumber(1), "a sync is running");
+        fixture.handle(first(CommitNumber(1)));
+        assert_eq!(fixture.responses(SHARD[0]), vec![]);
+        fixture.handle(second(CommitNumber(1)));
+        for connection in SHARD {
+            assert_eq!(fixture.responses(connection), committed(1, 1));
+        }
+    }
+}
+
+#[test]
 fn checkpoint_waits_until_a_quorum_has_the_previous_one() {
     let mut fixture = Fixture::with(Settings {
         is_replicated: true,
         ..settings()
     });
-    assert_eq!(fixture.checkpoint(1, incremental(0), 5), committed(1));
+    fixture.checkpoint(1, incremental(0), 5);
     let records = fixture.server.log.len();
-    assert_eq!(fixture.checkpoint(2, incremental(1), 6), vec![]);
+    fixture.checkpoint(2, incremental(1), 6);
     assert!(fixture.server.leader.next_timeout() <= after(1));
     // A wait for replication is not subject to the timeout for a full log.
     fixture.tick(after(5_000));
@@ -455,12 +591,16 @@ fn checkpoint_waits_until_a_quorum_has_the_previous_one() {
     fixture.tick(after(5_299));
     assert_eq!(fixture.server.log.len(), records, "paused for the lease");
     fixture.tick(after(5_300));
-    assert_eq!(SHARD.map(|to| fixture.responses(to)), [2, 2].map(committed));
+    fixture.handle(Event::Logged(CommitNumber(2)));
+    let both = [committed(1, 1), committed(2, 2)].concat();
+    for connection in SHARD {
+        assert_eq!(fixture.responses(connection), both);
+    }
 
     // If the previous checkpoint is already replicated, the next one commits without pausing for a
     // lease renewal.
-    fixture.handle(Event::Logged(CommitNumber(2)));
-    assert_eq!(fixture.checkpoint(3, incremental(2), 7), committed(3));
+    fixture.checkpoint(3, incremental(2), 7);
+    assert_eq!(fixture.server.leader.last_commit(), CommitNumber(3));
 }
 
 #[test]
@@ -510,33 +650,6 @@ fn overdue_heap_checkpoint_does_not_spin_while_log_is_full() {
 }
 
 #[test]
-fn load_returns_pages_unless_checkpoint_was_lost() {
-    let mut fixture = Fixture::new();
-    fixture.checkpoint(1, incremental(0), 5);
-    let load = |number| TeamCheckpointRequest::Load {
-        team: TEAM,
-        checkpoint: CommitNumber(number),
-        range: PageRange::new(PageNumber(0), 3),
-    };
-    fixture.send(0, SHARD[0], load(1));
-    let mut found = Vec::new();
-    for response in fixture.responses(SHARD[0]) {
-        let TeamCheckpointResponse::Pages(pages) = response else {
-            panic!("{response:?}");
-        };
-        found.extend(
-            pages
-                .iter()
-                .map(|(page, bytes)| (page.0, bytes.map(|it| it[0]))),
-        );
-    }
-    assert_eq!(found, [(0, Some(5)), (1, Some(5)), (2, None)]);
-    fixture.send(0, SHARD[0], load(2));
-    let fatal = TeamCheckpointResponse::Fatal(TeamCheckpointError::BaseMismatch(CommitNumber(1)));
-    assert_eq!(fixture.responses(SHARD[0]), vec![fatal]);
-}
-
-#[test]
 fn restarted_leader_recovers_team_checkpoints() {
     let mut fixture = Fixture::new();
     fixture.checkpoint(1, incremental(0), 5);
@@ -546,62 +659,16 @@ fn restarted_leader_recovers_team_checkpoints() {
         fixture.server.finish_checkpoint(true),
         "a heap checkpoint was requested"
     );
-    assert_eq!(fixture.checkpoint(2, incremental(1), 6), committed(2));
+    assert_eq!(fixture.checkpoint(2, incremental(1), 6), committed(2, 2));
     fixture.server.restart(false);
     assert_eq!(
         fixture.server.leader.last_commit(),
         CommitNumber(2),
         "commit numbers are not reused"
     );
+    fixture.report(0);
     let latest = fixture.latest().expect("a checkpoint exists");
     assert_eq!((latest.number, latest.state), (CommitNumber(2), vec![7]));
     assert_eq!((fixture.first_byte(0), fixture.first_byte(1)), (6, 6));
-    assert_eq!(fixture.checkpoint(1, incremental(2), 7), committed(3));
-}
-
-#[test]
-fn leader_requests_only_pages_it_did_not_snoop() {
-    let mut fixture = Fixture::new();
-    let snooped = |number: u32, value: u8| SnoopedPage {
-        page: PageNumber(number),
-        digest: Digest([value; 32]),
-        bytes: Arc::new([value; PAGE_BYTES]),
-    };
-    fixture.handle(Event::Snooped(vec![
-        snooped(0, 5),
-        snooped(0, 6),
-        snooped(1, 5),
-    ]));
-    let header = fixture.shard_header(0, 1, incremental(0));
-    fixture.send(0, SHARD[0], TeamCheckpointRequest::BeginShard(header));
-    let digests = PageDigests {
-        range: PageRange::new(PageNumber(0), 3),
-        digests: [5, 6, 7].map(|value| Digest([value; 32])).to_vec(),
-    };
-    fixture.send(0, SHARD[0], TeamCheckpointRequest::Digests(vec![digests]));
-    let missing = PageRange::new(PageNumber(1), 2);
-    assert_eq!(
-        fixture.responses(SHARD[0]),
-        [TeamCheckpointResponse::Missing(vec![missing])]
-    );
-    for (number, value) in [(1, 6), (2, 7)] {
-        let pages = TeamCheckpointRequest::Pages(page(number, value));
-        fixture.send(0, SHARD[0], pages);
-    }
-    fixture.end_shard(0);
-    let header = fixture.shard_header(1, 1, incremental(0));
-    fixture.send(1, SHARD[1], TeamCheckpointRequest::BeginShard(header));
-    fixture.end_shard(1);
-    assert_eq!(fixture.responses(SHARD[1]), committed(1));
-    assert_eq!([0, 1, 2].map(|page| fixture.first_byte(page)), [5, 6, 7]);
-
-    let digests = PageDigests {
-        range: PageRange::new(PageNumber(0), 3),
-        digests: Vec::new(),
-    };
-    let header = fixture.shard_header(0, 2, CheckpointBase::Incremental(CommitNumber(1)));
-    fixture.send(0, SHARD[0], TeamCheckpointRequest::BeginShard(header));
-    fixture.send(0, SHARD[0], TeamCheckpointRequest::Digests(vec![digests]));
-    let malformed = TeamCheckpointResponse::Rejected(TeamCheckpointError::Malformed);
-    assert_eq!(fixture.responses(SHARD[0]).last(), Some(&malformed));
+    assert_eq!(fixture.checkpoint(1, incremental(2), 7), committed(1, 3));
 }
