@@ -11,6 +11,7 @@ mod disk_errors;
 mod format;
 mod real_disk;
 mod rollback;
+mod shards;
 mod space;
 mod sync;
 mod transfer;
