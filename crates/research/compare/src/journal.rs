@@ -11,6 +11,9 @@ use serde_json::Value;
 use crate::configuration::{Configuration, Faults};
 use crate::plan::Program;
 
+/// Size of a page of a team checkpoint.
+const PAGE_BYTES: u64 = 4096;
+
 /// An error while reading, writing or exporting the journal.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -71,7 +74,7 @@ pub struct Outcome {
     pub messages: u64,
     /// Number of team checkpoints, or of the page server's checkpoints if the team took none.
     pub checkpoints_taken: u64,
-    /// Bytes that the page server wrote for its checkpoints.
+    /// Size of the heap checkpoints plus one uncompressed copy of the team checkpoints, in bytes.
     pub checkpoint_bytes: u64,
     /// Total number of pages in team checkpoints.
     pub checkpoint_pages: u64,
@@ -151,7 +154,8 @@ impl Outcome {
             0 => number("checkpoints", "taken"),
             taken => taken,
         };
-        self.checkpoint_bytes = number("checkpoints", "bytes_written");
+        self.checkpoint_bytes =
+            number("checkpoints", "bytes_written") + fact("checkpoint_pages") * PAGE_BYTES;
         (self.checkpoint_pages, self.snooped_pages) =
             (fact("checkpoint_pages"), fact("snooped_pages"));
         self.station_memory_bytes = number("memory", "station_bytes");
