@@ -222,6 +222,22 @@ mutants! {
         /// A snooped page is matched by page number only, although it may predate the team
         /// checkpoint.
         TrustSnoopedPage = "trust-snooped-page", one in 1;
+        /// Copies of a shard are placed on different stores, but possibly on the same host.
+        PlaceOnOneHost = "place-on-one-host", one in 1;
+        /// A shard is reported as complete when the first of its stores has acknowledged it.
+        AckFirstCopy = "ack-first-copy", one in 1;
+        /// A team checkpoint is acknowledged before its manifest is on disk.
+        AckUnsyncedManifest = "ack-unsynced-manifest", one in 1;
+        /// A stored shard is deleted while its checkpoint waits for the other shards.
+        DeletePendingShard = "delete-pending-shard", one in 1;
+        /// A shard is deleted although a heap checkpoint refers to it.
+        DeleteNeededShard = "delete-needed-shard", one in 1;
+        /// A superseded shard is never deleted.
+        KeepRetiredShard = "keep-retired-shard", one in 1;
+        /// Shards that the latest checkpoint inherited from earlier ones are not re-replicated.
+        SkipReReplication = "skip-re-replication", one in 1;
+        /// A manifest takes a page from an old shard although a new shard has it.
+        PreferOldShard = "prefer-old-shard", one in 5;
         /// A worker's data race is not recorded in the message log.
         UnloggedRace = "unlogged-race", one in 1;
         /// A replaying worker acquires a lock as soon as it is free instead of in the logged order.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{CommitNumber, PageNumber};
 use crate::message::PageRange;
 use crate::message::shards::ShardRef;
+use crate::mutant::{self, Mutant};
 
 /// Prefix of the encodings. Earlier versions stored the coordinator's state in their place, which
 /// starts with a varint. This prefix is not a valid varint.
@@ -145,6 +146,12 @@ impl Manifest {
             });
         }
         for old in &mut self.shards {
+            if mutant::triggers(Mutant::PreferOldShard) {
+                for live in &mut new {
+                    live.ranges = subtract(&live.ranges, &old.ranges);
+                }
+                continue;
+            }
             old.ranges = subtract(&old.ranges, &covered);
         }
         self.shards.append(&mut new);

@@ -26,6 +26,12 @@ pub(crate) enum Event {
     StartLeader,
     /// All disk faults end: space is available and I/O succeeds.
     RepairDisk,
+    /// A shard store is started or restarted.
+    StartStore(usize),
+    /// The faults of a shard store's disk end.
+    RepairStore(usize),
+    /// A shard store verifies its shards.
+    ScrubStore(usize),
     /// The team tries to start the epoch with this number, unless that epoch has already started.
     FormTeam(u64),
     /// A fault is injected.
@@ -57,6 +63,8 @@ pub(crate) enum Timer {
     ServeDeferred(u64),
     /// A station's checkpoint client polls for work in this team epoch.
     CheckpointClient(u64),
+    /// A station advances the clock of its checkpoint client in this team epoch.
+    CheckpointClientTick(u64),
     /// A station ticks its failure detector in this team epoch.
     FailureDetector(u64),
     /// A sync of the write-ahead log completes.

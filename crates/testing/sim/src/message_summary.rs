@@ -6,7 +6,8 @@ use plurix_wire::frame::Message;
 use plurix_wire::message::peer::{
     FromCoordinator, Home, SequentialMessage, SnoopMessage, ToCoordinator, ToPeer, WeakMessage,
 };
-use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
+use plurix_wire::message::shards::{StoreRequest, StoreResponse};
+use plurix_wire::message::team_checkpoint::TeamCheckpointRequest;
 use plurix_wire::message::{PageRange, Request, StreamItem, ToLeader, ToStation, WriteBack};
 
 use crate::oracle::CommitPoint;
@@ -63,6 +64,7 @@ impl Summarize for ToLeader {
     fn class(&self) -> MessageClass {
         match self {
             Self::FollowerRead(_) | Self::TeamCheckpoint { .. } => MessageClass::Page,
+            Self::StoreReport(_) => MessageClass::Heartbeat,
             Self::Request(_, request) => match request {
                 Request::Commit(_) => MessageClass::Commit,
                 Request::Fetch { .. } | Request::WriteBack(_) => MessageClass::Page,
@@ -95,9 +97,6 @@ impl Summarize for ToStation {
                 );
             }
             Self::Rejected(reason) => return write!(f, "rejected: {reason}"),
-            Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
-                return write!(f, "team checkpoint pages {}", Range(pages.range));
-            }
             _ => return write!(f, "{self:?}"),
         };
         write!(f, "{} through {} [", batch.sequence, batch.through)?;
@@ -129,6 +128,38 @@ impl Summarize for ToStation {
         } else {
             MessageClass::Stream
         }
+    }
+}
+
+impl Summarize for StoreRequest {
+    fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Begin(id) => write!(f, "begin {id}"),
+            Self::Pages(pages) => write!(f, "pages {}", Range(pages.range)),
+            Self::Digests(digests) => {
+                let ranges: Vec<_> = digests.iter().map(|it| it.range).collect();
+                write!(f, "digests of {}", Ranges(&ranges))
+            }
+            Self::Read(shard, range) => write!(f, "read {} of {}", Range(*range), shard.id),
+            other => write!(f, "{other:?}"),
+        }
+    }
+
+    fn class(&self) -> MessageClass {
+        MessageClass::Page
+    }
+}
+
+impl Summarize for StoreResponse {
+    fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pages(pages) => write!(f, "pages {}", Range(pages.range)),
+            other => write!(f, "{other:?}"),
+        }
+    }
+
+    fn class(&self) -> MessageClass {
+        MessageClass::Page
     }
 }
 
@@ -277,6 +308,14 @@ fn fmt_session(message: &ToLeader, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             let at = CommitPoint::new(resume.generation, resume.through);
             let pages = Ranges(&resume.pages);
             write!(f, "resume {incarnation} at {at} with {pages}")
+        }
+        ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::Pages(pages)) => {
+            write!(f, "publish {}", Range(pages.range))
+        }
+        ToLeader::StoreReport(report) => {
+            f.write_str("report")?;
+            (report.shards.iter()).try_for_each(|shard| write!(f, " {}", shard.id))?;
+            (report.corrupt.iter()).try_for_each(|id| write!(f, " {id} (corrupt)"))
         }
         other => write!(f, "{other:?}"),
     }

@@ -247,7 +247,7 @@ pub enum CoveragePoint {
         LockOrderReplayed = "lock order replayed",
         /// A team resumed from a checkpoint.
         TeamCheckpointRestored = "team checkpoint restored",
-        /// All shards of a team checkpoint were received.
+        /// A team checkpoint was committed.
         TeamCheckpointTaken = "team checkpoint taken",
         /// A shard of a team checkpoint was rejected.
         ShardRejected = "checkpoint shard rejected",
@@ -257,7 +257,25 @@ pub enum CoveragePoint {
         UploadStalled = "checkpoint upload stalled",
         /// Pages of a team checkpoint were loaded.
         TeamCheckpointPagesLoaded = "team checkpoint pages loaded",
-        /// The page server had snooped all pages that a station referenced in its shard.
+        /// A shard store was ordered to delete a shard.
+        ShardDeleted = "shard deleted",
+        /// The leader asked the stations to rewrite the live pages of old shards.
+        ShardCompacted = "shard compacted",
+        /// A shard was copied from one store to another.
+        ShardCopied = "shard re-replicated",
+        /// The copy of a shard from another store failed.
+        ShardCopyFailed = "shard copy failed",
+        /// A shard store found a corrupt shard.
+        ShardCorrupt = "corrupt shard found",
+        /// A station's upload to a shard store, or its read from one, failed.
+        StoreFailed = "shard store failed",
+        /// A host of shard stores was lost with its disks.
+        StoreHostLost = "store host lost",
+        /// A team's latest checkpoint lost a shard and was replaced with the previous one.
+        CheckpointFellBack = "previous checkpoint restored",
+        /// A team could not resume, because faults had destroyed all copies of a shard.
+        CheckpointLost = "team checkpoint lost",
+        /// A shard store had snooped all pages that a station referenced in its shard.
         PagesSnooped = "checkpoint pages snooped",
         /// A page that was sent as a datagram had to be retransmitted.
         DatagramLost = "datagram retransmitted",

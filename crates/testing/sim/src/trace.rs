@@ -25,6 +25,8 @@ pub(crate) enum Lane {
     Leader,
     /// The station with this index.
     Station(usize),
+    /// The shard store with this index.
+    Store(usize),
     /// Any client that is not a station.
     RogueClient,
 }
@@ -34,6 +36,7 @@ impl fmt::Display for Lane {
         match self {
             Self::Leader => f.write_str("leader"),
             Self::Station(index) => write!(f, "station {index}"),
+            Self::Store(index) => write!(f, "store {index}"),
             Self::RogueClient => f.write_str("rogue client"),
         }
     }

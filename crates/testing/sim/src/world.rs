@@ -201,6 +201,9 @@ impl World {
                 self.queue.push(self.now + span, Event::StartMember(member));
             }
         }
+        for store in 0..self.team.stores.hosts.len() {
+            self.queue.push(self.now, Event::StartStore(store));
+        }
         if self.has_team() {
             self.queue.push(self.now, Event::FormTeam(0));
         }
@@ -275,6 +278,7 @@ impl World {
         match lane {
             Lane::Leader => self.server.process_id,
             Lane::Station(member) => self.members[member].process_id,
+            Lane::Store(store) => self.team.stores.hosts[store].process_id,
             Lane::RogueClient => 0,
         }
     }
@@ -338,6 +342,9 @@ impl World {
             Event::StartMember(member) => return self.start_member(member),
             Event::StartLeader => return self.start_leader(),
             Event::RepairDisk => self.repair_disk(),
+            Event::StartStore(store) => return self.start_store(store),
+            Event::RepairStore(store) => self.repair_store(store),
+            Event::ScrubStore(store) => self.scrub_store(store),
             Event::FormTeam(number) => return self.try_restart_team(number),
             Event::Fault(fault) => return self.on_fault_due(fault),
             Event::SilentFault(team) => return self.next_silent_fault(team),
@@ -354,6 +361,9 @@ impl World {
 
     /// Handles an expired timer of a running process.
     fn on_timer(&mut self, lane: Lane, timer: Timer) -> Result<()> {
+        if let Lane::Store(store) = lane {
+            return self.tick_store(store);
+        }
         let Lane::Station(member) = lane else {
             return match timer {
                 Timer::Synced => self.on_sync_complete(),
@@ -370,6 +380,7 @@ impl World {
             Timer::Step(team, worker) => self.run_worker(team, worker),
             Timer::ServeDeferred(team) => self.on_peer_timeout(team, member),
             Timer::CheckpointClient(team) => self.poll_checkpoint_client(team, member),
+            Timer::CheckpointClientTick(team) => self.tick_checkpoint_client(team, member),
             Timer::FailureDetector(team) => self.tick_detectors(team, member),
             _ => self.tick_station(member),
         }
@@ -390,6 +401,10 @@ impl World {
                 let member = &mut self.members[member];
                 Some((member.frozen_until, &mut member.slowdown))
             }
+            Lane::Store(store) => {
+                let store = &mut self.team.stores.hosts[store];
+                Some((store.frozen_until, &mut store.slowdown))
+            }
             Lane::RogueClient => None,
         }
     }
@@ -407,8 +422,9 @@ impl World {
         if held_until.is_some() {
             return held_until;
         }
+        let stalled_until = self.store_stalled_until(event);
         let (frozen_until, slowdown) = self.target_process(event)?;
-        let later = frozen_until.max(slowdown.busy_until);
+        let later = frozen_until.max(slowdown.busy_until).max(stalled_until);
         (later > now).then_some(later)
     }
 
@@ -430,6 +446,15 @@ impl World {
             (_, Endpoints::Team(stations)) => {
                 let [from, to] = [side.other(), side].map(|side| stations[side as usize]);
                 return self.on_peer_frame(from, to, &bytes);
+            }
+            (Side::Server, Endpoints::Shards(_, store)) => {
+                return self.on_store_request(connection, store, &bytes);
+            }
+            (Side::Client, Endpoints::Shards(client, _)) => {
+                return self.on_shard_response(connection, client, &bytes);
+            }
+            (Side::Client, Endpoints::StoreReports(store)) => {
+                self.on_store_orders(store, &bytes)?
             }
             (Side::Server, Endpoints::RogueClient) => {
                 return self.on_rogue_frame(connection, &bytes);
@@ -469,6 +494,9 @@ impl World {
             }
             // Ending a team removes all of its connections, so there is nothing to do.
             (_, Endpoints::Team(_)) => {}
+            (_, Endpoints::Shards(..)) | (Side::Client, Endpoints::StoreReports(_)) => {
+                self.on_shard_connection_closed(connection, endpoints.at(side))?;
+            }
             (Side::Server, _) => self.dispatch_to_leader(leader::Event::Closed {
                 connection,
                 process_exited,

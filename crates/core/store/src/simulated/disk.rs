@@ -24,13 +24,17 @@ pub struct SimulatedDisk {
     /// Queued background jobs. The first one runs after `polls_left` more polls.
     jobs: VecDeque<Job>,
     polls_left: u32,
-    /// Name of the file that background jobs are writing.
-    pending_file: Option<String>,
+    /// The file access of the background jobs.
+    job_files: SimulatedFiles,
 }
 
 impl SimulatedDisk {
     pub(super) fn new(process: Process) -> Self {
         Self {
+            job_files: SimulatedFiles {
+                process: process.clone(),
+                pending_file: None,
+            },
             process,
             creating: None,
             retired: Vec::new(),
@@ -38,7 +42,6 @@ impl SimulatedDisk {
             synced: None,
             jobs: VecDeque::new(),
             polls_left: 0,
-            pending_file: None,
         }
     }
 
@@ -60,10 +63,7 @@ impl SimulatedDisk {
 
     fn run_next_job(&mut self) {
         if let Some(job) = self.jobs.pop_front() {
-            job(&mut SimulatedFiles {
-                process: &self.process,
-                pending_file: &mut self.pending_file,
-            });
+            job(&mut self.job_files);
             self.polls_left = self.process.machine.state().job_polls;
         }
     }

@@ -11,6 +11,7 @@ use super::{Contents, Machine, State};
 use crate::directory::TEMP_SUFFIX;
 use crate::disk::{Directory, Files};
 use crate::error::FileError;
+use crate::shards::ShardDisk;
 
 /// A simulated process and its machine.
 #[derive(Debug, Clone)]
@@ -86,14 +87,31 @@ impl Directory for Process {
     }
 }
 
-/// The [`Files`] implementation of one simulated process.
-pub(super) struct SimulatedFiles<'a> {
-    pub(super) process: &'a Process,
-    /// Name of the file that is being written.
-    pub(super) pending_file: &'a mut Option<String>,
+impl ShardDisk for Process {
+    fn directory(&self) -> Arc<dyn Directory> {
+        Arc::new(self.clone())
+    }
+
+    fn files(&self) -> io::Result<Box<dyn Files + Send>> {
+        Ok(Box::new(SimulatedFiles {
+            process: self.clone(),
+            pending_file: None,
+        }))
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.machine.state().free_bytes
+    }
 }
 
-impl Files for SimulatedFiles<'_> {
+/// The [`Files`] implementation of one simulated process.
+pub(super) struct SimulatedFiles {
+    pub(super) process: Process,
+    /// Name of the file that is being written.
+    pub(super) pending_file: Option<String>,
+}
+
+impl Files for SimulatedFiles {
     fn directory(&self) -> Arc<dyn Directory> {
         Arc::new(self.process.clone())
     }
@@ -104,12 +122,12 @@ impl Files for SimulatedFiles<'_> {
         state.allocate(0)?;
         let temp_name = format!("{name}{TEMP_SUFFIX}");
         state.files.insert(temp_name, Contents::default());
-        *self.pending_file = Some(name.to_owned());
+        self.pending_file = Some(name.to_owned());
         Ok(())
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let temp_name = format!("{}{TEMP_SUFFIX}", require_pending(self.pending_file)?);
+        let temp_name = format!("{}{TEMP_SUFFIX}", require_pending(&self.pending_file)?);
         let mut state = self.process.step()?;
         state.allocate(bytes.len() as u64)?;
         state.file(&temp_name)?.append(bytes);
@@ -117,7 +135,7 @@ impl Files for SimulatedFiles<'_> {
     }
 
     fn finish(&mut self) -> io::Result<()> {
-        let name = require_pending(self.pending_file)?;
+        let name = require_pending(&self.pending_file)?;
         let temp_name = format!("{name}{TEMP_SUFFIX}");
         let mut state = self.process.step()?;
         state.sync_outcome()?;
@@ -126,7 +144,7 @@ impl Files for SimulatedFiles<'_> {
         let mut contents = removed.ok_or(io::ErrorKind::NotFound)?;
         contents.sync();
         state.files.insert(name, contents);
-        *self.pending_file = None;
+        self.pending_file = None;
         Ok(())
     }
 

@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 pub use disk::{SimulatedDisk, SimulatedSegment};
 
 use crate::disk::UnsyncedRange;
+use crate::shards::ShardDisk;
 use files::Process;
 
 /// Size of the pieces that a power failure preserves or loses atomically.
@@ -253,11 +254,21 @@ impl Machine {
     /// Starts a new process and returns its view of the disk.
     #[must_use]
     pub fn disk(&self) -> SimulatedDisk {
+        SimulatedDisk::new(self.spawn())
+    }
+
+    /// Starts a new process and returns the storage for its [`ShardStore`](crate::ShardStore).
+    #[must_use]
+    pub fn shard_disk(&self) -> impl ShardDisk + use<> {
+        self.spawn()
+    }
+
+    fn spawn(&self) -> Process {
         let mut state = self.state();
         let id = state.next_process;
         state.next_process += 1;
         let machine = self.clone();
-        SimulatedDisk::new(Process { machine, id })
+        Process { machine, id }
     }
 
     /// Kills all processes immediately. No written data is lost.

@@ -108,6 +108,29 @@ pub(crate) enum Fault {
         /// A station receives a message from a peer that violates the protocol.
         ForgeMessage = "forge-message",
     }
+    /// Faults of the shard stores, which may also occur while a team recovers.
+    STORE {
+        /// A store's process is killed, or its host loses power. It restarts with its disk.
+        CrashStore = "crash-store",
+        /// A host of stores vanishes with its disks, and may be replaced with an empty one.
+        LoseStoreHost = "lose-store-host",
+        /// A store is paused, often for longer than the failure timeout.
+        PauseStore = "pause-store",
+        /// A store's disk blocks all requests for a while, but the store keeps reporting.
+        StallStore = "stall-store",
+        /// A store's disk temporarily has little or no space.
+        FillStore = "store-full",
+        /// A store temporarily cannot sync its shards.
+        FailStoreSync = "store-sync-error",
+        /// A bit of a shard file flips.
+        CorruptShard = "corrupt-shard",
+        /// All copies of the newest shard are lost, and a station crashes.
+        LoseShard = "lose-shard",
+        /// One of a store's connections breaks.
+        BreakStoreLink = "cut-store-link",
+        /// An operator drains a store.
+        DrainStore = "drain-store",
+    }
     /// Faults of teams that close no connection.
     SILENT {
         /// A station's host loses power.
@@ -162,7 +185,7 @@ impl World {
         }
         let index = self.fault_count;
         self.fault_count += 1;
-        if !self.mask.has_fault(index) || self.is_team_restarting() {
+        if !self.mask.has_fault(index) || !self.team_allows(fault) {
             return Ok(());
         }
         self.record(EntryKind::Fault { index }, format_args!("{}", fault.name()));
@@ -200,6 +223,10 @@ impl World {
                     self.team.liveness.delay(self.now, end.unwrap_or_default());
                 }
             }
+            return Ok(());
+        }
+        if Fault::STORE.contains(&fault) {
+            self.inject_store_fault(fault);
             return Ok(());
         }
         self.team.liveness.failure(self.now);

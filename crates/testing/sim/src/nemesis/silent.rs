@@ -6,6 +6,7 @@ use super::Fault;
 use crate::event_queue::Event;
 use crate::network::Side;
 use crate::server::ExitCause;
+use crate::trace::Lane;
 use crate::world::World;
 
 impl World {
@@ -28,9 +29,9 @@ impl World {
                 self.end_leader(end);
             }
             Fault::HalfOpen => {
-                let connections = self.network.connections_of(host);
+                let connections = self.network.open_ends(Lane::Station(host));
                 if !connections.is_empty() {
-                    let connection = self.rng.pick(&connections);
+                    let (connection, _) = self.rng.pick(&connections);
                     let both = [Side::Server, Side::Client];
                     for side in self.rng.pick(&[&both[..1], &both[1..], &both]) {
                         self.network.black_hole(connection, *side);

@@ -39,21 +39,20 @@ impl Network {
         self.blocks.get(&from_to).copied().filter(|end| *end > now)
     }
 
-    /// The connections that a station has open.
-    pub(crate) fn connections_of(&self, station: usize) -> Vec<ConnectionId> {
-        let links = self.links.iter().filter(|(_, link)| {
-            let is_open_here = |side| {
-                link.endpoints.at(side) == Lane::Station(station) && link.open[side as usize]
-            };
-            SIDES.into_iter().any(is_open_here)
+    /// Returns the connection ends that a process has open.
+    pub(crate) fn open_ends(&self, lane: Lane) -> Vec<(ConnectionId, Side)> {
+        let ends = self.links.iter().filter_map(|(id, link)| {
+            let is_open_here =
+                |side: &Side| link.endpoints.at(*side) == lane && link.open[*side as usize];
+            Some((*id, SIDES.into_iter().find(is_open_here)?))
         });
-        links.map(|(id, _)| *id).collect()
+        ends.collect()
     }
 
     /// Silences a station's host: it sends nothing more, not even the close of a connection. Frames
     /// that are already in flight still arrive.
     pub(crate) fn vanish(&mut self, station: usize) {
-        for id in self.connections_of(station) {
+        for (id, _) in self.open_ends(Lane::Station(station)) {
             SIDES.into_iter().for_each(|side| self.black_hole(id, side));
         }
         self.move_host(station);

@@ -29,7 +29,7 @@ const SPIKE_DELAY_US_MAX: u64 = 20_000;
 /// One end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// The leader, or the lower-numbered of two stations.
+    /// The leader, a shard store, or the lower-numbered of two stations.
     Server,
     Client,
 }
@@ -52,6 +52,10 @@ pub(crate) enum Endpoints {
     TeamCheckpoint(usize),
     /// A link between two stations of a team.
     Team([usize; 2]),
+    /// The connection on which a shard store reports to the leader.
+    StoreReports(usize),
+    /// A connection from a station or a shard store to the shard store with this index.
+    Shards(Lane, usize),
     /// A rogue client's connection to the leader.
     RogueClient,
 }
@@ -61,6 +65,10 @@ impl Endpoints {
     pub(crate) fn at(self, side: Side) -> Lane {
         match (self, side) {
             (Self::Team(stations), side) => Lane::Station(stations[side as usize]),
+            (Self::Shards(client, _), Side::Client) => client,
+            (Self::Shards(_, store), Side::Server) | (Self::StoreReports(store), Side::Client) => {
+                Lane::Store(store)
+            }
             (_, Side::Server) => Lane::Leader,
             (Self::Session(member) | Self::TeamCheckpoint(member), Side::Client) => {
                 Lane::Station(member)
@@ -69,11 +77,12 @@ impl Endpoints {
         }
     }
 
-    /// Returns the station if this is a connection between a station and the leader.
+    /// Returns the station if this is a connection between a station and a page server.
     fn member(self) -> Option<usize> {
         match self {
             Self::Session(member) | Self::TeamCheckpoint(member) => Some(member),
-            Self::Team(_) | Self::RogueClient => None,
+            Self::Shards(Lane::Station(member), _) => Some(member),
+            Self::Team(_) | Self::StoreReports(_) | Self::Shards(..) | Self::RogueClient => None,
         }
     }
 }
@@ -148,7 +157,7 @@ pub(crate) struct Network {
     /// range.
     delay_spike_until: Time,
     seed: u64,
-    /// Random stream for rogue clients. The links of each station have their own stream.
+    /// Random stream for stores and rogue clients. The links of each station have their own stream.
     random: Random,
     randoms: BTreeMap<usize, Random>,
     frames: u64,
@@ -195,11 +204,14 @@ impl Network {
         match endpoints {
             Endpoints::Session(member)
             | Endpoints::TeamCheckpoint(member)
+            | Endpoints::Shards(Lane::Station(member), _)
             | Endpoints::Team([member, _]) => {
                 let fresh = || Random::new(seed, RandomStream::Links(member));
                 self.randoms.entry(member).or_insert_with(fresh)
             }
-            Endpoints::RogueClient => &mut self.random,
+            Endpoints::StoreReports(_) | Endpoints::Shards(..) | Endpoints::RogueClient => {
+                &mut self.random
+            }
         }
     }
 
@@ -433,7 +445,9 @@ impl Network {
 
     /// Returns the connections with the leader that `side` considers open.
     pub(crate) fn open_connections(&self, side: Side) -> Vec<ConnectionId> {
-        let is_open = |link: &Link| link.open[side as usize] && !link.is_team_link();
+        let is_open = |link: &Link| {
+            link.open[side as usize] && link.endpoints.at(Side::Server) == Lane::Leader
+        };
         let links = self.links.iter();
         links
             .filter_map(|(id, link)| is_open(link).then_some(*id))

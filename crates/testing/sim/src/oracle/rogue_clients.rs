@@ -43,6 +43,8 @@ pub(crate) fn classify(message: &ToStation) -> Option<Reply> {
         | ToStation::Checkpointed(_)
         | ToStation::TeamCheckpoint(_)
         | ToStation::FollowerPages(_)
+        | ToStation::StoreOrders(_)
+        | ToStation::Holders(_)
         | ToStation::QueryResponse(_) => return None,
     })
 }

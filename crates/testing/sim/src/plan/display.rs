@@ -12,6 +12,9 @@ impl fmt::Display for Plan {
             let (regions, intervals) = (team.regions.len(), team.intervals);
             write!(f, "a team of {stations} stations and {workers} workers, ")?;
             write!(f, "{regions} regions, {intervals} intervals")?;
+            if let stores @ 1.. = team.stores.hosts.len() {
+                write!(f, ", {stores} stores, {} replicas", self.leader.replicas)?;
+            }
             let features = [
                 (team.has_race, "a race"),
                 (team.message_logging, "message logging"),

@@ -7,6 +7,7 @@ mod display;
 mod fault_mix;
 mod scenario;
 mod silent;
+mod stores;
 mod team;
 mod team_checkpoints;
 mod workload;
@@ -30,6 +31,7 @@ use crate::station_driver::Role;
 use crate::workload::ScriptKind;
 use fault_mix::FaultMix;
 use scenario::Scenario;
+pub(crate) use stores::StorePlan;
 pub(crate) use team::{SnoopPlan, TeamPlan};
 use workload::draw_workload;
 

@@ -8,6 +8,7 @@ use plurix_wire::message::PageRange;
 use plurix_wire::{Durability, PageNumber};
 
 use super::silent::SilentPlan;
+use super::stores::StorePlan;
 use super::team_checkpoints::TeamCheckpointPlan;
 use super::{Plan, draw_leader_settings};
 use crate::nemesis::Fault;
@@ -18,6 +19,8 @@ use crate::random::{Random, RandomStream};
 const REGION_STRIDE: u64 = 24;
 /// A timeout so long that it never expires.
 const LONG_TIMEOUT: Span = Span::from_millis(60_000);
+/// The failure timeout of the checkpoint clients in seeds without silent faults.
+const STORE_TIMEOUT: Span = Span::from_millis(400);
 /// Mean delay before a crashed process restarts. It is close to the run time of a team.
 const RESTART_DELAY: Span = Span::from_micros(2_500);
 /// Keeps fault injection enabled for the whole lifetime of a team.
@@ -50,7 +53,8 @@ pub(crate) struct TeamPlan {
     /// The faults to inject, each with its delay after the team first forms.
     pub(crate) timed_faults: Vec<(Span, Fault)>,
     pub(crate) checkpoints: TeamCheckpointPlan,
-    /// If set, the page server snoops the pages that stations send to each other.
+    pub(crate) stores: StorePlan,
+    /// If set, the shard stores snoop the pages that stations send to each other.
     pub(crate) snoop: Option<SnoopPlan>,
     /// Whether stations log their workers' writes for replay during recovery.
     pub(crate) message_logging: bool,
@@ -120,6 +124,7 @@ impl Plan {
             }
         }
         self.draw_silent_faults(seed);
+        self.draw_stores(&mut Random::new(seed, RandomStream::Team(16)));
     }
 }
 
@@ -163,6 +168,11 @@ impl TeamPlan {
         let is_before = |region: &Region| region.range.first <= page;
         let region = self.regions.partition_point(is_before).saturating_sub(1);
         (region, page.0 - self.regions[region].range.first.0)
+    }
+
+    /// Returns the failure timeout from which the checkpoint clients derive the stores' timeouts.
+    pub(crate) fn store_timeout(&self) -> Span {
+        (self.silent.as_ref()).map_or(STORE_TIMEOUT, |silent| silent.failure_timeout)
     }
 
     /// Returns all pages of all regions.

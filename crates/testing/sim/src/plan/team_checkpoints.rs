@@ -7,6 +7,7 @@ use plurix_protocol::Span;
 use plurix_protocol::leader::CheckpointSettings;
 use plurix_protocol::team::BufferLimits;
 use plurix_wire::CheckpointStrategy;
+use plurix_wire::message::PageRange;
 
 use super::Plan;
 use crate::nemesis::Fault;
@@ -27,6 +28,8 @@ pub(crate) struct TeamCheckpointPlan {
     pub(crate) is_blocking: bool,
     /// The limits of each station's copy-on-write buffer, or `None` if it is unbounded.
     pub(crate) buffer: Option<BufferLimits>,
+    /// The pages that each checkpoint also writes to the heap.
+    pub(crate) published: Vec<PageRange>,
     /// Faults to inject after the checkpoint clients have sent a given number of messages, in
     /// ascending order.
     pub(crate) triggers: Vec<(u64, Fault)>,
@@ -97,6 +100,7 @@ impl Plan {
             collect_us: random.pick(&[1..5, 10..200, 100..3_000]),
             is_blocking: random.chance(25),
             buffer: None,
+            published: Vec::new(),
             triggers,
         };
         let count = random.pick(&[0, 1, 2, 4]);

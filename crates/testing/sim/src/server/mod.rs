@@ -23,7 +23,6 @@ use plurix_server::ServerError;
 use plurix_server::core::{Core, Output};
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
 use plurix_store::{BootId, OpenError, Options, Store};
-use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
 use plurix_wire::message::{Status, ToLeader, ToStation};
 use plurix_wire::{CheckpointId, ClusterId, PageBytes, PageNumber, frame};
 
@@ -106,6 +105,10 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn leader(&self) -> &Leader {
         self.core.leader()
+    }
+
+    pub(crate) fn store(&self) -> &Store<SimulatedDisk> {
+        self.core.store()
     }
 
     pub(crate) fn page(&self, page: PageNumber) -> Option<Arc<PageBytes>> {
@@ -276,6 +279,7 @@ impl World {
         for connection in self.network.open_connections(Side::Server) {
             self.close(connection, Side::Server, lossy);
         }
+        self.end_leader_store();
         self.restart_leader();
     }
 
@@ -301,7 +305,6 @@ impl World {
         let message: ToLeader = frame::decode(bytes).map_err(violation)?;
         self.observe_requester(connection, &message);
         self.observe_shard_header(connection, &message);
-        self.observe_digests(&message)?;
         if let Some(meter) = &mut self.meter {
             let now = self.server.clock.read(self.now);
             meter.on_leader_input(now, Input::Frame(connection, bytes.to_vec()));
@@ -470,9 +473,6 @@ impl World {
 
     /// Checks and sends a message other than a batch.
     fn send_reply(&mut self, connection: ConnectionId, message: &ToStation) -> Result<()> {
-        if let ToStation::TeamCheckpoint(response) = message {
-            self.check_fencing(connection, response)?;
-        }
         match message {
             ToStation::Welcome(welcome) => {
                 let (durability, model) = (&self.oracles.durability, &self.oracles.model);
@@ -486,9 +486,10 @@ impl World {
                     latest.commit
                 );
             }
-            ToStation::TeamCheckpoint(TeamCheckpointResponse::Committed(number)) => {
-                self.on_team_checkpoint_committed(connection, *number)?;
+            ToStation::TeamCheckpoint(response) => {
+                self.check_team_response(connection, response)?
             }
+            ToStation::StoreOrders(orders) => self.check_orders(connection, orders)?,
             _ => {}
         }
         self.rogue_clients.on_reply(connection, message);

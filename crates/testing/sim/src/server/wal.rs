@@ -48,7 +48,12 @@ impl World {
             }
             other => self.note_at(Lane::Leader, format_args!("logs {other:?}")),
         }
-        Ok(())
+        match &record.body {
+            Body::TeamCheckpoint { state, .. } => {
+                self.on_manifest_logged(record.stamp.number, state)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Starts a log sync if commits are waiting for one, or at random in memory mode.

@@ -2,19 +2,19 @@
 //! messages, collects pages for it, and passes all uploaded and loaded pages to the oracles. The
 //! time spent in socket calls is not modeled.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use plurix_protocol::team::{
     BarrierKind, CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
-    CheckpointRequest,
+    CheckpointRequest, LinkId,
 };
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::team_checkpoint::{
     CheckpointBarrier, SyncState, TeamCheckpointError, TeamCheckpointResponse,
 };
-use plurix_wire::message::{PageRange, ToLeader, ToStation};
-use plurix_wire::{CommitNumber, Rank, frame};
+use plurix_wire::message::{PageRange, ToStation};
+use plurix_wire::{CommitNumber, HostId, Rank, frame};
 
 use super::Station;
 use super::checkpoints::TEAM;
@@ -23,8 +23,9 @@ use super::oracle::checkpoints::{ORACLE, RestorePoint};
 use super::oracle::rejections::expect_accepted;
 use super::snoop::digest;
 use crate::event_queue::{Event, Timer};
+use crate::message_summary::Summarize;
 use crate::network::{Endpoints, Side};
-use crate::oracle::{Violation, require};
+use crate::oracle::Violation;
 use crate::plan::TeamPlan;
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
@@ -42,10 +43,12 @@ const LATE_FAULT_DELAY_US: std::ops::Range<u64> = 500..30_000;
 #[derive(Debug)]
 pub(super) struct Checkpointing {
     chain: CheckpointChain,
-    client: CheckpointClient,
+    pub(super) client: CheckpointClient,
     /// Requests that have not been submitted to the client yet.
     requests: VecDeque<CheckpointRequest>,
     pub(super) connection: Option<ConnectionId>,
+    /// The connections to shard stores.
+    pub(super) links: BTreeMap<LinkId, ConnectionId>,
     /// The last checkpoint barrier, and the interval that follows it.
     last_barrier: Option<(CheckpointBarrier, usize)>,
     /// When the last checkpoint began.
@@ -60,7 +63,13 @@ impl Checkpointing {
             team: TEAM,
             rank,
             size: plan.stations as u16,
-            is_blocking: plan.checkpoints.is_blocking,
+            host: HostId(if plan.share_host_memory {
+                0
+            } else {
+                rank.0.into()
+            }),
+            failure_timeout: plan.store_timeout(),
+            published: plan.checkpoints.published.clone(),
             digest: plan.snoop.as_ref().map(|_| digest as _),
         };
         let mut chain = CheckpointChain::default();
@@ -71,6 +80,7 @@ impl Checkpointing {
             client: CheckpointClient::new(settings),
             requests: VecDeque::new(),
             connection: None,
+            links: BTreeMap::new(),
             last_barrier: None,
             started: Time(0),
             blocked_interval: None,
@@ -84,7 +94,7 @@ impl Checkpointing {
 }
 
 impl World {
-    fn checkpointing(&mut self, station: usize) -> &mut Checkpointing {
+    pub(super) fn checkpointing(&mut self, station: usize) -> &mut Checkpointing {
         &mut self.team.epoch.stations[station].checkpointing
     }
 
@@ -145,7 +155,7 @@ impl World {
         self.schedule_client_poll(station);
     }
 
-    fn schedule_client_poll(&mut self, station: usize) {
+    pub(super) fn schedule_client_poll(&mut self, station: usize) {
         let span = Span(self.team.timing.within(POLL_DELAY_NS));
         self.schedule_client_poll_after(station, span);
     }
@@ -198,15 +208,37 @@ impl World {
     }
 
     /// Executes the pending commands of a station's checkpoint client.
-    fn run_client_commands(&mut self, station: usize) -> Result<(), Violation> {
+    pub(super) fn run_client_commands(&mut self, station: usize) -> Result<(), Violation> {
         while let Some(command) = self.checkpointing(station).client.poll() {
             match command {
                 CheckpointCommand::Send(request) => {
                     let message = self.team_checkpoint_request(station, request);
-                    self.send_from_client(station, &message);
+                    let connection = self.checkpointing(station).connection;
+                    self.send_from_client(connection, &message);
                 }
-                CheckpointCommand::RequestHeapCheckpoint => {
-                    self.send_from_client(station, &ToLeader::Checkpoint)
+                CheckpointCommand::Connect(link, address) => {
+                    let connection = self.connect_to_store(Lane::Station(station), &address);
+                    self.checkpointing(station).links.insert(link, connection);
+                }
+                CheckpointCommand::SendToStore(link, request) => {
+                    let connection = self.checkpointing(station).links.get(&link).copied();
+                    self.send_from_client(connection, &request);
+                }
+                CheckpointCommand::Close(link) => {
+                    if let Some(connection) = self.checkpointing(station).links.remove(&link) {
+                        self.close(connection, Side::Client, false);
+                    }
+                }
+                CheckpointCommand::StoreFailed { address, reason } => {
+                    self.stats.cover(CoveragePoint::StoreFailed);
+                    self.note_at(
+                        Lane::Station(station),
+                        format_args!("{address} failed: {reason}"),
+                    );
+                }
+                CheckpointCommand::Rewrite(ranges) => {
+                    self.stats.cover(CoveragePoint::ShardCompacted);
+                    self.team.epoch.stations[station].peer.rewrite(ranges);
                 }
                 CheckpointCommand::Loaded(pages) => {
                     self.on_checkpoint_pages_loaded(station, &pages)?
@@ -216,7 +248,15 @@ impl World {
                     commit: number,
                     ..
                 } => self.finish_team_checkpoint(station, barrier, number)?,
-                CheckpointCommand::Unavailable(reason) if self.has_silent_faults() => {
+                CheckpointCommand::Unavailable(reason @ TeamCheckpointError::ShardLost(id)) => {
+                    self.team.stores.model.check_lost(id)?;
+                    self.team.liveness.failure(self.now);
+                    return self.leave_team(station, &reason.to_string());
+                }
+                CheckpointCommand::Unavailable(
+                    reason @ (TeamCheckpointError::NotAMember
+                    | TeamCheckpointError::BaseMismatch(_)),
+                ) if self.has_silent_faults() => {
                     return self
                         .leave_team(station, &format!("rejected by the page server: {reason}"));
                 }
@@ -230,8 +270,8 @@ impl World {
     }
 
     /// Sends a message of a checkpoint client, and schedules the faults that the message triggers.
-    fn send_from_client(&mut self, station: usize, message: &ToLeader) {
-        let Some(connection) = self.checkpointing(station).connection else {
+    fn send_from_client(&mut self, connection: Option<ConnectionId>, message: &impl Summarize) {
+        let Some(connection) = connection else {
             return;
         };
         self.send(connection, Side::Server, message);
@@ -265,7 +305,8 @@ impl World {
         let pages = collected.iter().flat_map(|(pages, _)| pages);
         for (page, bytes) in pages.flat_map(Pages::iter) {
             let model = &self.team.checkpoints.model;
-            model.check_collected(id, page, bytes, raced, station)?;
+            let context = format_args!("shard of station {station}");
+            model.check_shard(id, page, bytes, raced, &context)?;
         }
         local.checkpointing.client.on_collected(collected);
         if was_full {
@@ -297,17 +338,8 @@ impl World {
             return Ok(());
         }
         self.record_server_traffic(station);
-        if let ToStation::TeamCheckpoint(TeamCheckpointResponse::Rejected(reason)) = &response {
-            require!(
-                *reason != TeamCheckpointError::NotAMember,
-                "station {station} was rejected: {reason}"
-            );
+        if let ToStation::TeamCheckpoint(TeamCheckpointResponse::Rejected { .. }) = &response {
             self.stats.cover(CoveragePoint::ShardRejected);
-        }
-        if let ToStation::TeamCheckpoint(TeamCheckpointResponse::Missing(wanted)) = &response
-            && wanted.is_empty()
-        {
-            self.stats.cover(CoveragePoint::PagesSnooped);
         }
         let result = self.checkpointing(station).client.handle(response);
         expect_accepted(result, format_args!("checkpoint client {station} failed"))?;
@@ -357,8 +389,11 @@ impl World {
             peer.truncate_log(phase_of(&self.plan.team, interval));
         }
         if station == 0 && self.plan.team.silent.is_some() && self.faults_enabled {
-            let liveness = &mut self.team.liveness;
-            liveness.checkpoint_ended(local.started, number.is_some())?;
+            // No checkpoint commits while it depends on a shard that faults have destroyed.
+            let latest = self.team.checkpoints.model.latest_manifest();
+            if !self.team.stores.model.has_lost_shard(latest) {
+                (self.team.liveness).checkpoint_ended(local.started, number.is_some())?;
+            }
         }
         local.chain.finish(barrier, number);
         let was_full = peer.is_checkpoint_buffer_full();
@@ -400,9 +435,10 @@ impl World {
     /// unless their process has crashed, in which case they may be lost.
     pub(super) fn stop_checkpoint_clients(&mut self) {
         for station in 0..self.team.epoch.stations.len() {
+            let has_crashed = self.members[station].process.is_none();
+            let lossy = has_crashed && self.rng.chance(50);
+            self.close_store_links(station, lossy);
             if let Some(connection) = self.checkpointing(station).connection.take() {
-                let has_crashed = self.members[station].process.is_none();
-                let lossy = has_crashed && self.rng.chance(50);
                 self.close(connection, Side::Client, lossy);
             }
         }

@@ -2,17 +2,19 @@
 //! and every committed checkpoint must match the team's memory at its barrier.
 //!
 //! ```text
-//!   Peer --Checkpoint, Load--> CheckpointClient --BeginShard, Pages, EndShard--> page server
-//!        <--collect, loaded---                  <--Committed, Rejected, Pages---
+//!   Peer --Checkpoint, Load--> CheckpointClient --BeginShard, EndShard, Locate--> leader
+//!        <--collect, loaded---                  <-------------- pages ----------> shard stores
 //! ```
 
 use std::collections::BTreeMap;
 
 use plurix_protocol::{ConnectionId, Span};
+use plurix_wire::message::shards::ShardId;
 use plurix_wire::message::team_checkpoint::{
-    TeamCheckpointRequest, TeamCheckpointResponse, TeamCheckpointState,
+    TeamCheckpointError, TeamCheckpointRequest, TeamCheckpointResponse, TeamCheckpointState,
 };
 use plurix_wire::message::{IncarnationTag, ToLeader, ToStation};
+use plurix_wire::team_manifest::{Manifest, ManifestUpdate};
 use plurix_wire::{CommitNumber, Generation, Incarnation, TeamId};
 
 use super::RESTART_DELAY_US;
@@ -32,8 +34,13 @@ const REQUEST_TIMEOUT: Span = Span::from_millis(100);
 /// Checkpoint state that persists across the team's epochs.
 pub(super) struct Checkpoints {
     pub(super) model: CheckpointModel,
-    /// For each connection, the checkpoint whose shard was last started on it.
-    last_shard: BTreeMap<ConnectionId, CheckpointId>,
+    /// For each connection, the shard that was last announced on it.
+    last_shard: BTreeMap<ConnectionId, ShardId>,
+    /// The checkpoint of the shard that the leader has placed last, which is the next to commit.
+    placed: CheckpointId,
+    /// Whether the team has fallen back to an earlier checkpoint. The heap then retains published
+    /// pages of the lost one.
+    has_fallen_back: bool,
     /// The connection of the pending query for the checkpoint to restart from.
     restore_connection: Option<ConnectionId>,
     /// Decides whether a station requests a checkpoint at a barrier.
@@ -47,6 +54,8 @@ impl Checkpoints {
         Self {
             model: CheckpointModel::default(),
             last_shard: BTreeMap::new(),
+            placed: CheckpointId::default(),
+            has_fallen_back: false,
             restore_connection: None,
             request_random: Random::new(seed, RandomStream::Team(8)),
             sent: 0,
@@ -59,7 +68,7 @@ impl World {
     /// joined. Reschedules itself until epoch `number` has started.
     pub(crate) fn try_restart_team(&mut self, number: u64) -> Result<(), Violation> {
         let epoch = &self.team.epoch;
-        if !epoch.has_ended || epoch.number != number {
+        if !epoch.has_ended || epoch.number != number || self.team.finished.is_some() {
             return Ok(());
         }
         let mut span = self.team.timing.micros(RESTART_DELAY_US);
@@ -147,6 +156,19 @@ impl World {
             // team will try to form again.
             return Ok(true);
         }
+        match response {
+            // The team repeats the query after `REQUEST_TIMEOUT`.
+            ToStation::TeamCheckpoint(TeamCheckpointResponse::Retry) => return Ok(true),
+            ToStation::TeamCheckpoint(TeamCheckpointResponse::Fatal(
+                TeamCheckpointError::ShardLost(id),
+            )) => {
+                self.team.stores.model.check_lost(*id)?;
+                self.stats.cover(CoveragePoint::CheckpointLost);
+                self.finish_team();
+                return Ok(true);
+            }
+            _ => {}
+        }
         let ToStation::TeamCheckpoint(TeamCheckpointResponse::Latest { epoch, checkpoint }) =
             response
         else {
@@ -175,69 +197,133 @@ impl World {
         Ok(true)
     }
 
-    /// Records which checkpoint is being uploaded on `connection`, if `message` starts a shard.
+    /// Records which shard is being uploaded on `connection`, if `message` announces one.
     pub(crate) fn observe_shard_header(&mut self, connection: ConnectionId, message: &ToLeader) {
-        if let ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::BeginShard(header)) = message {
-            let id = (header.epoch, header.ordinal);
-            self.team.checkpoints.last_shard.insert(connection, id);
+        if let ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::BeginShard { header, .. }) =
+            message
+        {
+            self.team
+                .checkpoints
+                .last_shard
+                .insert(connection, header.id());
         }
     }
 
-    /// Delivers the snooped pages to the leader before it handles the digests of a shard.
-    pub(crate) fn observe_digests(&mut self, message: &ToLeader) -> Result<(), Violation> {
-        match message {
-            ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::Digests(_)) => {
-                self.deliver_snooped_pages()
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Checks a committed checkpoint against the team's memory at its barrier. Called when the page
-    /// server confirms the commit on `connection`.
-    pub(crate) fn on_team_checkpoint_committed(
+    /// Passes a response that the leader sends on `connection` to the oracles.
+    pub(crate) fn check_team_response(
         &mut self,
         connection: ConnectionId,
-        number: CommitNumber,
+        response: &TeamCheckpointResponse,
     ) -> Result<(), Violation> {
         let checkpoints = &mut self.team.checkpoints;
-        if checkpoints.model.latest() == Some(number) {
-            return Ok(());
+        match *response {
+            TeamCheckpointResponse::Placed { ordinal, .. } => {
+                let id = ShardId {
+                    ordinal,
+                    ..checkpoints.last_shard[&connection]
+                };
+                checkpoints.placed = (id.epoch, id.ordinal);
+                self.on_shard_placed(id);
+            }
+            TeamCheckpointResponse::Committed { number, .. } => {
+                checkpoints.model.on_acknowledged(number)
+            }
+            _ => {}
         }
-        let id = checkpoints.last_shard.get(&connection).copied();
-        require!(
-            id.is_some(),
-            "checkpoint {number} committed, but no shard was uploaded"
-        );
-        checkpoints
-            .model
-            .on_committed(number, id.unwrap_or_default())?;
-        self.stats.cover(CoveragePoint::TeamCheckpointTaken);
+        self.check_fencing(connection, response)
+    }
+
+    /// Checks the checkpoint that the leader has logged as commit `number`, with the encoded
+    /// manifest `update`.
+    pub(crate) fn on_manifest_logged(
+        &mut self,
+        number: CommitNumber,
+        update: &[u8],
+    ) -> Result<(), Violation> {
+        let manifest = self.latest_manifest().filter(|it| it.number == number);
+        let (Some(manifest), Some(update)) = (manifest, ManifestUpdate::from_bytes(update)) else {
+            let message = format!("commit {number} is not the leader's latest manifest");
+            return Err(Violation::new(ORACLE, message));
+        };
+        let (checkpoints, shards) = (&mut self.team.checkpoints, &self.team.stores.model);
+        let id = match update {
+            ManifestUpdate::Commit { shards: new, .. } => {
+                new.iter()
+                    .try_for_each(|(shard, _)| shards.check_committed(shard.id))?;
+                self.stats.cover(CoveragePoint::TeamCheckpointTaken);
+                checkpoints.placed
+            }
+            ManifestUpdate::FallBack => {
+                require!(
+                    shards.has_lost_shard(checkpoints.model.latest_manifest()),
+                    "commit {number} discards a checkpoint that has lost no shard"
+                );
+                self.stats.cover(CoveragePoint::CheckpointFellBack);
+                checkpoints.has_fallen_back = true;
+                checkpoints.model.previous().unwrap_or_default()
+            }
+        };
+        checkpoints.model.on_committed(manifest, id)?;
         self.note(format_args!("checkpoint {number} committed"));
         self.check_latest_team_checkpoint()
     }
 
-    /// Updates the model to the last commit of a restarted page server, and checks its heap.
+    /// Updates the model to the last commit of a restarted page server, and checks its checkpoint.
     pub(crate) fn check_checkpoints_after_restart(&mut self) -> Result<(), Violation> {
         if let Some(process) = &self.server.process {
             let number = process.leader().last_commit();
-            self.team.checkpoints.model.on_server_restart(number);
+            self.team.checkpoints.model.on_server_restart(number)?;
         }
+        let found = self.latest_manifest();
+        let expected = self.team.checkpoints.model.latest_manifest();
+        require!(
+            found.as_ref() == expected,
+            "the page server restarts with the manifest {found:?}, expected {expected:?}"
+        );
         self.check_latest_team_checkpoint()
     }
 
-    /// Checks that the heap matches the latest checkpoint byte for byte, as does a replica that is
-    /// built only from the WAL.
+    /// Returns the leader's manifest of the team's latest checkpoint.
+    fn latest_manifest(&self) -> Option<Manifest> {
+        let (_, manifests) = self
+            .server
+            .process
+            .as_ref()?
+            .leader()
+            .team_manifests()
+            .next()?;
+        Some(manifests.latest.clone())
+    }
+
+    /// Checks that the shards of the latest checkpoint match its barrier byte for byte. So must the
+    /// published pages in the heap, and in a replica that is built only from the WAL.
     fn check_latest_team_checkpoint(&self) -> Result<(), Violation> {
-        let Some(process) = self.server.process.as_ref().filter(|_| self.has_team()) else {
+        let (checkpoints, plan) = (&self.team.checkpoints, &self.plan.team);
+        let (Some(process), Some(manifest)) =
+            (&self.server.process, checkpoints.model.latest_manifest())
+        else {
             return Ok(());
         };
-        process.compare_replica(self.plan.team.pages())?;
         let raced = self.team.scripts.race.map(|race| race.address);
-        self.plan.team.pages().try_for_each(|page| {
+        for page in plan.pages() {
+            let bytes = self.team.stores.model.page(manifest, page)?;
+            checkpoints
+                .model
+                .check(page, bytes, raced, "the manifest")?;
+        }
+        let published = || {
+            plan.checkpoints
+                .published
+                .iter()
+                .flat_map(|range| range.pages())
+        };
+        process.compare_replica(published())?;
+        for page in published().filter(|_| !checkpoints.has_fallen_back) {
             let bytes = process.page(page);
-            let model = &self.team.checkpoints.model;
-            model.check(page, bytes.as_deref(), raced, "the heap")
-        })
+            checkpoints
+                .model
+                .check(page, bytes.as_deref(), raced, "the heap")?;
+        }
+        Ok(())
     }
 }

@@ -250,6 +250,7 @@ impl World {
         for (connection, side) in open {
             self.close(connection, side, false);
         }
+        self.close_store_links(station, false);
         if self.team.epoch.stations.iter().all(|it| it.has_left) {
             self.end_team();
         }
@@ -330,7 +331,7 @@ impl World {
     }
 
     /// Passes a response of the page server to the fencing oracle.
-    pub(crate) fn check_fencing(
+    pub(super) fn check_fencing(
         &mut self,
         connection: ConnectionId,
         response: &TeamCheckpointResponse,

@@ -8,7 +8,7 @@
 //!               v                                  v
 //!   world: event queue in virtual time --> worker: load, store, lock, add --> memory
 //!     | network                                    |              protocol: Peer
-//!     | page server: stores checkpoints            v
+//!     | leader and shard stores: checkpoints       v
 //!     | invalid messages: must be rejected   race detector
 //!     v                                      oracles: values, locks, barriers, counters, ...
 //!   a station fails --> epoch ends --all rejoined--> next epoch, from the latest checkpoint
@@ -29,6 +29,8 @@ mod oracle;
 mod race_detector;
 mod script;
 mod snoop;
+mod store_links;
+mod stores;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -61,6 +63,7 @@ use oracle::{Oracles, rejections, results};
 use race_detector::RaceDetector;
 use script::{Address, Scripts};
 use snoop::Snoop;
+use stores::Stores;
 use worker::{State, Worker};
 
 /// Delay between the end of an epoch and the team's restart, in microseconds.
@@ -75,10 +78,13 @@ pub(crate) struct Team {
     checkpoints: Checkpoints,
     message_logs: MessageLogs,
     snoop: Snoop,
+    pub(crate) stores: Stores,
     timing: Random,
     pub(crate) liveness: Liveness,
     /// Time of the team's most recent event.
     last_active: Time,
+    /// When the job ended, if the run continues until the shard stores have converged.
+    finished: Option<Time>,
 }
 
 /// One membership epoch of the team, from its start until a failure or the end of the job.
@@ -130,10 +136,12 @@ impl Team {
             epoch,
             checkpoints: Checkpoints::new(seed),
             message_logs: MessageLogs::new(seed),
-            snoop: Snoop::new(seed),
+            snoop: Snoop::new(seed, plan.team.stores.hosts.len()),
+            stores: Stores::new(seed, &plan.team.stores),
             timing: Random::new(seed, RandomStream::Team(3)),
             liveness: Liveness::new(plan.leader.failure_timeout),
             last_active: Time(0),
+            finished: None,
         }
     }
 
@@ -230,22 +238,37 @@ impl World {
         !self.plan.team.worker_stations.is_empty()
     }
 
-    /// Returns whether the epoch has ended or is being aborted, and the next has not begun. No
-    /// faults are injected during that time.
+    /// Returns whether the epoch has ended or is being aborted, and the next has not begun.
     pub(crate) fn is_team_restarting(&self) -> bool {
         let epoch = &self.team.epoch;
         self.has_team() && (epoch.has_ended || epoch.aborted_by.is_some())
     }
 
+    /// Returns whether `fault` may be injected now. Only the stores fail between two epochs, and
+    /// only the stores and the leader after the end of the job.
+    pub(crate) fn team_allows(&self, fault: Fault) -> bool {
+        let ends_leader = matches!(fault, Fault::KillLeader | Fault::PowerFailure);
+        !self.is_team_restarting()
+            || Fault::STORE.contains(&fault)
+            || ends_leader && self.team.finished.is_some()
+    }
+
     /// Returns whether the team has finished. Checks the result if it has, and liveness otherwise.
     pub(crate) fn is_team_done(&mut self) -> Result<bool> {
+        if let Some(finished) = self.team.finished {
+            // In the other seeds, the failure timeout is too long to wait for re-replication.
+            let waits = self.has_silent_faults() && self.faults_enabled;
+            return Ok(!waits || self.have_stores_converged(finished)?);
+        }
         let epoch = &self.team.epoch;
         let mut workers = epoch.workers.iter();
         let are_done = !epoch.has_ended && workers.all(|worker| worker.state == State::Done);
         // With silent faults, do not wait for the links to drain, because heartbeats never stop. As
         // in the library, a failure after the last barrier is harmless.
         if are_done && (self.has_silent_faults() || !self.network.has_team_traffic()) {
-            return self.check_team_result().map(|()| true);
+            self.check_team_result()?;
+            self.finish_team();
+            return self.is_team_done();
         }
         if self.has_silent_faults() {
             let unfinished = || epoch.describe_unfinished();
@@ -255,6 +278,13 @@ impl World {
         let idle = self.now.since(self.team.last_active);
         progress::check(self.stats.events, idle, || epoch.describe_unfinished())?;
         Ok(false)
+    }
+
+    /// Ends the job. Its checkpoint is retained, as after preemption.
+    fn finish_team(&mut self) {
+        self.team.finished = Some(self.now);
+        self.end_team();
+        self.close_station_sessions();
     }
 
     /// Runs the final checks after all workers have finished.
@@ -304,6 +334,9 @@ impl World {
         }
         self.team.epoch.was_partitioned = self.network.has_partition(self.now);
         self.start_detectors();
+        if !self.team.stores.hosts.is_empty() {
+            (0..self.members.len()).for_each(|station| self.schedule_client_tick(station));
+        }
         // Resume the message logs only while faults are enabled. Once the shrinking mask has
         // disabled them, it also skips the workers' steps, so a replay would diverge.
         if self.plan.team.message_logging && self.faults_enabled && !self.resume_logs(previous) {
@@ -325,6 +358,7 @@ impl World {
         self.network.remove_team_links();
         self.suspend_workers();
         self.stop_checkpoint_clients();
+        self.trigger_store_fault(self.plan.team.stores.recovery_fault_percent);
         let span = self.team.timing.micros(RESTART_DELAY_US);
         self.queue.push(self.now + span, restart);
     }

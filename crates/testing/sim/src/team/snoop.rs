@@ -1,5 +1,5 @@
-//! Simulates a page server that snoops on the traffic between stations. Pages travel as datagrams,
-//! and each is independently delayed or lost on its way to the destination and to the page server.
+//! Simulates shard stores that snoop on the traffic between stations. Pages travel as datagrams,
+//! and each is independently delayed or lost on its way to the destination and to each store.
 //!
 //! Loss may affect only timing. The checkpoint oracles detect a snooped page that is used in a
 //! checkpoint although it has changed since.
@@ -9,8 +9,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use bytes::Bytes;
 use plurix_protocol::Time;
-use plurix_protocol::leader::{Event, SnoopedPage};
 use plurix_protocol::team::SnoopFraming;
+use plurix_server::shards::SnoopedPage;
 use plurix_wire::message::peer::{Pages, SnoopMessage, ToPeer};
 use plurix_wire::{Digest, PageBytes, PageNumber, Rank};
 
@@ -20,6 +20,9 @@ use crate::plan::SnoopPlan;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
+
+/// Capacity of each store's snoop cache, in pages.
+const CACHE_PAGES: usize = 64;
 
 /// Computes a non-cryptographic page digest, which suffices because the simulation has no attacker.
 pub(super) fn digest(bytes: &PageBytes) -> Digest {
@@ -33,8 +36,10 @@ pub(super) fn digest(bytes: &PageBytes) -> Digest {
 /// The page datagrams in flight.
 pub(super) struct Snoop {
     chance: Random,
-    /// Datagrams for the page server, with their arrival times.
-    snooped: Vec<(Time, SnoopedPage)>,
+    /// Datagrams for the stores, each with its arrival time and its store.
+    snooped: Vec<(Time, usize, SnoopedPage)>,
+    /// Number of shard stores.
+    stores: usize,
     /// The epoch to which `framings` and `received` belong.
     epoch: u64,
     /// Framing state, keyed by local and remote station.
@@ -44,10 +49,11 @@ pub(super) struct Snoop {
 }
 
 impl Snoop {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, stores: usize) -> Self {
         Self {
             chance: Random::new(seed, RandomStream::Team(11)),
             snooped: Vec::new(),
+            stores,
             epoch: 0,
             framings: BTreeMap::new(),
             received: BTreeMap::new(),
@@ -70,7 +76,7 @@ impl Snoop {
         (!is_lost).then(|| now + delay)
     }
 
-    /// Sends `pages` as datagrams to station `to` and to the page server.
+    /// Sends `pages` as datagrams to station `to` and to the stores.
     fn multicast(&mut self, now: Time, plan: &SnoopPlan, to: usize, pages: &Pages) {
         for (page, bytes) in pages.iter() {
             let Some(bytes) = bytes else { continue };
@@ -79,14 +85,16 @@ impl Snoop {
                 let bytes = Bytes::copy_from_slice(bytes);
                 self.received.insert((to, page, digest), (time, bytes));
             }
-            if let Some(time) = self.arrival(now, plan) {
-                let bytes = std::sync::Arc::new(*bytes);
-                let snooped = SnoopedPage {
-                    page,
-                    digest,
-                    bytes,
-                };
-                self.snooped.push((time, snooped));
+            let bytes = std::sync::Arc::new(*bytes);
+            let snooped = SnoopedPage {
+                page,
+                digest,
+                bytes,
+            };
+            for store in 0..self.stores {
+                if let Some(time) = self.arrival(now, plan) {
+                    self.snooped.push((time, store, snooped.clone()));
+                }
             }
         }
     }
@@ -148,15 +156,14 @@ impl World {
         Ok(complete)
     }
 
-    /// Passes all datagrams that have reached the page server by now to the leader.
-    pub(super) fn deliver_snooped_pages(&mut self) -> Result<()> {
-        let now = self.now;
-        let snooped = &mut self.team.snoop.snooped;
-        let arrived: Vec<_> = snooped.extract_if(.., |(time, _)| *time <= now).collect();
-        if arrived.is_empty() {
-            return Ok(());
+    /// Adds all datagrams that have reached a running store by now to its snoop cache.
+    pub(super) fn deliver_snooped_pages(&mut self) {
+        let (now, snooped) = (self.now, &mut self.team.snoop.snooped);
+        for (_, store, page) in snooped.extract_if(.., |(time, ..)| *time <= now) {
+            if let Some(cache) = self.team.stores.hosts[store].snoop_cache() {
+                let mut cache = cache.lock().expect("the simulator has one thread");
+                cache.insert(page, CACHE_PAGES);
+            }
         }
-        let pages = arrived.into_iter().map(|(_, page)| page);
-        self.dispatch_to_leader(Event::Snooped(pages.collect()))
     }
 }

@@ -37,6 +37,7 @@ use plurix_wire::message::team_checkpoint::{
     TeamCheckpointResponse,
 };
 use plurix_wire::message::{PageRange, ToStation};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
 use plurix_wire::team_manifest::{ManifestUpdate, TeamManifests, page_count};
 use plurix_wire::wal_record::Body;
@@ -235,7 +236,9 @@ impl TeamCheckpoints {
 
     /// Acknowledges the checkpoints that have become durable.
     pub(super) fn acknowledge(&mut self, cx: &mut Context) {
-        let is_stable = |(number, ..): &mut (CommitNumber, _, _)| *number <= cx.stable();
+        let is_stable = |(number, ..): &mut (CommitNumber, _, _)| {
+            *number <= cx.stable() || mutant::triggers(Mutant::AckUnsyncedManifest)
+        };
         let stable: Vec<_> = self.acknowledgments.extract_if(.., is_stable).collect();
         for (_, connection, committed) in stable {
             reply(connection, committed, cx);

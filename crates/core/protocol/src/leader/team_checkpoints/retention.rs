@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::shards::{ShardId, ShardRef};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_manifest::{LiveShard, page_count};
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CommitNumber, TeamId};
@@ -91,7 +92,8 @@ impl Retention {
         }
         let mut retired = BTreeSet::new();
         for (shard, live) in &self.retired {
-            match is_reachable(live, checkpoints, cx) {
+            match is_reachable(live, checkpoints, cx) || mutant::triggers(Mutant::KeepRetiredShard)
+            {
                 true => needed.insert(shard.id),
                 false => retired.insert(shard.id),
             };
@@ -110,7 +112,8 @@ impl Retention {
 
 /// Returns whether the heap can return to one of the commits in `live`.
 fn is_reachable(live: &Range<CommitNumber>, checkpoints: &[Stamp], cx: &Context) -> bool {
-    live.end > cx.stable() || checkpoints.iter().any(|it| live.contains(&it.number))
+    let is_checkpointed = checkpoints.iter().any(|it| live.contains(&it.number));
+    live.end > cx.stable() || is_checkpointed && !mutant::triggers(Mutant::DeleteNeededShard)
 }
 
 /// Returns the live pages of the shards that a team of `stations` should compact.

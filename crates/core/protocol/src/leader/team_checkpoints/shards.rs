@@ -5,6 +5,7 @@ use plurix_wire::message::team_checkpoint::{
     LocatedShard, TeamCheckpoint, TeamCheckpointError, TeamCheckpointResponse,
 };
 use plurix_wire::message::{ShardStatus, ToStation};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_manifest::{LiveShard, ManifestUpdate};
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CommitNumber, TeamId};
@@ -154,7 +155,8 @@ impl TeamCheckpoints {
         self.stores.on_report(now, connection, report);
         self.retention.prune(|shard| self.stores.holds(shard), cx);
         let is_garbage = self.retention.garbage(&self.catalog, cx);
-        let is_garbage = |id| is_garbage(id) && !self.uploads.contains(id);
+        let spares_pending = !mutant::triggers(Mutant::DeletePendingShard);
+        let is_garbage = |id| is_garbage(id) && !(spares_pending && self.uploads.contains(id));
         let settings = &cx.settings;
         let orders = StoreOrders {
             delete: self.stores.take_garbage(&address, is_garbage),

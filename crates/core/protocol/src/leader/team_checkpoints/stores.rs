@@ -15,6 +15,7 @@ use plurix_wire::message::shards::{
     CopyOrder, Holder, ShardId, ShardRef, StoreAddress, StoreReport,
 };
 use plurix_wire::message::{ShardStatus, StoreStatus};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_manifest::{LiveShard, page_count};
 use plurix_wire::{HostId, Rank};
 
@@ -228,7 +229,8 @@ impl Stores {
         let count = self.known.len();
         loop {
             let hosts: BTreeSet<_> = copies.iter().map(|store| store.report.host).collect();
-            if hosts.len() >= replicas {
+            let ignores_hosts = mutant::triggers(Mutant::PlaceOnOneHost);
+            if hosts.len() >= replicas || ignores_hosts && copies.len() >= replicas {
                 break;
             }
             let is_first =
@@ -243,7 +245,7 @@ impl Stores {
                 let is_remote = preference.host != Some(report.host);
                 let distance = (index + count - start) % count;
                 (
-                    hosts.contains(&report.host),
+                    hosts.contains(&report.host) && !ignores_hosts,
                     is_avoided,
                     is_remote,
                     distance,
@@ -287,7 +289,10 @@ impl Stores {
         if now >= self.next_plan {
             self.next_plan = now + Span(settings.failure_timeout.0 / PLANS_PER_TIMEOUT);
             let mut orders = BTreeMap::<_, Vec<_>>::new();
-            for &LiveShard { shard, .. } in catalog.latest().flat_map(|it| &it.shards) {
+            for &LiveShard { shard, added, .. } in catalog.latest().flat_map(|it| &it.shards) {
+                if mutant::triggers(Mutant::SkipReReplication) && added < catalog.last() {
+                    continue;
+                }
                 for target in self.copy_targets(shard, settings) {
                     let sources = self.holding(shard).map(|it| it.report.address.clone());
                     let sources = sources.collect();

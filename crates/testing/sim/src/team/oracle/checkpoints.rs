@@ -1,20 +1,22 @@
 //! Oracle: a team checkpoint equals the team's memory, flags and counters at one barrier, and after
 //! a failure the team restarts from the latest checkpoint that the page server still has.
 //!
-//! - Every collected page matches the reference memory at the barrier.
-//! - When a checkpoint commits, and when a page server restarts, all team pages in the heap match
-//!   that barrier. Checkpoint numbers increase.
+//! - Every collected or stored page matches the reference memory at the barrier.
+//! - When a checkpoint commits, and when a page server restarts, the pages that the manifest selects
+//!   and the published pages in the heap match that barrier. Checkpoint numbers increase.
 //! - Every page loaded from a checkpoint matches its barrier.
 //! - The latest checkpoint is the last one that committed and was not lost in a page server
-//!   failure.
+//!   failure. An acknowledged checkpoint is never lost in such a failure.
 //!
 //! Source: consistent sets of per-process states, in Randell, "System structure for software fault
 //! tolerance", IEEE Transactions on Software Engineering SE-1(2), 1975.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use plurix_wire::message::shards::ShardId;
 use plurix_wire::message::team_checkpoint::{SyncState, TeamCheckpointState};
+use plurix_wire::team_manifest::Manifest;
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageBytes, PageNumber, SyncId};
 
 use super::super::script::Address;
@@ -75,6 +77,9 @@ impl Snapshot {
         if let Some(raced) = raced.filter(|address| address.page == page) {
             expected[usize::from(raced.offset)] = found[usize::from(raced.offset)];
         }
+        if *found == expected {
+            return Ok(());
+        }
         let differs = (0..PAGE_BYTES).find(|at| found[*at] != expected[*at]);
         require!(
             differs.is_none(),
@@ -89,9 +94,16 @@ impl Snapshot {
 
 #[derive(Debug)]
 struct Checkpoint {
-    number: CommitNumber,
+    id: CheckpointId,
+    manifest: Manifest,
     phase: usize,
     snapshot: Arc<Snapshot>,
+}
+
+impl Checkpoint {
+    fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.manifest.shards.iter().map(|live| live.shard.id)
+    }
 }
 
 /// The reference model of all checkpoints of a run.
@@ -103,6 +115,8 @@ pub(crate) struct CheckpointModel {
     /// The checkpoints that the page server has, in ascending order.
     committed: Vec<Checkpoint>,
     latest: CommitNumber,
+    /// The newest checkpoint that the page server has acknowledged to a station.
+    acknowledged: CommitNumber,
 }
 
 impl CheckpointModel {
@@ -120,28 +134,28 @@ impl CheckpointModel {
             .or_insert_with(|| (phase, Arc::clone(barrier)));
     }
 
-    /// Checks a page that `station` has collected for upload.
-    pub(crate) fn check_collected(
+    /// Checks a page of a shard of checkpoint `id`. `context` names its source in errors.
+    pub(crate) fn check_shard(
         &self,
         id: CheckpointId,
         page: PageNumber,
         bytes: Option<&PageBytes>,
         raced: Option<Address>,
-        station: usize,
+        context: &dyn std::fmt::Display,
     ) -> Result<(), Violation> {
-        let context = format_args!("shard of station {station}");
         match self.started.get(&id) {
-            Some((_, snapshot)) => snapshot.check(page, bytes, raced, &context),
+            Some((_, snapshot)) => snapshot.check(page, bytes, raced, context),
             None => Ok(()),
         }
     }
 
-    /// Records that checkpoint `id` was committed as `number`.
+    /// Records that checkpoint `id` was committed with `manifest`.
     pub(crate) fn on_committed(
         &mut self,
-        number: CommitNumber,
+        manifest: Manifest,
         id: CheckpointId,
     ) -> Result<(), Violation> {
+        let number = manifest.number;
         require!(
             number > self.latest,
             "checkpoint {number} committed after {}",
@@ -154,26 +168,75 @@ impl CheckpointModel {
             return Err(Violation::new(ORACLE, label));
         };
         self.committed.push(Checkpoint {
-            number,
+            id,
+            manifest,
             phase: *phase,
             snapshot: Arc::clone(snapshot),
         });
         Ok(())
     }
 
+    /// Records that the page server has acknowledged checkpoint `number` to a station.
+    pub(crate) fn on_acknowledged(&mut self, number: CommitNumber) {
+        self.acknowledged = self.acknowledged.max(number);
+    }
+
     /// Discards the checkpoints after `through`, the last commit of a restarted page server.
-    pub(crate) fn on_server_restart(&mut self, through: CommitNumber) {
-        self.committed
-            .retain(|checkpoint| checkpoint.number <= through);
+    pub(crate) fn on_server_restart(&mut self, through: CommitNumber) -> Result<(), Violation> {
+        self.committed.retain(|it| it.manifest.number <= through);
         self.latest = through.min(self.latest);
+        let acknowledged = self.acknowledged;
+        require!(
+            acknowledged <= through,
+            "checkpoint {acknowledged} was acknowledged, but the page server restarts at {through}"
+        );
+        Ok(())
     }
 
     /// Returns the latest checkpoint that the page server must have.
     pub(crate) fn latest(&self) -> Option<CommitNumber> {
-        self.committed.last().map(|checkpoint| checkpoint.number)
+        self.latest_manifest().map(|manifest| manifest.number)
     }
 
-    /// Checks a page of the heap against the latest checkpoint.
+    pub(crate) fn latest_manifest(&self) -> Option<&Manifest> {
+        self.committed.last().map(|checkpoint| &checkpoint.manifest)
+    }
+
+    /// Returns the checkpoint before the latest.
+    pub(crate) fn previous(&self) -> Option<CheckpointId> {
+        self.committed.iter().nth_back(1).map(|it| it.id)
+    }
+
+    /// Iterates over the shards of the checkpoint before the latest.
+    pub(crate) fn previous_shards(&self) -> impl Iterator<Item = ShardId> {
+        let previous = self.committed.iter().nth_back(1);
+        previous.into_iter().flat_map(Checkpoint::shards)
+    }
+
+    /// Returns the shards of the checkpoints that are the latest at one of the commits `positions`,
+    /// or at any commit from `first` on.
+    pub(crate) fn shards_at(
+        &self,
+        mut positions: Vec<CommitNumber>,
+        first: CommitNumber,
+    ) -> BTreeSet<ShardId> {
+        let up_to = |at| (self.committed).partition_point(|it| it.manifest.number <= at);
+        positions.push(first);
+        let latest = positions
+            .iter()
+            .filter_map(|at| self.committed[..up_to(*at)].last());
+        let checkpoints = latest.chain(&self.committed[up_to(first)..]);
+        checkpoints.flat_map(Checkpoint::shards).collect()
+    }
+
+    /// Returns whether the team may yet resume from a checkpoint that has shard `id`.
+    pub(crate) fn may_need(&self, id: ShardId) -> bool {
+        let latest = self.committed.last();
+        latest.is_none_or(|latest| (id.epoch, id.ordinal) > latest.id)
+            || self.shards_at(Vec::new(), self.acknowledged).contains(&id)
+    }
+
+    /// Checks a page against the latest checkpoint.
     pub(crate) fn check(
         &self,
         page: PageNumber,
@@ -183,7 +246,7 @@ impl CheckpointModel {
     ) -> Result<(), Violation> {
         match self.committed.last() {
             Some(checkpoint) => {
-                let label = format_args!("{context}, checkpoint {}", checkpoint.number);
+                let label = format_args!("{context}, checkpoint {}", checkpoint.manifest.number);
                 checkpoint.snapshot.check(page, bytes, raced, &label)
             }
             None => Ok(()),
@@ -199,11 +262,10 @@ impl CheckpointModel {
         let (Some(checkpoint), Some(state)) = (self.committed.last(), state) else {
             return Ok(RestorePoint::default());
         };
-        let phase = state.phase as usize;
+        let (number, phase) = (checkpoint.manifest.number, state.phase as usize);
         require!(
             phase == checkpoint.phase,
-            "checkpoint {} resumes in phase {phase}, but was taken before phase {}",
-            checkpoint.number,
+            "checkpoint {number} resumes in phase {phase}, but was taken before phase {}",
             checkpoint.phase
         );
         let expected = SyncState {
@@ -217,12 +279,11 @@ impl CheckpointModel {
         require!(
             set_flags(&state.sync_state) == set_flags(&expected)
                 && state.sync_state.counters == expected.counters,
-            "checkpoint {} has {:?}, expected {expected:?}",
-            checkpoint.number,
+            "checkpoint {number} has {:?}, expected {expected:?}",
             state.sync_state
         );
         Ok(RestorePoint {
-            number: checkpoint.number,
+            number,
             epoch: 0,
             phase,
             sync_state: Some(state.sync_state),
@@ -246,6 +307,13 @@ mod tests {
         snapshot
     }
 
+    fn manifest(number: u64) -> Manifest {
+        Manifest {
+            number: CommitNumber(number),
+            ..Manifest::default()
+        }
+    }
+
     fn page(value: u8) -> PageBytes {
         let mut bytes = [0; PAGE_BYTES];
         bytes[9] = value;
@@ -259,14 +327,14 @@ mod tests {
         model.begin_checkpoint((0, 1), 4);
         model.on_barrier(snapshot(2));
         assert!(
-            model.on_committed(CommitNumber(1), (0, 2)).is_err(),
+            model.on_committed(manifest(1), (0, 2)).is_err(),
             "unknown id"
         );
         let mut model = CheckpointModel {
             latest: CommitNumber(0),
             ..model
         };
-        assert_eq!(model.on_committed(CommitNumber(1), (0, 1)), Ok(()));
+        assert_eq!(model.on_committed(manifest(1), (0, 1)), Ok(()));
         let check = |value| model.check(ADDRESS.page, Some(&page(value)), None, "here");
         assert_eq!(check(1), Ok(()));
         assert!(check(2).is_err());
@@ -283,15 +351,19 @@ mod tests {
         let mut model = CheckpointModel::default();
         model.begin_checkpoint((0, 1), 1);
         for number in [3, 5] {
-            assert_eq!(model.on_committed(CommitNumber(number), (0, 1)), Ok(()));
+            assert_eq!(model.on_committed(manifest(number), (0, 1)), Ok(()));
         }
         assert!(
-            model.on_committed(CommitNumber(5), (0, 1)).is_err(),
+            model.on_committed(manifest(5), (0, 1)).is_err(),
             "ascending"
         );
-        model.on_server_restart(CommitNumber(4));
+        model.on_acknowledged(CommitNumber(3));
+        assert_eq!(model.on_server_restart(CommitNumber(4)), Ok(()));
         assert_eq!(model.latest(), Some(CommitNumber(3)));
-        model.on_server_restart(CommitNumber(0));
+        assert!(
+            model.on_server_restart(CommitNumber(0)).is_err(),
+            "acknowledged"
+        );
         assert_eq!(model.latest(), None);
     }
 
@@ -303,7 +375,7 @@ mod tests {
         barrier.counters.added(SyncId(6), 0, 4);
         model.on_barrier(barrier);
         model.begin_checkpoint((0, 1), 3);
-        assert_eq!(model.on_committed(CommitNumber(1), (0, 1)), Ok(()));
+        assert_eq!(model.on_committed(manifest(1), (0, 1)), Ok(()));
         let state = |flag, phase| TeamCheckpointState {
             phase,
             sync_state: SyncState {

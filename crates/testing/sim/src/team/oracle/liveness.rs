@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `job finishes` | the job ends with the right result |
 //! | `checkpoints resume` | every checkpoint ends, and new ones succeed |
+//! | `stores converge` | all shards have `replicas` copies again, and garbage is deleted |
 //! | `detection` | stations stop waiting soon after the cluster has removed one of them |
 //! | `accuracy` | no recovery without a failure, and no exclusion without a partition |
 //! | `fencing` | the page server serves no station that the cluster has removed |
@@ -25,6 +26,9 @@ const SETTLE_TIMEOUTS: u64 = 12;
 /// Number of failure timeouts within which every station learns of a removal. A station may first
 /// have to notice that its own session is half-open.
 const DETECTION_TIMEOUTS: u64 = 3;
+/// Number of failure timeouts within which the stores converge. A copy may first time out on two
+/// sources, after five timeouts each.
+const CONVERGE_TIMEOUTS: u64 = 15;
 /// Number of failure timeouts within which the job finishes, including 18 phases of up to two
 /// timeouts each.
 const FINISH_TIMEOUTS: u64 = 200;
@@ -92,6 +96,14 @@ impl Liveness {
         require(is_in_time, "job finishes", || {
             let state = state();
             format!("not finished {FINISH_TIMEOUTS} failure timeouts after the faults: {state}")
+        })
+    }
+
+    /// Checks the stores of a team that finished at `finished`, while they still have a `problem`.
+    pub(crate) fn stores_converge(&self, now: Time, finished: Time, problem: &str) -> Result<()> {
+        let is_in_time = self.is_within(now, finished, CONVERGE_TIMEOUTS);
+        require(is_in_time, "stores converge", || {
+            format!("{problem}, {CONVERGE_TIMEOUTS} failure timeouts after the faults")
         })
     }
 

@@ -13,6 +13,7 @@ pub(super) mod progress;
 pub(super) mod rejections;
 pub(super) mod replay;
 pub(super) mod results;
+pub(super) mod shards;
 pub(super) mod values;
 
 use std::collections::BTreeMap;

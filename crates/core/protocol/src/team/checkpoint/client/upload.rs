@@ -16,6 +16,7 @@ use plurix_wire::message::shards::{PageDigests, StoreAddress, StoreRequest, Stor
 use plurix_wire::message::team_checkpoint::{
     CheckpointBarrier, ShardHeader, ShardSummary, TeamCheckpointRequest,
 };
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_manifest::page_count;
 
 use super::CheckpointClientSettings;
@@ -233,7 +234,14 @@ impl Upload {
                 target.request(StoreRequest::Finish { pages }, expected, links);
             }
         }
-        let is_stored = pages == 0 || self.targets.iter().all(|it| it.checksum.is_some());
+        let copies = self
+            .targets
+            .iter()
+            .filter(|it| it.checksum.is_some())
+            .count();
+        let is_stored = pages == 0
+            || copies == self.targets.len()
+            || copies > 0 && mutant::triggers(Mutant::AckFirstCopy);
         if let Some(state) = self.state.take_if(|_| is_stored) {
             links.send_to_leader(TeamCheckpointRequest::EndShard(ShardSummary {
                 state,
