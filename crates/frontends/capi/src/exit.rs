@@ -92,9 +92,8 @@ fn restart_code(reason: &TeamError) -> i32 {
         | TeamError::AddressTooLong(_)
         | TeamError::JoinTimeout(_)
         | TeamError::RestartLimit { .. }
-        | TeamError::IncompatibleCheckpoint(_)
-        | TeamError::CheckpointUnavailable(_) => EXIT_RETRY,
-        TeamError::Excluded { .. } => EXIT_EXCLUDED,
+        | TeamError::IncompatibleCheckpoint(_) => EXIT_RETRY,
+        TeamError::Excluded { .. } | TeamError::CheckpointUnavailable(_) => EXIT_EXCLUDED,
         _ => EXIT_RESTART,
     }
 }

@@ -37,6 +37,7 @@ mod run;
 mod silent_failures;
 mod snoop;
 mod stalls;
+mod store_only;
 mod subcommands;
 mod team_checkpoints;
 mod teams;

@@ -23,6 +23,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
+use plurix::team::TeamError;
 use plurix::team::job::{self, environment};
 use plurix::{ErrorKind, Incarnation, Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -149,7 +150,8 @@ impl Launcher {
             exit,
         } = event;
         if let (EXIT_EXCLUDED, Some(text)) = (exit.code, &exit.failure) {
-            if self.excluded.insert(number) {
+            // Repeat the warning about a checkpoint, because a supervisor may attach later.
+            if self.excluded.insert(number) || text.contains(TeamError::CHECKPOINT_UNAVAILABLE) {
                 warn!(target: "plurix::progress", "job {number}: {text}");
             }
             // Release all of this station's slots in the job. `stop_stale_workers` then kills their

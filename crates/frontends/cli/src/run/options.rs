@@ -12,6 +12,7 @@ use plurix::team::Schedule;
 use super::chaos::ChaosOptions;
 use super::kill_spec::KillSpec;
 use super::progress::Verbosity;
+use super::run_dir::SERVERS_MAX;
 use crate::backup::BackupArgs;
 use crate::client::args::SecurityArgs;
 use crate::logging::LogArgs;
@@ -43,7 +44,7 @@ pub(crate) struct Options {
     /// their disks. With three or more hosts, the default is 3.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 1,
-        value_parser = clap::value_parser!(u32).range(1..=9)
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(SERVERS_MAX))
     )]
     pub(super) page_servers: u32,
     /// Kill a process at TIME after the program's setup. The target is a station number, `server`,

@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use plurix::TemporaryDir;
 use plurix::net::Address;
+
+/// Maximum value of `--page-servers`.
+pub(super) const SERVERS_MAX: u32 = 9;
 
 /// The data directory of a run. A temporary directory is removed on drop.
 #[derive(Debug)]
@@ -52,6 +55,33 @@ impl RunDir {
     pub(super) fn has_files(&self) -> bool {
         let mut entries = std::fs::read_dir(&self.heap).into_iter().flatten();
         self.is_persistent && entries.next().is_some()
+    }
+
+    /// Fails if the data directory holds the heap or the shards of a page server that this run does
+    /// not start. The run would otherwise start over, or miss parts of its checkpoint.
+    pub(super) fn check_layout(&self) -> anyhow::Result<()> {
+        let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
+        let mut entries = std::fs::read_dir(&self.heap)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let is_from_hosts = entries.any(|entry| {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            matches!(
+                name.split('-').collect::<Vec<_>>()[..],
+                ["server" | "store", _, _]
+            )
+        });
+        let remedy = match (0..=SERVERS_MAX).rfind(is_heap) {
+            _ if is_from_hosts => "--hosts".to_owned(),
+            Some(0) if self.servers > 1 => "--page-servers 1".to_owned(),
+            Some(last @ 1..) if last > self.servers || self.servers == 1 => {
+                format!("--page-servers {}", last.max(2))
+            }
+            _ => return Ok(()),
+        };
+        let dir = self.heap.display();
+        bail!("{dir} holds a run with {remedy}; resume it with {remedy}, or use a new --dir")
     }
 
     /// Returns the data directory of a page server. Number 0 is the standalone server.

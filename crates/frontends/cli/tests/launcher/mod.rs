@@ -1,6 +1,7 @@
 //! `plurix run` on several hosts: with a stand-in remote shell, a real `sshd`, and a real Slurm.
 
 mod crashes;
+mod disk_loss;
 mod load;
 mod shell;
 mod slurm;

@@ -6,15 +6,20 @@ use std::fs;
 use rustix::process::{Signal, kill_process};
 
 use super::{JACOBI, Launcher, assert_clean, processes_using, script, start_long_job};
+use crate::common::namespace::{Kind, Namespace};
 use crate::common::{Scratch, TestPath, assert_contains, fails, plurix, text, wait_for};
 
-/// Host `down` refuses connections, and host `vax` has another architecture.
+/// Host `down` refuses connections, and host `vax` has another architecture. A host sees the
+/// directory `disk-HOST`, if that exists, as `disk`.
 const SHELL: &str = r#"host=$1; shift
 echo "Welcome to $host"
 case $host in
 down) echo "connection refused" >&2; exit 255 ;;
 vax) echo "plurix-copy-executable Linux vax"; exec cat >/dev/null ;;
 esac
+if [ -d "disk-$host" ]; then
+    exec unshare --mount sh -c "mount --bind disk-$host disk && exec \"\$@\"" sh "$@"
+fi
 exec "$@""#;
 /// A job that runs until it is stopped.
 const ENDLESS: &str = "bank --clients 1 --seconds 600";
@@ -58,6 +63,8 @@ fn options_that_cannot_work_on_several_hosts_are_refused() {
         ("--hosts a,b --keys k", "--keys"),
         ("--hosts a,b --page-servers 3", "--page-servers"),
         ("--hosts a,b,c --checkpoint none", "--checkpoint"),
+        ("--hosts a,b,c --shard-servers 1", "--page-servers (3)"),
+        ("--shard-servers 1", "--hosts"),
         ("--hosts a,,b", "invalid host"),
         ("--hostfile /no/such/file", "/no/such/file"),
         ("--ssh rsh", "--hosts"),
@@ -140,6 +147,42 @@ fn a_stopped_job_resumes_on_fewer_hosts() {
     let mut second = hosts.run(&format!("--hosts x,y {line}"));
     assert!(second.summary()["facts"]["first_phase"].as_u64() > Some(0));
     assert_contains(&second.log(), "with 3 workers on 2 stations");
+    assert_clean(&hosts.tmp);
+}
+
+#[test]
+fn shards_on_private_disks_survive_a_change_of_roles_and_a_failed_resume() {
+    if !rustix::process::geteuid().is_root() {
+        return plurix_skip::skip("root", "bind mounts need root");
+    }
+    if Namespace::new(Kind::Mounts).is_none() {
+        return;
+    }
+    let hosts = Hosts::new();
+    for name in ["disk", "disk-a", "disk-b", "disk-c", "disk-d"] {
+        fs::create_dir(hosts.dir.join(name)).unwrap();
+    }
+    // With one copy of each shard, the checkpoint needs every host's disk.
+    let run = |options: &str, line: &str| {
+        let line = line.replace("--dir ", "--dir disk/");
+        hosts.run(&format!(
+            "{options} --replicas 1 --failure-timeout 1s {line}"
+        ))
+    };
+    let (mut first, line) = start_long_job(|line| run("--hosts a,b,c,d", line));
+    first.signal(Signal::TERM);
+    assert_eq!(first.wait(), Some(85), "{}", first.log());
+
+    for (options, error) in [
+        ("--hosts d", "no host has their heap"),
+        ("--hosts c,a,b", "error: cannot resume the team"),
+    ] {
+        let mut failed = run(options, &line);
+        assert_eq!(failed.wait(), Some(1), "{}", failed.log());
+        assert_contains(&failed.log(), error);
+    }
+    let mut last = run("--hosts d,c,b,a --page-servers 1 --shard-servers 1", &line);
+    assert!(last.summary()["facts"]["first_phase"].as_u64() > Some(0));
     assert_clean(&hosts.tmp);
 }
 

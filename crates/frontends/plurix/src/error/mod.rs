@@ -354,6 +354,12 @@ pub(crate) fn is_station_error(kind: &ErrorKind) -> bool {
     )
 }
 
+/// Whether a team cannot read its checkpoint. The work must not be recorded as failed, because it
+/// can resume when the missing page servers return.
+pub(crate) fn is_checkpoint_unavailable(kind: &ErrorKind) -> bool {
+    matches!(kind, ErrorKind::Team(it) if matches!(**it, TeamError::CheckpointUnavailable(_)))
+}
+
 impl<K: Into<ErrorKind>> From<K> for Error {
     // Inlining this would make fallible callers too large to be inlined themselves.
     #[cold]

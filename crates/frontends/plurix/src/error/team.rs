@@ -114,8 +114,9 @@ pub enum TeamError {
     /// The team cannot read all shards of its checkpoint. Nothing has been deleted, so the team
     /// resumes if it is started again when the shards are available.
     #[error(
-        "cannot resume the team from its checkpoint: {0}; start the missing page servers or check \
-         the network and run the team again, or restore a backup"
+        "{prefix}: {0}; start the missing page servers or check the network and run the team \
+         again, or restore a backup",
+        prefix = Self::CHECKPOINT_UNAVAILABLE
     )]
     CheckpointUnavailable(TeamCheckpointError),
     /// The metadata of the team's checkpoint cannot be decoded.
@@ -247,6 +248,10 @@ fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
 }
 
 impl TeamError {
+    /// The start of the message of [`CheckpointUnavailable`](Self::CheckpointUnavailable), by which
+    /// a supervisor recognizes that error in the output of a process.
+    pub const CHECKPOINT_UNAVAILABLE: &'static str = "cannot resume the team from its checkpoint";
+
     /// Returns the page number if the error is a worker's access to a page outside all regions.
     #[must_use]
     pub fn page_outside_regions(&self) -> Option<u64> {

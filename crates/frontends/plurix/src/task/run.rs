@@ -8,7 +8,9 @@ use zerocopy::FromBytes;
 
 use super::queue::{self, SearchResult};
 use super::{Done, Task, TaskContext, TaskCounts, TaskHandle, fingerprint};
-use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
+use crate::error::{
+    ErrorKind, OrCorrupt as _, Result, is_checkpoint_unavailable, is_station_error,
+};
 use crate::plain::Plain;
 use crate::station::{Claim, RegisteredTask, Station};
 use crate::team::{Program, Report, TeamError, TeamOptions};
@@ -230,7 +232,7 @@ fn run<A: Task>(station: &mut Station, claim: Claim) -> Result<()> {
     let Err(error) = A::run(context, argument) else {
         return Ok(());
     };
-    if is_station_error(error.kind()) {
+    if is_station_error(error.kind()) || is_checkpoint_unavailable(error.kind()) {
         // The error is not caused by the task, so release the task to be run again.
         let released = station.transaction(|tx| queue::release(tx, claim));
         return match (error.kind(), released) {

@@ -53,8 +53,9 @@ pub const EXIT_RESTART: i32 = 75;
 /// Exit code of a worker process that has reported an error which may be transient. It is restarted
 /// after a back-off, and the job fails with that error if it recurs.
 pub const EXIT_RETRY: i32 = 76;
-/// Exit code of a process whose host was [excluded](super::TeamError::Excluded) from its team. The
-/// process must be replaced on another host.
+/// Exit code of a process whose host was [excluded](super::TeamError::Excluded) from its team, or
+/// cannot read the team's checkpoint. The job does not fail. The process is replaced on another
+/// host or, after a delay, on the same one.
 pub const EXIT_EXCLUDED: i32 = 77;
 /// Maximum size of a job's output, in bytes. The limit applies separately to the output while the
 /// team runs and to the output after it has finished.

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use anyhow::{anyhow, bail};
 use plurix::net::Address;
+use plurix::team::TeamError;
 use serde_json::{Map, Value};
 
 use super::Supervisor;
@@ -111,6 +112,11 @@ impl Supervisor {
 
     /// Handles a line of a member's output.
     pub(super) fn handle_line(&mut self, member: MemberId, at: Instant, line: String) {
+        if let Some(start) = line.find(TeamError::CHECKPOINT_UNAVAILABLE) {
+            // In a JSON line, the message ends at the closing quote.
+            self.fatal_error = line[start..].split('"').next().map(str::to_owned);
+            return;
+        }
         match serde_json::from_str(&line) {
             Ok(MemberLine::Ready(ready)) => self.handle_ready(member, at, ready),
             Ok(MemberLine::Event(event)) => {

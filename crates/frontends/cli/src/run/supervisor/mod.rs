@@ -105,6 +105,8 @@ pub(super) struct Supervisor {
     has_lost_disk: bool,
     /// The error message of a page server whose final backup failed.
     backup_error: Option<String>,
+    /// An error that a station has reported, and that no restart can fix.
+    fatal_error: Option<String>,
     stages: StageTimes,
     progress: Option<Progress>,
     first_commit: u64,
@@ -133,6 +135,9 @@ impl Supervisor {
         let unused = hosts.is_some().then(PathBuf::new);
         let dir = unused.or(options.dir.take());
         let run_dir = RunDir::new(dir, options.listen.take(), options.page_servers)?;
+        if hosts.is_none() {
+            run_dir.check_layout()?;
+        }
         let resumption = run_dir.has_files().then(|| Resumption {
             id: super::random(),
             stations: options.stations,
@@ -178,6 +183,7 @@ impl Supervisor {
             leader: None,
             has_lost_disk: false,
             backup_error: None,
+            fatal_error: None,
             stages: StageTimes {
                 started_at,
                 set_up: None,
@@ -309,6 +315,9 @@ impl Supervisor {
             if let Some(remote) = &mut self.remote {
                 let host_events = remote.poll(Duration::ZERO)?;
                 self.handle_host_events(host_events);
+            }
+            if let Some(error) = self.fatal_error.take() {
+                bail!(error);
             }
             self.restart_due()?;
             self.inject_due_faults();

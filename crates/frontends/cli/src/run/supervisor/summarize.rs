@@ -30,7 +30,7 @@ impl Supervisor {
         let work_s = work_done.duration_since(set_up).as_secs_f64();
         let commits = self.commit.saturating_sub(self.first_commit);
         let stations = (1..=self.options.stations).map(MemberId::Station);
-        let servers = (0..=self.options.page_servers).map(MemberId::Server);
+        let servers = self.slots.keys().copied().filter(|it| it.is_server());
         Summary {
             app: self.options.app_name,
             order: report.facts.iter().map(|(name, _)| name.clone()).collect(),

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a peer or the session fails | exit with [`EXIT_RESTART`]; the station restarts the process |
 //! | this host cannot take part | exit with [`EXIT_RETRY`]; the job fails if that recurs |
-//! | this host cannot reach another | exit with [`EXIT_EXCLUDED`]; another host takes the slot |
+//! | a host or a shard is unreachable | exit with [`EXIT_EXCLUDED`]; another host takes the slot |
 //! | the program returns an error or panics | pass it to `main`, whose exit code ends the job |
 //! | a peer fails after the last phase | restart only if the result is still needed |
 //!
@@ -295,9 +295,8 @@ fn restart_code(reason: &TeamError) -> Option<i32> {
         | AddressTooLong(_)
         | JoinTimeout(_)
         | IncompatibleCheckpoint(_)
-        | CheckpointUnavailable(_)
         | RestartLimit { .. } => Some(EXIT_RETRY),
-        Excluded { .. } => Some(EXIT_EXCLUDED),
+        Excluded { .. } | CheckpointUnavailable(_) => Some(EXIT_EXCLUDED),
         // The peer that aborted reports the cause and ends the job.
         Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
         _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))

@@ -31,7 +31,10 @@ use super::run::type_erasure::ErasedProgram;
 use super::run::worker_threads::Supervisor;
 use super::run::{data_name, set_up};
 use super::{TeamError, TeamOptions};
-use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, corrupt_if, is_station_error};
+use crate::error::{
+    Error, ErrorKind, OrCorrupt as _, Result, corrupt_if, is_checkpoint_unavailable,
+    is_station_error,
+};
 use crate::station::Station;
 use crate::threading::spawn_named;
 use join::Endpoint;
@@ -106,6 +109,13 @@ impl<'t> Membership<'t> {
             // Leave without aborting the team, so that the peers treat this station as failed and
             // re-form the team.
             Some((kind, is_recoverable)) if is_recoverable || is_station_error(kind) => {
+                self.engine.abandon()
+            }
+            // A supervised team is stopped or retried as a whole. Aborting it would make the peers
+            // record their work as failed.
+            Some((kind, _))
+                if is_checkpoint_unavailable(kind) && self.team.exit_after_failure.is_some() =>
+            {
                 self.engine.abandon()
             }
             Some((ErrorKind::Team(reason), _)) => self.engine.abort((**reason).clone()),

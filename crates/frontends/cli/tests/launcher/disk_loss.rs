@@ -1,0 +1,102 @@
+//! Two of four hosts are lost silently with their disks, one after the other.
+
+use std::fs::{self, File};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use plurix::net::{Address, Credentials};
+use plurix::team::request_checkpoint;
+use plurix::{Options, Station, Status};
+use serde_json::Value;
+
+use super::sshd::{Cluster, HOSTS};
+use super::{JACOBI, Launcher, processes_using};
+use crate::common::{json, wait_for};
+
+/// Returns the value of `option` in the command line of the `command` process on a host.
+fn argument(cluster: &Cluster, host: usize, command: &str, option: &str) -> Option<String> {
+    let mut lines = processes_using(&cluster.tmp(host)).into_iter();
+    let (_, line) = lines.find(|(_, line)| line.get(1).is_some_and(|it| it == command))?;
+    let mut words = line.iter().flat_map(|it| it.splitn(2, '='));
+    words.position(|it| it == option)?;
+    words.next().map(str::to_owned)
+}
+
+/// Waits until `condition` holds. Returns `None` if the job ends first.
+fn while_running(
+    run: &mut Launcher,
+    what: &str,
+    mut condition: impl FnMut() -> bool,
+) -> Option<()> {
+    let has_ended = wait_for(what, || match run.child.0.try_wait().unwrap() {
+        Some(_) => Some(true),
+        None => condition().then_some(false),
+    });
+    if has_ended {
+        run.summary();
+    }
+    (!has_ended).then_some(())
+}
+
+/// Takes one checkpoint, and then destroys the `victims`. Returns the summary, or `None` if the job
+/// finished too early. Moves the calling thread into the network.
+fn lose_hosts(cluster: &Cluster, victims: [usize; 2], iterations: u64) -> Option<Value> {
+    let switch = cluster.network.switch();
+    let namespace = File::open(switch.namespace_path()).unwrap();
+    rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
+    // No periodic checkpoint replaces the shards, so only re-replication can save them.
+    let options = "--dir job --failure-timeout 1s --team-checkpoint-interval 60min";
+    let mut run = cluster.run(switch, &format!("{options} {JACOBI} {iterations}"));
+    run.wait_for_log("started 4 stations");
+    let of_station = |option| argument(cluster, 0, "station", option);
+    let address: Address = of_station("--join")?.parse().unwrap();
+    let credentials = Credentials::from_dir(Path::new(&of_station("--keys")?)).ok()?;
+    let mut options = Options::default();
+    (options.observer, options.credentials) = (true, credentials.clone());
+    let mut station = Station::join(&address, options).ok()?;
+    let is_safe = |hosts: usize| {
+        let Status { shards, .. } = plurix::status(&address, &credentials).unwrap_or_default();
+        shards.stores.len() == hosts && shards.min_copies >= Some(2)
+    };
+    let log = run.log.path().to_owned();
+    while_running(&mut run, "progress", || {
+        let log = fs::read_to_string(&log).unwrap();
+        log.lines()
+            .any(|it| it.contains(" phases,") && !it.contains(" 0/"))
+    })?;
+    station.transaction(request_checkpoint).ok()?;
+    drop(station);
+    while_running(&mut run, "a checkpoint", || is_safe(HOSTS))?;
+    for (lost, victim) in (1..).zip(victims) {
+        let dir = argument(cluster, victim, "page-server", "--dir")?;
+        cluster.network.crash(victim);
+        fs::remove_dir_all(dir).unwrap();
+        while_running(&mut run, "re-replication", || is_safe(HOSTS - lost))?;
+    }
+    let summary = run.summary();
+    // The station of the second victim is restarted only if the job was still running.
+    let restarts = summary["restarts"]["stations"][victims[1]].as_u64();
+    (restarts > Some(0)).then_some(summary)
+}
+
+fn assert_survives(victims: [usize; 2]) {
+    // Start over with more iterations if this machine finishes the job too early.
+    for iterations in std::iter::successors(Some(1500), |it| Some(it * 4)) {
+        let Some(cluster) = Cluster::start(None) else {
+            return;
+        };
+        let run = || lose_hosts(&cluster, victims, iterations);
+        if let Some(summary) = std::thread::scope(|scope| scope.spawn(run).join().unwrap()) {
+            let expected = json(&format!("run {JACOBI} {iterations} --stations 1"));
+            assert_eq!(summary["facts"]["checksum"], expected["facts"]["checksum"]);
+            assert!(summary["facts"]["first_phase"].as_u64() > Some(0));
+            return;
+        }
+    }
+}
+
+/// Host 0 runs the leader, and host 3 a store-only server. Only they have the shard of station 4.
+#[test]
+fn a_job_survives_the_loss_of_the_leader_and_then_of_a_store() {
+    assert_survives([0, 3]);
+}

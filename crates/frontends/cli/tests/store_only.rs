@@ -1,0 +1,78 @@
+//! Tests of `plurix page-server --store-only`, and of runs whose shards are missing.
+
+use std::fs;
+
+use rustix::process::Signal;
+
+use crate::common::{
+    Member, Scratch, assert_contains, fails, files_in, json, output, socket_address, status_json,
+    text, wait_until,
+};
+
+const JACOBI: &str = "run jacobi --side 64 --iterations 100000000 --checkpoint-interval 100ms \
+                      --failure-timeout 1s";
+
+#[test]
+fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
+    let dir = Scratch::new();
+    let (heap, shards) = (dir.join("heap"), dir.join("shards"));
+    let (leader, own) = (socket_address(&heap), socket_address(&shards));
+    let run = Member::start(&format!("{JACOBI} --dir {heap} --listen {leader}"));
+    wait_until("a checkpoint", || {
+        output(&format!("status --join {leader}")).status.success()
+            && status_json(&leader)["shards"]["min_copies"] == 1
+    });
+    assert_eq!(run.stop_with(Signal::TERM).0, Some(85));
+    let resized = format!("{JACOBI} --dir {heap} --page-servers 3");
+    fails(&resized, 1, &["resume it with --page-servers 1"]);
+
+    // No team runs any more, so only re-replication can make the second copies.
+    let store = |join: &str| format!("page-server --store-only --join {join} --dir {shards}");
+    let mut server = Member::start(&format!("{} --listen {own} --json", store(&leader)));
+    let (_leader, _) = Member::server(&heap, "--failure-timeout 1s");
+    assert_eq!(server.next_json()["address"], own);
+    wait_until("two copies", || {
+        status_json(&leader)["shards"]["min_copies"] == 2
+    });
+    let redirected = text(&format!("status --join {own}"));
+    assert_contains(&redirected, "stores: 2; copies: 2 of 2");
+    let second = format!("{} --listen {own}2", store(&leader));
+    fails(&second, 1, &["is in use"]);
+    server.terminate();
+
+    let stored = files_in(&shards.join("shards"));
+    let (_other, other) = Member::temporary_server("");
+    let foreign = format!("{} --listen {own}", store(&other));
+    fails(&foreign, 1, &["holds checkpoint shards of cluster"]);
+    assert!(!stored.is_empty() && stored.iter().all(|it| fs::exists(it).unwrap()));
+    let wildcard = format!("{} --listen 0.0.0.0:0", store(&leader));
+    fails(&wildcard, 1, &["--address"]);
+}
+
+#[test]
+fn an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
+    let dir = Scratch::new();
+    let source = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
+    let (program, heap) = (dir.join("stencil"), dir.join("heap"));
+    if crate::common::c::compile_job(&source, &program).is_none() {
+        return;
+    }
+    // The program sleeps in each iteration while the file `slow` exists.
+    let slow = crate::common::write_file(&dir, "slow", b"");
+    let (leader, path) = (socket_address(&heap), dir.display());
+    let line = format!(
+        "run --dir {heap} --listen {leader} --checkpoint-interval 100ms --failure-timeout 1s \
+         --timeout 3min --json {program} 2 {path}"
+    );
+    let run = Member::start(&line);
+    wait_until("a checkpoint", || {
+        output(&format!("status --join {leader}")).status.success()
+            && status_json(&leader)["shards"]["min_copies"] == 1
+    });
+    assert_eq!(run.stop_with(Signal::TERM).0, Some(85));
+    fs::remove_file(&*slow).unwrap();
+    fs::rename(heap.join("shards"), dir.join("away")).unwrap();
+    fails(&line, 1, &["cannot resume the team from its checkpoint"]);
+    fs::rename(dir.join("away"), heap.join("shards")).unwrap();
+    assert_eq!(json(&line)["exit_code"], 0);
+}
