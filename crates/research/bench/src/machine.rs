@@ -56,6 +56,13 @@ impl fmt::Display for Machine {
     }
 }
 
+/// Returns the proportional set size (PSS) of process `id`. A sum over processes counts the memory
+/// that they share once.
+pub(crate) fn proportional_bytes(id: u32) -> Result<u64> {
+    let size = read_proc_field(&format!("/proc/{id}/smaps_rollup"), "Pss:")?;
+    Ok(size.trim_end_matches(" kB").parse::<u64>()? << 10)
+}
+
 /// Returns the value of the first `name: value` line in the file at `path`.
 fn read_proc_field(path: &str, name: &str) -> Result<String> {
     let text = read_proc(path)?;

@@ -51,7 +51,7 @@ struct Cli {
 
 #[derive(Debug, Args)]
 struct MeasureArgs {
-    /// Benchmarks to run, from the `list` subcommand [default: all].
+    /// Benchmarks to run, from the `list` subcommand [default: all but the long ones].
     names: Vec<String>,
     /// Round counts and problem sizes.
     #[arg(long, value_enum, default_value = "short")]

@@ -16,6 +16,8 @@ use crate::timing::{Plan, Scale};
 
 /// Prefix of the line that a benchmark prints to stderr when it skips a measurement.
 pub(crate) const SKIPPED: &str = "skipped: ";
+/// The value in the row of a measurement that was skipped or has failed.
+const NOT_RUN: &str = "**not run**";
 /// The exit code of `timeout` when the time limit has expired.
 const EXIT_TIMED_OUT: i32 = 124;
 
@@ -24,7 +26,9 @@ const INTRODUCTION: &str = "\
 
 This page is generated from one run of `cargo xtask bench`. Add `--scale full` for more rounds and
 a larger heap, or `--profile dev` to reuse the development build, which has assertions enabled and
-is slower than the default `dist` profile.
+is slower than the default `dist` profile. `cargo xtask bench NAME...` updates only the rows of the
+named benchmarks, which then state their own commit. The `team-checkpoint-slowdown-small` and
+`team-checkpoint-slowdown-large` benchmarks take minutes, and run only if they are named.
 
 Values and ratios are medians over the rounds, with the 10th and 90th percentiles in parentheses.
 The baseline is a limit of the machine or a competing system, measured in alternating rounds. The
@@ -33,7 +37,8 @@ ratio is the value divided by the baseline, computed per round. All processes ru
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Benchmarks to run, from the `list` subcommand [default: all].
+    /// Benchmarks to run, from the `list` subcommand. Only their rows of an existing page are
+    /// updated [default: all but the long ones, on a new page].
     names: Vec<String>,
     /// Round counts and problem sizes.
     #[arg(long, value_enum, default_value = "short")]
@@ -54,23 +59,34 @@ pub(crate) fn generate(options: &Options) -> Result<()> {
     let describe = ["describe", "--always", "--dirty"];
     let commit = Command::new("git").args(describe).output();
     let commit = String::from_utf8(commit.context("cannot run git")?.stdout)?;
-    let mut page = format!(
-        "{INTRODUCTION}\n| Machine | Commit | Profile | Scale |\n|---|---|---|---|\n\
-         | {machine} | `{}` | `{profile}` | `{scale}` |\n",
-        commit.trim()
-    );
-    prefault_memory(Plan::new(options.scale).prefault_bytes);
-    let limit_s = options.scale.choose(60, 100, 1800);
-    let (mut area, mut failed) = ("", Vec::new());
-    for benchmark in selected {
-        if area != benchmark.area {
-            area = benchmark.area;
-            page += &format!("\n## {area}\n\n{MARKDOWN_HEADER}\n");
+    let commit = commit.trim();
+    let (mut page, origin) = match fs::read_to_string(&options.out) {
+        Ok(page) if !options.names.is_empty() => {
+            (page, format!(" (`{commit}`, `{profile}`, `{scale}`)"))
         }
-        let (name, started) = (benchmark.name, Instant::now());
-        if !append_rows(&mut page, benchmark, &scale, limit_s)? {
+        _ => {
+            let page = format!(
+                "{INTRODUCTION}\n| Machine | Commit | Profile | Scale |\n|---|---|---|---|\n\
+                 | {machine} | `{commit}` | `{profile}` | `{scale}` |\n"
+            );
+            (page, String::new())
+        }
+    };
+    prefault_memory(Plan::new(options.scale).prefault_bytes);
+    let mut failed = Vec::new();
+    for benchmark in selected {
+        let limit_s = match benchmark.is_long() {
+            true => 3600,
+            false => options.scale.choose(60, 100, 1800),
+        };
+        let (name, started, mut rows) = (benchmark.name, Instant::now(), String::new());
+        if !append_rows(&mut rows, benchmark, &scale, limit_s)? {
             failed.push(name);
         }
+        let rows = rows
+            .lines()
+            .map(|row| row.replacen(" | ", &format!("{origin} | "), 1));
+        page = merge_rows(&page, benchmark, rows.collect());
         eprintln!("{name}: {:.0} s", started.elapsed().as_secs_f64());
         // Write after each benchmark, so that an interrupted run keeps its results.
         let written = fs::write(&options.out, &page);
@@ -79,6 +95,25 @@ pub(crate) fn generate(options: &Options) -> Result<()> {
     let names = failed.join(", ");
     ensure!(failed.is_empty(), "failed benchmarks: {names}");
     Ok(())
+}
+
+/// Returns `page` with `rows` in the table of the benchmark's area. They replace the rows with the
+/// same names, and any row which states that the benchmark did not run.
+fn merge_rows(page: &str, benchmark: &Benchmark, rows: Vec<String>) -> String {
+    let heading = format!("\n## {}\n\n{MARKDOWN_HEADER}\n", benchmark.area);
+    let (before, after) = page.split_once(&heading).unwrap_or((page, ""));
+    let mut lines: Vec<_> = after.lines().map(str::to_owned).collect();
+    let is_replaced = |line: &String| {
+        let name = line.split('`').nth(1);
+        (name == Some(benchmark.name) && line.contains(NOT_RUN))
+            || rows.iter().any(|row| row.split('`').nth(1) == name)
+    };
+    let table_end = lines.iter().take_while(|line| !line.is_empty()).count();
+    let index = lines.iter().position(is_replaced).unwrap_or(table_end);
+    lines.retain(|line| !is_replaced(line));
+    lines.splice(index..index, rows);
+    let text = format!("{before}{heading}");
+    lines.iter().fold(text, |text, line| text + line + "\n")
 }
 
 /// Runs `benchmark` and appends its table rows to `page`, including a row for each part that could
@@ -117,7 +152,30 @@ fn append_rows(
     let skipped = errors.lines().filter_map(|line| line.strip_prefix(SKIPPED));
     for reason in skipped.chain(failure.as_deref()) {
         let (name, reason) = (benchmark.name, reason.replace('|', "\\|"));
-        *page += &format!("| `{name}`: {reason} | **not run** | | | |\n");
+        *page += &format!("| `{name}`: {reason} | {NOT_RUN} | | | |\n");
     }
     Ok(status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merging_replaces_only_the_rows_of_the_benchmark() {
+        let merge = |page: &str, name: &str, row: &str| {
+            let benchmark = select_benchmarks(&[name.to_owned()]).unwrap()[0];
+            merge_rows(page, benchmark, vec![row.to_owned()])
+        };
+        let page = merge("", "commit", "| `commit`: failed | **not run** |");
+        let page = merge(&page, "wal", "| `wal-sync`: old |");
+        let page = merge(&page, "scan", "| `scan-cold`: kept |");
+        let page = merge(&page, "commit", "| `commit-tcp`: new |");
+        let page = merge(&page, "wal", "| `wal-sync`: new |");
+        let expected = format!(
+            "\n## Transactions\n\n{MARKDOWN_HEADER}\n| `commit-tcp`: new |\n| `scan-cold`: kept |\n\
+             \n## Write-ahead log and heap checkpoints\n\n{MARKDOWN_HEADER}\n| `wal-sync`: new |\n"
+        );
+        assert_eq!(page, expected);
+    }
 }

@@ -39,17 +39,6 @@ pub(crate) fn compare_strategies(
 /// Runs a program on `stations` stations and returns its run time in seconds, excluding process
 /// startup.
 pub(crate) fn run(plurix: &Path, arguments: &[String], stations: u32) -> Result<f64> {
-    run_with_summary(plurix, arguments, stations)?["work_s"]
-        .as_f64()
-        .context("the run summary has no `work_s` field")
-}
-
-/// Runs a program on `stations` stations and returns the JSON summary of the run.
-pub(crate) fn run_with_summary(
-    plurix: &Path,
-    arguments: &[String],
-    stations: u32,
-) -> Result<Value> {
     let output = Command::new(plurix)
         .args(["run", "--json", "--stations"])
         .arg(stations.to_string())
@@ -60,5 +49,8 @@ pub(crate) fn run_with_summary(
         bail!("plurix failed: {}", String::from_utf8_lossy(&output.stderr));
     }
     let text = String::from_utf8(output.stdout)?;
-    serde_json::from_str(text.trim()).context("the run summary is not valid JSON")
+    let summary: Value =
+        serde_json::from_str(&text).context("the run summary is not valid JSON")?;
+    let seconds = summary["work_s"].as_f64();
+    seconds.context("the run summary has no `work_s` field")
 }

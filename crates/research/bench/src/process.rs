@@ -79,6 +79,11 @@ impl Process {
         })
     }
 
+    /// Returns the process id.
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Reads the next line of the process's output.
     pub(crate) fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
@@ -89,7 +94,7 @@ impl Process {
     }
 
     /// Reads the next line of output and parses it as JSON.
-    fn read_event<T: DeserializeOwned>(&mut self) -> Result<T> {
+    pub(crate) fn read_event<T: DeserializeOwned>(&mut self) -> Result<T> {
         parse_event(&self.read_line()?)
     }
 
@@ -142,7 +147,7 @@ impl Drop for Process {
 
 fn parse_event<T: DeserializeOwned>(line: &str) -> Result<T> {
     serde_json::from_str(line)
-        .with_context(|| format!("invalid event from the page server: {line}"))
+        .with_context(|| format!("invalid event from a helper process: {line}"))
 }
 
 /// The transport between two processes.

@@ -27,7 +27,7 @@ use crate::timing::monotonic_ns;
 /// A failure timeout that is longer than any pause in a benchmark.
 const DEFAULT_FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 /// An interval that is longer than any benchmark.
-const NEVER: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const NEVER: Duration = Duration::from_secs(24 * 3600);
 
 /// What a helper process runs. Helpers report to the benchmark by printing lines to stdout.
 #[derive(Debug, Clone, Serialize, Deserialize)]

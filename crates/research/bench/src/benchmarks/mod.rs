@@ -41,10 +41,17 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Plan) -> Result<Vec<Measurement>>,
 }
 
-/// Returns the benchmarks called `names`, or all benchmarks if `names` is empty.
+impl Benchmark {
+    /// Returns whether the benchmark takes so long that it runs only if it is named.
+    pub(crate) fn is_long(&self) -> bool {
+        self.name.starts_with("team-checkpoint-slowdown")
+    }
+}
+
+/// Returns the benchmarks called `names`, or all but the long ones if `names` is empty.
 pub(crate) fn select_benchmarks(names: &[String]) -> Result<Vec<&'static Benchmark>> {
     if names.is_empty() {
-        return Ok(BENCHMARKS.iter().collect());
+        return Ok(BENCHMARKS.iter().filter(|it| !it.is_long()).collect());
     }
     let find = |name: &String| {
         let found = BENCHMARKS.iter().find(|benchmark| benchmark.name == name);
@@ -103,12 +110,20 @@ benchmarks! {
             "slowdown of raytrace and bank with one checkpoint per second"
     }
     "Team checkpoints" {
-        "team-checkpoint-overhead" team_checkpoint::overhead::run:
-            "slowdown of a team with one checkpoint per second"
-        "team-checkpoint-pause" team_checkpoint::pause_time::run:
-            "worker pause at a team checkpoint, and cost of the next writes"
-        "team-checkpoint-throughput" team_checkpoint::throughput::run:
-            "full team checkpoint throughput vs. a socket and the disk"
+        "team-checkpoint-slowdown-small" team_checkpoint::cost::slowdown_small:
+            "slowdown with default settings at 256 MiB (about a minute; runs only if named)"
+        "team-checkpoint-slowdown-large" team_checkpoint::cost::slowdown_large:
+            "slowdown with default settings at 2 GiB (5 to 10 minutes; runs only if named)"
+        "team-checkpoint-cost" team_checkpoint::cost::default_buffer:
+            "added run time and time until a checkpoint is safe vs. O_DIRECT writes"
+        "team-checkpoint-buffered" team_checkpoint::cost::large_buffer:
+            "added run time with a buffer for all pages vs. memcpy"
+        "team-checkpoint-memory" team_checkpoint::cost::memory:
+            "peak memory of all processes vs. the team's data"
+        "team-checkpoint-hosts" team_checkpoint::hosts::run:
+            "checkpoint time on four hosts with 1 Gbit/s links vs. one central page server"
+        "team-checkpoint-every-barrier" team_checkpoint::cost::every_barrier:
+            "added run time with a checkpoint of 1% of the pages at every barrier"
     }
     "Startup and recovery" {
         "station-startup" station_startup::run: "time from spawning a station to its first commit"
@@ -117,7 +132,7 @@ benchmarks! {
         "task-takeover" recovery::task_takeover::run:
             "time until a task restarts after its station hangs or crashes"
         "team-recovery" team_checkpoint::recovery::run:
-            "time from killing a team's station until all workers resume"
+            "time from killing a team's station until full speed vs. O_DIRECT reads"
         "server-crash" recovery::server_crash::run:
             "time from killing the page server until stations commit again"
         "cluster-restart" recovery::cluster_restart::run:

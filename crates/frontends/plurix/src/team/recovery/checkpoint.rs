@@ -243,6 +243,7 @@ impl Checkpoints {
         debug!(
             target: "plurix::team",
             ordinal = barrier.ordinal,
+            next_phase = self.pending.get(&barrier.ordinal).map(|it| it.phase),
             commit = number.map(|number| number.0),
             "checkpoint ended"
         );

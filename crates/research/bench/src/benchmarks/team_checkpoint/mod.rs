@@ -1,223 +1,193 @@
-//! Team checkpoints: their overhead, pause time and throughput, and the recovery time after a
-//! station is killed.
+//! Team checkpoints: their cost in time and memory, and the recovery from them.
+//!
+//! One station prints the times of its phases and checkpoints. Barriers keep all stations in step,
+//! so the time that a checkpoint adds is the excess of the affected phases over the usual phase.
+//!
+//! ```text
+//!   ── QUIET_TIME ──┤ barrier ───── upload ─────┤ commit ── SETTLE_TIME ──┤
+//!     usual phase   └───────────────── affected phases ───────────────────┘
+//! ```
 
-mod cycles;
-pub(super) mod overhead;
-pub(super) mod pause_time;
+pub(super) mod cost;
+pub(super) mod hosts;
 pub(super) mod recovery;
-pub(super) mod throughput;
+mod station;
 
-use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use plurix::team::{CheckpointPolicy, Phase, Program, Region, Setup, TeamOptions, Worker};
-use plurix::{Options, Station};
+use anyhow::{Result, bail};
+use plurix::team::{CheckpointPolicy, request_checkpoint};
 use plurix_wire::{CheckpointStrategy, PAGE_BYTES};
-use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
 
-use crate::process::{Affinity, CheckpointConfig, Process, Server};
-use crate::roles::Role;
-use crate::timing::monotonic_ns;
-use cycles::Cycles;
+use crate::measurement::Percentiles;
+use crate::process::{Affinity, CheckpointConfig, Process, Server, ServerConfig};
+use crate::roles::{NEVER, Role};
+use crate::timing::{Plan, monotonic_ns, ms_between};
+pub(crate) use station::CheckpointStation;
+use station::{Changes, Checkpoint, Event, PhaseTimes};
 
-/// Name of the team. Each page server runs only one.
-const TEAM: &str = "checkpoints";
-const STATIONS: u16 = 2;
+/// Time over which the usual duration of a phase is measured.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+/// Time after a commit within which the shard store deletes obsolete shards.
+const SETTLE_TIME: Duration = Duration::from_millis(750);
+/// The page server's default failure timeout, which also determines how soon shards are deleted.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The write pattern of the measured team.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Workload {
-    /// A fifth of the pages changes between checkpoints, in extents of 64 pages.
-    Contiguous,
-    /// A fifth of the pages changes between checkpoints, and no two changed pages are adjacent.
-    Scattered,
-    /// All pages change before each checkpoint, when the benchmark requests it on stdin.
-    Full,
-    /// The team takes one checkpoint and then waits for a station to be killed.
-    AwaitFailure,
+/// Returns the size of a team's memory, which is `factor` times the heap size of `plan`.
+fn team_bytes(plan: &Plan, factor: u64) -> u64 {
+    factor * plan.heap_pages * PAGE_BYTES as u64
 }
 
-/// One station of the measured team, with a single worker.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct CheckpointStation {
-    join: String,
-    workload: Workload,
-    /// Size of the team's memory in pages.
-    pages: usize,
-    /// Minimum time between checkpoints.
-    interval: Duration,
-    /// Number of checkpoints to measure.
-    checkpoints: u64,
+/// Returns the default policy, except that checkpoints are taken only on request.
+fn on_request() -> CheckpointPolicy {
+    CheckpointPolicy::every(NEVER)
 }
 
-impl CheckpointStation {
-    pub(crate) fn run(self) -> Result<()> {
-        print_value("started", monotonic_ns());
-        let mut station = Station::join(&self.join.parse()?, Options::default())?;
-        print_value("joined", monotonic_ns());
-        let interval = self.interval;
-        let mut team = TeamOptions::new(TEAM).stations(STATIONS);
-        team.checkpoints = Some(CheckpointPolicy::every(interval));
-        // Use a fixed fingerprint. The default is a hash of the executable, and computing it would
-        // add to the measured startup time of a replacement station.
-        team.fingerprint = Some(0);
-        team.announce_resume = false;
-        let (pages, checkpoints) = (self.pages, self.checkpoints);
-        match self.workload {
-            Workload::Contiguous | Workload::Scattered => {
-                let extent_pages = if self.workload == Workload::Contiguous {
-                    64
-                } else {
-                    1
-                };
-                let cycles = Cycles::new(extent_pages, interval, checkpoints);
-                run_team(&mut station, &team, pages, |worker, own, phase| {
-                    cycles.phase(worker, own, phase)
-                })?;
-                cycles.print_timestamps();
-            }
-            Workload::Full => run_team(&mut station, &team, pages, |worker, own, phase| {
-                throughput::phase(checkpoints, worker, own, phase)
-            })?,
-            Workload::AwaitFailure => run_team(&mut station, &team, pages, recovery::phase)?,
-        }
-        Ok(())
-    }
+/// Two stations and a page server on this host. The processes are killed on drop.
+struct Team {
+    timeline: Timeline,
+    /// The station that is not observed.
+    other: Process,
+    other_role: Role,
+    server: Server,
+    directory: TempDir,
 }
 
-/// Runs `phase` in a team with `pages` pages of memory, then prints the number of checkpoints
-/// taken.
-fn run_team(
-    station: &mut Station,
-    team: &TeamOptions,
-    pages: usize,
-    phase: impl Fn(&mut Worker<'_>, &WorkerPages, u64) -> plurix::Result<Phase<()>> + Sync,
-) -> Result<()> {
-    let report = station.run_team(team, &PagesProgram { pages, phase })?;
-    print_value("checkpoints", report.checkpoints);
-    Ok(())
-}
-
-/// A team program with one region of `pages` pages and a closure as its phase function.
-struct PagesProgram<F> {
-    pages: usize,
-    phase: F,
-}
-
-impl<F> Program for PagesProgram<F>
-where
-    F: Fn(&mut Worker<'_>, &WorkerPages, u64) -> plurix::Result<Phase<()>> + Sync,
-{
-    type Data = Region<u8>;
-    type Output = ();
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Region<u8>> {
-        setup.region(self.pages * PAGE_BYTES)
-    }
-
-    fn phase(
-        &self,
-        worker: &mut Worker<'_>,
-        region: &Region<u8>,
-        phase: u64,
-    ) -> plurix::Result<Phase<()>> {
-        let own = WorkerPages {
-            region: *region,
-            pages: worker.chunk(self.pages),
+impl Team {
+    /// Starts a team with `bytes` of memory, and waits until it has filled the memory.
+    fn start(bytes: u64, changes: Changes, policy: Option<CheckpointPolicy>) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let config = ServerConfig {
+            failure_timeout: Some(FAILURE_TIMEOUT),
+            ..CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking).into()
         };
-        (self.phase)(worker, &own, phase)
+        let server = Server::start(directory.path(), config)?;
+        let [observed, other_role] = [true, false].map(|is_observed| {
+            Role::CheckpointStation(CheckpointStation {
+                join: server.address.to_string(),
+                secret_file: None,
+                stations: 2,
+                bytes,
+                changes,
+                policy: CheckpointPolicy::to_words(policy),
+                is_observed,
+            })
+        });
+        let mut team = Self {
+            timeline: Timeline::new(Process::spawn_role(&observed, Affinity::Any)?),
+            other: Process::spawn_role(&other_role, Affinity::Any)?,
+            other_role,
+            server,
+            directory,
+        };
+        team.timeline.read_until(|it| it.phases.len() > 1)?;
+        Ok(team)
+    }
+
+    /// Lets the team run for [`QUIET_TIME`], then requests a checkpoint and waits for its end.
+    fn checkpoint(&mut self) -> Result<CheckpointCost> {
+        self.timeline.run_for(QUIET_TIME)?;
+        self.server.join()?.transaction(request_checkpoint)?;
+        self.timeline.next_cost()
+    }
+
+    /// Kills all processes, so that they cannot disturb a baseline. Returns their directory.
+    fn stop(self) -> TempDir {
+        self.directory
     }
 }
 
-/// A worker's share of the team's memory.
-struct WorkerPages {
-    region: Region<u8>,
-    pages: Range<usize>,
+/// The cost of one checkpoint.
+struct CheckpointCost {
+    /// When the observed worker arrived at the checkpoint barrier.
+    barrier_ns: u64,
+    /// Time from the barrier until the commit.
+    safe_ms: f64,
+    /// Run time that the checkpoint has added.
+    added_ms: f64,
 }
 
-impl WorkerPages {
-    fn bytes(&self) -> Range<usize> {
-        self.pages.start * PAGE_BYTES..self.pages.end * PAGE_BYTES
-    }
+/// The observed station and the events that it has printed.
+struct Timeline {
+    station: Process,
+    /// The phases in order of execution. The index is the phase number until the team rolls back.
+    phases: Vec<PhaseTimes>,
+    checkpoints: Vec<Checkpoint>,
+}
 
-    /// Writes every byte, which makes the worker's station the home of these pages.
-    fn fill(&self, worker: &Worker<'_>) -> plurix::Result<()> {
-        for page in self.pages.clone() {
-            let begin = page * PAGE_BYTES;
-            // Set the lowest bit, so that no page is all zeros.
-            let value = page as u8 | 1;
-            let mut bytes = worker.write(self.region, begin..begin + PAGE_BYTES)?;
-            bytes.fill(value);
+impl Timeline {
+    fn new(station: Process) -> Self {
+        Self {
+            station,
+            phases: Vec::new(),
+            checkpoints: Vec::new(),
         }
-        Ok(())
     }
 
-    /// Writes one byte to each page whose number `is_selected` accepts.
-    fn touch(
-        &self,
-        worker: &Worker<'_>,
-        value: u8,
-        is_selected: impl Fn(usize) -> bool,
-    ) -> plurix::Result<()> {
-        let mut bytes = worker.write(self.region, self.bytes())?;
-        for (at, page) in self.pages.clone().enumerate() {
-            if is_selected(page) {
-                bytes[at * PAGE_BYTES] = value | 1;
+    /// Reads the station's events until `is_done` returns `true`.
+    fn read_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<()> {
+        while !is_done(self) {
+            match self.station.read_event()? {
+                Event::Phase(phase) => self.phases.push(phase),
+                Event::Committed(checkpoint) => self.checkpoints.push(checkpoint),
+                Event::Abandoned => bail!("a checkpoint was abandoned: check the free disk space"),
             }
         }
         Ok(())
     }
-}
 
-fn print_value(label: &str, number: u64) {
-    println!("{label} {number}");
-}
-
-/// Spawns both stations of a team that joins `server`.
-fn spawn_team(
-    server: &Server,
-    workload: Workload,
-    pages: u64,
-    interval: Duration,
-    checkpoints: u64,
-) -> Result<[Process; 2]> {
-    let spawn = || spawn_station(server, workload, pages, interval, checkpoints);
-    Ok([spawn()?, spawn()?])
-}
-
-fn spawn_station(
-    server: &Server,
-    workload: Workload,
-    pages: u64,
-    interval: Duration,
-    checkpoints: u64,
-) -> Result<Process> {
-    let station = Role::CheckpointStation(CheckpointStation {
-        join: server.address.to_string(),
-        workload,
-        pages: pages as usize,
-        interval,
-        checkpoints,
-    });
-    Process::spawn_role(&station, Affinity::Any)
-}
-
-/// Skips the station's output until a line with `name`, and returns that line's value.
-fn read_value(station: &mut Process, name: &str) -> Result<u64> {
-    loop {
-        let line = station.read_line()?;
-        if let Some((_, number)) = line.split_once(' ').filter(|(label, _)| *label == name) {
-            return number
-                .parse()
-                .with_context(|| format!("invalid output from a station: {line}"));
-        }
+    /// Reads the station's events until a phase has started at least `time` from now.
+    fn run_for(&mut self, time: Duration) -> Result<()> {
+        let end_ns = monotonic_ns() + time.as_nanos() as u64;
+        self.read_until(|it| it.phases.last().is_some_and(|it| it.start_ns >= end_ns))
     }
-}
 
-/// Starts a page server without periodic checkpoints. It still takes a heap checkpoint after each
-/// team checkpoint of at least 16 MiB, which includes every full one.
-fn start_server(directory: &std::path::Path) -> Result<Server> {
-    let config = CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking);
-    Server::start(directory, config)
+    /// Waits for the next commit of a checkpoint.
+    fn next_checkpoint(&mut self) -> Result<Checkpoint> {
+        let count = self.checkpoints.len();
+        self.read_until(|it| it.checkpoints.len() > count)?;
+        Ok(self.checkpoints[count])
+    }
+
+    /// Returns the time from the barrier of `checkpoint` until its commit.
+    fn safe_ms(&self, checkpoint: Checkpoint) -> f64 {
+        let barrier_ns = self.phases[checkpoint.next_phase - 1].end_ns;
+        ms_between(barrier_ns, checkpoint.committed_ns)
+    }
+
+    /// Waits for the next checkpoint and for [`SETTLE_TIME`], and returns the checkpoint's cost.
+    fn next_cost(&mut self) -> Result<CheckpointCost> {
+        let checkpoint = self.next_checkpoint()?;
+        self.run_for(SETTLE_TIME)?;
+        let first = checkpoint.next_phase - 1;
+        let affected = (self.phases.len() - 1 - first) as f64;
+        Ok(CheckpointCost {
+            barrier_ns: self.phases[first].end_ns,
+            safe_ms: self.safe_ms(checkpoint),
+            added_ms: affected * (self.mean_ms_since(first) - self.usual_ms_before(first)),
+        })
+    }
+
+    /// Returns the mean duration of the phases from index `first` on, including their barriers.
+    fn mean_ms_since(&self, first: usize) -> f64 {
+        let last = self.phases.len() - 1;
+        ms_between(self.phases[first].start_ns, self.phases[last].start_ns) / (last - first) as f64
+    }
+
+    /// Returns the median duration of the phases in the [`QUIET_TIME`] before the phase at `index`.
+    fn usual_ms_before(&self, index: usize) -> f64 {
+        let from_ns = self.phases[index].start_ns - QUIET_TIME.as_nanos() as u64;
+        let pairs = self.phases[..=index].windows(2);
+        let quiet = pairs.filter(|pair| pair[1].start_ns > from_ns);
+        let durations = quiet.map(|pair| ms_between(pair[0].start_ns, pair[1].start_ns));
+        Percentiles::from_samples(durations.collect()).median
+    }
+
+    /// Lets the team run for `time`, and returns the mean duration of its phases.
+    fn mean_ms_over(&mut self, time: Duration) -> Result<f64> {
+        let first = self.phases.len() - 1;
+        self.run_for(time)?;
+        Ok(self.mean_ms_since(first))
+    }
 }

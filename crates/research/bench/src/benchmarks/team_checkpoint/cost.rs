@@ -1,0 +1,231 @@
+//! The run time and the memory that checkpoints cost a team of two stations.
+
+use std::hint::black_box;
+use std::path::Path;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use plurix::team::CheckpointPolicy;
+
+use super::station::{Changes, SPARSE_PHASE_TIME};
+use super::{CheckpointCost, QUIET_TIME, Team, on_request, team_bytes};
+use crate::disk;
+use crate::machine::proportional_bytes;
+use crate::measurement::{Measurement, Target, format_median};
+use crate::timing::{Plan, ms_between};
+
+/// Description of the baseline that [`direct_write_ms`] measures.
+const DIRECT_WRITE: &str = "O_DIRECT writes of 1 MiB + fdatasync, same size";
+/// Minimum number of checkpoints over which the slowdown and the peak memory are measured.
+const CHECKPOINTS: usize = 3;
+/// Time between two samples of the memory use.
+const SAMPLE_PERIOD: Duration = Duration::from_millis(50);
+
+/// Measures the slowdown with default settings. The team has 256 MiB at the default scale.
+pub(crate) fn slowdown_small(plan: &Plan) -> Result<Vec<Measurement>> {
+    slowdown(plan, "team-checkpoint-slowdown-small", team_bytes(plan, 2))
+}
+
+/// Measures the slowdown with default settings. The team has 2 GiB at the default scale.
+pub(crate) fn slowdown_large(plan: &Plan) -> Result<Vec<Measurement>> {
+    slowdown(plan, "team-checkpoint-slowdown-large", large_bytes(plan))
+}
+
+/// Returns the size of the largest team: 16 times the heap size of `plan`, but at most 2 GiB.
+pub(super) fn large_bytes(plan: &Plan) -> u64 {
+    team_bytes(plan, 16).min(2 << 30)
+}
+
+/// Measures the slowdown in two ways. The excess of the affected phases is precise. The comparison
+/// with separate runs is noisy, but includes any cost that persists between checkpoints.
+fn slowdown(plan: &Plan, name: &str, bytes: u64) -> Result<Vec<Measurement>> {
+    let without_checkpoints = || {
+        let mut team = Team::start(bytes, Changes::All, None)?;
+        (team.timeline).mean_ms_over(plan.scale.choose(1, 5, 30) * QUIET_TIME)
+    };
+    let before_ms = without_checkpoints()?;
+    let mut team = Team::start(bytes, Changes::All, Some(CheckpointPolicy::default()))?;
+    // The interval depends on an assumed cost until the first checkpoint, so take that one early.
+    let mut previous_ns = team.checkpoint()?.barrier_ns;
+    let (first, mut intervals) = (team.timeline.phases.len() - 1, Vec::new());
+    for _ in 0..CHECKPOINTS {
+        let cost = team.timeline.next_cost()?;
+        let interval_ms = ms_between(previous_ns, cost.barrier_ns);
+        intervals.push((interval_ms, interval_ms - cost.added_ms));
+        previous_ns = cost.barrier_ns;
+    }
+    let phase_ms = team.timeline.mean_ms_since(first);
+    drop(team);
+    let after_ms = without_checkpoints()?;
+    let workload = format!("default settings, {}", describe(bytes));
+    let direct = Measurement::with_baseline(
+        name,
+        format!("time between two checkpoints, {workload}"),
+        "ms",
+        "the same minus the time that the checkpoint adds",
+        &intervals,
+    );
+    let separate = Measurement::with_baseline(
+        format!("{name}-runs"),
+        format!("mean phase over {CHECKPOINTS} checkpoints, {workload}"),
+        "ms",
+        "runs without checkpoints, before and after",
+        &[(phase_ms, f64::midpoint(before_ms, after_ms))],
+    );
+    let separate = separate.note(format!("{before_ms:.2} ms before, {after_ms:.2} ms after"));
+    let target = Target::RatioAtMost(1.03);
+    Ok(vec![direct.target(target), separate.target(target)])
+}
+
+/// Measures the added run time and the time until a checkpoint is safe, with the default buffer.
+pub(crate) fn default_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
+    // Much larger than the stations' copy-on-write buffers.
+    let bytes = team_bytes(plan, 4);
+    let (mut added, mut safe) = (Vec::new(), Vec::new());
+    for cost in checkpoint_costs(plan, bytes, on_request())? {
+        let write_ms = direct_write_ms(tempfile::tempdir()?.path(), bytes)?;
+        added.push((cost.added_ms, write_ms));
+        safe.push((cost.safe_ms, write_ms));
+    }
+    let measurement = |name, what, rounds: &[(f64, f64)], limit| {
+        let description = format!("{what}, {}", describe(bytes));
+        Measurement::with_baseline(name, description, "ms", DIRECT_WRITE, rounds)
+            .target(Target::RatioAtMost(limit))
+    };
+    let until_safe = "from the barrier until the checkpoint is safe, while workers compute";
+    Ok(vec![
+        measurement(
+            "team-checkpoint-added",
+            "run time added by one checkpoint",
+            &added,
+            1.2,
+        ),
+        measurement("team-checkpoint-safe", until_safe, &safe, 1.5),
+    ])
+}
+
+/// Measures the added run time with a copy-on-write buffer that is large enough for all pages.
+pub(crate) fn large_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
+    let (bytes, mut policy) = (team_bytes(plan, 4), on_request());
+    policy.buffer_kib = u32::try_from(bytes >> 10)?;
+    let costs = checkpoint_costs(plan, bytes, policy)?;
+    let (source, mut target) = (vec![1u8; bytes as usize], vec![2u8; bytes as usize]);
+    let mut memcpy_ms = || {
+        let started = Instant::now();
+        black_box(&mut target).copy_from_slice(black_box(&source));
+        black_box(&target);
+        started.elapsed().as_secs_f64() * 1e3
+    };
+    let rounds: Vec<_> = costs.iter().map(|it| (it.added_ms, memcpy_ms())).collect();
+    let measurement = Measurement::with_baseline(
+        "team-checkpoint-buffered",
+        format!(
+            "run time added by one checkpoint, buffer for all pages, {}",
+            describe(bytes)
+        ),
+        "ms",
+        "memcpy into touched memory, same size",
+        &rounds,
+    );
+    Ok(vec![measurement.target(Target::RatioAtMost(4.0))])
+}
+
+/// Runs a team, and returns the cost of one checkpoint per round.
+fn checkpoint_costs(
+    plan: &Plan,
+    bytes: u64,
+    policy: CheckpointPolicy,
+) -> Result<Vec<CheckpointCost>> {
+    let mut team = Team::start(bytes, Changes::All, Some(policy))?;
+    // The first checkpoint also opens connections and has no predecessor to delete.
+    team.checkpoint()?;
+    (0..plan.pairs).map(|_| team.checkpoint()).collect()
+}
+
+/// Measures the peak memory of the stations and the page server together.
+pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
+    let bytes = large_bytes(plan);
+    let mut team = Team::start(bytes, Changes::All, Some(on_request()))?;
+    let processes = [&team.timeline.station, &team.other, &team.server.process].map(|it| it.id());
+    let (running, stopped) = channel::<()>();
+    let sampler = std::thread::spawn(move || -> Result<u64> {
+        let mut peak = 0;
+        while stopped.recv_timeout(SAMPLE_PERIOD) == Err(RecvTimeoutError::Timeout) {
+            let sizes = processes.into_iter().map(proportional_bytes);
+            peak = peak.max(sizes.sum::<Result<u64>>()?);
+        }
+        Ok(peak)
+    });
+    (0..CHECKPOINTS).try_for_each(|_| team.checkpoint().map(drop))?;
+    drop(running);
+    let peak = sampler.join().expect("the sampler does not panic")?;
+    ensure!(
+        peak >= bytes,
+        "the measured {peak} bytes cannot include all of the team's memory"
+    );
+    let (peak_mb, data_mb) = (peak as f64 / 1e6, bytes as f64 / 1e6);
+    let measurement = Measurement::with_baseline(
+        "team-checkpoint-memory",
+        format!(
+            "peak PSS of all processes in {CHECKPOINTS} checkpoints, {}",
+            describe(bytes)
+        ),
+        "MB",
+        "the team's data",
+        &[(peak_mb, data_mb)],
+    );
+    Ok(vec![
+        measurement.target(Target::ValueAtMost(1.15 * data_mb + 300.0)),
+    ])
+}
+
+/// Measures the run time that a small checkpoint adds if one is due at every barrier.
+pub(crate) fn every_barrier(plan: &Plan) -> Result<Vec<Measurement>> {
+    let bytes: u64 = plan.scale.choose(25, 100, 100) << 20;
+    let policy = CheckpointPolicy::every(Duration::from_nanos(1));
+    let (mut rounds, mut shares) = (Vec::new(), Vec::new());
+    for _ in 0..plan.pairs {
+        let mut team = Team::start(bytes, Changes::OnePercent, None)?;
+        let plain_ms = team.timeline.mean_ms_over(QUIET_TIME)?;
+        drop(team);
+        let mut team = Team::start(bytes, Changes::OnePercent, Some(policy))?;
+        let timeline = &mut team.timeline;
+        // Skip the first checkpoint, which has all pages, and the second, which catches up.
+        timeline.read_until(|it| it.checkpoints.len() > 2)?;
+        let (phases, checkpoints) = (timeline.phases.len(), timeline.checkpoints.len());
+        let phase_ms = timeline.mean_ms_over(plan.scale.choose(1, 4, 10) * QUIET_TIME)?;
+        // A barrier takes no checkpoint while the previous one is in progress.
+        let share = (timeline.checkpoints.len() - checkpoints) as f64
+            / (timeline.phases.len() - phases) as f64;
+        ensure!(share > 0.0, "the team has stopped taking checkpoints");
+        let write_ms = direct_write_ms(team.stop().path(), bytes / 100)?;
+        rounds.push(((phase_ms - plain_ms) / share, write_ms));
+        shares.push(100.0 * share);
+    }
+    let description = format!(
+        "run time added by a checkpoint at every barrier, {} MiB, 2 stations, 1% changed in each \
+         phase of {} ms",
+        bytes >> 20,
+        SPARSE_PHASE_TIME.as_millis()
+    );
+    let name = "team-checkpoint-every-barrier";
+    let baseline = "O_DIRECT write + fdatasync of the changed pages";
+    let measurement = Measurement::with_baseline(name, description, "ms", baseline, &rounds);
+    let note = format!(
+        "{}% of the barriers took a checkpoint",
+        format_median(shares)
+    );
+    Ok(vec![
+        measurement.target(Target::ValueAtMost(2.0)).note(note),
+    ])
+}
+
+fn direct_write_ms(directory: &Path, bytes: u64) -> Result<f64> {
+    Ok(disk::time_direct_write(directory, bytes)? * 1e3)
+}
+
+/// Describes a team with `bytes` of memory and [`Changes::All`].
+pub(super) fn describe(bytes: u64) -> String {
+    format!("{} MiB, 2 stations, all pages changing", bytes >> 20)
+}

@@ -1,0 +1,192 @@
+//! Checkpoint time of four stations on hosts with slow links: a page server on every host against
+//! one central page server.
+//!
+//! Each host is a network namespace with a rate-limited link to a bridge. All hosts share this
+//! machine's CPUs and disk. Checkpoints are blocking, so that workers do not starve the servers.
+
+use std::ffi::OsStr;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use plurix::team::CheckpointPolicy;
+use plurix_store::SHARDS_DIRECTORY;
+use plurix_wire::CheckpointStrategy;
+
+use super::station::{Changes, CheckpointStation};
+use super::{Timeline, team_bytes};
+use crate::measurement::{Measurement, Target, pair_rounds};
+use crate::page::SKIPPED;
+use crate::process::{Affinity, Process, role_command};
+use crate::roles::Role;
+use crate::timing::Plan;
+use crate::{disk, plurix_cli};
+
+/// Number of hosts that run a station. One more host has none.
+const STATIONS: usize = 4;
+/// The queueing discipline of each direction of a link.
+const RATE_LIMIT: &str = "root tbf rate 1gbit burst 256kb latency 20ms";
+/// Number of initial checkpoints that are not measured, because they may precede the first report
+/// of a shard store.
+const WARM_UP_CHECKPOINTS: usize = 1;
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let (_switch, hosts) = match create_network() {
+        Ok(network) => network,
+        Err(error) => {
+            eprintln!("{SKIPPED}rate-limited network namespaces need root and iproute2: {error:#}");
+            return Ok(Vec::new());
+        }
+    };
+    let bytes = team_bytes(plan, 2);
+    let measure = |servers| checkpoint_times(&hosts, servers, bytes, plan.pairs);
+    let distributed = measure(&[0, 1, 2, 3])?;
+    let description = format!(
+        "blocking checkpoint of {} MiB, 4 hosts with 1 Gbit/s links and a page server each, 2 \
+         replicas, one disk",
+        bytes >> 20
+    );
+    // Each link carries a quarter of the data. The link of the central page server carries all of
+    // it, or three quarters if that server shares a host with a station.
+    let baselines = [
+        (
+            "team-checkpoint-hosts",
+            "one page server, on one of the hosts",
+            &[0],
+        ),
+        (
+            "team-checkpoint-hosts-dedicated",
+            "one page server, on a fifth host",
+            &[STATIONS],
+        ),
+    ];
+    let measurements = baselines.into_iter().map(|(name, baseline, servers)| {
+        let rounds = pair_rounds(&distributed, &measure(servers)?);
+        let measurement = Measurement::with_baseline(name, &description, "ms", baseline, &rounds);
+        Ok(measurement.target(Target::RatioAtMost(0.333)))
+    });
+    measurements.collect()
+}
+
+/// Runs a team with a page server on each host in `servers`, of which the first is the leader.
+/// Returns the time from the barrier until the commit for `rounds` checkpoints, in milliseconds.
+fn checkpoint_times(
+    hosts: &[Namespace],
+    servers: &[usize],
+    bytes: u64,
+    rounds: usize,
+) -> Result<Vec<f64>> {
+    let (directory, plurix) = (tempfile::tempdir()?, plurix_cli::find_executable()?);
+    let secret_file = directory.path().join("secret");
+    std::fs::write(&secret_file, "the secret of a benchmark's private network")?;
+    let address = |host: usize| format!("{}:7700", ip_address(host));
+    let data_directory = |host: usize| directory.path().join(host.to_string());
+    let (leader, mut processes) = (address(servers[0]), Vec::new());
+    for &host in servers {
+        let mut command = hosts[host].command(&plurix);
+        command.args([
+            "page-server",
+            "--json",
+            "--insecure-plain",
+            "--listen",
+            &address(host),
+        ]);
+        command.arg("--secret-file").arg(&secret_file);
+        command.arg("--dir").arg(data_directory(host));
+        if host != servers[0] {
+            command.args(["--store-only", "--join", &leader]);
+        }
+        let mut server = Process::spawn(command)?;
+        server.read_line()?;
+        processes.push(server);
+    }
+    let policy = CheckpointPolicy::every(Duration::from_nanos(1));
+    let policy = policy.strategy(CheckpointStrategy::Blocking);
+    let spawn_station = |host: usize| {
+        let role = Role::CheckpointStation(CheckpointStation {
+            join: leader.clone(),
+            secret_file: Some(secret_file.clone()),
+            stations: STATIONS as u16,
+            bytes,
+            changes: Changes::All,
+            policy: CheckpointPolicy::to_words(Some(policy)),
+            is_observed: host == 0,
+        });
+        let helper = role_command(&role, Affinity::Any)?;
+        let mut command = hosts[host].command(helper.get_program());
+        command.args(helper.get_args());
+        Process::spawn(command)
+    };
+    let mut timeline = Timeline::new(spawn_station(0)?);
+    let _others = (1..STATIONS)
+        .map(spawn_station)
+        .collect::<Result<Vec<_>>>()?;
+    timeline.read_until(|it| it.checkpoints.len() == WARM_UP_CHECKPOINTS + rounds)?;
+    for &host in servers {
+        let shards = data_directory(host).join(SHARDS_DIRECTORY);
+        ensure!(
+            !disk::list_files(&shards)?.is_empty(),
+            "host {host} has stored no shards"
+        );
+    }
+    let measured = timeline.checkpoints.iter().skip(WARM_UP_CHECKPOINTS);
+    Ok(measured.map(|it| timeline.safe_ms(*it)).collect())
+}
+
+fn ip_address(host: usize) -> String {
+    format!("10.77.0.{}", host + 1)
+}
+
+/// Returns the namespace of the bridge and those of the hosts.
+fn create_network() -> Result<(Namespace, Vec<Namespace>)> {
+    let switch = Namespace::new()?;
+    switch.run("ip link add name switch up type bridge")?;
+    let add_host = |number| {
+        let (host, ip) = (Namespace::new()?, ip_address(number));
+        switch.run(&format!(
+            "ip link add name to{number} up master switch type veth peer name uplink netns {}
+             tc qdisc add dev to{number} {RATE_LIMIT}",
+            host.0.id()
+        ))?;
+        host.run(&format!(
+            "ip address add {ip}/24 dev uplink
+             ip link set dev uplink up
+             ip link set dev lo up
+             tc qdisc add dev uplink {RATE_LIMIT}"
+        ))?;
+        Ok(host)
+    };
+    let hosts = (0..=STATIONS).map(add_host).collect::<Result<_>>()?;
+    Ok((switch, hosts))
+}
+
+/// An anonymous network namespace, which an idle process keeps alive.
+struct Namespace(Process);
+
+impl Namespace {
+    fn new() -> Result<Self> {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "sh", "-c", "echo ready; exec cat"]);
+        let mut holder = Process::spawn(command)?;
+        holder.read_line()?;
+        Ok(Self(holder))
+    }
+
+    /// Returns a command that runs `program` in the namespace.
+    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--target", &self.0.id().to_string(), "--"]);
+        command.arg(program);
+        command
+    }
+
+    /// Runs a shell script in the namespace.
+    fn run(&self, script: &str) -> Result<()> {
+        let status = self.command("sh").args(["-ec", script]).status();
+        ensure!(
+            status.context("cannot run nsenter")?.success(),
+            "cannot configure a link"
+        );
+        Ok(())
+    }
+}
