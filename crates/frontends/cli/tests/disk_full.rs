@@ -13,6 +13,7 @@ use crate::common::{
     Member, Scratch, assert_contains, assert_fails, join, json, json_of, output, wait_for,
     wait_until,
 };
+use crate::shards::Team;
 
 const MIB: usize = 1 << 20;
 /// With the ballast file, the disk fits two WAL segments but not three.
@@ -265,19 +266,21 @@ fn wal_leaves_space_for_checkpoints() {
 }
 
 #[test]
-fn team_checkpoints_leave_space_for_heap_checkpoints() {
-    let Some(disk) = Disk::new(DISK_MIB + 16) else {
+fn full_disk_skips_team_checkpoints_and_preserves_the_previous_one() {
+    let Some(disk) = Disk::new(2 * DISK_MIB) else {
         return;
     };
-    let heap = disk.heap();
-    let run = Member::spawn(disk.namespace.plurix(&format!(
-        "run jacobi --side 400 --iterations 5000 --stations 2 --checkpoint-interval 10ms --compress none --keep-checkpoints 2 --dir {heap} {SEGMENT_SIZE} --json"
-    )));
-    let (summary, errors) = run.wait_with_output();
-    let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
-    assert_eq!(summary["verified"], true, "{errors}");
-    assert_contains(&errors, "nearly full");
-    assert!(!errors.contains("space for"), "{errors}");
+    let server = disk.server();
+    let team = Team::new(&disk.address(), 2, 9);
+    team.run_until(|phase| {
+        if phase == 3 {
+            disk.add_ballast(2 * DISK_MIB);
+        }
+        phase == 6
+    });
+    assert_eq!(team.finish().unwrap(), 3);
+    let (_, errors) = server.stop_with(Signal::KILL);
+    assert_eq!(errors.matches("was not stored").count(), 1, "{errors}");
 }
 
 #[test]

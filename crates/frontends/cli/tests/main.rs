@@ -34,6 +34,7 @@ mod replication;
 mod replication_links;
 mod resume;
 mod run;
+mod shards;
 mod silent_failures;
 mod snoop;
 mod stalls;
