@@ -91,9 +91,10 @@ fn restart_code(reason: &TeamError) -> i32 {
         | TeamError::UnreachableAddress(_)
         | TeamError::AddressTooLong(_)
         | TeamError::JoinTimeout(_)
-        | TeamError::RestartLimit { .. }
-        | TeamError::IncompatibleCheckpoint(_) => EXIT_RETRY,
-        TeamError::Excluded { .. } | TeamError::CheckpointUnavailable(_) => EXIT_EXCLUDED,
+        | TeamError::RestartLimit { .. } => EXIT_RETRY,
+        TeamError::Excluded { .. }
+        | TeamError::CheckpointUnavailable(_)
+        | TeamError::IncompatibleCheckpoint(_) => EXIT_EXCLUDED,
         _ => EXIT_RESTART,
     }
 }

@@ -355,9 +355,16 @@ pub(crate) fn is_station_error(kind: &ErrorKind) -> bool {
 }
 
 /// Whether a team cannot read its checkpoint. The work must not be recorded as failed, because it
-/// can resume when the missing page servers return.
+/// can resume when the missing page servers return, or with the version that wrote the checkpoint.
 pub(crate) fn is_checkpoint_unavailable(kind: &ErrorKind) -> bool {
-    matches!(kind, ErrorKind::Team(it) if matches!(**it, TeamError::CheckpointUnavailable(_)))
+    use TeamError::{CheckpointUnavailable, IncompatibleCheckpoint};
+    let ErrorKind::Team(cause) = kind else {
+        return false;
+    };
+    matches!(
+        **cause,
+        CheckpointUnavailable(_) | IncompatibleCheckpoint(_)
+    )
 }
 
 impl<K: Into<ErrorKind>> From<K> for Error {

@@ -121,8 +121,9 @@ pub enum TeamError {
     CheckpointUnavailable(TeamCheckpointError),
     /// The metadata of the team's checkpoint cannot be decoded.
     #[error(
-        "the team's checkpoint {0} was written by another version of Plurix; use that version, \
-         or another team name"
+        "{prefix}: checkpoint {0} was written by another version of Plurix; finish the run with \
+         that version, or start over in a new directory or under another team name",
+        prefix = Self::CHECKPOINT_UNAVAILABLE
     )]
     IncompatibleCheckpoint(CommitNumber),
     /// The process does not have enough address space for the team's mappings of the heap.
@@ -248,8 +249,9 @@ fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
 }
 
 impl TeamError {
-    /// The start of the message of [`CheckpointUnavailable`](Self::CheckpointUnavailable), by which
-    /// a supervisor recognizes that error in the output of a process.
+    /// The start of the messages of [`CheckpointUnavailable`](Self::CheckpointUnavailable) and
+    /// [`IncompatibleCheckpoint`](Self::IncompatibleCheckpoint), by which a supervisor recognizes
+    /// those errors in the output of a process.
     pub const CHECKPOINT_UNAVAILABLE: &'static str = "cannot resume the team from its checkpoint";
 
     /// Returns the page number if the error is a worker's access to a page outside all regions.

@@ -294,9 +294,10 @@ fn restart_code(reason: &TeamError) -> Option<i32> {
         | UnreachableAddress(_)
         | AddressTooLong(_)
         | JoinTimeout(_)
-        | IncompatibleCheckpoint(_)
         | RestartLimit { .. } => Some(EXIT_RETRY),
-        Excluded { .. } | CheckpointUnavailable(_) => Some(EXIT_EXCLUDED),
+        Excluded { .. } | CheckpointUnavailable(_) | IncompatibleCheckpoint(_) => {
+            Some(EXIT_EXCLUDED)
+        }
         // The peer that aborted reports the cause and ends the job.
         Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
         _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))
