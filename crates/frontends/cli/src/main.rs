@@ -15,6 +15,7 @@ mod checkpoint;
 mod client;
 #[cfg(feature = "research")]
 mod compare;
+mod drain;
 mod executable;
 mod inspect;
 mod jobs;
@@ -124,6 +125,8 @@ fn main() -> ExitCode {
         Command::Man(options) => man_and_completions::man(&options),
         Command::Keys(options) => keys::run(&options),
         Command::Members(options) => members::run(&options),
+        Command::Drain(options) => drain::drain(&options),
+        Command::AddHost(options) => drain::add_host(&options),
         Command::Witness(options) => witness::run(&options),
         #[cfg(feature = "research")]
         Command::Trace(command) => trace::run(command, &matches),

@@ -69,7 +69,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 
 /// Requests that a page server be added or removed, and waits until a quorum has accepted the
 /// change.
-fn change_membership(
+pub(crate) fn change_membership(
     address: &Address,
     credentials: &Credentials,
     server: &Address,

@@ -379,6 +379,41 @@ fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]
     stages[passed.count()]
 }
 
+/// Releases the worker slots that stations hold beyond an even share, so that stations with fewer
+/// workers claim them. A job whose slots are released resumes from its latest checkpoint.
+pub fn rebalance(station: &mut Station) -> Result<()> {
+    let stations = station.members();
+    station.transaction(|tx| {
+        for number in catalog::active(tx)? {
+            if let Some(at) = record(tx, number)?
+                && tx.get(at)?.is_running()
+            {
+                let job = *tx.get(at)?;
+                let claims = job.claims.get(..job.workers as usize).unwrap_or_default();
+                for slot_index in surplus_slots(claims, stations) {
+                    tx.get_mut(at)?.claims[slot_index] = 0;
+                }
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Returns the indices of the `claims` that exceed their owner's even share among `stations`.
+fn surplus_slots(claims: &[u64], stations: usize) -> Vec<usize> {
+    let mut owned = BTreeMap::<u64, Vec<usize>>::new();
+    for (slot_index, owner) in claims.iter().enumerate().filter(|(_, it)| **it != 0) {
+        owned.entry(*owner).or_default().push(slot_index);
+    }
+    let mut owned: Vec<_> = owned.into_values().collect();
+    owned.sort_by_key(|slots| std::cmp::Reverse(slots.len()));
+    let stations = stations.max(1);
+    let share = |rank| claims.len() / stations + usize::from(rank < claims.len() % stations);
+    let ranked = owned.into_iter().enumerate();
+    let surplus = ranked.flat_map(|(rank, slots)| slots.into_iter().skip(share(rank)));
+    surplus.collect()
+}
+
 impl Executable {
     /// Opens the executable at its submitted path if its checksum matches, and otherwise downloads
     /// it from the heap.
@@ -493,6 +528,14 @@ pub(crate) fn path_of(file: &impl AsRawFd) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_slots_beyond_an_even_share_are_released() {
+        assert_eq!(surplus_slots(&[7, 8, 7], 3), [2]);
+        assert_eq!(surplus_slots(&[7, 8, 7, 8], 3), [3]);
+        assert!(surplus_slots(&[7, 8, 7], 2).is_empty());
+        assert!(surplus_slots(&[7, 0, 0], 5).is_empty());
+    }
 
     #[test]
     fn survivors_take_over_equal_shares_before_any_takes_more() {

@@ -36,7 +36,7 @@ mod supervisor;
 pub use collector::{RETAINED_BYTES, RETAINED_JOBS};
 pub use error::JobError;
 pub use executable::{INTERFACE, Language, check as check_executable};
-pub use launcher::{Launcher, LauncherOptions};
+pub use launcher::{Launcher, LauncherOptions, rebalance};
 pub use layout::{CHUNK_BYTES, GLOBALS_BASE, Layout, MEMORY_BASE, OUTPUT_BYTES, STACK_BYTES};
 pub use oom::OomWatch;
 pub use output::{DEFAULT_MODELS, Entry, OutputReader, Stream};

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError, connect};
-use plurix_net::{Address, Connection, Credentials, MAX_TIMEOUT, NetError};
+use plurix_net::{Address, Connection, Credentials, LeaderLocator, MAX_TIMEOUT, NetError};
 use plurix_wire::PageNumber;
 pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
 use plurix_wire::message::PageRange;
@@ -12,6 +12,7 @@ pub use plurix_wire::message::introspection::{
     CacheLineConflicts, CheckpointTiming, Conflicts, PageRangeInfo, StationConflicts, StationStats,
 };
 use plurix_wire::message::introspection::{Query, QueryResponse};
+use plurix_wire::message::shards::{StoreRequest, StoreResponse};
 pub use plurix_wire::message::{
     CheckpointStatus, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus,
 };
@@ -49,6 +50,33 @@ pub fn change_servers(
         joins,
     };
     request_status(address, credentials.into(), &request)
+}
+
+/// Asks the shard store `store` of the cluster at `address` to accept no new shards and to have its
+/// shards copied to other stores, until it is restarted. `store` is an address from [`status`],
+/// which also shows the progress.
+pub fn drain_store(
+    address: &Address,
+    credentials: impl Into<Credentials>,
+    store: &str,
+) -> Result<()> {
+    let client = Client {
+        credentials: &credentials.into(),
+        cluster: None,
+        shm_transport: false,
+        timeout: RESPONSE_TIMEOUT,
+        read_only: false,
+    };
+    let mut connection = LeaderLocator::new(address).connect_to_store(store, &client)?;
+    let address = store.parse().unwrap_or_else(|_| address.clone());
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let queued = connection.queue(&StoreRequest::Drain);
+    match queued.and_then(|()| wait_until(&mut connection, deadline, Connection::next)) {
+        Ok(Some(StoreResponse::Done)) => Ok(()),
+        Ok(Some(_)) => Err(unexpected_response(&address)),
+        Ok(None) => Err(ConnectError::TimedOut(address).into()),
+        Err(source) => Err(ConnectError::HandshakeFailed { address, source }.into()),
+    }
 }
 
 /// Shuts down the page server at `address` gracefully, which also stops its stations. Returns after

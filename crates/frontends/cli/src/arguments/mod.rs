@@ -19,7 +19,7 @@ use plurix::net::Address;
 use crate::client::args::QueryArgs;
 use crate::logging::LogArgs;
 use crate::{
-    EXIT_USAGE, checkpoint, inspect, jobs, keys, members, output, page_server, restore, run,
+    EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore, run,
     shutdown, station, status, tasks, top, witness,
 };
 
@@ -84,6 +84,10 @@ pub(crate) enum Command {
     Keys(keys::Options),
     /// List, add or remove page servers.
     Members(members::Options),
+    /// Move a host's stations and shards to other hosts, so that it can be switched off.
+    Drain(drain::DrainOptions),
+    /// Add a host to a running job, and move stations to it.
+    AddHost(drain::AddOptions),
     /// Run a voting-only member that stores no pages.
     Witness(witness::Options),
     /// Benchmark consistency models and checkpoint strategies, and write a report.

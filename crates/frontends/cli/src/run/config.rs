@@ -78,6 +78,7 @@ pub(super) fn resolve(
     options.has_team_checkpoints = placement.checkpoints.is_some();
 
     let exchanges_pages = team.is_some_and(|team| team.model != Consistency::Transactional);
+    options.exchanges_pages = exchanges_pages;
     let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let message = if options.page_servers > 1 && options.listen.is_some() {
         "--listen requires --page-servers 1; use --hosts, or start the servers manually"

@@ -2,9 +2,9 @@
 //! collects its result.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use plurix::net::Address;
@@ -15,7 +15,7 @@ use super::event::{CoordinatorEvent, Event};
 use crate::client::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
 use crate::resume_gate::{self, Resumption};
-use crate::threads::spawn;
+use crate::threads::{lock, spawn};
 
 /// Interval between two polls of the program's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -25,7 +25,8 @@ const MAX_SESSIONS: u32 = 100;
 /// State of the coordinator thread.
 pub(super) struct Coordinator {
     pub(super) app: Box<dyn App>,
-    pub(super) address: Address,
+    /// The page servers. The supervisor updates them, because draining a host replaces one.
+    pub(super) address: Arc<Mutex<Address>>,
     pub(super) options: plurix::Options,
     pub(super) events: Sender<Event>,
     /// Whether an earlier session has reached the setup stage.
@@ -63,7 +64,7 @@ impl Coordinator {
 
     /// Joins the cluster, drives the program to completion, and leaves.
     fn run_session(&mut self) -> Result<Report, AppError> {
-        let mut station = join(&self.address, &self.options, |_| {})?;
+        let mut station = join(&self.address(), &self.options, |_| {})?;
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
         plurix_apps::register_all(&mut station);
         station.latest()?;
@@ -127,9 +128,13 @@ impl Coordinator {
         }))
     }
 
+    fn address(&self) -> Address {
+        lock(&self.address).clone()
+    }
+
     fn report_status(&self) {
         // Ignore errors: the status is requested again later.
-        if let Ok(status) = plurix::status(&self.address, &self.options.credentials) {
+        if let Ok(status) = plurix::status(&self.address(), &self.options.credentials) {
             self.send(CoordinatorEvent::Status(Box::new(status)));
         }
     }

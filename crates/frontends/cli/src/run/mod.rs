@@ -41,6 +41,7 @@ use clap::ArgMatches;
 use crate::{Exit, output};
 use config::Config;
 pub(crate) use options::Options;
+pub(crate) use status_probe::leader_first;
 use supervisor::{Outcome, Supervisor};
 pub(crate) use workload::Workload;
 

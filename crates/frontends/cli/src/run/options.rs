@@ -32,6 +32,9 @@ pub(crate) struct Options {
     /// Whether the app runs a team that takes its own checkpoints.
     #[arg(skip)]
     pub(super) has_team_checkpoints: bool,
+    /// Whether the app keeps state in its stations' memory, and not only in the heap.
+    #[arg(skip)]
+    pub(super) exchanges_pages: bool,
     #[arg(skip)]
     pub(super) forwarded: ForwardedArgs,
     /// Number of stations. With several hosts, the default is one per host.

@@ -100,17 +100,23 @@ fn poll_loop(
     }
 }
 
-/// Orders the page servers so that a new connection does not first time out on a failed one.
-pub(super) fn leader_first(address: Address, status: &Status) -> Address {
+/// Orders the page servers so that a new connection does not first time out on a failed one, and
+/// adds those that have joined the cluster since.
+pub(crate) fn leader_first(address: Address, status: &Status) -> Address {
     let Address::Any(mut servers) = address else {
         return address;
     };
+    for listed in status.servers.iter().flat_map(|it| it.address.parse()) {
+        if !servers.contains(&listed) {
+            servers.push(listed);
+        }
+    }
     servers.sort_by_cached_key(|server| {
         let address = server.to_string();
         let known = status.servers.iter().find(|it| it.address == address);
         match known.map(|it| it.role.as_str()) {
             Some("leader") => 0,
-            Some("unreachable") => 2,
+            Some("unreachable") | None => 2,
             _ => 1,
         }
     });

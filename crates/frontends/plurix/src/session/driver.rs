@@ -204,7 +204,8 @@ impl Driver {
             let snapshot = self.machine.snapshot().0;
             info!(target: "plurix::session", station, snapshot, "session opened");
         }
-        if self.machine.stats_due(now) {
+        let may_report = self.last_step >= self.publish_due && self.is_active();
+        if (may_report && self.watch.take_urgent()) || self.machine.stats_due(now) {
             let mut stats = self.metrics.report(&self.machine);
             stats.team = self.watch.health();
             self.machine.send_stats(now, stats);

@@ -23,6 +23,8 @@ struct Shared {
     published: Option<Instant>,
     failure_timeout: Span,
     health: TeamHealth,
+    /// Set if a checkpoint request has been served since the last report to the leader.
+    is_report_urgent: bool,
 }
 
 impl SessionWatch {
@@ -57,7 +59,15 @@ impl SessionWatch {
 
     /// Sets what the session reports to the leader about this station's team.
     pub(crate) fn set_health(&self, health: TeamHealth) {
-        self.0.lock_unpoisoned().health = health;
+        let served = |health: &TeamHealth| health.checkpoints.map(|it| it.served_request);
+        let mut shared = self.0.lock_unpoisoned();
+        shared.is_report_urgent |= served(&health) > served(&shared.health).max(Some(0));
+        shared.health = health;
+    }
+
+    /// Returns whether a client is waiting for the team's health, and resets that flag.
+    pub(super) fn take_urgent(&self) -> bool {
+        std::mem::take(&mut self.0.lock_unpoisoned().is_report_urgent)
     }
 
     pub(super) fn health(&self) -> TeamHealth {

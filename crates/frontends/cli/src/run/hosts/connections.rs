@@ -15,8 +15,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::Hosts;
+use super::layout::{HostState, Layout};
 use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
-use super::protocol::{Job, Reply, Request};
+use super::protocol::{Job, Reply, Request, Stations};
 use crate::resume_gate::Resumption;
 use crate::run::clock::ActiveClock;
 use crate::run::kill_spec::MemberId;
@@ -59,6 +60,10 @@ pub(super) struct Host {
     pub(super) running_job: Option<Box<Job>>,
     /// The answer to the latest request.
     pub(super) answer: Option<Reply>,
+    /// The agent's latest report of its stations.
+    pub(super) stations: Option<Stations>,
+    /// Set once the agent has stopped its processes because the host has been drained.
+    pub(super) has_left: bool,
     pub(super) last_seen: Duration,
     /// Set if the host cannot run stations.
     is_retired: bool,
@@ -71,6 +76,31 @@ pub(super) struct Host {
 }
 
 impl Host {
+    /// Returns the host `name` of the run with the id `run`, before it is connected. `identity` is
+    /// that of this executable.
+    fn new(name: &str, config: &Hosts, run: u64, identity: &str) -> anyhow::Result<Self> {
+        let is_slurm = config.shell == Shell::Slurm;
+        let in_step = if is_slurm { " --in-step" } else { "" };
+        let host = crc32fast::hash(name.as_bytes());
+        let arguments = format!("--name={run:x}-{host:x}{in_step}");
+        Ok(Self {
+            name: name.to_owned(),
+            state: State::Closed,
+            problem: "the remote shell does not respond".to_owned(),
+            running_job: None,
+            answer: None,
+            stations: None,
+            has_left: false,
+            last_seen: Duration::ZERO,
+            script: bootstrap_script(identity, &arguments)?,
+            is_retired: false,
+            link: None,
+            is_linked: false,
+            requests: None,
+            reconnects: 0,
+        })
+    }
+
     pub(super) fn send(&self, request: Request) {
         // A link that has closed or does not drain is detected by its missing heartbeats.
         let _ = self.requests.as_ref().map(|it| it.try_send(request));
@@ -97,6 +127,10 @@ pub(in crate::run) enum HostEvent {
 pub(in crate::run) struct Connections {
     pub(super) config: Hosts,
     pub(super) hosts: Vec<Host>,
+    /// The id in the names of the run's agents.
+    run: u64,
+    /// The identity of this executable.
+    identity: String,
     /// The job, once its cluster has fully started or this launcher has attached to it.
     pub(super) job: Option<Job>,
     /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
@@ -126,31 +160,16 @@ impl Connections {
         let run = config.dir.as_ref().map_or_else(random, |dir| {
             crc32fast::hash(dir.as_os_str().as_bytes()).into()
         });
-        let is_slurm = config.shell == Shell::Slurm;
-        let in_step = if is_slurm { " --in-step" } else { "" };
-        let host = |name: &String| {
-            let host = crc32fast::hash(name.as_bytes());
-            let arguments = format!("--name={run:x}-{host:x}{in_step}");
-            Ok(Host {
-                name: name.clone(),
-                state: State::Closed,
-                problem: "the remote shell does not respond".to_owned(),
-                running_job: None,
-                answer: None,
-                last_seen: Duration::ZERO,
-                script: bootstrap_script(&identity, &arguments)?,
-                is_retired: false,
-                link: None,
-                is_linked: false,
-                requests: None,
-                reconnects: 0,
-            })
-        };
-        let hosts = config.names.iter().map(host);
+        let hosts = config
+            .names
+            .iter()
+            .map(|name| Host::new(name, &config, run, &identity));
         let (events, inbox) = channel();
         let mut remote = Self {
             hosts: hosts.collect::<anyhow::Result<_>>()?,
             config,
+            run,
+            identity,
             job: None,
             is_owner: false,
             peak_bytes: (0, 0),
@@ -246,8 +265,14 @@ impl Connections {
                 if host.reconnects > 0 {
                     events.push(HostEvent::Notice(format!("reconnected to host {name}")));
                 }
+                if let Some(layout) = host.running_job.as_ref().map(|it| it.layout()) {
+                    self.adopt(layout)?;
+                }
                 self.send_job(index);
             }
+            Reply::Layout(layout) => self.adopt(*layout)?,
+            Reply::Stations(stations) => host.stations = Some(stations),
+            Reply::Left => host.has_left = true,
             Reply::Line { member, text } => events.push(HostEvent::Line(member, text)),
             Reply::Exited { member, cause } => events.push(HostEvent::Exited(member, cause)),
             Reply::Notice(text) | Reply::BackupFailed(text) => {
@@ -282,9 +307,50 @@ impl Connections {
                 let text = format!("moving the stations of host {name} to other hosts: {reason}");
                 events.push(HostEvent::Warning(text));
             }
+            Reply::Stopping if self.job.is_none() && host.running_job.is_some() => {
+                bail!("the job on host {name} has ended");
+            }
             Reply::Stopping => bail!("another plurix run with the same --dir has stopped the job"),
             answer @ (Reply::Prepared(_) | Reply::Reached(_) | Reply::Committed) => {
                 host.answer = Some(answer);
+            }
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, layout: Layout) -> anyhow::Result<()> {
+        match self.job.as_mut().is_some_and(|job| job.adopt(layout)) {
+            true => self.follow_layout(),
+            false => Ok(()),
+        }
+    }
+
+    /// Stops using the hosts that have been drained, and connects to those that have been added.
+    pub(super) fn follow_layout(&mut self) -> anyhow::Result<()> {
+        let Some(job) = &self.job else {
+            return Ok(());
+        };
+        for (name, state) in job.hosts.iter().zip(&job.states) {
+            let known = self.hosts.iter_mut().find(|it| it.name == *name);
+            match (known, *state == HostState::Drained) {
+                (None, false) => {
+                    let host = Host::new(name, &self.config, self.run, &self.identity)?;
+                    self.hosts.push(host);
+                }
+                (Some(host), false) if host.state == State::Excluded => {
+                    host.reconnects = 0;
+                    host.state = match host.is_linked {
+                        true => State::Connecting,
+                        false => State::Closed,
+                    };
+                }
+                (Some(host), true) if host.state != State::Excluded => {
+                    // The agent exits by itself. Close the link in case it runs no job.
+                    (host.state, host.requests) = (State::Excluded, None);
+                    let text = format!("host {name} has been drained");
+                    self.pending.push(HostEvent::Notice(text));
+                }
+                _ => {}
             }
         }
         Ok(())
@@ -296,7 +362,7 @@ impl Connections {
         let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
             return;
         };
-        match job.hosts.iter().position(|name| *name == host.name) {
+        match (job.host_index(&host.name)).filter(|_| !job.is_drained(&host.name)) {
             Some(position) => host.send(Request::Start {
                 job: Box::new(job.clone()),
                 host: position,
@@ -359,8 +425,9 @@ impl Connections {
         let is_up = |host: &Host| host.state == State::Up;
         // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
         // A queued `Stop` could arrive after the partition heals and end a healthy job.
-        let is_partitioned =
-            2 * self.hosts.iter().filter(|it| is_up(it)).count() <= self.hosts.len();
+        let is_counted = |host: &&Host| !self.job.iter().any(|job| job.is_drained(&host.name));
+        let counted = self.hosts.iter().filter(is_counted).count();
+        let is_partitioned = 2 * self.hosts.iter().filter(|it| is_up(it)).count() <= counted;
         let mut unconfirmed = Vec::new();
         for host in &mut self.hosts {
             if self.is_owner && (is_up(host) || !is_partitioned) {

@@ -1,7 +1,8 @@
 //! The TLS keys of one job.
 //!
-//! All hosts share one certificate that names all their addresses. The authority's key is destroyed
-//! after signing it, and hosts hold the keys only in memory, so they are useless once the job ends.
+//! The initial hosts share one certificate that names all their addresses. A host that is added
+//! later issues its own with the job's certificate authority. Hosts hold all keys only in memory, so
+//! the keys are useless once the job ends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,44 +22,51 @@ use serde::{Deserialize, Serialize};
 /// Validity of the certificate. It cannot be renewed, so it must outlast any job.
 const VALID_DAYS: u32 = 365;
 
-/// The files of a key directory, by name.
+/// The files of a directory, by name.
+type Files = BTreeMap<String, String>;
+
+/// A job's certificate authority, and a key directory that it has issued.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct JobKeys(BTreeMap<String, String>);
+pub(super) struct JobKeys {
+    authority: Files,
+    machine: Files,
+}
 
 impl JobKeys {
     /// Creates keys for hosts with these IP addresses.
     pub(super) fn generate(addresses: Vec<String>) -> anyhow::Result<Self> {
         let temporary = temporary_dir()?;
-        let authority = Authority::init(&temporary.path().join("authority"), VALID_DAYS, false)?;
+        let dir = temporary.path().join("authority");
+        Authority::init(&dir, VALID_DAYS, false)?;
+        Self::issue(&dir, addresses)
+    }
+
+    /// Returns keys from the same authority for a host with other IP addresses.
+    pub(super) fn reissue(&self, addresses: Vec<String>) -> anyhow::Result<Self> {
+        let temporary = temporary_dir()?;
+        let dir = temporary.path().join("authority");
+        let _files = expose(&self.authority, &dir)?;
+        Self::issue(&dir, addresses)
+    }
+
+    fn issue(authority: &Path, addresses: Vec<String>) -> anyhow::Result<Self> {
         let machine = Machine {
             name: "plurix run".to_owned(),
             hosts: addresses,
             days: VALID_DAYS,
         };
-        let dir = temporary.path().join("keys");
-        authority.issue(&machine, &dir, false)?;
-        let mut files = BTreeMap::new();
-        for entry in fs::read_dir(&dir)? {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            files.insert(name, fs::read_to_string(entry.path())?);
-        }
-        Ok(Self(files))
+        let dir = authority.with_file_name("keys");
+        Authority::open(authority)?.issue(&machine, &dir, false)?;
+        Ok(Self {
+            authority: read_files(authority)?,
+            machine: read_files(&dir)?,
+        })
     }
 
     /// Makes the keys readable in the new directory `dir` for as long as the returned files are
     /// open. The directory only holds links to anonymous memory, so a crash leaves no key on disk.
     pub(super) fn expose(&self, dir: &Path) -> io::Result<Vec<File>> {
-        DirBuilder::new().mode(0o700).create(dir)?;
-        let expose = |(name, text): (&String, &String)| {
-            let mut file = File::from(memfd_create("plurix-key", MemfdFlags::CLOEXEC)?);
-            file.set_permissions(Permissions::from_mode(0o600))?;
-            file.write_all(text.as_bytes())?;
-            let target = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
-            symlink(target, dir.join(name))?;
-            Ok(file)
-        };
-        self.0.iter().map(expose).collect()
+        expose(&self.machine, dir)
     }
 
     pub(super) fn credentials(&self) -> anyhow::Result<Credentials> {
@@ -73,6 +81,30 @@ impl fmt::Debug for JobKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JobKeys")
     }
+}
+
+fn read_files(dir: &Path) -> io::Result<Files> {
+    let mut files = Files::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        files.insert(name, fs::read_to_string(entry.path())?);
+    }
+    Ok(files)
+}
+
+/// Creates `dir` with links to in-memory copies of `files`, which last until they are closed.
+fn expose(files: &Files, dir: &Path) -> io::Result<Vec<File>> {
+    DirBuilder::new().mode(0o700).create(dir)?;
+    let expose = |(name, text): (&String, &String)| {
+        let mut file = File::from(memfd_create("plurix-key", MemfdFlags::CLOEXEC)?);
+        file.set_permissions(Permissions::from_mode(0o600))?;
+        file.write_all(text.as_bytes())?;
+        let target = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+        symlink(target, dir.join(name))?;
+        Ok(file)
+    };
+    files.iter().map(expose).collect()
 }
 
 /// A private directory. Creating it also removes those that crashed processes have left behind.

@@ -14,10 +14,13 @@
 pub(crate) mod agent;
 mod connections;
 mod keys;
+mod layout;
 mod link;
 mod network;
 mod options;
+mod placement;
 mod protocol;
+pub(crate) mod resize;
 mod startup;
 mod stores;
 

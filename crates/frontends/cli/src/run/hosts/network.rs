@@ -95,7 +95,7 @@ fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
 }
 
 /// Returns this host's addresses. The address that SSH connected to is first, and loopback is last.
-fn local_addresses() -> Vec<IpAddr> {
+pub(super) fn local_addresses() -> Vec<IpAddr> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let mut addresses = parse_fib_trie(&read("/proc/net/fib_trie"));
     addresses.extend(parse_if_inet6(&read("/proc/net/if_inet6")));

@@ -64,17 +64,41 @@ impl Hosts {
             ))
             .into());
         }
-        let dir = options.dir.take().map(std::path::absolute).transpose();
-        let dir = dir
-            .context("cannot resolve --dir against the working directory; use an absolute path")?;
         Ok(Some(Self {
             names,
             slots,
             shell,
-            // Normalize the path, because agents are found by a hash of it.
-            dir: dir.map(|dir| dir.components().collect()),
+            dir: options.dir.take().as_deref().map(normalize).transpose()?,
         }))
     }
+
+    /// Returns the hosts through which a command reaches the job that runs with `dir`.
+    pub(super) fn of_running_job(
+        names: &[&str],
+        ssh: Option<String>,
+        dir: &Path,
+    ) -> anyhow::Result<Self> {
+        let (names, slots) = distinct(names.iter().map(ToString::to_string).collect())?;
+        let shell = match ssh {
+            None if slurm_nodes()?.is_some_and(|it| names.iter().all(|name| it.contains(name))) => {
+                Shell::Slurm
+            }
+            ssh => Shell::Ssh(ssh),
+        };
+        Ok(Self {
+            names,
+            slots,
+            shell,
+            dir: Some(normalize(dir)?),
+        })
+    }
+}
+
+/// Returns the absolute and normalized form of `--dir`, because agents are found by a hash of it.
+fn normalize(dir: &Path) -> anyhow::Result<PathBuf> {
+    let dir = std::path::absolute(dir)
+        .context("cannot resolve --dir against the working directory; use an absolute path")?;
+    Ok(dir.components().collect())
 }
 
 /// Returns the default number of page servers: three if possible, to tolerate the loss of a host,

@@ -10,6 +10,7 @@ use plurix::net::Address;
 use serde::{Deserialize, Serialize};
 
 use super::keys::JobKeys;
+use super::layout::{HostState, Layout};
 use super::network::Endpoint;
 use crate::run::kill_spec::MemberId;
 use crate::threads::spawn;
@@ -63,6 +64,12 @@ pub(super) enum Reply {
         station_bytes: u64,
         server_bytes: u64,
     },
+    /// The agent has applied a new layout of the job.
+    Layout(Box<Layout>),
+    /// Sent periodically, and whenever its contents change.
+    Stations(Stations),
+    /// The host has been drained: its processes have stopped, and the agent exits.
+    Left,
     /// The host cannot run stations. Its page server, if any, continues.
     Retired(String),
     /// The host cannot run its part of the job, and the agent exits.
@@ -71,6 +78,27 @@ pub(super) enum Reply {
     Stopping,
     /// The error message of a page server whose final backup failed while the agent stopped it.
     BackupFailed(String),
+}
+
+/// The stations that an agent runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stations {
+    /// The revision of the layout that the agent has applied.
+    pub(super) revision: u64,
+    pub(super) numbers: Vec<u32>,
+    /// Whether a station that the agent has stopped has not yet resumed its work elsewhere.
+    pub(super) is_handing_over: bool,
+}
+
+/// What a job resumes from after one of its stations has been stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Recovery {
+    /// The heap, to which its tasks or transactional phases commit.
+    Heap,
+    /// Its team's latest checkpoint.
+    Checkpoint,
+    /// The beginning, because its team takes no checkpoints.
+    Restart,
 }
 
 /// A host's reply to `Prepare`: its network endpoint and its existing data.
@@ -99,8 +127,17 @@ pub(super) struct Job {
     /// Set once all page servers vote and all members have joined. Only then does the cluster
     /// tolerate the loss of a host, so an uncommitted job is never attached to.
     pub(super) is_committed: bool,
+    /// Number of changes to the job's [`Layout`] so far.
+    pub(super) revision: u64,
     pub(super) hosts: Vec<String>,
-    /// The voting page servers.
+    /// The state of each of the `hosts`.
+    pub(super) states: Vec<HostState>,
+    /// Number of hosts that the job was started with. The others were added later.
+    pub(super) initial_hosts: usize,
+    /// Number of voting page servers that the job was started with, and keeps if it has the hosts.
+    pub(super) voter_count: usize,
+    pub(super) recovery: Recovery,
+    /// The voting page servers, and the former ones of drained hosts.
     pub(super) servers: Vec<Server>,
     /// The store-only page servers. A host has at most one page server of either kind.
     pub(super) stores: Vec<Server>,
@@ -128,6 +165,29 @@ pub(super) struct Server {
 }
 
 impl Job {
+    pub(super) fn host_index(&self, name: &str) -> Option<usize> {
+        self.hosts.iter().position(|it| it == name)
+    }
+
+    /// Returns whether the host `name` has been drained.
+    pub(super) fn is_drained(&self, name: &str) -> bool {
+        let host = self.host_index(name);
+        host.is_some_and(|host| self.states[host] == HostState::Drained)
+    }
+
+    /// Returns, for each host, whether it is active and `is_alive`, so that it can run stations.
+    pub(super) fn usable_hosts(&self, is_alive: impl Fn(usize) -> bool) -> Vec<bool> {
+        let states = self.states.iter().enumerate();
+        let usable = states.map(|(host, state)| *state == HostState::Active && is_alive(host));
+        usable.collect()
+    }
+
+    /// Iterates over the voting page servers of the hosts that have not been drained.
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Server> {
+        let servers = self.servers.iter();
+        servers.filter(|it| self.states[it.host] != HostState::Drained)
+    }
+
     /// Iterates over the voting and the store-only page servers.
     pub(super) fn all_servers(&self) -> impl Iterator<Item = &Server> {
         self.servers.iter().chain(&self.stores)
@@ -149,9 +209,8 @@ impl Job {
     /// Returns whether a quorum of the page servers is on hosts for whose name `counts` returns
     /// `true`.
     pub(super) fn has_quorum(&self, counts: impl Fn(&str) -> bool) -> bool {
-        let servers = self.servers.iter();
-        let counted = servers.filter(|it| counts(&self.hosts[it.host])).count();
-        2 * counted > self.servers.len()
+        let counted = self.voters().filter(|it| counts(&self.hosts[it.host]));
+        2 * counted.count() > self.voters().count()
     }
 }
 

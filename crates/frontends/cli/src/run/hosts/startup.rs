@@ -24,9 +24,10 @@ use plurix::net::{Address, Credentials};
 
 use super::connections::{Connections, Host, HostEvent, State};
 use super::keys::JobKeys;
+use super::layout::HostState;
 use super::network::{Endpoint, choose, misses, reach};
 use super::options::default_page_servers;
-use super::protocol::{HostInfo, Job, Reply, Request, Server, agent_number};
+use super::protocol::{HostInfo, Job, Recovery, Reply, Request, Server, agent_number};
 use super::stores::Candidate;
 use crate::resume_gate::station_argument;
 use crate::run::event::Event;
@@ -164,7 +165,8 @@ impl Startup<'_> {
     fn attach(&mut self, job: Job) -> anyhow::Result<(Address, Credentials)> {
         let (hosts, listed) = (job.hosts.join(","), &self.remote.config.names);
         ensure!(
-            job.hosts.iter().all(|it| listed.contains(it)),
+            (job.hosts[..job.initial_hosts].iter())
+                .all(|it| listed.contains(it) || job.is_drained(it)),
             "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
         );
         let text = format_args!("attaching to the job that is running on {hosts}");
@@ -181,11 +183,12 @@ impl Startup<'_> {
             let text = format_args!("cannot reach host {}: {}", host.name, host.problem);
             self.run.view().warning(text);
         }
-        self.run.set_page_servers(job.servers.len() as u32);
+        self.run.set_page_servers(job.voter_count as u32);
         self.remote.job = Some(job.clone());
         self.up()
             .into_iter()
             .for_each(|it| self.remote.send_job(it));
+        self.remote.follow_layout()?;
         let connection = self.await_cluster(&job, &[], |_| true)?;
         Ok(connection.expect("no host is required"))
     }
@@ -448,7 +451,16 @@ impl Startup<'_> {
         let mut job = Job {
             id,
             is_committed: false,
+            revision: 0,
             hosts: self.names(up),
+            states: vec![HostState::Active; up.len()],
+            initial_hosts: up.len(),
+            voter_count: servers.len(),
+            recovery: match (options.has_team_checkpoints, options.exchanges_pages) {
+                (true, _) => Recovery::Checkpoint,
+                (false, true) => Recovery::Restart,
+                (false, false) => Recovery::Heap,
+            },
             servers,
             stores: Vec::new(),
             homes: slots.cycle().take(options.stations as usize).collect(),

@@ -23,9 +23,13 @@ pub(super) struct Candidate<'a> {
 impl Job {
     /// Adds a store-only page server on `host`, which must have no page server yet.
     pub(super) fn add_store(&mut self, host: usize, address: SocketAddr, arguments: &[OsString]) {
-        let number = self.servers.len() + self.stores.len() + 1;
+        let numbers = self.all_servers().map(|it| {
+            let (MemberId::Server(number) | MemberId::Station(number)) = it.member;
+            number
+        });
+        let number = numbers.fold(1, u32::max) + 1;
         self.stores.push(Server {
-            member: MemberId::Server(number as u32),
+            member: MemberId::Server(number),
             host,
             address,
             name: format!("store-{number}-{:08x}", self.id as u32),

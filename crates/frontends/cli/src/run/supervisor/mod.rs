@@ -15,9 +15,9 @@ mod teardown;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
@@ -41,9 +41,10 @@ use crate::run::run_dir::RunDir;
 use crate::run::slot::{self, Slot};
 use crate::run::stall::StallDetector;
 use crate::run::stats::RunStats;
-use crate::run::status_probe::{LOCAL_PERIOD, Probe};
+use crate::run::status_probe::{LOCAL_PERIOD, Probe, leader_first};
 use crate::run::summary::Summary;
 use crate::run::timeline_recorder::TimelineRecorder;
+use crate::threads::lock;
 use crate::units::format_duration;
 use crate::{output, signals};
 use fault_injection::StoppedProcess;
@@ -82,6 +83,8 @@ pub(super) struct Supervisor {
     stopped: Option<StoppedProcess>,
     /// Polls the cluster's status once the page servers are ready.
     probe: Option<Probe>,
+    /// The page servers as of the latest status, once they are running.
+    address: Option<Arc<Mutex<Address>>>,
     preemption: Preemption,
     stall: StallDetector,
     active_clock: ActiveClock,
@@ -161,6 +164,7 @@ impl Supervisor {
             repeat_kills: Vec::new(),
             stopped: None,
             probe: None,
+            address: None,
             preemption: Preemption::default(),
             stall: StallDetector::new(expected.unwrap_or(0)),
             active_clock: ActiveClock::new(),
@@ -288,6 +292,9 @@ impl Supervisor {
                     status,
                 }) => {
                     self.stats.status(&status);
+                    if let Some(mut address) = self.address.as_deref().map(lock) {
+                        *address = leader_first(address.clone(), &status);
+                    }
                     self.faults.status(requested_at, at, &status);
                     self.observe_commit(at, status.commit);
                     for message in slot::kill_dropped(&mut self.slots, requested_at, &status) {
@@ -336,7 +343,7 @@ impl Supervisor {
     ) -> anyhow::Result<()> {
         let coordinator = Coordinator {
             app,
-            address: address.clone(),
+            address: Arc::clone(self.address.insert(Arc::new(Mutex::new(address.clone())))),
             options: observer_options(self.credentials.clone()),
             events: self.events.clone(),
             has_joined: false,
@@ -350,7 +357,6 @@ impl Supervisor {
         }
         let probe = Probe::spawn(&address, &self.credentials, period, &self.events)?;
         self.probe = Some(probe);
-        self.preemption.address = Some(address);
         Ok(())
     }
 

@@ -10,9 +10,10 @@ use plurix::team::request_checkpoint;
 
 use super::Supervisor;
 use crate::client::join::observer_options;
+use crate::drain::REQUEST_PERIOD;
 use crate::run::event::Event;
 use crate::status::checkpoint_timings;
-use crate::threads::spawn;
+use crate::threads::{lock, spawn};
 use crate::units::format_duration;
 
 /// Maximum wait for the end of the current phase. It is below the 30 s after which Slurm and
@@ -21,14 +22,10 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time allowed for writing the final checkpoint, as a multiple of its expected duration.
 const COST_MARGIN: u32 = 3;
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// Interval at which the checkpoint request is resent, because a team that restarts loses it.
-const REQUEST_PERIOD: Duration = Duration::from_secs(1);
 
 /// The supervisor's state for a final checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Preemption {
-    /// The address of the page servers, once they are running.
-    pub(super) address: Option<Address>,
     is_started: bool,
     /// Whether the final checkpoint has committed.
     pub(super) is_saved: bool,
@@ -42,7 +39,7 @@ impl Supervisor {
         let is_repeated = std::mem::replace(&mut self.preemption.is_started, true);
         let is_working = self.stages.set_up.is_some() && self.stages.work_done.is_none();
         let can_resume = self.options.has_team_checkpoints && self.persistent_dir().is_some();
-        let address = self.preemption.address.clone();
+        let address = self.address.as_ref().map(|it| lock(it).clone());
         let Some(address) = address.filter(|_| !is_repeated && is_working && can_resume) else {
             return false;
         };

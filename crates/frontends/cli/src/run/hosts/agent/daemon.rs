@@ -108,6 +108,12 @@ impl Daemon {
                 replies.iter().for_each(|reply| self.broadcast(reply));
                 result?;
             }
+            if let Some(members) = self.members.take_if(|it| it.is_drained()) {
+                members.leave();
+                self.broadcast(&Reply::Left);
+                std::thread::sleep(FLUSH_DELAY);
+                return Ok(());
+            }
             if self.is_abandoned(now) {
                 return Ok(());
             }

@@ -13,14 +13,17 @@ use plurix::net::{Address, Credentials};
 use plurix::{Status, TemporaryDir};
 use rustix::process::Signal;
 
-use super::placement::place;
+use super::handover::Handover;
 use super::presence::Presence;
 use super::replicas;
 use crate::backup::FINAL_BACKUP_FAILED;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{Event, ProcessEvent};
 use crate::run::hosts::keys::temporary_dir;
-use crate::run::hosts::protocol::{Job, Reply, Server, agent_number};
+use crate::run::hosts::layout::{HostState, Layout};
+use crate::run::hosts::network::local_addresses;
+use crate::run::hosts::placement::place;
+use crate::run::hosts::protocol::{Job, Reply, Server, Stations, agent_number};
 use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
 use crate::run::slot::{self, SERVER_GRACE, STATION_GRACE, Slot};
@@ -36,12 +39,15 @@ const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The processes of a job on this host. Durations named `_at` are on the daemon's clock.
 pub(super) struct Members {
     pub(super) job: Job,
-    host: usize,
-    slots: BTreeMap<MemberId, Slot>,
+    pub(super) host: usize,
+    pub(super) slots: BTreeMap<MemberId, Slot>,
     events: Sender<Event>,
     inbox: Receiver<Event>,
     probe: Probe,
-    presence: Presence,
+    pub(super) presence: Presence,
+    pub(super) handover: Handover,
+    /// The stations as last reported to the launchers.
+    reported: Stations,
     /// The page servers, with the last known leader first.
     address: Address,
     /// Number of stations in the last status, or `None` if any station was missing from it.
@@ -69,7 +75,13 @@ impl Members {
         let executable = format!("/proc/{}/exe", std::process::id());
         symlink(executable, runtime.path().join("plurix"))?;
         let keys = runtime.path().join("keys");
-        let key_files = job.keys.expose(&keys)?;
+        let key_files = if job.revision == 0 {
+            job.keys.expose(&keys)?
+        } else {
+            // The job's certificate may not name this host.
+            let addresses = local_addresses().iter().map(ToString::to_string).collect();
+            job.keys.reissue(addresses)?.expose(&keys)?
+        };
         let credentials = Credentials::from_dir(&keys)?;
         let (events, inbox) = channel();
         let address = job.address();
@@ -78,6 +90,8 @@ impl Members {
             probe,
             presence: Presence::spawn(&address, &credentials, Some(agent_number(host)))?,
             credentials,
+            handover: Handover::default(),
+            reported: Stations::default(),
             retired: None,
             job,
             host,
@@ -97,9 +111,6 @@ impl Members {
         if let Some(server) = members.server().cloned() {
             let job = &members.job;
             members.is_seeding = server.is_seed && !job.is_committed && job.servers.len() > 1;
-            if let Some(dir) = job.dir.as_ref().filter(|_| !job.is_committed) {
-                replicas::inherit_shards(Path::new(dir), &server)?;
-            }
             members.launch(server.member)?;
         }
         Ok(members)
@@ -120,6 +131,46 @@ impl Members {
         }
     }
 
+    /// Applies a new layout. Restarts the page server if it has become a voter, or if its store has
+    /// to accept shards again.
+    fn adopt(&mut self, layout: Layout, replies: &mut Vec<Reply>) {
+        let name = |members: &Self| members.server().map(|it| it.name.clone());
+        let (old_name, old_state) = (name(self), self.job.states[self.host]);
+        if !self.job.adopt(layout) {
+            return;
+        }
+        let is_resumed =
+            old_state == HostState::Draining && self.job.states[self.host] == HostState::Active;
+        if is_resumed || name(self) != old_name {
+            for (_, slot) in self.slots.iter_mut().filter(|(it, _)| it.is_server()) {
+                slot.is_killed = true;
+                slot.process.iter().for_each(|it| it.signal(Signal::KILL));
+            }
+        }
+        self.settled = None;
+        replies.push(Reply::Layout(Box::new(self.job.layout())));
+    }
+
+    /// Sends a signal to the process of `member`, if it has one.
+    pub(super) fn signal(&self, member: MemberId, signal: Signal) {
+        let slot = self.slots.get(&member);
+        if let Some(process) = slot.and_then(|it| it.process.as_ref()) {
+            process.signal(signal);
+        }
+    }
+
+    fn stations(&self) -> Stations {
+        let numbers = self.slots.keys().filter_map(|member| match member {
+            MemberId::Station(number) => Some(*number),
+            MemberId::Server(_) => None,
+        });
+        Stations {
+            revision: self.job.revision,
+            numbers: numbers.collect(),
+            is_handing_over: self.handover.is_in_progress() || self.presence.view().wants_rebalance,
+        }
+    }
+
     fn launch(&mut self, member: MemberId) -> anyhow::Result<()> {
         let runtime = self.runtime.path();
         let mut arguments: Vec<OsString> = Vec::new();
@@ -127,7 +178,11 @@ impl Members {
             arguments.extend(["station".into(), format!("--station={number}").into()]);
             arguments.push(format!("--join={}", self.address).into());
             arguments.extend_from_slice(&self.job.station_arguments);
+            self.handover.seeds.insert(member, self.address.clone());
         } else if let Some(server) = self.server() {
+            if let Some(dir) = &self.job.dir {
+                replicas::inherit_shards(Path::new(dir), server)?;
+            }
             let dir: PathBuf = match &self.job.dir {
                 Some(dir) => Path::new(dir).join(&server.name),
                 None => self.runtime.heap(),
@@ -166,6 +221,9 @@ impl Members {
     /// # Errors
     /// If a process cannot be kept running on this host.
     pub(super) fn poll(&mut self, now: Duration, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
+        if let Some(layout) = self.presence.take_layout() {
+            self.adopt(layout, replies);
+        }
         while let Ok(event) = self.inbox.try_recv() {
             match event {
                 Event::Process { member, .. } if !self.slots.contains_key(&member) => {}
@@ -189,7 +247,7 @@ impl Members {
             }
         }
         if let Some(member) = self.server().map(|it| it.member)
-            && self.slots[&member].is_restart_due(Instant::now())
+            && (self.slots.get(&member)).is_none_or(|it| it.is_restart_due(Instant::now()))
         {
             self.launch(member)?;
         }
@@ -197,6 +255,11 @@ impl Members {
             self.checked_at = now;
             let killed = slot::kill_stopped(&mut self.slots, now, self.job.failure_timeout);
             replies.extend(killed.into_iter().map(Reply::Notice));
+            self.kill_overdue();
+            let stations = self.stations();
+            if stations != std::mem::replace(&mut self.reported, stations.clone()) {
+                replies.push(Reply::Stations(stations));
+            }
             if self.retired.is_none() && self.settled != Some(self.presence.view().stations) {
                 self.probe.poll_now();
             }
@@ -207,6 +270,7 @@ impl Members {
                 station_bytes: slot::peak_bytes(&self.slots, false),
                 server_bytes: slot::peak_bytes(&self.slots, true),
             });
+            replies.push(Reply::Stations(self.reported.clone()));
             replies.extend(self.presence.take_problem().map(Reply::Notice));
         }
         Ok(())
@@ -240,6 +304,11 @@ impl Members {
         at: Instant,
         replies: &mut Vec<Reply>,
     ) -> anyhow::Result<()> {
+        if self.handover.on_exit(member, at) {
+            let process = self.slots.remove(&member).and_then(|slot| slot.process);
+            terminate(process.into_iter().collect(), Duration::ZERO);
+            return Ok(());
+        }
         let slot = self.slots.entry(member).or_default();
         let exited = match slot.exited(member, at) {
             Err(error) if !member.is_server() && self.job.is_committed => {
@@ -264,6 +333,7 @@ impl Members {
         let stations = self.slots.extract_if(.., |member, _| !member.is_server());
         let processes = stations.filter_map(|(_, slot)| slot.process).collect();
         terminate(processes, Duration::ZERO);
+        self.handover = Handover::default();
         self.presence = Presence::spawn(&self.address, &self.credentials, None)?;
         replies.push(Reply::Retired(reason.clone()));
         self.retired = Some(reason);
@@ -278,6 +348,7 @@ impl Members {
         replies: &mut Vec<Reply>,
     ) -> anyhow::Result<()> {
         self.address = leader_first(self.address.clone(), status);
+        self.presence.set_address(&self.address);
         if self.retired.is_some() {
             return Ok(());
         }
@@ -291,9 +362,10 @@ impl Members {
         let may_take_over = self.job.is_committed
             && joined_at.is_some_and(|at| requested_at > at + self.job.failure_timeout);
         let is_alive = |host| !may_take_over || connected.contains_key(&agent_number(host));
-        let alive: Vec<_> = (0..self.job.hosts.len()).map(is_alive).collect();
-        let mut is_complete = true;
-        for (number, host) in (1..).zip(place(&self.job.homes, &alive)) {
+        let usable = self.job.usable_hosts(is_alive);
+        let placed = place(&self.job.homes, &usable);
+        let mut is_complete = !self.hand_over(&placed, (requested_at, status), replies);
+        for (number, host) in (1..).zip(placed) {
             let member = MemberId::Station(number);
             let listed = connected.get(&number).copied();
             is_complete &= listed == Some(true);
@@ -310,7 +382,7 @@ impl Members {
                 None if listed.is_some() && self.job.is_committed => {}
                 None => {
                     let home = self.job.homes[number as usize - 1];
-                    if home != self.host {
+                    if home != self.host && self.job.states[home] == HostState::Active {
                         let (home, here) = (&self.job.hosts[home], &self.job.hosts[self.host]);
                         let cause = format!("host {home} failed; restarting on host {here}");
                         replies.push(Reply::Exited { member, cause });
@@ -335,6 +407,20 @@ impl Members {
         let is_idle = self.presence.is_idle(is_wanted);
         self.idle_at = is_idle.then(|| self.idle_at.unwrap_or(now));
         self.idle_at.map_or(Duration::ZERO, |since| now - since)
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.job.states[self.host] == HostState::Drained
+    }
+
+    /// Kills the processes of a drained host, and removes its page server's directory.
+    pub(super) fn leave(mut self) {
+        self.probe.stop();
+        let slots = std::mem::take(&mut self.slots).into_values();
+        terminate(slots.filter_map(|it| it.process).collect(), Duration::ZERO);
+        if let Some((dir, server)) = self.job.dir.as_ref().zip(self.server()) {
+            replicas::remove_drained(Path::new(dir), server);
+        }
     }
 
     /// Stops the stations and then the page server, and removes the temporary files. Returns the

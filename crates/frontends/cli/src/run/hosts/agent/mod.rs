@@ -5,8 +5,8 @@
 //! no file behind, and each side checks that the other belongs to the same user.
 
 mod daemon;
+mod handover;
 mod members;
-mod placement;
 mod presence;
 mod replicas;
 

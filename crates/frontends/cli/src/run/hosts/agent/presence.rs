@@ -1,5 +1,6 @@
 //! The agent's own membership in the cluster, as an observer. It lets the cluster's failure
-//! detector monitor this host, and lets the agent detect membership changes cheaply.
+//! detector monitor this host, and lets the agent detect membership changes cheaply. The
+//! session also polls the job's layout, and runs the transactions of a handover.
 
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
@@ -7,10 +8,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
+use plurix::team::request_checkpoint;
 use plurix::{Options, Station};
 use plurix_jobs::State;
 
 use crate::client::join::observer_options;
+use crate::drain::REQUEST_PERIOD;
+use crate::run::hosts::layout::{self, Layout};
 use crate::threads::{lock, spawn};
 
 /// Interval between polls of the membership, and the initial delay before rejoining.
@@ -29,6 +33,24 @@ pub(super) struct View {
     wants_idle: bool,
     is_idle: bool,
     problem: Option<String>,
+    /// The page servers to use for the next session.
+    address: Option<Address>,
+    /// A layout that the agent has not taken yet.
+    layout: Option<Layout>,
+    wants_checkpoint: bool,
+    /// Set after the first request, until `wants_checkpoint` is cleared.
+    saved: Option<Saved>,
+    /// Set until the worker processes of jobs have been rebalanced.
+    pub(super) wants_rebalance: bool,
+}
+
+/// When the job's state is saved, so that a station can be stopped.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Saved {
+    /// The heap holds no unfinished work.
+    Already,
+    /// Once a team has served the checkpoint request with this number.
+    ByRequest(u64),
 }
 
 /// A thread that stays a member until this is dropped.
@@ -67,6 +89,30 @@ impl Presence {
         view.is_idle
     }
 
+    /// Sets the page servers that later sessions connect to.
+    pub(super) fn set_address(&self, address: &Address) {
+        lock(&self.0).address = Some(address.clone());
+    }
+
+    /// Returns the layout in the heap, once for each change.
+    pub(super) fn take_layout(&self) -> Option<Layout> {
+        lock(&self.0).layout.take()
+    }
+
+    /// Requests checkpoints for as long as `is_wanted` is set. Returns `None` until the first
+    /// request has been made.
+    pub(super) fn checkpoint(&self, is_wanted: bool) -> Option<Saved> {
+        let mut view = lock(&self.0);
+        view.wants_checkpoint = is_wanted;
+        view.saved = view.saved.filter(|_| is_wanted);
+        view.saved
+    }
+
+    /// Spreads the worker processes of jobs evenly over the stations, in the background.
+    pub(super) fn rebalance(&self) {
+        lock(&self.0).wants_rebalance = true;
+    }
+
     /// Returns why the agent cannot join the cluster, once for each outage.
     pub(super) fn take_problem(&self) -> Option<String> {
         lock(&self.0).problem.take()
@@ -77,7 +123,8 @@ impl Presence {
 fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>) {
     let (mut delay, mut report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
     loop {
-        let joined = Station::join(address, options.clone());
+        let latest = shared.upgrade().and_then(|it| lock(&it).address.clone());
+        let joined = Station::join(latest.as_ref().unwrap_or(address), options.clone());
         let result = joined.and_then(|mut station| {
             let result = observe(&mut station, options, shared);
             (delay, report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
@@ -105,24 +152,47 @@ fn observe(
     shared: &Weak<Mutex<View>>,
 ) -> plurix::Result<()> {
     let (joined_at, incarnation) = (Instant::now(), station.incarnation());
+    let (mut stored, mut requested_at) = (Vec::new(), None::<Instant>);
     // Stop observing if the station's identity changes. That happens when the cluster removes the
     // station and it rejoins automatically, possibly under another number.
     while options.station.is_none_or(|it| it == station.number())
         && station.incarnation() == incarnation
     {
         station.latest()?;
-        // Run an empty transaction, because the member list is refreshed only when one begins.
-        station.transaction(|_| Ok(()))?;
-        let wants_idle = shared.upgrade().is_some_and(|it| lock(&it).wants_idle);
-        let is_idle = wants_idle && !has_work(station)?;
-        match shared.upgrade() {
-            Some(view) => {
-                let mut view = lock(&view);
-                (view.joined_at, view.stations) = (Some(joined_at), station.members());
-                view.is_idle = is_idle;
-            }
-            None => break,
+        // This transaction also refreshes the member list.
+        let changed = station.transaction(|tx| {
+            let bytes = layout::read(tx)?;
+            Ok((bytes != stored).then(|| bytes.to_vec()))
+        })?;
+        let Some(view) = shared.upgrade() else {
+            break;
+        };
+        if let Some(changed) = changed {
+            stored = changed;
+            lock(&view).layout = Layout::decode(&stored);
         }
+        let wanted = lock(&view).clone();
+        let is_idle = (wanted.wants_idle || wanted.wants_checkpoint) && !has_work(station)?;
+        let mut saved = wanted.saved.filter(|it| matches!(it, Saved::ByRequest(_)));
+        let is_due = saved.is_none() || requested_at.is_none_or(|it| it.elapsed() > REQUEST_PERIOD);
+        if is_idle {
+            saved = Some(Saved::Already);
+        } else if wanted.wants_checkpoint && is_due {
+            let number = station.transaction(request_checkpoint)?;
+            saved.get_or_insert(Saved::ByRequest(number));
+            requested_at = Some(Instant::now());
+        }
+        if wanted.wants_rebalance {
+            plurix_jobs::rebalance(station)?;
+        }
+        {
+            let mut view = lock(&view);
+            (view.joined_at, view.stations) = (Some(joined_at), station.members());
+            view.is_idle = is_idle && wanted.wants_idle;
+            view.saved = saved.filter(|_| view.wants_checkpoint && wanted.wants_checkpoint);
+            view.wants_rebalance &= !wanted.wants_rebalance;
+        }
+        drop(view);
         sleep(PERIOD);
     }
     Ok(())

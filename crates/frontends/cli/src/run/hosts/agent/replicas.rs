@@ -115,6 +115,16 @@ pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
     });
 }
 
+/// Removes the directories of a drained host's page server, so that no launch resumes from them.
+pub(super) fn remove_drained(dir: &Path, server: &Server) {
+    let is_own = |name: &String| *name == server.name || server.inherited.contains(name);
+    for path in names(dir).filter(is_own).map(|name| dir.join(name)) {
+        // What cannot be removed now is removed after the next launch.
+        let _ = fs::remove_file(path.join(IDENTITY));
+        let _ = fs::remove_dir_all(path);
+    }
+}
+
 /// Locks a replica's directory, unless a page server holds its shared lock on it.
 fn lock(path: &Path) -> Option<File> {
     let directory = File::open(path).ok()?;

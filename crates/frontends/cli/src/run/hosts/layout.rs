@@ -1,0 +1,106 @@
+//! The part of a job that changes while it runs: its hosts, page servers and station homes.
+//!
+//! `plurix drain` and `plurix add-host` store each new layout in the heap, which orders concurrent
+//! changes. Agents poll the heap, apply the layout, and forward it to their launchers.
+
+use plurix::{Station, Transaction};
+use serde::{Deserialize, Serialize};
+
+use super::protocol::{Job, Server};
+
+/// The heap root of the latest layout, as JSON.
+const ROOT: &str = "run/layout";
+
+/// The part that a host has in a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum HostState {
+    Active,
+    /// The host hands its stations over to the active hosts.
+    Draining,
+    /// The host runs nothing. It stays in the list so that the other hosts keep their indices.
+    Drained,
+}
+
+/// One revision of the fields of a [`Job`] that have the same names.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Layout {
+    id: u64,
+    revision: u64,
+    hosts: Vec<String>,
+    states: Vec<HostState>,
+    servers: Vec<Server>,
+    stores: Vec<Server>,
+    homes: Vec<usize>,
+}
+
+impl Layout {
+    /// Decodes the result of [`read`].
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+}
+
+impl Job {
+    pub(super) fn layout(&self) -> Layout {
+        Layout {
+            id: self.id,
+            revision: self.revision,
+            hosts: self.hosts.clone(),
+            states: self.states.clone(),
+            servers: self.servers.clone(),
+            stores: self.stores.clone(),
+            homes: self.homes.clone(),
+        }
+    }
+
+    /// Applies `layout` and returns `true`, unless it is outdated or belongs to an earlier launch.
+    pub(super) fn adopt(&mut self, layout: Layout) -> bool {
+        let is_newer = layout.id == self.id && layout.revision > self.revision;
+        if is_newer {
+            (self.revision, self.hosts) = (layout.revision, layout.hosts);
+            (self.states, self.homes) = (layout.states, layout.homes);
+            (self.servers, self.stores) = (layout.servers, layout.stores);
+        }
+        is_newer
+    }
+
+    /// Applies `change` to the latest layout and stores the result. `change` runs again if another
+    /// command changes the layout concurrently.
+    pub(super) fn update<T>(
+        &mut self,
+        station: &mut Station,
+        mut change: impl FnMut(&mut Job) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        station.latest()?;
+        let (job, result) = station.transaction(|tx| {
+            let mut job = self.clone();
+            if let Some(layout) = Layout::decode(read(tx)?) {
+                job.adopt(layout);
+            }
+            let result = change(&mut job);
+            if result.is_ok() {
+                job.revision += 1;
+                write(tx, &job.layout())?;
+            }
+            Ok((job, result))
+        })?;
+        result.inspect(|_| *self = job)
+    }
+}
+
+/// Returns the encoded layout in the heap, which is empty if no layout has been stored.
+pub(super) fn read<'a>(tx: &'a Transaction<'_>) -> plurix::Result<&'a [u8]> {
+    let stored = tx.find_root::<[u8]>(ROOT)?;
+    stored.map_or(Ok(&[]), |stored| tx.get(stored))
+}
+
+fn write(tx: &mut Transaction<'_>, layout: &Layout) -> plurix::Result<()> {
+    // A rollback must not restore an earlier layout after agents have applied this one.
+    tx.durable();
+    if let Some(previous) = tx.find_root::<[u8]>(ROOT)? {
+        tx.free(previous)?;
+    }
+    let bytes = serde_json::to_vec(layout).expect("a layout contains no maps");
+    let stored = tx.alloc_slice_from(&bytes)?;
+    tx.set_root(ROOT, stored)
+}

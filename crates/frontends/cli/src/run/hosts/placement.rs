@@ -1,0 +1,64 @@
+//! Decides where the stations of failed and drained hosts run. Every agent computes the same
+//! placement from the cluster's membership, so agents need no coordination. If two of them still
+//! start the same station, the leader admits only one.
+
+use std::cmp::Reverse;
+
+/// The host for each station: its home if that is `alive`, or else the least loaded live host.
+/// Later hosts win ties, because the first ones also run the page servers.
+pub(super) fn place(homes: &[usize], alive: &[bool]) -> Vec<usize> {
+    let mut load = vec![0_usize; alive.len()];
+    homes.iter().for_each(|home| load[*home] += 1);
+    let place = |home: &usize| {
+        if alive[*home] {
+            return *home;
+        }
+        let live = (0..alive.len()).filter(|host| alive[*host]);
+        let host = live.min_by_key(|host| (load[*host], Reverse(*host)));
+        let host = host.unwrap_or(*home);
+        load[host] += 1;
+        host
+    };
+    homes.iter().map(place).collect()
+}
+
+/// Makes `host` the home of stations from the most loaded hosts, until no host runs two more
+/// stations than `host` does.
+pub(super) fn rehome(homes: &mut [usize], alive: &[bool], host: usize) {
+    loop {
+        let mut load = vec![0_usize; alive.len()];
+        place(homes, alive).iter().for_each(|it| load[*it] += 1);
+        let is_overloaded = |home: &&mut usize| alive[**home] && load[**home] > load[host] + 1;
+        let movable = homes.iter_mut().filter(is_overloaded);
+        match movable.max_by_key(|home| load[**home]) {
+            Some(home) => *home = host,
+            None => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stations_of_a_failed_host_go_to_the_least_loaded_hosts() {
+        assert_eq!(place(&[0, 1, 2], &[true; 3]), [0, 1, 2]);
+        assert_eq!(place(&[0, 2], &[false, true, true]), [1, 2]);
+        assert_eq!(place(&[0, 0, 1, 2], &[false, true, true]), [2, 1, 1, 2]);
+    }
+
+    #[test]
+    fn a_new_host_gets_an_even_share() {
+        let rehomed = |mut homes: Vec<usize>, alive: [bool; 3]| {
+            rehome(&mut homes, &alive, 2);
+            place(&homes, &alive)
+        };
+        assert_eq!(rehomed(vec![0, 1], [true; 3]), [0, 1]);
+        assert_eq!(
+            rehomed(vec![0, 1, 0, 1, 0, 1], [true; 3]),
+            [0, 1, 0, 1, 2, 2]
+        );
+        assert_eq!(rehomed(vec![0, 1], [false, true, true]), [2, 1]);
+    }
+}
