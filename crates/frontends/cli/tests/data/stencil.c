@@ -3,7 +3,8 @@
  *   stencil WORKERS DIR
  *
  * While DIR/slow exists, each step takes at least 50 ms. If DIR/checkpointed exists when the
- * program starts, it fails: the job must resume from a checkpoint, not start again.
+ * program starts, it fails: the job must resume from a checkpoint, not start again. It deletes
+ * DIR/starting after that check.
  * Without -DPLURIX, it is the serial reference. */
 #include <stdio.h>
 #include <stdlib.h>
@@ -21,7 +22,7 @@ enum { SIDE = 64, STEPS = 1500, STEPS_PER_REPORT = 10 };
 
 static long workers;
 static double (*grids)[SIDE][SIDE];
-static char slow[4096], checkpointed[4096];
+static char slow[4096], checkpointed[4096], starting[4096];
 
 static void work(void *argument) {
   long me = (long)argument;
@@ -52,6 +53,8 @@ int main(int argc, char **argv) {
     printf("started again although there is a checkpoint\n");
     return 1;
   }
+  snprintf(starting, sizeof starting, "%s/starting", argv[2]);
+  unlink(starting);
   grids = calloc(2, sizeof *grids);
   for (long i = 0; i < SIDE; i++) grids[0][i][0] = grids[1][i][0] = 100 + i;
 #ifdef PLURIX

@@ -3,6 +3,7 @@
 mod crashes;
 mod disk_loss;
 mod load;
+mod resize;
 mod shell;
 mod slurm;
 mod sshd;

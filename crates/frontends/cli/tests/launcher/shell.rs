@@ -2,6 +2,7 @@
 //! executes its arguments directly.
 
 use std::fs;
+use std::process::Command;
 
 use rustix::process::{Signal, kill_process};
 
@@ -10,9 +11,10 @@ use crate::common::namespace::{Kind, Namespace};
 use crate::common::{Scratch, TestPath, assert_contains, fails, plurix, text, wait_for};
 
 /// Host `down` refuses connections, and host `vax` has another architecture. A host sees the
-/// directory `disk-HOST`, if that exists, as `disk`.
+/// directory `disk-HOST`, if that exists, as `disk`, and is down while `down-HOST` exists.
 const SHELL: &str = r#"host=$1; shift
 echo "Welcome to $host"
+[ -e "down-$host" ] && exit 255
 case $host in
 down) echo "connection refused" >&2; exit 255 ;;
 vax) echo "plurix-copy-executable Linux vax"; exec cat >/dev/null ;;
@@ -22,15 +24,15 @@ if [ -d "disk-$host" ]; then
 fi
 exec "$@""#;
 /// A job that runs until it is stopped.
-const ENDLESS: &str = "bank --clients 1 --seconds 600";
+pub(super) const ENDLESS: &str = "bank --clients 1 --seconds 600";
 
-struct Hosts {
-    dir: Scratch,
-    tmp: TestPath,
+pub(super) struct Hosts {
+    pub(super) dir: Scratch,
+    pub(super) tmp: TestPath,
 }
 
 impl Hosts {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let dir = Scratch::new();
         let tmp = dir.join("tmp");
         fs::create_dir(&tmp).unwrap();
@@ -38,11 +40,18 @@ impl Hosts {
         Self { dir, tmp }
     }
 
-    fn run(&self, arguments: &str) -> Launcher {
-        let mut command = plurix(&format!("run {arguments}"));
+    pub(super) fn run(&self, arguments: &str) -> Launcher {
+        Launcher::spawn(self.command(&format!("run {arguments}")))
+    }
+
+    /// Returns a `plurix` command that uses the fake remote shell.
+    pub(super) fn command(&self, arguments: &str) -> Command {
+        let (name, arguments) = arguments.split_once(' ').unwrap();
+        let mut command = plurix(name);
         command.args(["--ssh", "sh shell"]);
+        command.args(arguments.split_whitespace());
         command.current_dir(&*self.dir).env("TMPDIR", &self.tmp);
-        Launcher::spawn(command)
+        command
     }
 }
 

@@ -80,11 +80,16 @@ impl Cluster {
     /// Starts `plurix run` for all hosts on the machine `from`.
     pub(super) fn run(&self, from: &Host, arguments: &str) -> Launcher {
         let hosts = "node0,root@node1,node2,node3";
-        let mut command = from.plurix(&format!("run --hosts {hosts} {arguments}"));
+        Launcher::spawn(self.command(from, &format!("run --hosts {hosts} {arguments}")))
+    }
+
+    /// Returns a `plurix` command for the machine `from` that can reach the hosts with `ssh`.
+    pub(super) fn command(&self, from: &Host, arguments: &str) -> Command {
+        let mut command = from.plurix(arguments);
         let dir = self.network.dir();
         command.current_dir(dir).env("PATH", path_with(dir));
         command.env("TMPDIR", dir);
-        Launcher::spawn(command)
+        command
     }
 }
 
