@@ -16,8 +16,8 @@ use crate::common::{
     json_of, status_json, text, wait_for, wait_until, write_file,
 };
 
-/// A C job that runs until [`finish`](Self::finish) is called, and fails if it ever starts over. Its
-/// checkpoint interval is so long that it relies on the checkpoints that the commands request.
+/// A C job that runs until [`finish`](Self::finish) is called, and fails if it ever starts over.
+/// Its checkpoint interval is an hour, so it relies on the checkpoints that the commands request.
 struct Stencil {
     dir: TestPath,
     run: Launcher,

@@ -345,7 +345,7 @@ impl Connections {
                     };
                 }
                 (Some(host), true) if host.state != State::Excluded => {
-                    // The agent exits by itself. Close the link in case it runs no job.
+                    // The agent exits automatically. Close the link in case it runs no job.
                     (host.state, host.requests) = (State::Excluded, None);
                     let text = format!("host {name} has been drained");
                     self.pending.push(HostEvent::Notice(text));

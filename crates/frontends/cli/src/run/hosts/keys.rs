@@ -1,8 +1,8 @@
 //! The TLS keys of one job.
 //!
 //! The initial hosts share one certificate that names all their addresses. A host that is added
-//! later issues its own with the job's certificate authority. Hosts hold all keys only in memory, so
-//! the keys are useless once the job ends.
+//! later issues its own with the job's certificate authority. Hosts hold all keys only in memory,
+//! so the keys are useless once the job ends.
 
 use std::collections::BTreeMap;
 use std::fmt;

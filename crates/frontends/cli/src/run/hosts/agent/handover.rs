@@ -107,8 +107,8 @@ impl Members {
         }
     }
 
-    /// Whether so many of the page servers that the station was given have been drained that it
-    /// must restart. Its worker processes could otherwise not find the leader after one failure.
+    /// Whether fewer than two of the page servers that the station was given still vote. It must
+    /// then restart, because its worker processes could not find the leader after one failure.
     fn has_outdated_seeds(&self, member: MemberId) -> bool {
         let Some(seeds) = self.handover.seeds.get(&member) else {
             return false;
