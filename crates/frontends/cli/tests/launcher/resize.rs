@@ -26,7 +26,10 @@ struct Stencil {
 
 impl Stencil {
     fn start(dir: &TestPath, run: impl Fn(&str) -> Launcher) -> Option<Self> {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
+        // Fewer and slower steps leave more time for the commands, and less work after them.
+        let source = include_str!("../data/stencil.c").replace("STEPS = 1500", "STEPS = 300");
+        let source = source.replace("usleep(50000)", "usleep(500000)");
+        let source = write_file(dir, "stencil.c", source.as_bytes());
         let (program, native) = (dir.join("stencil"), dir.join("native"));
         compile_job(&source, &program)?;
         compile_native(&source, &native);
