@@ -257,6 +257,8 @@ pub enum CoveragePoint {
         UploadStalled = "checkpoint upload stalled",
         /// Pages of a team checkpoint were loaded.
         TeamCheckpointPagesLoaded = "team checkpoint pages loaded",
+        /// A station retained unchanged pages for local recovery.
+        PagesRetained = "unchanged pages retained",
         /// A shard store was ordered to delete a shard.
         ShardDeleted = "shard deleted",
         /// The leader asked the stations to rewrite the live pages of old shards.

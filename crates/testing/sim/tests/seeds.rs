@@ -74,6 +74,16 @@ fn team_seeds_pass_and_cover_all_edge_cases() {
         "isolate-host",
         "partition-peers",
         "partition-peers-one-way",
+        "crash-store",
+        "lose-store-host",
+        "pause-store",
+        "stall-store",
+        "store-full",
+        "store-sync-error",
+        "corrupt-shard",
+        "lose-shard",
+        "cut-store-link",
+        "drain-store",
     ] {
         assert!(injected.contains_key(fault), "never injected: {fault}");
     }

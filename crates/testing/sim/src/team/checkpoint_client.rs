@@ -51,6 +51,8 @@ pub(super) struct Checkpointing {
     pub(super) links: BTreeMap<LinkId, ConnectionId>,
     /// The last checkpoint barrier, and the interval that follows it.
     last_barrier: Option<(CheckpointBarrier, usize)>,
+    /// Ordinal of the last checkpoint of this epoch that the station knows to be committed.
+    committed: Option<u32>,
     /// When the last checkpoint began.
     started: Time,
     /// The interval at whose barrier the workers wait for the checkpoint in progress.
@@ -82,6 +84,7 @@ impl Checkpointing {
             connection: None,
             links: BTreeMap::new(),
             last_barrier: None,
+            committed: None,
             started: Time(0),
             blocked_interval: None,
         }
@@ -397,7 +400,10 @@ impl World {
         }
         local.chain.finish(barrier, number);
         let was_full = peer.is_checkpoint_buffer_full();
-        if number.is_none() {
+        if number.is_some() {
+            peer.commit_checkpoint(barrier);
+            local.committed = Some(barrier.ordinal);
+        } else {
             peer.abandon_checkpoint(barrier);
         }
         if was_full {
@@ -411,6 +417,36 @@ impl World {
             Some(interval) => self.leave_barrier(station, interval),
             None => Ok(()),
         }
+    }
+
+    /// Checks the pages that the stations of an ended epoch would retain for local recovery. They
+    /// must match the last checkpoint that the station knows of.
+    pub(super) fn check_retained_pages(&mut self) -> Result<(), Violation> {
+        let raced = self.team.scripts.race.map(|race| race.address);
+        let (epoch, model) = (&mut self.team.epoch, &self.team.checkpoints.model);
+        for station in &mut epoch.stations {
+            let (unchanged, context) = (station.peer.unchanged_pages(), "retained page");
+            if unchanged.is_empty() {
+                continue;
+            }
+            let mut retained = station.peer.view_mut().retain(&unchanged);
+            let pages: Vec<_> = unchanged.iter().flat_map(|it| retained.take(*it)).collect();
+            self.stats
+                .cover_if(!pages.is_empty(), CoveragePoint::PagesRetained);
+            for (page, bytes) in pages.iter().flat_map(Pages::iter) {
+                match station.checkpointing.committed {
+                    Some(ordinal) => {
+                        let id = (epoch.start.epoch, ordinal);
+                        model.check_shard(id, page, bytes, raced, &context)?;
+                    }
+                    None if epoch.start.sync_state.is_some() => {
+                        epoch.start.check(page, bytes, raced, context)?
+                    }
+                    None => {}
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Notifies a checkpoint client that its connection has closed.

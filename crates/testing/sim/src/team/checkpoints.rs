@@ -193,6 +193,7 @@ impl World {
         })?;
         let start = model.restore_point(state)?;
         let epoch = *epoch;
+        self.check_retained_pages()?;
         self.begin_team(RestorePoint { epoch, ..start });
         Ok(true)
     }
