@@ -30,6 +30,8 @@ pub(crate) struct TeamCheckpointPlan {
     pub(crate) buffer: Option<BufferLimits>,
     /// The pages that each checkpoint also writes to the heap.
     pub(crate) published: Vec<PageRange>,
+    /// Remaining number of shards whose completion reaches the leader only in the next epoch.
+    pub(crate) late_shards: u32,
     /// Faults to inject after the checkpoint clients have sent a given number of messages, in
     /// ascending order.
     pub(crate) triggers: Vec<(u64, Fault)>,
@@ -101,6 +103,7 @@ impl Plan {
             is_blocking: random.chance(25),
             buffer: None,
             published: Vec::new(),
+            late_shards: 0,
             triggers,
         };
         let count = random.pick(&[0, 1, 2, 4]);
@@ -160,7 +163,9 @@ impl CheckpointScenario {
         let checkpoints = &mut plan.team.checkpoints;
         match self {
             Self::Any => return,
-            Self::SlowShards => plan.network.delay_us = 1_000..8_000,
+            Self::SlowShards => {
+                (plan.network.delay_us, checkpoints.late_shards) = (1_000..8_000, 3)
+            }
             Self::PowerFailure => {
                 (plan.disk.job_us, plan.disk.pages_per_iteration) = (2_000..20_000, 4);
                 checkpoints.is_blocking = false;

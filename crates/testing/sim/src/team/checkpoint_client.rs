@@ -11,7 +11,8 @@ use plurix_protocol::team::{
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::team_checkpoint::{
-    CheckpointBarrier, SyncState, TeamCheckpointError, TeamCheckpointResponse,
+    CheckpointBarrier, SyncState, TeamCheckpointError, TeamCheckpointRequest,
+    TeamCheckpointResponse,
 };
 use plurix_wire::message::{PageRange, ToStation};
 use plurix_wire::{CommitNumber, HostId, Rank, frame};
@@ -24,6 +25,7 @@ use super::oracle::rejections::expect_accepted;
 use super::snoop::digest;
 use crate::event_queue::{Event, Timer};
 use crate::message_summary::Summarize;
+use crate::nemesis::Fault;
 use crate::network::{Endpoints, Side};
 use crate::oracle::Violation;
 use crate::plan::TeamPlan;
@@ -38,6 +40,8 @@ const RECONNECT_DELAY: Span = Span::from_micros(500);
 /// Delay between a checkpoint message and the fault that it triggers, in microseconds, if the fault
 /// is meant to occur after the checkpoint commits.
 const LATE_FAULT_DELAY_US: std::ops::Range<u64> = 500..30_000;
+/// Delay of a shard's completion that lets the next epoch start first.
+const LATE_SHARD_DELAY: Span = Span::from_millis(30);
 
 /// A station's checkpoint client and checkpoint state.
 #[derive(Debug)]
@@ -215,6 +219,9 @@ impl World {
         while let Some(command) = self.checkpointing(station).client.poll() {
             match command {
                 CheckpointCommand::Send(request) => {
+                    if matches!(request, TeamCheckpointRequest::EndShard(_)) {
+                        self.may_delay_shard(station);
+                    }
                     let message = self.team_checkpoint_request(station, request);
                     let connection = self.checkpointing(station).connection;
                     self.send_from_client(connection, &message);
@@ -270,6 +277,25 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Sometimes ends the epoch while the completion of a station's shard is delayed. The other
+    /// stations' connections close even later, because that would abort the checkpoint.
+    fn may_delay_shard(&mut self, station: usize) {
+        let is_possible = self.plan.team.checkpoints.late_shards > 0 && !self.has_silent_faults();
+        if !is_possible || !self.team.timing.chance(30) {
+            return;
+        }
+        self.plan.team.checkpoints.late_shards -= 1;
+        for (index, other) in self.team.epoch.stations.iter().enumerate() {
+            if let Some(connection) = other.checkpointing.connection {
+                let delay = Span(LATE_SHARD_DELAY.0 << u32::from(index != station));
+                self.network
+                    .stall(connection, Side::Server, self.now + delay);
+            }
+        }
+        self.queue
+            .push(self.now, Event::Fault(Fault::BreakTeamLink));
     }
 
     /// Sends a message of a checkpoint client, and schedules the faults that the message triggers.

@@ -227,7 +227,12 @@ impl World {
                 self.on_shard_placed(id);
             }
             TeamCheckpointResponse::Committed { number, .. } => {
-                checkpoints.model.on_acknowledged(number)
+                let synced = self.server.process.as_ref().map(|it| it.store().synced());
+                require!(
+                    synced.is_none_or(|synced| number <= synced),
+                    "checkpoint {number} is acknowledged before its manifest is on disk"
+                );
+                checkpoints.model.on_acknowledged(number);
             }
             _ => {}
         }
