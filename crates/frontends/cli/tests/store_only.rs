@@ -1,12 +1,14 @@
 //! Tests of `plurix page-server --store-only`, and of runs whose shards are missing.
 
 use std::fs;
+use std::path::Path;
 
 use rustix::process::Signal;
 
+use crate::common::c::compile_job;
 use crate::common::{
-    Member, Scratch, assert_contains, fails, files_in, json, output, socket_address, status_json,
-    text, wait_until,
+    Member, Scratch, assert_contains, fails, files_in, output, socket_address, status_json, text,
+    wait_until, write_file,
 };
 
 const JACOBI: &str = "run jacobi --side 64 --iterations 100000000 --checkpoint-interval 100ms \
@@ -52,17 +54,17 @@ fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
 #[test]
 fn an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
     let dir = Scratch::new();
-    let source = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
     let (program, heap) = (dir.join("stencil"), dir.join("heap"));
-    if crate::common::c::compile_job(&source, &program).is_none() {
+    if compile_job(&source, &program).is_none() {
         return;
     }
     // The program sleeps in each iteration while the file `slow` exists.
-    let slow = crate::common::write_file(&dir, "slow", b"");
+    let slow = write_file(&dir, "slow", b"");
     let (leader, path) = (socket_address(&heap), dir.display());
     let line = format!(
         "run --dir {heap} --listen {leader} --checkpoint-interval 100ms --failure-timeout 1s \
-         --timeout 3min --json {program} 2 {path}"
+         --timeout 3min {program} 2 {path}"
     );
     let run = Member::start(&line);
     wait_until("a checkpoint", || {
@@ -74,5 +76,7 @@ fn an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
     fs::rename(heap.join("shards"), dir.join("away")).unwrap();
     fails(&line, 1, &["cannot resume the team from its checkpoint"]);
     fs::rename(dir.join("away"), heap.join("shards")).unwrap();
-    assert_eq!(json(&line)["exit_code"], 0);
+    // The program fails if it starts over while this file exists.
+    write_file(&dir, "checkpointed", b"");
+    text(&line);
 }

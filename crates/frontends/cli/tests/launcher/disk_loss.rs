@@ -3,15 +3,16 @@
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
 use plurix::team::request_checkpoint;
-use plurix::{Options, Station, Status};
+use plurix::{Options, Station};
 use serde_json::Value;
 
 use super::sshd::{Cluster, HOSTS};
 use super::{JACOBI, Launcher, processes_using};
-use crate::common::{json, wait_for};
+use crate::common::{WAIT_TIMEOUT, json};
 
 /// Returns the value of `option` in the command line of the `command` process on a host.
 fn argument(cluster: &Cluster, host: usize, command: &str, option: &str) -> Option<String> {
@@ -28,10 +29,15 @@ fn while_running(
     what: &str,
     mut condition: impl FnMut() -> bool,
 ) -> Option<()> {
-    let has_ended = wait_for(what, || match run.child.0.try_wait().unwrap() {
-        Some(_) => Some(true),
-        None => condition().then_some(false),
-    });
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let has_ended = loop {
+        let has_ended = run.child.0.try_wait().unwrap().is_some();
+        if has_ended || condition() {
+            break has_ended;
+        }
+        assert!(Instant::now() < deadline, "no {what}: {}", run.log());
+        std::thread::sleep(Duration::from_millis(50));
+    };
     if has_ended {
         run.summary();
     }
@@ -55,8 +61,16 @@ fn lose_hosts(cluster: &Cluster, victims: [usize; 2], iterations: u64) -> Option
     (options.observer, options.credentials) = (true, credentials.clone());
     let mut station = Station::join(&address, options).ok()?;
     let is_safe = |hosts: usize| {
-        let Status { shards, .. } = plurix::status(&address, &credentials).unwrap_or_default();
-        shards.stores.len() == hosts && shards.min_copies >= Some(2)
+        let status = plurix::status(&address, &credentials).unwrap_or_default();
+        // A voter that was lost silently keeps its role for a while, but its store stops reporting.
+        let stores = &status.shards.stores;
+        let servers = status.servers.iter();
+        let live = servers.filter(|server| stores.iter().any(|it| it.address == server.address));
+        let roles = live.map(|it| it.role.as_str());
+        let voters = roles.filter(|it| matches!(*it, "leader" | "voter")).count();
+        // The voter on the second victim is not replaced, because no host is left for that.
+        let has_voters = hosts < 3 || (voters, status.servers.len()) == (3, 3);
+        has_voters && stores.len() == hosts && status.shards.min_copies >= Some(2)
     };
     let log = run.log.path().to_owned();
     while_running(&mut run, "progress", || {
@@ -95,8 +109,14 @@ fn assert_survives(victims: [usize; 2]) {
     }
 }
 
-/// Host 0 runs the leader, and host 3 a store-only server. Only they have the shard of station 4.
+/// Host 3 runs a store-only server, and host 0 the leader. Only they have the shard of host 3.
 #[test]
-fn a_job_survives_the_loss_of_the_leader_and_then_of_a_store() {
-    assert_survives([0, 3]);
+fn a_job_survives_the_loss_of_a_store_and_then_of_the_leader() {
+    assert_survives([3, 0]);
+}
+
+/// The second loss leaves a quorum only if host 3 has replaced the first voter.
+#[test]
+fn a_job_survives_the_loss_of_two_of_its_three_voters() {
+    assert_survives([0, 1]);
 }

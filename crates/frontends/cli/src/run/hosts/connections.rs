@@ -192,8 +192,7 @@ impl Connections {
     /// Returns the job's stations if they were started on an existing heap.
     pub(in crate::run) fn resumption(&self) -> Option<Resumption> {
         let job = self.job.as_ref()?;
-        job.servers
-            .iter()
+        job.all_servers()
             .any(|it| it.is_seed)
             .then_some(Resumption {
                 id: job.id,

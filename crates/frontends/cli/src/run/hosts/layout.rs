@@ -1,7 +1,8 @@
 //! The part of a job that changes while it runs: its hosts, page servers and station homes.
 //!
 //! `plurix drain` and `plurix add-host` store each new layout in the heap, which orders concurrent
-//! changes. Agents poll the heap, apply the layout, and forward it to their launchers.
+//! changes, and so does an agent that replaces a lost voter. Agents poll the heap, apply the
+//! layout, and forward it to their launchers.
 
 use plurix::{Station, Transaction};
 use serde::{Deserialize, Serialize};

@@ -157,7 +157,7 @@ pub(super) struct Server {
     pub(super) address: SocketAddr,
     /// Name of its directory within the data directory.
     pub(super) name: String,
-    /// Set if the directory holds the replica from which the job resumes.
+    /// Set if the job was resumed from this server's replica.
     pub(super) is_seed: bool,
     /// The directories of earlier launches whose shards are moved into this server's directory.
     pub(super) inherited: Vec<String>,

@@ -275,7 +275,11 @@ impl Job {
 
     /// Turns the store-only page server of an active host that satisfies `is_spare` into a voter,
     /// if the job would lack a voter without the host `leaving`.
-    fn promote_store(&mut self, leaving: Option<usize>, is_spare: impl Fn(usize) -> bool) {
+    pub(super) fn promote_store(
+        &mut self,
+        leaving: Option<usize>,
+        is_spare: impl Fn(usize) -> bool,
+    ) {
         let is_active = |it: &Server| self.states[it.host] == HostState::Active;
         let is_replaced = |it: &Server| self.stores.iter().any(|store| store.host == it.host);
         let stays = |it: &&Server| is_active(it) && !is_replaced(it) && Some(it.host) != leaving;

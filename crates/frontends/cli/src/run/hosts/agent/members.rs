@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use super::handover::Handover;
 use super::presence::Presence;
 use super::replicas;
+use super::voters::VoterRepair;
 use crate::backup::FINAL_BACKUP_FAILED;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{Event, ProcessEvent};
@@ -46,6 +47,7 @@ pub(super) struct Members {
     probe: Probe,
     pub(super) presence: Presence,
     pub(super) handover: Handover,
+    voters: VoterRepair,
     /// The stations as last reported to the launchers.
     reported: Stations,
     /// The page servers, with the last known leader first.
@@ -91,6 +93,7 @@ impl Members {
             presence: Presence::spawn(&address, &credentials, Some(agent_number(host)))?,
             credentials,
             handover: Handover::default(),
+            voters: VoterRepair::default(),
             reported: Stations::default(),
             retired: None,
             job,
@@ -180,13 +183,9 @@ impl Members {
             arguments.extend_from_slice(&self.job.station_arguments);
             self.handover.seeds.insert(member, self.address.clone());
         } else if let Some(server) = self.server() {
-            if let Some(dir) = &self.job.dir {
-                replicas::inherit_shards(Path::new(dir), server)?;
-            }
-            let dir: PathBuf = match &self.job.dir {
-                Some(dir) => Path::new(dir).join(&server.name),
-                None => self.runtime.heap(),
-            };
+            let dir = (self.job.dir.as_ref()).map_or_else(|| self.runtime.heap(), PathBuf::from);
+            replicas::inherit_shards(&dir, server)?;
+            let dir = dir.join(&server.name);
             arguments.extend(["page-server".into(), "--dir".into(), dir.into()]);
             if self.is_seeding {
                 let listen = format!("--listen=unix:@plurix-seed-{:x}", self.job.id);
@@ -349,6 +348,8 @@ impl Members {
     ) -> anyhow::Result<()> {
         self.address = leader_first(self.address.clone(), status);
         self.presence.set_address(&self.address);
+        let cluster = (&self.address, &self.credentials);
+        (self.voters).on_status((&self.job, self.host), cluster, status, replies);
         if self.retired.is_some() {
             return Ok(());
         }

@@ -9,6 +9,7 @@ mod handover;
 mod members;
 mod presence;
 mod replicas;
+mod voters;
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
