@@ -171,7 +171,7 @@ fn find_cluster(options: &ServerOptions, join: &Address) -> Result<ClusterId, Se
                 return Err(ServerError::IncompatiblePeer(error));
             }
             Err(error) if report_at.take_if(|at| *at <= Instant::now()).is_some() => {
-                tracing::warn!(target: "plurix::progress", %error, "waiting for the leading page server");
+                tracing::warn!(target: "plurix::progress", %error, "waiting for the leader");
             }
             Err(_) => std::thread::sleep(RETRY_INTERVAL),
         }

@@ -124,7 +124,7 @@ pub(super) struct HostOptions {
     pub(super) ssh: Option<String>,
     /// Number of hosts that store the shards of team checkpoints. Those beyond --page-servers run a
     /// store-only page server [default: all hosts].
-    #[arg(long, global = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, global = true, value_name = "N")]
     pub(super) shard_servers: Option<u32>,
 }
 

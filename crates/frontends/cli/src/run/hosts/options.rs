@@ -59,8 +59,8 @@ impl Hosts {
         if let Some(stores) = options.hosts.shard_servers.filter(|it| !valid.contains(it)) {
             let (servers, count) = valid.into_inner();
             return Err(UsageError(format!(
-                "invalid --shard-servers {stores}: expected at least --page-servers ({servers}) and \
-                 at most the number of hosts ({count})"
+                "invalid --shard-servers {stores}: expected at least --page-servers ({servers}) \
+                 and at most the number of hosts ({count})"
             ))
             .into());
         }

@@ -411,8 +411,8 @@ impl Startup<'_> {
             // The leader of a new cluster would order the deletion of these shards.
             let host = &self.remote.hosts[*index].name;
             bail!(
-                "cannot resume: --dir on host {host} holds checkpoint shards, but no host has their \
-                 heap; add a host that ran a voting page server, or use a new --dir to start over"
+                "cannot resume: --dir on host {host} holds checkpoint shards, but no host has \
+                 their heap; add a host that ran a voting page server, or use a new --dir"
             );
         }
         let mut servers = Vec::new();
