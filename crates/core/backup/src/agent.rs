@@ -6,11 +6,15 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender, TryRecvError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use plurix_store::{Checkpoint, Inspector, RealDisk};
+use plurix_store::{Checkpoint, Inspector, RealDisk, ShardSource};
 
 use crate::objects::Target;
 use crate::uploader::Uploader;
 use crate::{BackupError, Location};
+
+/// Number of consecutive rounds that may be skipped without a warning, because the latest
+/// checkpoint's shards have already been deleted. That is normal on a follower.
+const SKIPPED_ROUNDS_MAX: u32 = 4;
 
 /// Configuration of a [`BackupAgent`].
 #[derive(Debug, Clone)]
@@ -23,7 +27,8 @@ pub struct BackupOptions {
     pub interval: Duration,
     /// Number of backups to retain. At least one is always retained.
     pub keep: usize,
-    /// An operation on the location fails if it makes no progress for this long.
+    /// An operation on the location fails if it makes no progress for this long. A round waits
+    /// equally long for a checkpoint whose shards are all available.
     pub timeout: Duration,
 }
 
@@ -34,8 +39,8 @@ pub enum BackupEvent {
     Newest(Option<Checkpoint>),
     /// Number of objects that had disappeared or been truncated, and were uploaded again.
     Repaired(u64),
-    /// Number of backups that cannot be repaired, because their missing checkpoint files are no
-    /// longer in the data directory either.
+    /// Number of backups that cannot be repaired, because the page servers no longer have their
+    /// missing objects either.
     Incomplete(u64),
     /// The backup round succeeded.
     Succeeded,
@@ -52,21 +57,33 @@ pub struct BackupAgent {
 
 impl BackupAgent {
     /// Starts the backup thread, which runs its first backup round immediately and passes each
-    /// event to `notify`.
+    /// event to `notify`. It reads the shards of team checkpoints from `shards`.
     pub fn start(
         options: BackupOptions,
+        mut shards: impl ShardSource + Send + 'static,
         mut notify: impl FnMut(BackupEvent) + Send + 'static,
     ) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let thread = thread::Builder::new().name("plurix-backup".to_owned());
         let work = move || {
             let (mut target, mut uploader, mut is_last) = (None, None, false);
+            let mut skipped = 0;
             loop {
-                let result = run_round(&options, &mut target, &mut uploader, &mut notify);
-                notify(match &result {
-                    Ok(()) => BackupEvent::Succeeded,
-                    Err(error) => BackupEvent::Failed(error.to_string()),
-                });
+                let result = run_round(
+                    &options,
+                    &mut target,
+                    &mut uploader,
+                    &mut shards,
+                    &mut notify,
+                );
+                shards.pin(&[])?;
+                let is_skipped = result.as_ref().is_err_and(BackupError::is_unavailable);
+                skipped = if is_skipped { skipped + 1 } else { 0 };
+                match &result {
+                    Ok(()) => notify(BackupEvent::Succeeded),
+                    Err(_) if (1..=SKIPPED_ROUNDS_MAX).contains(&skipped) => {}
+                    Err(error) => notify(BackupEvent::Failed(error.to_string())),
+                }
                 // When stopping, skip the final backup round if this round timed out, because it
                 // would delay the shutdown by another timeout.
                 let is_stopping = stopped.try_recv() == Err(TryRecvError::Disconnected);
@@ -99,10 +116,11 @@ fn run_round(
     options: &BackupOptions,
     target: &mut Option<Target>,
     uploader: &mut Option<Uploader>,
+    shards: &mut dyn ShardSource,
     notify: &mut dyn FnMut(BackupEvent),
 ) -> Result<(), BackupError> {
     if let Some(uploader) = uploader {
-        return uploader.run_round(options, notify);
+        return uploader.run_round(options, shards, notify);
     }
     let local = Inspector::open(&RealDisk::new(&options.dir))?;
     if local.checkpoints().is_empty() {
@@ -113,5 +131,5 @@ fn run_round(
         None => target.insert(Target::open(&options.location, options.timeout)?),
     };
     let started = Uploader::start(options, target.clone(), &local.describe(None)?)?;
-    uploader.insert(started).run_round(options, notify)
+    uploader.insert(started).run_round(options, shards, notify)
 }

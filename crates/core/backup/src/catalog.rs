@@ -5,12 +5,14 @@ use std::io;
 use std::path::Path;
 
 use plurix_store::{CheckpointDescriptor, CheckpointFileRef};
+use plurix_wire::message::shards::ShardRef;
 
 use crate::BackupError;
 use crate::objects::Target;
 use crate::timeline::Timeline;
 
-pub(crate) const FILES_FOLDER: &str = "images";
+const FILES_FOLDER: &str = "images";
+const SHARDS_FOLDER: &str = "shards";
 pub(crate) const DESCRIPTIONS_FOLDER: &str = "checkpoints";
 
 /// Orders the backups of one timeline: generation, term and checkpoint number.
@@ -71,7 +73,7 @@ impl BackupName {
 
 /// The name prefix of a timeline's checkpoint files. Timelines share no files, so retention in one
 /// cannot damage another.
-pub(crate) fn file_prefix(timeline: Timeline) -> String {
+fn file_prefix(timeline: Timeline) -> String {
     if timeline == Timeline::LEGACY {
         return format!("{FILES_FOLDER}/");
     }
@@ -81,6 +83,45 @@ pub(crate) fn file_prefix(timeline: Timeline) -> String {
 pub(crate) fn file_object_name(timeline: Timeline, file: &CheckpointFileRef) -> String {
     let prefix = file_prefix(timeline);
     format!("{prefix}{:010}-{:08x}", file.id.0, file.checksum)
+}
+
+/// The name of a shard's object without its last field, which is the object's length. A description
+/// cannot record the length, because a repair may upload a copy that has a different one.
+pub(crate) fn shard_prefix(timeline: Timeline, shard: ShardRef) -> String {
+    let (timeline, ShardRef { id, checksum }) = (timeline.id, shard);
+    format!("{SHARDS_FOLDER}/t{timeline:016x}-{id}-{checksum:016x}-")
+}
+
+/// Returns the name of the object in `files` that holds `shard`, or the problem if there is no such
+/// object of the right length.
+pub(crate) fn find_shard(
+    files: &BTreeMap<String, u64>,
+    timeline: Timeline,
+    shard: ShardRef,
+) -> Result<String, String> {
+    let prefix = shard_prefix(timeline, shard);
+    let mut problem = format!("{prefix}* is missing");
+    let candidates = files.range(prefix.clone()..);
+    for (name, bytes) in candidates.take_while(|(name, _)| name.starts_with(&prefix)) {
+        if name[prefix.len()..] == bytes.to_string() {
+            return Ok(name.clone());
+        }
+        problem = format!("{name} is damaged: it has {bytes} bytes");
+    }
+    Err(problem)
+}
+
+/// Lists the checkpoint files and shards of all timelines, with their lengths in bytes.
+pub(crate) fn list_files(target: &Target) -> Result<BTreeMap<String, u64>, BackupError> {
+    let mut files = target.list(FILES_FOLDER)?;
+    files.append(&mut target.list(SHARDS_FOLDER)?);
+    Ok(files)
+}
+
+/// Returns whether the checkpoint file or shard `name` belongs to `timeline`.
+pub(crate) fn is_in_timeline(name: &str, timeline: Timeline) -> bool {
+    name.starts_with(&file_prefix(timeline))
+        || name.starts_with(&format!("{SHARDS_FOLDER}/t{:016x}-", timeline.id))
 }
 
 /// One backed-up checkpoint.
@@ -133,8 +174,8 @@ pub(crate) fn read(target: &Target, name: BackupName) -> Result<Option<Backup>, 
     }))
 }
 
-/// Lists all backups, oldest first, and checks that their checkpoint files exist with the right
-/// lengths.
+/// Lists all backups, oldest first, and checks that their checkpoint files and shards exist with
+/// the right lengths.
 pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
     let mut backups = Vec::new();
     for name in list_names(target)?.into_keys() {
@@ -142,7 +183,7 @@ pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
     }
     // List the checkpoint files last. They are uploaded before their description, so a backup that
     // is being uploaded does not appear incomplete.
-    let files = target.list(FILES_FOLDER)?;
+    let files = list_files(target)?;
     for backup in &mut backups {
         let description = backup.description.iter();
         for file in description.flat_map(CheckpointDescriptor::files) {
@@ -152,6 +193,10 @@ pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
                 Some(&bytes) => (bytes != expected)
                     .then(|| format!("{name} is damaged: it has {bytes} of {expected} bytes")),
             });
+        }
+        for &shard in backup.description.iter().flat_map(|it| &it.shards) {
+            let found = find_shard(&files, backup.name.timeline, shard);
+            backup.problems.extend(found.err());
         }
     }
     drop_expired(target, &mut backups)?;

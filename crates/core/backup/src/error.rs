@@ -97,6 +97,16 @@ pub enum BackupError {
     Import(#[from] ImportError),
 }
 
+impl BackupError {
+    /// Returns whether the page servers cannot provide some of a checkpoint's data.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        matches!(
+            self,
+            Self::Inspect(InspectError::Removed { .. } | InspectError::ShardUnavailable { .. })
+        )
+    }
+}
+
 fn list(timelines: &[Timeline]) -> String {
     let names: Vec<_> = timelines.iter().map(Timeline::to_string).collect();
     names.join(" and ")

@@ -3,17 +3,19 @@
 //!
 //! ```text
 //!   page server ──writes──► images/ ◄──reads── BackupAgent ──► LOCATION/images/…
+//!   shard stores ◄──────────────────reads──────┘               LOCATION/shards/…
 //!                                                              LOCATION/checkpoints/…
 //!   a new page server ◄── DIR ◄──────── restore ◄──────────────────┘
 //! ```
 //!
-//! Checkpoint files (in `images/`) are immutable, so each is uploaded once, unmodified. A
-//! checkpoint's description lists its files and is uploaded after them, so it never refers to a
-//! file that is still being uploaded. Each data directory writes to its own [`Timeline`], so a
-//! restored heap never replaces or expires the backups of another.
+//! Checkpoint files (in `images/`) and the shards of team checkpoints are immutable, so each is
+//! uploaded once, unmodified. A checkpoint's description lists its files and shards and is uploaded
+//! after them, so it never refers to an object that is still being uploaded. Each data directory
+//! writes to its own [`Timeline`], so a restored heap never replaces or expires the backups of
+//! another.
 //!
-//! The page server is unaware of backups: a [`BackupAgent`] only reads its data directory, as
-//! `plurix checkpoint list` does.
+//! A [`BackupAgent`] reads the page server's data directory, as `plurix checkpoint list` does, and
+//! gets the shards from a [`ShardSource`](plurix_store::ShardSource).
 
 mod agent;
 mod catalog;

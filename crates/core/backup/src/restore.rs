@@ -7,10 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use plurix_store::{
-    CheckpointDescriptor, CheckpointFileRef, Imported, Progress, RealDisk, import_files,
+    CheckpointFileError, CheckpointFileRef, FileRange, Imported, Progress, RealDisk, import_files,
 };
+use plurix_wire::message::shards::ShardRef;
 
-use crate::catalog::{self, file_object_name};
+use crate::catalog::{self, file_object_name, find_shard};
 use crate::objects::Target;
 use crate::{Backup, BackupError, Location, Selection};
 
@@ -24,14 +25,14 @@ impl Backups {
         Target::open(location, timeout).map(Self)
     }
 
-    /// Lists all backups, oldest first. Checkpoint files are checked for existence and length, but
-    /// not read.
+    /// Lists all backups, oldest first. Checkpoint files and shards are checked for existence and
+    /// length, but not read.
     pub fn list(&self) -> Result<Vec<Backup>, BackupError> {
         catalog::list(&self.0)
     }
 
     /// Downloads the selected backups and checks every checksum. Needs temporary space for one
-    /// checkpoint file. `progress` counts backups.
+    /// checkpoint file or shard. `progress` counts backups.
     ///
     /// # Errors
     /// If the location is unreachable or no backup matches. Missing and corrupt objects are
@@ -45,6 +46,7 @@ impl Backups {
         let selected = all.iter().filter(|backup| selection.matches(backup));
         let mut backups: Vec<_> = selected.cloned().collect();
         let total = backups.len() as u64;
+        let files = catalog::list_files(&self.0)?;
         let mut verdicts = BTreeMap::new();
         // Verify the latest backup first, because a running page server may soon expire the oldest.
         for (backup, done) in backups.iter_mut().rev().zip(1..) {
@@ -55,7 +57,27 @@ impl Backups {
             for file in description.files() {
                 let name = file_object_name(backup.name.timeline, &file);
                 if !verdicts.contains_key(&name) {
-                    let verdict = self.verify_file(description, &file, &name)?;
+                    let verdict = self.verify_object(&name, |scratch| {
+                        description.verify_file(&file, scratch, &mut |_, to| self.get(&name, to))
+                    })?;
+                    verdicts.insert(name.clone(), verdict);
+                }
+                backup.problems.extend(verdicts[&name].clone());
+            }
+            for &shard in &description.shards {
+                let name = match find_shard(&files, backup.name.timeline, shard) {
+                    Ok(name) => name,
+                    Err(problem) => {
+                        backup.problems.push(problem);
+                        continue;
+                    }
+                };
+                if !verdicts.contains_key(&name) {
+                    let verdict = self.verify_object(&name, |scratch| {
+                        let path = scratch.join("shard");
+                        self.get(&name, &path)?;
+                        Ok(FileRange::open(&path).and_then(|file| file.verify_shard(shard)))
+                    })?;
                     verdicts.insert(name.clone(), verdict);
                 }
                 backup.problems.extend(verdicts[&name].clone());
@@ -69,21 +91,24 @@ impl Backups {
         Ok(backups)
     }
 
-    /// Downloads and verifies one checkpoint file. Returns the problem found, if any.
-    fn verify_file(
+    /// Downloads the object `name` to the file `to`.
+    fn get(&self, name: &str, to: &Path) -> io::Result<()> {
+        self.0.objects.get(name, &mut File::create(to)?)
+    }
+
+    /// Calls `verify` to download the object `name` to a temporary directory and check it. Returns
+    /// the problem found, if any.
+    fn verify_object(
         &self,
-        description: &CheckpointDescriptor,
-        file: &CheckpointFileRef,
         name: &str,
+        verify: impl FnOnce(&Path) -> io::Result<Result<(), CheckpointFileError>>,
     ) -> Result<Option<String>, BackupError> {
         let local = |source| BackupError::Local {
             path: std::env::temp_dir(),
             source,
         };
         let scratch = tempfile::tempdir().map_err(local)?;
-        let mut download =
-            |_: &CheckpointFileRef, to: &Path| self.0.objects.get(name, &mut File::create(to)?);
-        match description.verify_file(file, scratch.path(), &mut download) {
+        match verify(scratch.path()) {
             Ok(Ok(())) => Ok(None),
             Ok(Err(damage)) => Ok(Some(format!("{name} is damaged: {damage}"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -113,21 +138,27 @@ impl Backups {
                 problems: backup.problems.join("; "),
             });
         };
-        let mut download = |file: &CheckpointFileRef, to: &Path| {
-            let name = file_object_name(backup.timeline(), file);
-            let downloaded = self.0.objects.get(&name, &mut File::create(to)?);
+        let (timeline, files) = (backup.timeline(), catalog::list_files(&self.0)?);
+        let download = |name: &str, to: &Path| {
             let location = &self.0.location;
-            downloaded
+            self.get(name, to)
                 .map_err(|error| io::Error::new(error.kind(), format!("from {location}: {error}")))
         };
-        let disk = &mut RealDisk::new(dir);
-        let (is_replica, fetch) = (false, &mut download);
+        let fetch = &mut |file: &CheckpointFileRef, to: &Path| {
+            download(&file_object_name(timeline, file), to)
+        };
+        let fetch_shard = &mut |shard: ShardRef, to: &Path| {
+            let name = find_shard(&files, timeline, shard).map_err(io::Error::other)?;
+            download(&name, to)
+        };
+        let (disk, is_replica) = (&mut RealDisk::new(dir), false);
         let imported = import_files(
             description,
             disk,
             segment_bytes,
             is_replica,
             fetch,
+            fetch_shard,
             progress,
         );
         Ok(imported?)

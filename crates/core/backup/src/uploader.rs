@@ -5,15 +5,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::time::{Duration, Instant};
 
-use plurix_store::{CheckpointDescriptor, Inspector, RealDisk};
+use plurix_store::{CheckpointDescriptor, InspectError, Inspector, RealDisk, ShardSource};
+use plurix_wire::message::shards::ShardRef;
 
 use crate::catalog::{
-    self, BackupName, FILES_FOLDER, Position, file_object_name, file_prefix, position,
+    self, BackupName, Position, file_object_name, find_shard, position, shard_prefix,
 };
 use crate::objects::Target;
 use crate::timeline::{self, Timeline};
 use crate::{BackupError, BackupEvent, BackupOptions};
+
+/// Pause before the next attempt to back up a checkpoint whose data is unavailable.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Uploads and expires backups, and holds the state that is kept from one backup round to the next.
 pub(crate) struct Uploader {
@@ -26,6 +31,7 @@ pub(crate) struct Uploader {
 /// The objects of this timeline that the location holds, with their lengths in bytes.
 struct Listing {
     descriptions: BTreeMap<BackupName, u64>,
+    /// The checkpoint files and the shards.
     files: BTreeMap<String, u64>,
     highest_timeline: u64,
 }
@@ -100,6 +106,7 @@ impl Uploader {
     pub(crate) fn run_round(
         &mut self,
         options: &BackupOptions,
+        shards: &mut dyn ShardSource,
         notify: &mut dyn FnMut(BackupEvent),
     ) -> Result<(), BackupError> {
         let mut listing = self.list()?;
@@ -107,18 +114,29 @@ impl Uploader {
         let missing = self.retained.values();
         let missing: BTreeSet<_> = missing.flat_map(|it| self.missing(it, &listing)).collect();
 
-        // Read the local checkpoints only now, because the page server may have pruned some during
-        // the slow listing.
+        // The page server prunes checkpoints concurrently, and the leader does not retain the
+        // shards of a follower's checkpoints. A newer checkpoint solves both.
+        let mut first_failure = None;
+        let uploaded = loop {
+            match self.upload_latest(options, shards, &mut listing) {
+                Err(error)
+                    if error.is_unavailable()
+                        && first_failure.get_or_insert_with(Instant::now).elapsed()
+                            < options.timeout =>
+                {
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                uploaded => break uploaded,
+            }
+        };
+        notify(self.newest_complete(&listing));
+        uploaded?;
         let local = Inspector::open(&RealDisk::new(&options.dir))?;
-        let newest = local.describe(None)?;
-        let uploaded = self.retained.get(&position(&newest)).cloned();
-        let is_new = uploaded.is_none();
-        let older = self.retained.values().rev().cloned();
-        let backups: Vec<_> = is_new.then_some(newest).into_iter().chain(older).collect();
-        for backup in backups {
-            let result = self.upload(options, &backup, &local, &mut listing);
-            notify(self.newest_complete(&listing));
-            result?;
+        for backup in Vec::from_iter(self.retained.values().rev().cloned()) {
+            match self.upload(options, &backup, &local, shards, &mut listing) {
+                Err(error) if error.is_unavailable() => {}
+                repaired => repaired?,
+            }
         }
         let still_missing = self.retained.values();
         let still_missing = still_missing.flat_map(|it| self.missing(it, &listing));
@@ -138,8 +156,8 @@ impl Uploader {
         let highest_timeline =
             timeline::highest_number(descriptions.keys()).max(self.timeline.number);
         descriptions.retain(|name, _| name.timeline == self.timeline);
-        let (mut files, prefix) = (self.target.list(FILES_FOLDER)?, file_prefix(self.timeline));
-        files.retain(|name, _| name.starts_with(&prefix));
+        let mut files = catalog::list_files(&self.target)?;
+        files.retain(|name, _| catalog::is_in_timeline(name, self.timeline));
         Ok(Listing {
             descriptions,
             files,
@@ -153,11 +171,18 @@ impl Uploader {
         let files = files.map(|file| (file_object_name(self.timeline, &file), file.bytes));
         let files = files.filter(|(name, bytes)| listing.files.get(name) != Some(bytes));
         let mut missing: Vec<_> = files.map(|(name, _)| name).collect();
+        let shards = self.missing_shards(backup, listing).into_iter();
+        missing.extend(shards.map(|shard| shard_prefix(self.timeline, shard)));
         let found = listing.description(position(backup));
         if found.is_none_or(|(_, bytes)| bytes != backup.encode().len() as u64) {
             missing.push(format!("{:?}", position(backup)));
         }
         missing
+    }
+
+    fn missing_shards(&self, backup: &CheckpointDescriptor, listing: &Listing) -> Vec<ShardRef> {
+        let is_missing = |it: &ShardRef| find_shard(&listing.files, self.timeline, *it).is_err();
+        backup.shards.iter().copied().filter(is_missing).collect()
     }
 
     fn newest_complete(&self, listing: &Listing) -> BackupEvent {
@@ -166,17 +191,38 @@ impl Uploader {
         BackupEvent::Newest(newest.map(|backup| backup.checkpoint().clone()))
     }
 
-    /// Uploads the missing objects of `backup`, unless the data directory no longer has them all.
+    /// Uploads the missing objects of the data directory's latest checkpoint.
+    fn upload_latest(
+        &mut self,
+        options: &BackupOptions,
+        shards: &mut dyn ShardSource,
+        listing: &mut Listing,
+    ) -> Result<(), BackupError> {
+        let local = Inspector::open(&RealDisk::new(&options.dir))?;
+        let mut latest = local.describe(None)?;
+        match self.retained.get(&position(&latest)) {
+            Some(uploaded) => latest = uploaded.clone(),
+            None => latest.shards = local.shards(latest.checkpoint().id, shards)?,
+        }
+        self.upload(options, &latest, &local, shards, listing)
+    }
+
+    /// Uploads the missing objects of `backup`. Fails with an error that
+    /// [`is_unavailable`](BackupError::is_unavailable) if the page servers no longer have them all.
     fn upload(
         &mut self,
         options: &BackupOptions,
         backup: &CheckpointDescriptor,
         local: &Inspector,
+        shards: &mut dyn ShardSource,
         listing: &mut Listing,
     ) -> Result<(), BackupError> {
         if self.missing(backup, listing).is_empty() {
             return Ok(());
         }
+        let missing_shards = self.missing_shards(backup, listing);
+        shards.pin(&missing_shards)?;
+        let id = backup.checkpoint().id;
         let checkpoints = local.checkpoints().iter();
         let checkpoints = checkpoints.filter_map(|it| local.describe(Some(it.id)).ok());
         let available: BTreeSet<_> = checkpoints
@@ -191,7 +237,7 @@ impl Uploader {
                 continue;
             }
             if !available.contains(&checkpoint_file) {
-                return Ok(());
+                return Err(InspectError::Removed { id }.into());
             }
             match File::open(local.file_path(checkpoint_file.id)) {
                 Ok(file) => opened.push((name, file, checkpoint_file.bytes)),
@@ -199,12 +245,19 @@ impl Uploader {
                     let now = Inspector::open(&RealDisk::new(&options.dir))?.describe(None)?;
                     let is_pruned = now.files().all(|needed| needed != checkpoint_file);
                     if is_pruned {
-                        return Ok(());
+                        return Err(InspectError::Removed { id }.into());
                     }
                     return Err(local_error(options, error));
                 }
                 Err(error) => return Err(local_error(options, error)),
             }
+        }
+        for shard in missing_shards {
+            let mut file = shards.open(shard)?;
+            let bytes = file.remaining();
+            let name = format!("{}{bytes}", shard_prefix(self.timeline, shard));
+            self.target.put(&name, &mut file, bytes)?;
+            listing.files.insert(name, bytes);
         }
         for (name, mut file, bytes) in opened {
             self.target.put(&name, &mut file, bytes)?;
@@ -242,14 +295,14 @@ impl Uploader {
         }
         self.retained.retain(|position, _| kept.contains(position));
         if self.retained.len() < kept.len() {
-            // Keep all checkpoint files, because an unreadable description may refer to any of
-            // them.
+            // Keep all files, because an unreadable description may refer to any of them.
             return Ok(());
         }
         let needed = self.retained.values().flat_map(CheckpointDescriptor::files);
-        let needed: BTreeSet<_> = needed
-            .map(|it| file_object_name(self.timeline, &it))
-            .collect();
+        let needed = needed.map(|it| file_object_name(self.timeline, &it));
+        let shards = self.retained.values().flat_map(|it| &it.shards);
+        let shards = shards.filter_map(|it| find_shard(&listing.files, self.timeline, *it).ok());
+        let needed: BTreeSet<_> = needed.chain(shards).collect();
         let mut unneeded = listing.files.keys().filter(|name| !needed.contains(*name));
         unneeded.try_for_each(|name| self.target.remove(name))
     }

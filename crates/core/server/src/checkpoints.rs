@@ -13,7 +13,8 @@
 //!         println!("{} holds {} pages", checkpoint.id, checkpoint.pages);
 //!     }
 //!     let options = plurix::checkpoints::ExportOptions::default();
-//!     found.export(None, Path::new("heap.plurix"), options, &mut |_, _| {})?;
+//!     let shards = &mut plurix::checkpoints::ShardReader::new("heap", None);
+//!     found.export(None, Path::new("heap.plurix"), options, shards, &mut |_, _| {})?;
 //!     Ok(())
 //! }
 //! ```
@@ -22,12 +23,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use plurix_store::{
-    CheckpointDiff, CheckpointFileInfo, ExportOptions, Exported, FileState, FileVerification,
-    ImportError, Imported, InspectError, Inspector, PageDiff, Progress, Pruned,
+    CheckpointDiff, CheckpointFileError, CheckpointFileInfo, ExportOptions, Exported, FileRange,
+    FileState, FileVerification, ImportError, Imported, InspectError, Inspector, PageDiff,
+    Progress, Pruned, ShardSource,
 };
 use plurix_store::{ImportOptions, RealDisk};
 use plurix_wire::ClusterId;
 pub use plurix_wire::{CacheLineMask, PageNumber};
+
+pub use crate::shards::{RemoteShards, ShardReader};
 
 /// Opens the checkpoints in `dir` for inspection. A page server may be running there.
 pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, InspectError> {

@@ -50,8 +50,12 @@ impl PageServer {
         loop {
             match self.run_iteration(&mut events)? {
                 LoopAction::Continue => {}
-                LoopAction::Shutdown(connection) => return self.shut_down(connection),
-                LoopAction::Leave => return self.leave(),
+                LoopAction::Shutdown(connection) => {
+                    return self
+                        .run_final_backup(Some(connection))?
+                        .shut_down(connection);
+                }
+                LoopAction::Leave => return self.run_final_backup(None)?.leave(),
                 LoopAction::RollBack => self = self.roll_back()?,
                 LoopAction::Restart(snapshot_source) => self = self.restart(snapshot_source)?,
             }

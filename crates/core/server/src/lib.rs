@@ -30,6 +30,7 @@ pub mod checkpoints;
 pub mod core;
 mod event_loop;
 mod events;
+mod final_backup;
 mod monitor;
 mod options;
 mod peers;
@@ -235,6 +236,7 @@ pub struct PageServer {
     options: ServerOptions,
     /// Signaled when a background sync has finished.
     synced: Arc<OwnedFd>,
+    final_backup: Option<final_backup::FinalBackup>,
 }
 
 /// Shuts down a running page server gracefully from another thread.
@@ -352,6 +354,7 @@ impl PageServer {
             replicated: None,
             options,
             synced: wakers.synced,
+            final_backup: None,
         })
     }
 

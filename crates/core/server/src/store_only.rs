@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ServerRole, connect};
@@ -11,9 +12,10 @@ use plurix_store::StoreOnlyDirectory;
 use plurix_wire::ClusterId;
 
 use crate::events::EventReporter;
+use crate::final_backup::{await_final_backups, ignore_stop};
 use crate::peers::{PeerEventKind, Peers};
-use crate::shards::ShardService;
-use crate::{ServerError, ServerEvent, ServerOptions, StopHandle, Wakers};
+use crate::shards::{RemoteShards, ShardService};
+use crate::{ServerError, ServerEvent, ServerOptions, StopHandle, Wakers, system_error};
 
 /// Delay between two attempts to reach the leader at startup.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -30,6 +32,7 @@ pub struct StoreServer {
     peers: Peers,
     cluster: ClusterId,
     address: Address,
+    remote: RemoteShards,
     events: EventReporter,
     stop: Arc<StopHandle>,
 }
@@ -91,6 +94,7 @@ impl StoreServer {
             peers,
             cluster,
             address,
+            remote: RemoteShards::for_server(options, cluster, join),
             events: EventReporter::default(),
             stop: Arc::new(StopHandle { wake: wakers.stop }),
         })
@@ -120,13 +124,24 @@ impl StoreServer {
         Arc::clone(&self.stop)
     }
 
-    /// Serves shards until the server is stopped. It outlives any leader, and reports to the next.
+    /// Serves shards until the server is stopped and no final backup needs it. It outlives any
+    /// leader, and reports to the next.
     ///
     /// # Errors
     /// Returns a [`ServerError`] if the server can no longer wait for its sockets.
     pub fn run(mut self) -> Result<(), ServerError> {
         let mut events = Vec::new();
-        while !self.peers.stopped {
+        let mut stopping = None;
+        while !stopping.as_ref().is_some_and(JoinHandle::is_finished) {
+            if self.peers.stopped {
+                ignore_stop(&self.stop, &mut self.peers);
+                if stopping.is_none() {
+                    let remote = self.remote.clone();
+                    let thread = thread::Builder::new().name("plurix-stop".to_owned());
+                    let thread = thread.spawn(move || await_final_backups(&remote, Instant::now()));
+                    stopping = Some(thread.map_err(system_error("cannot start a thread"))?);
+                }
+            }
             self.peers.wait(TICK, &mut events)?;
             for (connection, kind) in events.drain(..) {
                 if !matches!(kind, PeerEventKind::ShardClient) {
@@ -173,7 +188,7 @@ fn find_cluster(options: &ServerOptions, join: &Address) -> Result<ClusterId, Se
             Err(error) if report_at.take_if(|at| *at <= Instant::now()).is_some() => {
                 tracing::warn!(target: "plurix::progress", %error, "waiting for the leader");
             }
-            Err(_) => std::thread::sleep(RETRY_INTERVAL),
+            Err(_) => thread::sleep(RETRY_INTERVAL),
         }
     }
 }

@@ -438,6 +438,22 @@ pub enum InspectError {
         /// The underlying error.
         source: CheckpointFileError,
     },
+    /// The leader state in the checkpoint cannot be decoded.
+    #[error("checkpoint {} cannot be used: {reason}", id.0)]
+    InvalidState {
+        /// Id of the checkpoint.
+        id: CheckpointId,
+        /// Why decoding failed.
+        reason: String,
+    },
+    /// No intact copy of a shard of a team checkpoint can be read.
+    #[error("shard {id} of a team checkpoint is unavailable: {reason}")]
+    ShardUnavailable {
+        /// Id of the shard.
+        id: plurix_wire::message::shards::ShardId,
+        /// Why each attempt to read the shard failed.
+        reason: String,
+    },
     /// Writing a file failed.
     #[error(transparent)]
     Write(#[from] CheckpointError),

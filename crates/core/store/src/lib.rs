@@ -71,7 +71,7 @@ pub use replay::{Recovered, TornTail};
 pub use shards::{SHARDS_DIRECTORY, ShardDisk, ShardError, ShardStore, ShardWriter};
 pub use store::{CheckpointEstimate, DiskPressure, Store};
 pub use transfer::{
-    CheckpointDescriptor, CheckpointFileRef, ExportOptions, Exported, ImportOptions, Imported,
-    import, import_files,
+    CheckpointDescriptor, CheckpointFileRef, ExportOptions, Exported, FileRange, ImportOptions,
+    Imported, ShardSource, import, import_files,
 };
 pub use wal::LogSpace;

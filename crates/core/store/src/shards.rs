@@ -317,16 +317,7 @@ impl ShardStore {
 
     /// Opens the file of shard `id`, and returns it with the shard's checksum.
     fn open_file(&self, id: ShardId) -> Result<(CheckpointFile<'_>, u64), CheckpointFileError> {
-        let bad_magic = "expected magic bytes PLURIXSH";
-        let header =
-            |it: &[u8]| preamble::decode::<u8>(it, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic);
-        let (file, _) = CheckpointFile::open_exported(&*self.directory, &file_name(id), header)?;
-        match file.state()?.split_first_chunk() {
-            Some((checksum, name)) if name == id.to_string().as_bytes() => {
-                Ok((file, u64::from_le_bytes(*checksum)))
-            }
-            _ => Err(file.damaged("the shard id does not match the file name")),
-        }
+        open_file(&*self.directory, id)
     }
 
     fn index(&self, shard: ShardRef) -> Result<Arc<Vec<Entry>>, ShardError> {
@@ -496,7 +487,23 @@ fn page_checksum(page: PageNumber, crc: u32) -> u64 {
     word ^ (word >> 31)
 }
 
-fn file_name(id: ShardId) -> String {
+/// Opens the file of shard `id` in `directory`, and returns it with the shard's checksum.
+pub(crate) fn open_file(
+    directory: &dyn Directory,
+    id: ShardId,
+) -> Result<(CheckpointFile<'_>, u64), CheckpointFileError> {
+    let bad_magic = "expected magic bytes PLURIXSH";
+    let header = |it: &[u8]| preamble::decode::<u8>(it, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic);
+    let (file, _) = CheckpointFile::open_exported(directory, &file_name(id), header)?;
+    match file.state()?.split_first_chunk() {
+        Some((checksum, name)) if name == id.to_string().as_bytes() => {
+            Ok((file, u64::from_le_bytes(*checksum)))
+        }
+        _ => Err(file.damaged("the shard id does not match the file name")),
+    }
+}
+
+pub(crate) fn file_name(id: ShardId) -> String {
     format!("{SHARDS_DIRECTORY}/{id}{SUFFIX}")
 }
 

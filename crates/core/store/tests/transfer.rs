@@ -5,15 +5,33 @@ use std::path::{Path, PathBuf};
 use plurix_store::FileState::{Damaged, Intact, Removed};
 use plurix_store::simulated::Machine;
 use plurix_store::{
-    Checkpoint, Disk, ExportOptions, FileState, ImportError, ImportOptions, Imported, InspectError,
-    Inspector, OpenError, Origin, import, prune,
+    Checkpoint, Disk, ExportOptions, FileRange, FileState, ImportError, ImportOptions, Imported,
+    InspectError, Inspector, OpenError, Origin, ShardSource, import, prune,
 };
 use plurix_wire::Durability::Memory;
+use plurix_wire::message::shards::ShardRef;
 use plurix_wire::{CheckpointId, ClusterId, Compression, Generation, PAGE_BYTES};
 use tempfile::TempDir;
 
 use crate::common::test_leader::{Heap, Restored, TestLeader, reopen};
 use crate::common::{assert_matches, mix, open_store};
+
+/// The shard source of a heap without teams.
+struct NoShards;
+
+impl ShardSource for NoShards {
+    fn required(&self, _: &[u8]) -> Result<Vec<ShardRef>, String> {
+        Ok(Vec::new())
+    }
+
+    fn pin(&mut self, _: &[ShardRef]) -> Result<(), InspectError> {
+        Ok(())
+    }
+
+    fn open(&mut self, _: ShardRef) -> Result<FileRange, InspectError> {
+        unreachable!("no shard is required")
+    }
+}
 
 /// Becomes leader of the restored store and takes `checkpoints` checkpoints.
 fn take_checkpoints<D: Disk>(restored: Restored<D>, checkpoints: usize) -> Vec<(Checkpoint, Heap)> {
@@ -38,7 +56,13 @@ fn exported(machine: &Machine, id: u32, compression: Compression) -> (TempDir, P
         compression,
         overwrite: false,
     };
-    let written = inspector.export(Some(CheckpointId(id)), &file, options, &mut |_, _| {});
+    let written = inspector.export(
+        Some(CheckpointId(id)),
+        &file,
+        options,
+        &mut NoShards,
+        &mut |_, _| {},
+    );
     assert_eq!(written.unwrap().bytes, file.metadata().unwrap().len());
     (directory, file)
 }
@@ -201,7 +225,7 @@ fn export_is_atomic_and_overwrites_only_on_request() {
             overwrite,
             ..ExportOptions::default()
         };
-        inspector.export(None, &file, options, &mut |_, _| {})
+        inspector.export(None, &file, options, &mut NoShards, &mut |_, _| {})
     };
     assert_matches!(export(false), Err(InspectError::Exists { .. }));
     // An unreadable page aborts the export partway through.
@@ -261,7 +285,13 @@ fn verify_distinguishes_damaged_from_removed_files() {
     assert!(!states().iter().any(|state| matches!(state, Damaged(_))));
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
-    let result = inspector.export(Some(first), &file, ExportOptions::default(), &mut |_, _| {});
+    let result = inspector.export(
+        Some(first),
+        &file,
+        ExportOptions::default(),
+        &mut NoShards,
+        &mut |_, _| {},
+    );
     assert_matches!(result, Err(InspectError::Removed { .. }));
     assert!(!file.exists());
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
-use plurix::CheckpointStatus;
+use plurix::{CheckpointStatus, PageServer};
 use plurix_backup::{BackupAgent, BackupEvent, BackupOptions, Location};
 
 use crate::checkpoint::describe_checkpoint;
@@ -67,6 +67,19 @@ impl BackupStatus {
 pub(crate) const FINAL_BACKUP_FAILED: &str =
     "the page server stopped cleanly, but its final backup failed";
 
+/// The error of a run that has killed a page server, or lost contact with it, during its shutdown.
+pub(crate) const FINAL_BACKUP_UNCONFIRMED: &str = "error: a page server did not confirm its final \
+    backup; check the latest backup with 'plurix restore --list'";
+
+/// Time between SIGTERM and SIGKILL for a page server that writes a final backup.
+pub(crate) const FINAL_BACKUP_GRACE: Duration = Duration::from_secs(600);
+
+/// Returns whether `line`, which a stopping page server has printed, reports that it has not
+/// completed its final backup.
+pub(crate) fn is_final_backup_error(line: &str) -> bool {
+    line.contains(FINAL_BACKUP_FAILED) || line.contains(FINAL_BACKUP_UNCONFIRMED)
+}
+
 /// Default for how long a backup location may make no progress.
 pub(crate) const DEFAULT_TIMEOUT: &str = "20s";
 
@@ -98,6 +111,11 @@ pub(crate) struct BackupArgs {
 }
 
 impl BackupArgs {
+    /// Returns whether a backup location is set.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.backup_to.is_some()
+    }
+
     /// Returns these options as arguments for page server number `server` of a run. Each replica
     /// backs up to its own subdirectory.
     pub(crate) fn forwarded_args(&self, server: u32) -> Vec<OsString> {
@@ -117,10 +135,11 @@ impl BackupArgs {
         ]
     }
 
-    /// Starts backing up the checkpoints in `dir`, if a location is set. A failing backup is
-    /// reported once and does not affect the page server.
+    /// Starts backing up the checkpoints of `server` in `dir`, if a location is set. A failing
+    /// backup is reported once and does not affect the page server.
     pub(crate) fn start(
         &self,
+        server: &PageServer,
         dir: &Path,
         reporter: &Reporter,
         status: SharedBackupStatus,
@@ -141,6 +160,10 @@ impl BackupArgs {
                 reporter.notice(message);
             }
         };
-        Ok(Some(BackupAgent::start(options, on_event)?))
+        Ok(Some(BackupAgent::start(
+            options,
+            server.shard_reader(),
+            on_event,
+        )?))
     }
 }

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::process::exit;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -11,10 +12,11 @@ use anyhow::Context;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix::{PageServer, ServerError, ServerOptions, StopHandle, StoreServer};
-use plurix_backup::BackupAgent;
 use rustix::process::Signal;
 
-use crate::backup::{BackupArgs, FINAL_BACKUP_FAILED, SharedBackupStatus};
+use crate::backup::{
+    BackupArgs, FINAL_BACKUP_FAILED, FINAL_BACKUP_UNCONFIRMED, SharedBackupStatus,
+};
 use crate::metrics::MetricsOptions;
 use crate::reporter::Reporter;
 use crate::reporter::events::MemberEvent;
@@ -25,10 +27,13 @@ use crate::server_settings::ServerSettings;
 use crate::threads::{lock, spawn};
 use crate::timeline::{Lane, TimelineFile};
 use crate::timestamp::Timestamp;
-use crate::{Exit, UsageError, signals};
+use crate::{Exit, UsageError, output, signals};
 
 /// Time after which a page server reports that it is still waiting for its peers.
 const PEER_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
+
+/// Set during the final backup, which a further signal aborts.
+static IS_BACKING_UP: AtomicBool = AtomicBool::new(false);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -137,9 +142,13 @@ fn stop_on_signal() -> anyhow::Result<Arc<Mutex<Option<Arc<StopHandle>>>>> {
     let stop = Arc::new(Mutex::new(None::<Arc<StopHandle>>));
     let signal_stop = Arc::clone(&stop);
     signals::on_stop(move || match &*lock(&signal_stop) {
+        _ if IS_BACKING_UP.load(Ordering::Acquire) => {
+            output::eprint_line(FINAL_BACKUP_UNCONFIRMED);
+            exit(1)
+        }
         Some(stop) => stop.stop(),
         // Exiting immediately is safe: the server is still reading its data and has written
-        // nothing, or it has already stopped.
+        // nothing.
         None => exit(0),
     })?;
     Ok(stop)
@@ -195,12 +204,26 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
             "warning: {skipped}; recovered from the previous version and the log, no data was lost"
         ));
     }
-    let backup_agent = (options.backup).start(&options.dir, reporter, backup_status)?;
+    let (sender, result) = channel();
+    let agent = (options.backup).start(&server, &options.dir, reporter, backup_status)?;
+    let agent = Arc::new(Mutex::new(agent));
+    // Runs once: while the server is stopping if it may need other shard stores, or afterwards.
+    let finish_backup = move || {
+        // Hold the lock, so that a second call returns only when the result is available.
+        let mut agent = lock(&agent);
+        if let Some(agent) = agent.take() {
+            IS_BACKING_UP.store(true, Ordering::Release);
+            let _ = sender.send(agent.finish());
+            IS_BACKING_UP.store(false, Ordering::Release);
+        }
+    };
+    if options.backup.is_enabled() {
+        server.on_final_backup(finish_backup.clone());
+    }
     let ran = server.run();
-    // From here on, a second signal exits immediately instead of waiting for the final backup.
-    *lock(&stop) = None;
-    let backed_up = backup_agent.map_or(Ok(()), BackupAgent::finish);
+    finish_backup();
     ran?;
+    let backed_up = result.try_recv().unwrap_or(Ok(()));
     backed_up.context(FINAL_BACKUP_FAILED)
 }
 

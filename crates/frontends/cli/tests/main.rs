@@ -8,6 +8,7 @@
 
 mod backup_faults;
 mod backup_restore;
+mod backup_shards;
 mod chaos;
 mod checkpoint_command;
 mod checkpoint_corruption;

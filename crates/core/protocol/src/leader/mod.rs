@@ -62,7 +62,7 @@ use crate::{ConnectionId, Span, Time};
 use context::Context;
 pub use events::{Command, Event};
 use heap_checkpoints::HeapCheckpoints;
-pub use heap_checkpoints::state_encoding::StateError;
+pub use heap_checkpoints::state_encoding::{StateError, required_shards};
 pub use heap_checkpoints::{CheckpointSettings, CollectedPage};
 use invalidate_mode::InvalidateMode;
 pub use replay::ReplayError;
@@ -293,6 +293,21 @@ impl Leader {
         };
         self.begin_checkpoint(now, settings.strategy, Span(0));
         true
+    }
+
+    /// Starts a checkpoint for the final backup, on a leader or a follower whose log may still
+    /// grow. Returns `false` if a checkpoint is unnecessary or cannot start yet.
+    pub fn start_backup_checkpoint(&mut self, now: Time) -> bool {
+        let has_changed = self.last_commit() > self.cx.log.checkpoint.number;
+        let is_blocked = self.is_checkpointing() || self.teams.blocks_heap_checkpoint();
+        if has_changed && !is_blocked && self.cx.settings.checkpoint.is_some() {
+            self.checkpoints.request();
+            if let Some((strategy, _)) = self.checkpoints.take_due(now, &self.cx) {
+                self.begin_checkpoint(now, strategy, Span(0));
+                return self.is_checkpointing();
+            }
+        }
+        false
     }
 
     /// Returns whether memory use is so far over the limit that the driver must block until the

@@ -149,6 +149,16 @@ impl Leader {
                 self.cx.emit(Command::SendStatus { connection });
             }
             ToLeader::Shutdown => self.shutdown(connection),
+            // The final backup reads shards while the leader is stopping.
+            ToLeader::StoreReport(report) => {
+                self.teams.on_report(now, connection, *report, &mut self.cx);
+                self.advance_teams(now, self.last_commit());
+            }
+            ToLeader::PinShards(shards) => {
+                let holders = self.teams.pin(connection, &shards);
+                self.cx.send(connection, ToStation::Holders(holders));
+            }
+            ToLeader::AnnounceFinalBackup => self.teams.on_final_backup(connection),
             _ if self.is_stopping => result = Err(SessionRejection::ShuttingDown),
             ToLeader::Query(query) => {
                 let response = Box::new(self.query(now, &query));
@@ -178,14 +188,6 @@ impl Leader {
             ToLeader::TeamCheckpoint(sender, request) => {
                 self.team_request(now, connection, sender, request);
                 self.streams.schedule_lazy_flush(now, &self.cx);
-            }
-            ToLeader::StoreReport(report) => {
-                self.teams.on_report(now, connection, *report, &mut self.cx);
-                self.advance_teams(now, self.last_commit());
-            }
-            ToLeader::PinShards(shards) => {
-                let holders = self.teams.pin(connection, &shards);
-                self.cx.send(connection, ToStation::Holders(holders));
             }
         }
         if let Err(rejection) = result {

@@ -485,6 +485,13 @@ impl<D: Disk> Core<D> {
                 && self.leader.start_final_checkpoint(now)
     }
 
+    /// Starts the checkpoint for the final backup, without blocking commits. Returns `false` if a
+    /// checkpoint is unnecessary or cannot start yet.
+    pub fn start_backup_checkpoint(&mut self, now: Time) -> bool {
+        self.leader.expedite_checkpoint();
+        !self.store.is_checkpointing() && self.leader.start_backup_checkpoint(now)
+    }
+
     /// Records a clean shutdown in the WAL.
     ///
     /// # Errors

@@ -140,7 +140,7 @@ impl ReplicaLinks {
     }
 
     /// Sends `message` on all connections.
-    pub(super) fn broadcast(&self, peers: &mut Peers, message: &ToServer) {
+    pub(crate) fn broadcast(&self, peers: &mut Peers, message: &ToServer) {
         for connection in self.links.keys() {
             peers.send(*connection, message);
         }

@@ -177,6 +177,8 @@ fn receive(link: &TransferLink, dir: &Path, segment_bytes: u64) -> io::Result<Fe
         segment_bytes,
         is_replica,
         &mut receive_file,
+        // A snapshot includes no shards, because the stores re-replicate them.
+        &mut |_, _| Err(io::ErrorKind::Unsupported.into()),
         &mut |_, _| {},
     );
     imported.map_err(io::Error::other)?;

@@ -12,11 +12,13 @@
 //! [`plurix_wire::message::shards`] for the protocol.
 
 mod copy;
+mod reader;
 mod service;
 mod session;
 mod snoop_cache;
 
 pub use copy::ShardCopy;
+pub use reader::{RemoteShards, ShardReader};
 pub(crate) use service::ShardService;
 pub use session::Session;
 pub use snoop_cache::{SnoopCache, SnoopedPage};

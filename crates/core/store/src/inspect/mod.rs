@@ -145,7 +145,7 @@ impl Inspector {
     }
 
     /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from corruption.
-    fn read_error(&self, id: CheckpointId, source: CheckpointFileError) -> InspectError {
+    pub(crate) fn read_error(&self, id: CheckpointId, source: CheckpointFileError) -> InspectError {
         let is_missing = matches!(source, CheckpointFileError::Missing { .. });
         if is_missing && !self.manifest_satisfies(|it| it.checkpoint(Some(id)).is_ok()) {
             return InspectError::Removed { id };

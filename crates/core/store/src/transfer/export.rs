@@ -6,6 +6,7 @@ use std::sync::Arc;
 use plurix_wire::{CheckpointId, Compression};
 
 use super::header::ExportHeader;
+use super::shards::{ENTRY_BYTES, ShardEntry, ShardSource};
 use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::{Directory as _, Files as _};
 use crate::error::InspectError;
@@ -35,12 +36,14 @@ pub struct Exported {
 }
 
 impl Inspector {
-    /// Atomically writes checkpoint `id`, or the latest checkpoint, to `file`.
+    /// Atomically writes checkpoint `id`, or the latest checkpoint, to `file`, together with the
+    /// shards of its team checkpoints, which are read from `shards`.
     pub fn export(
         &self,
         id: Option<CheckpointId>,
         file: &Path,
         options: ExportOptions,
+        shards: &mut dyn ShardSource,
         progress: Progress<'_>,
     ) -> Result<Exported, InspectError> {
         let bad_name = || InspectError::BadName {
@@ -57,15 +60,28 @@ impl Inspector {
         check_not_exists()?;
         let checkpoint = self.checkpoint(id)?;
         let source = self.open_checkpoint(checkpoint)?;
+        let required = self.shards(checkpoint.id, shards)?;
+        shards.pin(&required)?;
         let directory = RealDirectory::new(file.parent().unwrap_or(Path::new("")));
         let directory = Arc::new(directory);
         let files = RealFiles::new(Arc::clone(&directory));
         let files = &mut files.map_err(|error| directory.file_error("write", name, error))?;
         let mut write = || -> Result<u64, InspectError> {
+            let failed = |error| directory.file_error("write", name, error);
+            files.create(name).map_err(failed)?;
+            let mut shard_bytes = 0;
+            for &shard in &required {
+                let copy = shards.open(shard)?;
+                let bytes = copy.remaining();
+                let entry = ShardEntry { shard, bytes }.encode();
+                files.append(&entry).map_err(failed)?;
+                copy.copy(|chunk| files.append(chunk)).map_err(failed)?;
+                shard_bytes += ENTRY_BYTES as u64 + bytes;
+            }
             let header = ExportHeader::new(&self.identity, checkpoint).encode();
             let (ids, compression) = ((checkpoint.id, self.cluster()), options.compression);
             let mut writer =
-                CheckpointFileWriter::create_with_header(files, name, &header, ids, compression)?;
+                CheckpointFileWriter::append_to_open_file(files, name, &header, ids, compression)?;
             let total = source.locations.len();
             for (page, done) in source.pages().zip(1..) {
                 let bytes = source.page(page)?.expect("the entry was listed");
@@ -77,7 +93,7 @@ impl Inspector {
             let written = writer.complete(files, checkpoint.stamp, source.state())?;
             check_not_exists()?;
             writer.finish(files)?;
-            Ok(written.record.bytes)
+            Ok(shard_bytes + written.record.bytes)
         };
         let bytes = write().inspect_err(|_| files.abort())?;
         let checkpoint = checkpoint.clone();

@@ -7,10 +7,12 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use plurix_wire::message::shards::ShardRef;
 use plurix_wire::{CheckpointId, ClusterId, Generation, Term};
 
 use super::header::{EXPORT_VERSION, ExportHeader};
 use super::import::{Imported, clean_up, commit_import, imported_identity, prepare_directory};
+use super::shards::{ENTRY_BYTES, ShardEntry, import_shard, leftovers};
 use crate::checkpoint_file::format::{self, BLOCK_BYTES};
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::directory::TEMP_SUFFIX;
@@ -30,6 +32,8 @@ pub struct CheckpointDescriptor {
     header: ExportHeader,
     /// A manifest that lists only this checkpoint.
     manifest: Manifest,
+    /// The shards that are transferred with the checkpoint. [`Inspector::describe`] lists none.
+    pub shards: Vec<ShardRef>,
 }
 
 /// Identifies a checkpoint file listed in a [`CheckpointDescriptor`].
@@ -66,6 +70,7 @@ impl Inspector {
                 files,
                 ..Manifest::default()
             },
+            shards: Vec::new(),
         })
     }
 
@@ -80,17 +85,28 @@ impl CheckpointDescriptor {
     /// Serializes the descriptor, to be stored with the copied files.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        [self.header.encode(), self.manifest.encode()].concat()
+        let entry = |&shard| ShardEntry { shard, bytes: 0 }.encode();
+        let entries = self.shards.iter().flat_map(entry).collect();
+        [entries, self.header.encode(), self.manifest.encode()].concat()
     }
 
     /// Parses the output of [`encode`](Self::encode). `file` is used in error messages.
-    pub fn decode(bytes: &[u8], file: &Path) -> Result<Self, CheckpointFileError> {
-        let decoded = bytes.split_at_checked(BLOCK_BYTES).map(|(header, rest)| {
-            let (header, manifest) = (ExportHeader::decode(header)?, Manifest::decode(rest)?);
-            Ok(Self { header, manifest })
-        });
-        let short = DecodeError::Damaged("the file is too short");
-        match decoded.unwrap_or(Err(short)) {
+    pub fn decode(mut bytes: &[u8], file: &Path) -> Result<Self, CheckpointFileError> {
+        let mut decode = || -> Result<Self, DecodeError> {
+            let mut shards = Vec::new();
+            while let Some(entry) = ShardEntry::decode(bytes)? {
+                shards.push(entry.shard);
+                bytes = &bytes[ENTRY_BYTES..];
+            }
+            let short = DecodeError::Damaged("the file is too short");
+            let (header, manifest) = bytes.split_at_checked(BLOCK_BYTES).ok_or(short)?;
+            Ok(Self {
+                header: ExportHeader::decode(header)?,
+                manifest: Manifest::decode(manifest)?,
+                shards,
+            })
+        };
+        match decode() {
             Ok(found) if found.is_consistent() => Ok(found),
             Ok(_) => Err(damaged(file, "the header and the manifest do not match")),
             Err(error) => Err(error.in_file(file, EXPORT_VERSION, |reason| damaged(file, reason))),
@@ -161,16 +177,19 @@ fn damaged(file: &Path, reason: &str) -> CheckpointFileError {
 }
 
 /// Calls `fetch` to write a temporary file, then syncs the file and renames it to `path`.
-fn fetch_atomically(file: &CheckpointFileRef, path: &Path, fetch: Fetch<'_>) -> io::Result<()> {
+pub(super) fn fetch_atomically(
+    path: &Path,
+    fetch: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
     path.parent().map_or(Ok(()), make_directory)?;
     let temp_path = temp_path(path);
-    fetch(file, &temp_path)?;
+    fetch(&temp_path)?;
     File::open(&temp_path)?.sync_all()?;
     rename(&temp_path, path)
 }
 
-/// Builds a store on `disk` from a descriptor and copies of its files. `fetch` must write each file
-/// to the given path. All files are verified.
+/// Builds a store on `disk` from a descriptor and copies of its files. `fetch` must write each
+/// checkpoint file to the given path, and `fetch_shard` each shard file. All files are verified.
 ///
 /// The store starts a new generation, unless `is_replica` is set. A replica continues the history
 /// of the source store instead.
@@ -183,6 +202,7 @@ pub fn import_files(
     segment_bytes: u64,
     is_replica: bool,
     fetch: Fetch<'_>,
+    fetch_shard: &mut dyn FnMut(ShardRef, &Path) -> io::Result<()>,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
     let header = &descriptor.header;
@@ -198,12 +218,15 @@ pub fn import_files(
         for (file, record) in descriptor.files().zip(&descriptor.manifest.files) {
             let name = format::name(file.id);
             let failed = |error| CheckpointError::from(directory.file_error("fetch", &name, error));
-            fetch_atomically(&file, &directory.path(&name), fetch).map_err(failed)?;
+            fetch_atomically(&directory.path(&name), |to| fetch(&file, to)).map_err(failed)?;
             done += record.entries;
             progress(done.min(total), total);
             let opened = CheckpointFile::open(directory, header.cluster, record)?;
             opened.verify(&mut |pages| progress((done + pages).min(total), total))?;
             done += record.entries;
+        }
+        for &shard in &descriptor.shards {
+            import_shard(directory, shard, |to| fetch_shard(shard, to))?;
         }
         let mut manifest = descriptor.manifest.clone();
         let checkpoint = &mut manifest.checkpoints[0];
@@ -213,6 +236,7 @@ pub fn import_files(
     import().inspect_err(|_| {
         let names = descriptor.files().map(|file| format::name(file.id));
         let names = names.flat_map(|name| [format!("{name}{TEMP_SUFFIX}"), name]);
-        clean_up(directory, names);
+        let shards = descriptor.shards.iter().flat_map(leftovers);
+        clean_up(directory, names.chain(shards));
     })
 }

@@ -3,11 +3,14 @@
 //! The identity file is written last. Until then the directory is not a valid store, and a page
 //! server will not mistake it for an empty one.
 
+use std::fs::File;
+use std::io::Write as _;
 use std::path::Path;
 
 use plurix_wire::{CheckpointId, ClusterId, Compression, Durability};
 
 use super::header::ExportHeader;
+use super::shards::{FileRange, import_shard, leftovers};
 use crate::checkpoint::{create_segment, run};
 use crate::checkpoint_file::format::{self, Entry};
 use crate::checkpoint_file::reader::CheckpointFile;
@@ -19,8 +22,8 @@ use crate::identity::{self, BootId, Identity};
 use crate::inspect::Progress;
 use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
 use crate::options::Options;
-use crate::real::RealDirectory;
 use crate::segment;
+use crate::shards::SHARDS_DIRECTORY;
 
 /// Id of the new store's only checkpoint.
 const ID: CheckpointId = CheckpointId(1);
@@ -56,7 +59,7 @@ struct Source<'a> {
     header: ExportHeader,
 }
 
-/// Creates a store on `disk` from the exported checkpoint in `file`. Verifies the whole file first.
+/// Creates a store on `disk` from the exported checkpoint in `file`. Verifies the whole file.
 ///
 /// # Errors
 /// Returns [`ImportError`]. Partially imported files are removed in that case.
@@ -66,13 +69,24 @@ pub fn import(
     options: ImportOptions,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let parent = RealDirectory::new(file.parent().unwrap_or(Path::new("")));
-    let source = Source::open(&parent, file, progress)?;
+    let (mut file, mut shards) = (FileRange::open(file)?, Vec::new());
+    while let Some(shard) = file.take_shard()? {
+        shards.push(shard);
+    }
+    let source = Source::open(&file, progress)?;
     let cluster = options.cluster.unwrap_or(source.header.cluster);
     let identity = imported_identity(&source.header, cluster);
     let position = prepare_directory(disk, &identity, options.segment_bytes)?;
-    let created = create_store(&source, disk, &identity, position, progress);
-    created.inspect_err(|_| clean_up(&*disk.directory(), [format::name(ID)]))
+    let directory = &*disk.directory();
+    let copied = shards.iter().try_for_each(|(shard, copy)| {
+        import_shard(directory, *shard, |path| {
+            let mut file = File::create(path)?;
+            copy.copy(|chunk| file.write_all(chunk))
+        })
+    });
+    let created = copied.and_then(|()| create_store(&source, disk, &identity, position, progress));
+    let names = shards.iter().flat_map(|(shard, _)| leftovers(shard));
+    created.inspect_err(|_| clean_up(directory, names.chain([format::name(ID)])))
 }
 
 /// Locks the target directory, checks that it is empty, and creates the first WAL segment.
@@ -137,19 +151,9 @@ pub(super) fn imported_identity(header: &ExportHeader, cluster: ClusterId) -> Id
 }
 
 impl<'a> Source<'a> {
-    /// Opens and verifies `file`, which is in `directory`.
-    fn open(
-        directory: &'a dyn Directory,
-        file: &Path,
-        progress: Progress<'_>,
-    ) -> Result<Self, CheckpointFileError> {
-        let missing = || CheckpointFileError::Missing {
-            file: file.to_owned(),
-        };
-        let name = file.file_name().and_then(|name| name.to_str());
-        let name = name.ok_or_else(missing)?;
-        let (reader, header) =
-            CheckpointFile::open_exported(directory, name, ExportHeader::decode)?;
+    /// Opens and verifies the part of an export that follows its shards.
+    fn open(file: &'a FileRange, progress: Progress<'_>) -> Result<Self, CheckpointFileError> {
+        let (reader, header) = CheckpointFile::open_exported(file, "", ExportHeader::decode)?;
         let footer = &reader.footer;
         let is_consistent = footer.id == header.id
             && footer.cluster == header.cluster
@@ -181,7 +185,8 @@ impl<'a> Source<'a> {
 fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
     for entry in directory.list("").map_err(OpenError::from)? {
         // Ignore empty subdirectories and the lock file, which a failed import may have left.
-        let is_store_dir = [segment::DIRECTORY, format::DIRECTORY].contains(&&*entry);
+        let is_store_dir =
+            [segment::DIRECTORY, format::DIRECTORY, SHARDS_DIRECTORY].contains(&&*entry);
         let is_ignored = entry == LOCK_FILE || entry == "lost+found";
         if is_ignored || is_store_dir && directory.list(&entry).map_err(OpenError::from)?.is_empty()
         {

@@ -43,6 +43,7 @@ impl Message for ToLeader {
             | Self::FollowerRead(_)
             | Self::StoreReport(_)
             | Self::PinShards(_)
+            | Self::AnnounceFinalBackup
             | Self::ChangeServers { .. } => {}
         }
     }

@@ -77,6 +77,9 @@ pub enum ToLeader {
     /// such request or the end of the connection. The reply is [`ToStation::Holders`]. Requires no
     /// session.
     PinShards(Vec<ShardRef>),
+    /// Counts this connection in [`ShardStatus::final_backups`] until it is closed. Has no reply
+    /// and requires no session.
+    AnnounceFinalBackup,
 }
 
 impl ToLeader {

@@ -66,6 +66,8 @@ pub struct ShardStatus {
     pub copying: u64,
     /// Number of shards that no reachable store holds.
     pub unavailable: u64,
+    /// Number of stopping page servers whose final backup may still read shards from other stores.
+    pub final_backups: u64,
     /// The shard stores that currently report to the leader.
     pub stores: Vec<StoreStatus>,
 }

@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use plurix::checkpoints::{self, inspect};
+use plurix::checkpoints::{self, RemoteShards, ShardReader, inspect};
+use plurix::net::Address;
 use plurix::{CheckpointId, Compression};
 use serde::Serialize;
 
 use super::listing::{self, CheckpointRow};
 use super::parse_id;
 use super::progress::with_progress;
+use crate::client::args::SecurityArgs;
 use crate::units::{format_bytes, one_of, parse_bytes};
 use crate::{Exit, output};
 
@@ -17,7 +19,9 @@ const EXPORT_EXAMPLES: &str = "\
 Examples:
   plurix checkpoint export heap.plurix --dir heap
       Export the newest checkpoint; the page server may keep running
-  plurix checkpoint export old.plurix 12 --dir heap --compress zstd --force";
+  plurix checkpoint export old.plurix 12 --dir heap --compress zstd --force
+  plurix checkpoint export heap.plurix --dir heap --join one:7700 --keys keys
+      Fetch the shards of team checkpoints that only other page servers have";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXPORT_EXAMPLES)]
@@ -30,7 +34,13 @@ pub(super) struct ExportOptions {
     /// Data directory of the page server, which may be running.
     #[arg(long)]
     dir: PathBuf,
-    /// Compression of the pages in the exported file.
+    /// Address of the running cluster, which provides the shards of team checkpoints that are not
+    /// in --dir, and protects all of them from deletion during the export.
+    #[arg(long, value_name = "ADDR")]
+    join: Option<Address>,
+    #[command(flatten)]
+    security: SecurityArgs,
+    /// Compression of the heap's pages and of fetched shards. Local shards are copied unchanged.
     #[arg(long, default_value_t, value_parser = one_of(Compression::ALL, Compression::name))]
     compress: Compression,
     /// Overwrite the file if it exists.
@@ -106,8 +116,17 @@ pub(super) fn export(options: &ExportOptions) -> anyhow::Result<Exit> {
         compression: options.compress,
         overwrite: options.force,
     };
+    let mut remote = None;
+    if let Some(servers) = &options.join {
+        let scratch = format!(".plurix-export-{}", std::process::id());
+        let scratch = options.file.with_file_name(scratch);
+        let (cluster, credentials) = (inspector.cluster(), options.security.load_credentials()?);
+        let remote = remote.insert(RemoteShards::new(servers, cluster, credentials, scratch));
+        remote.compression = options.compress;
+    }
+    let shards = &mut ShardReader::new(&options.dir, remote);
     let exported = with_progress("exporting", |progress| {
-        inspector.export(options.id, &options.file, settings, progress)
+        inspector.export(options.id, &options.file, settings, shards, progress)
     })?;
     let exported = Exported {
         file: options.file.display().to_string(),

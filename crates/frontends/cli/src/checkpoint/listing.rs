@@ -1,12 +1,17 @@
 //! `plurix checkpoint list`, `show` and `verify`.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
-use plurix::checkpoints::{CheckpointFileInfo, FileState, FileVerification, Inspector, inspect};
+use plurix::checkpoints::{
+    CheckpointFileError, CheckpointFileInfo, FileRange, FileState, FileVerification, Inspector,
+    ShardReader, inspect,
+};
 use plurix::{Checkpoint, CheckpointStatus};
 use serde::Serialize;
 
-use super::progress::with_progress;
+use super::progress::{with_progress, with_spinner};
 use super::{DirArgs, ShowOptions, VerifyOptions, calendar};
 use crate::units::{format_bytes, format_duration};
 use crate::{Exit, output, table};
@@ -174,6 +179,48 @@ struct VerifyOutput {
     is_intact: bool,
     checkpoints: Vec<CheckpointResult>,
     files: Vec<FileResult>,
+    shards: Vec<ShardResult>,
+}
+
+/// The state of a shard that the team checkpoints in the verified checkpoints consist of.
+#[derive(Debug, Serialize)]
+struct ShardResult {
+    id: String,
+    /// The checkpoints that need the shard.
+    checkpoints: Vec<u32>,
+    /// `intact`, `damaged`, or `absent` if the shard is not in this directory.
+    state: &'static str,
+    reason: Option<String>,
+}
+
+/// Verifies each shard of `checkpoints` that is in `dir`.
+fn verify_shards(
+    inspector: &Inspector,
+    checkpoints: &[&Checkpoint],
+    dir: &Path,
+) -> Vec<ShardResult> {
+    let (source, mut needed) = (ShardReader::new(dir, None), BTreeMap::<_, Vec<_>>::new());
+    for checkpoint in checkpoints {
+        // The verification of the checkpoint's files reports an unreadable leader state.
+        for shard in inspector.shards(checkpoint.id, &source).unwrap_or_default() {
+            needed.entry(shard).or_default().push(checkpoint.id.0);
+        }
+    }
+    let results = needed.into_iter().map(|(shard, checkpoints)| {
+        let file = FileRange::open_shard(dir, shard.id);
+        let (state, reason) = match file.and_then(|file| file.verify_shard(shard)) {
+            Ok(()) => ("intact", None),
+            Err(CheckpointFileError::Missing { .. }) => ("absent", None),
+            Err(error) => ("damaged", Some(error.to_string())),
+        };
+        ShardResult {
+            id: shard.id.to_string(),
+            checkpoints,
+            state,
+            reason,
+        }
+    });
+    results.collect()
 }
 
 #[derive(Debug, Serialize)]
@@ -199,22 +246,35 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
     let results = with_progress("verifying", |progress| inspector.verify(&chosen, progress));
     let is_corrupt = |it: &&FileVerification| matches!(it.state, FileState::Damaged(_));
     let corrupt = || results.iter().filter(is_corrupt);
+    let shards = with_spinner("verifying shards", || {
+        verify_shards(&inspector, &chosen, &options.place.dir)
+    });
+    let damaged_shards = || shards.iter().filter(|it| it.reason.is_some());
     let result_of = |checkpoint: &&Checkpoint| CheckpointResult {
         id: checkpoint.id.0,
-        is_intact: !corrupt().any(|it| checkpoint.files.contains(&it.file.id)),
+        is_intact: !corrupt().any(|it| checkpoint.files.contains(&it.file.id))
+            && !damaged_shards().any(|it| it.checkpoints.contains(&checkpoint.id.0)),
     };
     let checkpoints: Vec<_> = chosen.iter().map(result_of).collect();
     let verified = VerifyOutput {
         is_intact: checkpoints.iter().all(|result| result.is_intact),
         checkpoints,
         files: results.iter().map(FileResult::from).collect(),
+        shards,
     };
     output::print_result(options.place.json, &verified, |verified| {
         let problems = verified.files.iter().filter_map(|it| it.reason.as_ref());
+        let shards = &verified.shards;
+        let problems = problems.chain(shards.iter().filter_map(|it| it.reason.as_ref()));
         problems.for_each(output::print_line);
         for CheckpointResult { id, is_intact } in &verified.checkpoints {
             let state = if *is_intact { "intact" } else { "damaged" };
-            output::print_line(format_args!("checkpoint {id} is {state}"));
+            let absent = shards.iter().filter(|it| it.state == "absent");
+            let note = match absent.filter(|it| it.checkpoints.contains(id)).count() {
+                0 => String::new(),
+                count => format!("; {count} of its shards are not in this directory"),
+            };
+            output::print_line(format_args!("checkpoint {id} is {state}{note}"));
         }
     })?;
     if !verified.is_intact {

@@ -61,7 +61,7 @@ enum Action {
     List(DirArgs),
     /// Show the details of one checkpoint.
     Show(ShowOptions),
-    /// Read checkpoints completely and verify their checksums.
+    /// Read checkpoints and their local shards completely, and verify their checksums.
     Verify(VerifyOptions),
     /// Show which pages differ between two checkpoints.
     Diff(diff::DiffOptions),

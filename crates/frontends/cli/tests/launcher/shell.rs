@@ -208,6 +208,32 @@ fn failed_final_backup_fails_the_run() {
 }
 
 #[test]
+fn final_backup_includes_the_shards_of_store_only_servers() {
+    let hosts = Hosts::new();
+    let dir_of = |line: &str| hosts.dir.join(line.split(' ').nth(1).unwrap());
+    let (mut run, line) = start_long_job(|line| {
+        let backup = format!(
+            "--backup-to {}.backup --backup-interval 60min",
+            dir_of(line)
+        );
+        hosts.run(&format!(
+            "--hosts a,b,c --page-servers 1 --replicas 1 {line} {backup}"
+        ))
+    });
+    run.signal(Signal::TERM);
+    assert_eq!(run.wait(), Some(85), "{}", run.log());
+    assert_clean(&hosts.tmp);
+
+    let dir = dir_of(&line);
+    fs::remove_dir_all(&dir).unwrap();
+    text(&format!("restore --from {dir}.backup --dir {dir}"));
+    let mut resumed = plurix(&format!("run {line} --stations 3"));
+    resumed.current_dir(&*hosts.dir);
+    let summary = Launcher::spawn(resumed).summary();
+    assert!(summary["facts"]["first_phase"].as_u64() > Some(0));
+}
+
+#[test]
 fn a_job_without_a_directory_ends_with_its_launcher() {
     let hosts = Hosts::new();
     let mut run = hosts.run(&format!("--hosts a,b --failure-timeout 1s {ENDLESS}"));

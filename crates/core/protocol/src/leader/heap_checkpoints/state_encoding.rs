@@ -14,6 +14,7 @@
 //! still rejects any malformed state.
 
 use plurix_wire::message::Member;
+use plurix_wire::message::shards::ShardRef;
 use plurix_wire::server_membership::Servers;
 use plurix_wire::team_manifest::TeamManifests;
 use plurix_wire::wal_record::Stamp;
@@ -88,17 +89,34 @@ pub(crate) fn encode(log: &SavedLog, members: &[(Member, Outcomes)], teams: &Cat
     out
 }
 
+/// Returns the shards of each team's latest checkpoint, given the leader `state` of a heap
+/// checkpoint.
+///
+/// # Errors
+/// [`StateError`] if the state cannot be decoded.
+pub fn required_shards(state: &[u8]) -> Result<Vec<ShardRef>, StateError> {
+    let teams = SavedState::parse(state, u32::MAX)?.teams;
+    let shards = teams.iter().flat_map(|(_, it)| &it.latest.shards);
+    Ok(shards.map(|live| live.shard).collect())
+}
+
 impl SavedState {
     /// Decodes the state of the checkpoint at position `stamp`, which may list up to `members_max`
     /// members.
     pub(crate) fn decode(stamp: Stamp, bytes: &[u8], members_max: u32) -> Result<Self, StateError> {
+        let state = Some(Self::parse(bytes, members_max)?);
+        let state = state.filter(|state| state.is_consistent_with(stamp));
+        state.ok_or(StateError::Malformed)
+    }
+
+    fn parse(bytes: &[u8], members_max: u32) -> Result<Self, StateError> {
         let mut input = Reader(bytes);
         let version = input.u32().ok_or(StateError::Malformed)?;
         if version > VERSION {
             return Err(StateError::UnsupportedVersion(version));
         }
         let state = Self::read(&mut input, version, members_max);
-        let state = state.filter(|state| input.0.is_empty() && state.is_consistent_with(stamp));
+        let state = state.filter(|_| input.0.is_empty());
         state.ok_or(StateError::Malformed)
     }
 

@@ -279,6 +279,7 @@ impl TeamCheckpoints {
         self.acknowledgments.retain(|(_, to, _)| *to != connection);
         self.stores.on_closed(now, connection, &cx.settings);
         self.retention.pin(connection, &[]);
+        self.retention.final_backups.remove(&connection);
     }
 
     pub(super) fn on_member_removed(&mut self, incarnation: Incarnation, cx: &mut Context) {

@@ -33,6 +33,8 @@ pub(super) struct Retention {
     released: BTreeSet<TeamId>,
     /// The shards that clients are reading, for example for a backup.
     pins: BTreeMap<ConnectionId, BTreeSet<ShardId>>,
+    /// The connections of the page servers that are writing their final backup.
+    pub(super) final_backups: BTreeSet<ConnectionId>,
     /// The positions of the heap checkpoints. `None` if another server may be the leader by now.
     pub(super) heap_checkpoints: Option<Vec<Stamp>>,
 }

@@ -177,6 +177,11 @@ impl TeamCheckpoints {
         shards.iter().map(|it| self.stores.holders(*it)).collect()
     }
 
+    /// Records that a page server writes its final backup until `connection` is closed.
+    pub(in crate::leader) fn on_final_backup(&mut self, connection: ConnectionId) {
+        self.retention.final_backups.insert(connection);
+    }
+
     /// Restarts the timeouts of the stores, because they could not report before `now`.
     pub(in crate::leader) fn restart_timeouts(&mut self, now: Time, cx: &Context) {
         self.stores.restart_timeouts(now, &cx.settings);
@@ -200,7 +205,10 @@ impl TeamCheckpoints {
     }
 
     pub(in crate::leader) fn shard_status(&self, cx: &Context) -> ShardStatus {
-        self.stores.status(&self.catalog, &cx.settings)
+        ShardStatus {
+            final_backups: self.retention.final_backups.len() as u64,
+            ..self.stores.status(&self.catalog, &cx.settings)
+        }
     }
 
     pub(in crate::leader) fn take_warning(&mut self) -> Option<String> {

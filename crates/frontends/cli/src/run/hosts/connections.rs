@@ -18,6 +18,7 @@ use super::Hosts;
 use super::layout::{HostState, Layout};
 use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
 use super::protocol::{Job, Reply, Request, Stations};
+use crate::backup::{FINAL_BACKUP_GRACE, FINAL_BACKUP_UNCONFIRMED};
 use crate::resume_gate::Resumption;
 use crate::run::clock::ActiveClock;
 use crate::run::kill_spec::MemberId;
@@ -419,6 +420,7 @@ impl Connections {
     /// when `should_abort` returns `true`. Returns the hosts that did not confirm.
     pub(in crate::run) fn shut_down(
         &mut self,
+        has_backup: bool,
         mut should_abort: impl FnMut() -> bool,
     ) -> Vec<String> {
         let is_up = |host: &Host| host.state == State::Up;
@@ -444,7 +446,8 @@ impl Connections {
             return Vec::new();
         }
         let started_at = self.clock.now();
-        while self.clock.now() - started_at < STOP_TIMEOUT {
+        let timeout = STOP_TIMEOUT + FINAL_BACKUP_GRACE * u32::from(has_backup);
+        while self.clock.now() - started_at < timeout {
             let now = self.clock.now();
             // Honor a second signal only after the requests have been sent, because `timeout(1)`
             // sends two signals.
@@ -471,6 +474,9 @@ impl Connections {
         let started_at = self.clock.now();
         for host in &mut self.hosts {
             if host.is_linked && is_up(host) {
+                if has_backup && self.is_owner {
+                    (self.backup_error).get_or_insert_with(|| FINAL_BACKUP_UNCONFIRMED.to_owned());
+                }
                 unconfirmed.push(host.name.clone());
             }
             host.requests = None;

@@ -68,7 +68,8 @@ impl Resize<'_> {
             let remote = &mut remote;
             change(&mut Resize { remote, job, admin })
         });
-        remote.shut_down(|| false);
+        let has_backup = false;
+        remote.shut_down(has_backup, || false);
         result
     }
 

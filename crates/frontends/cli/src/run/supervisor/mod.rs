@@ -218,6 +218,7 @@ impl Supervisor {
             self.recorder.write(summary.title(), Some(text));
             return Ok(Outcome::Finished(summary, self.backup_error));
         }
+        (self.backup_error.iter()).for_each(output::eprint_line);
         if let Some(heap) = self.persistent_dir() {
             let heap = heap.display();
             self.view.info(format_args!(

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::Supervisor;
-use crate::backup::FINAL_BACKUP_FAILED;
+use crate::backup::{FINAL_BACKUP_GRACE, FINAL_BACKUP_UNCONFIRMED, is_final_backup_error};
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{CoordinatorEvent, Event, ProcessEvent};
 use crate::run::kill_spec::MemberId;
@@ -45,7 +45,7 @@ impl Supervisor {
                     .try_iter()
                     .any(|it| matches!(it, Event::Stop { .. }))
             };
-            for host in remote.shut_down(should_abort) {
+            for host in remote.shut_down(self.options.backup.is_enabled(), should_abort) {
                 self.view.info(format_args!(
                     "host {host} is unreachable; if it is still running, its agent will exit after \
                      a timeout"
@@ -54,7 +54,11 @@ impl Supervisor {
             self.backup_error = remote.backup_error.take();
         }
         self.stop_members(STATION_GRACE, |member| !member.is_server());
-        self.stop_members(SERVER_GRACE, MemberId::is_server);
+        let grace = match self.options.backup.is_enabled() {
+            true => FINAL_BACKUP_GRACE,
+            false => SERVER_GRACE,
+        };
+        self.stop_members(grace, MemberId::is_server);
     }
 
     fn stop_members(&mut self, grace: Duration, is_selected: fn(MemberId) -> bool) {
@@ -69,6 +73,9 @@ impl Supervisor {
                     "killing a page server that has not stopped; its final checkpoint or backup \
                      may be missing",
                 );
+                if self.options.backup.is_enabled() {
+                    self.backup_error = Some(FINAL_BACKUP_UNCONFIRMED.to_owned());
+                }
             }
             self.signal(is_selected, Signal::KILL);
             self.wait(Duration::MAX, have_exited);
@@ -125,7 +132,7 @@ impl Supervisor {
             {
                 self.view.announce(format_args!("{member}: {text}"));
             }
-        } else if line.contains(FINAL_BACKUP_FAILED) {
+        } else if is_final_backup_error(&line) {
             self.backup_error = Some(line);
         }
     }

@@ -17,7 +17,7 @@ use super::handover::Handover;
 use super::presence::Presence;
 use super::replicas;
 use super::voters::VoterRepair;
-use crate::backup::FINAL_BACKUP_FAILED;
+use crate::backup::{FINAL_BACKUP_GRACE, FINAL_BACKUP_UNCONFIRMED, is_final_backup_error};
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{Event, ProcessEvent};
 use crate::run::hosts::keys::temporary_dir;
@@ -429,20 +429,31 @@ impl Members {
     pub(super) fn stop(mut self) -> Option<String> {
         self.probe.stop();
         let is_backup = |it: &OsString| it.as_encoded_bytes().starts_with(b"--backup-to=");
-        let server = self.server();
-        let has_backup = server.is_some_and(|it| it.arguments.iter().any(is_backup));
+        // A store-only page server keeps running for the final backups of the voting ones.
+        let has_backup = (self.job.servers.iter()).any(|it| it.arguments.iter().any(is_backup));
         // A temporary heap needs a final checkpoint only for its backup.
         let is_graceful = self.job.dir.is_some() || has_backup;
-        for (servers, grace) in [(false, STATION_GRACE), (true, SERVER_GRACE)] {
+        let server_grace = match has_backup {
+            true => FINAL_BACKUP_GRACE,
+            false => SERVER_GRACE,
+        };
+        for (servers, grace) in [(false, STATION_GRACE), (true, server_grace)] {
             let slots = self.slots.iter_mut();
             let slots = slots.filter(|(member, _)| member.is_server() == servers);
             let processes = slots.filter_map(|(_, slot)| slot.process.take()).collect();
-            terminate(processes, if is_graceful { grace } else { Duration::ZERO });
+            let have_exited =
+                terminate(processes, if is_graceful { grace } else { Duration::ZERO });
+            if servers && has_backup && !have_exited {
+                return Some(FINAL_BACKUP_UNCONFIRMED.to_owned());
+            }
         }
-        while has_backup && let Ok(event) = self.inbox.recv_timeout(LAST_OUTPUT_TIMEOUT) {
+        while has_backup
+            && self.server().is_some()
+            && let Ok(event) = self.inbox.recv_timeout(LAST_OUTPUT_TIMEOUT)
+        {
             match event {
                 Event::Process { member, event, .. } if member.is_server() => match event {
-                    ProcessEvent::Line(line) if line.contains(FINAL_BACKUP_FAILED) => {
+                    ProcessEvent::Line(line) if is_final_backup_error(&line) => {
                         return Some(line);
                     }
                     ProcessEvent::Line(_) => {}
@@ -455,8 +466,9 @@ impl Members {
     }
 }
 
-/// Asks processes to exit, kills those that remain after `grace`, and reaps them all.
-fn terminate(mut processes: Vec<Process>, grace: Duration) {
+/// Asks processes to exit, kills those that remain after `grace`, and reaps them all. Returns
+/// whether all of them exited in time.
+fn terminate(mut processes: Vec<Process>, grace: Duration) -> bool {
     for process in &processes {
         // A stopped process handles SIGTERM only after SIGCONT.
         process.signal(Signal::TERM);
@@ -467,9 +479,11 @@ fn terminate(mut processes: Vec<Process>, grace: Duration) {
         std::thread::sleep(Duration::from_millis(2));
         processes.retain_mut(|process| !process.has_exited());
     }
+    let have_exited = processes.is_empty();
     for process in processes {
         process.signal(Signal::KILL);
         // There is nothing left to do about a process that cannot be reaped.
         let _ = process.wait();
     }
+    have_exited
 }

@@ -1,0 +1,135 @@
+//! Delays the shutdown of a page server for its final backup, and for those of other page servers.
+//! A backup reads shards from other stores, which are reachable only while their servers run.
+//!
+//! ```text
+//!   stop ─► announce to the leader ─► checkpoint ─► back up ─► wait for other backups ─► shut down
+//! ```
+
+use std::sync::mpsc::{Receiver, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use plurix_net::Address;
+use plurix_protocol::ConnectionId;
+use plurix_wire::message::replication::ToServer;
+use plurix_wire::message::{ToLeader, ToStation};
+
+use crate::event_loop::LoopAction;
+use crate::peers::Peers;
+use crate::shards::{RemoteShards, ShardReader};
+use crate::{PageServer, ServerError, StopHandle, system_error};
+
+/// Maximum wait for a checkpoint that may never complete, for example without a quorum.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that other page servers, which are stopped concurrently, get to announce their backups.
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(2);
+/// Maximum wait for the final backups of other page servers.
+const OTHER_BACKUPS_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+
+pub(crate) type FinalBackup = Box<dyn FnOnce() + Send>;
+
+impl PageServer {
+    /// Returns the source from which a backup of this server's checkpoints reads their shards.
+    #[must_use]
+    pub fn shard_reader(&self) -> ShardReader {
+        ShardReader::new(&self.options.dir, Some(self.remote_shards()))
+    }
+
+    /// Sets a callback that runs on another thread during a graceful shutdown, after a final
+    /// checkpoint and while the shard stores are still reachable. It is not called if this server
+    /// is standalone and has the only shard store.
+    pub fn on_final_backup(&mut self, callback: impl FnOnce() + Send + 'static) {
+        self.final_backup = Some(Box::new(callback));
+    }
+
+    fn remote_shards(&self) -> RemoteShards {
+        let local = self.peers.addresses().into_iter().take(1);
+        let servers = Address::Any(local.chain(self.options.servers.iter().cloned()).collect());
+        RemoteShards::for_server(&self.options, self.startup_info.cluster, &servers)
+    }
+
+    /// Runs the event loop until the final backups are complete. `requester` is the connection that
+    /// has asked the whole cluster to shut down, if any.
+    pub(crate) fn run_final_backup(
+        mut self,
+        requester: Option<ConnectionId>,
+    ) -> Result<Self, ServerError> {
+        let Some(back_up) = self.final_backup.take() else {
+            return Ok(self);
+        };
+        if self.replicated.is_none() && self.status(self.now()).shards.stores.len() <= 1 {
+            return Ok(self);
+        }
+        if let Some(connection) = requester {
+            if let Some(replicated) = &self.replicated {
+                (replicated.links).broadcast(&mut self.peers, &ToServer::ShutDown);
+            }
+            // Reply now, because the backup may take longer than the requester waits.
+            self.peers.send(connection, &ToStation::Stopping);
+        }
+        let (remote, (checkpoint_guard, checkpointed)) = (self.remote_shards(), channel());
+        let thread = thread::Builder::new().name("plurix-stop".to_owned());
+        let thread = thread.spawn(move || coordinate(&remote, &checkpointed, back_up));
+        let thread = thread.map_err(system_error("cannot start a thread"))?;
+        let (since, commit) = (Instant::now(), self.core.leader().last_commit());
+        let (mut checkpoint_guard, mut is_started) = (Some(checkpoint_guard), false);
+        let mut events = Vec::new();
+        while !thread.is_finished() {
+            if checkpoint_guard.is_some() {
+                is_started = is_started || self.core.start_backup_checkpoint(self.now());
+                self.process_outputs(self.now())?;
+                let store = self.core.store();
+                let latest = store.checkpoints().last().map(|it| it.stamp.number);
+                let is_late = since.elapsed() > CHECKPOINT_TIMEOUT;
+                let is_over = match store.is_checkpointing() {
+                    true => is_late && self.replicated.is_some(),
+                    false => is_late || is_started || self.options.checkpoint.is_none(),
+                };
+                checkpoint_guard.take_if(|_| is_over || latest.unwrap_or_default() >= commit);
+            }
+            ignore_stop(&self.stop, &mut self.peers);
+            if let LoopAction::Restart(snapshot_source) = self.run_iteration(&mut events)? {
+                self = self.restart(snapshot_source)?;
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Discards the pending requests to stop, so that an event loop can continue.
+pub(crate) fn ignore_stop(stop: &StopHandle, peers: &mut Peers) {
+    // The read fails if there is no request.
+    let _ = rustix::io::read(&stop.wake, &mut [0; 8]);
+    peers.stopped = false;
+}
+
+/// Announces the final backup, runs it once `checkpointed` is disconnected, and waits for the other
+/// announced backups.
+fn coordinate(remote: &RemoteShards, checkpointed: &Receiver<()>, back_up: FinalBackup) {
+    let (since, mut leader) = (Instant::now(), None);
+    // Without a leader nothing can be announced, and the backup fails if it needs other stores.
+    if remote.request(&mut leader, &ToLeader::Status).is_ok()
+        && let Some(connection) = &mut leader
+    {
+        let _ = connection.send(&ToLeader::AnnounceFinalBackup);
+    }
+    let _ = checkpointed.recv();
+    back_up();
+    drop(leader);
+    await_final_backups(remote, since);
+}
+
+/// Waits until no final backup needs the shard store of a server that has been stopping `since`.
+/// Returns early if there is no leader, because a leader that backs up stays until the end.
+pub(crate) fn await_final_backups(remote: &RemoteShards, since: Instant) {
+    let mut leader = None;
+    let finished = Instant::now();
+    while let Ok(ToStation::Status(status)) = remote.request(&mut leader, &ToLeader::Status)
+        && status.shards.stores.iter().any(|store| store.shards > 0)
+        && (status.shards.final_backups > 0 || since.elapsed() < ANNOUNCEMENT_DELAY)
+        && finished.elapsed() < OTHER_BACKUPS_TIMEOUT
+    {
+        thread::sleep(POLL_PERIOD);
+    }
+}

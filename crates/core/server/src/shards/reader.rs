@@ -1,0 +1,247 @@
+//! Reads the shards of a heap checkpoint for a backup or an export: from the local data directory
+//! if possible, and otherwise from the stores that hold them.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use plurix_net::handshake::Client;
+use plurix_net::{Address, Connection, Credentials, LeaderLocator, NetError};
+use plurix_protocol::leader::required_shards;
+use plurix_store::{
+    FileRange, InspectError, RealShardDisk, SHARDS_DIRECTORY, ShardSource, ShardStore,
+};
+use plurix_wire::message::shards::{Holder, ShardRef};
+use plurix_wire::message::{ToLeader, ToStation};
+use plurix_wire::{ClusterId, Compression};
+
+use super::ShardCopy;
+use crate::ServerOptions;
+
+/// Maximum time to connect to a page server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to wait for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of local shard files that are held open, which protects them even if the leader
+/// does not.
+const OPEN_FILES_MAX: usize = 128;
+
+type Failure = Box<dyn std::error::Error>;
+
+/// The [`ShardSource`] of a data directory.
+pub struct ShardReader {
+    dir: PathBuf,
+    remote: Option<RemoteShards>,
+    /// The connection to the leader, which protects the pinned shards until it is closed.
+    leader: Option<Connection>,
+    /// The pinned shards, with their last known holders.
+    pinned: BTreeMap<ShardRef, Vec<Holder>>,
+    opened: BTreeMap<ShardRef, FileRange>,
+}
+
+/// Access to the shard stores of a running cluster.
+#[derive(Debug, Clone)]
+pub struct RemoteShards {
+    leader: LeaderLocator,
+    cluster: ClusterId,
+    credentials: Credentials,
+    scratch: PathBuf,
+    /// Compression of the fetched shards.
+    pub compression: Compression,
+    /// Fetching fails rather than leave less than this many bytes of free disk space.
+    reserved_bytes: u64,
+}
+
+impl RemoteShards {
+    /// Prepares to fetch shards from `cluster`, which has page servers at `servers`. One shard at a
+    /// time is stored in the directory `scratch`, which is created and then removed with all of its
+    /// contents.
+    #[must_use]
+    pub fn new(
+        servers: &Address,
+        cluster: ClusterId,
+        credentials: Credentials,
+        scratch: PathBuf,
+    ) -> Self {
+        Self {
+            leader: LeaderLocator::new(servers),
+            cluster,
+            credentials,
+            scratch,
+            compression: Compression::None,
+            reserved_bytes: 0,
+        }
+    }
+
+    /// Prepares to fetch shards on behalf of the page server that has these `options`.
+    pub(crate) fn for_server(
+        options: &ServerOptions,
+        cluster: ClusterId,
+        servers: &Address,
+    ) -> Self {
+        let scratch = options.dir.join(SHARDS_DIRECTORY).join("fetched");
+        Self {
+            compression: options.compression,
+            reserved_bytes: 2 * options.segment_bytes,
+            ..Self::new(servers, cluster, options.credentials.clone(), scratch)
+        }
+    }
+
+    fn client(&self) -> Client<'_> {
+        Client {
+            credentials: &self.credentials,
+            cluster: Some(self.cluster),
+            shm_transport: false,
+            timeout: CONNECT_TIMEOUT,
+            read_only: false,
+        }
+    }
+
+    /// Sends `request` to the leader, over `connection` if that is still open.
+    pub(crate) fn request(
+        &self,
+        connection: &mut Option<Connection>,
+        request: &ToLeader,
+    ) -> Result<ToStation, Failure> {
+        let exchange = |mut connection: Connection| -> Result<_, Failure> {
+            connection.send(request)?;
+            Ok((receive(&mut connection, Connection::next)?, connection))
+        };
+        let (response, used) = match connection.take().map(exchange) {
+            Some(Ok(exchanged)) => exchanged,
+            _ => exchange(self.leader.connect(&self.client())?.0)?,
+        };
+        *connection = Some(used);
+        Ok(response)
+    }
+
+    /// Copies `shard` from `holder`, and returns the copy as a file that is already unlinked.
+    fn fetch(&self, shard: ShardRef, holder: &Holder) -> Result<FileRange, Failure> {
+        let fetch = || -> Result<FileRange, Failure> {
+            let mut connection = (self.leader).connect_to_store(&holder.address, &self.client())?;
+            std::fs::create_dir_all(&self.scratch)?;
+            let disk = RealShardDisk::new(&self.scratch);
+            let store = ShardStore::open(disk, self.compression, self.reserved_bytes)?;
+            let mut copy = ShardCopy::start(&Arc::new(store), shard)?;
+            loop {
+                while let Some(request) = copy.poll() {
+                    connection.queue(&request)?;
+                }
+                if copy.handle(receive(&mut connection, Connection::next)?)? {
+                    return Ok(FileRange::open_shard(&self.scratch, shard.id)?);
+                }
+            }
+        };
+        let fetched = fetch();
+        // Leftovers are harmless, and the next fetch removes them.
+        let _ = std::fs::remove_dir_all(&self.scratch);
+        fetched
+    }
+}
+
+impl ShardReader {
+    /// Reads shards from the data directory `dir`, and through `remote` if `dir` has no intact
+    /// copy.
+    #[must_use]
+    pub fn new(dir: impl Into<PathBuf>, remote: Option<RemoteShards>) -> Self {
+        Self {
+            dir: dir.into(),
+            remote,
+            leader: None,
+            pinned: BTreeMap::new(),
+            opened: BTreeMap::new(),
+        }
+    }
+
+    /// Pins the shards at the current leader, and updates their holders.
+    fn locate(&mut self) -> Result<(), Failure> {
+        let remote = self.remote.as_ref();
+        let remote = remote.ok_or("pass --join to read it from a running cluster")?;
+        let request = ToLeader::PinShards(self.pinned.keys().copied().collect());
+        let ToStation::Holders(holders) = remote.request(&mut self.leader, &request)? else {
+            return Err("the leader did not list its holders".into());
+        };
+        let pairs = self.pinned.values_mut().zip(holders);
+        pairs.for_each(|(known, holders)| *known = holders);
+        Ok(())
+    }
+
+    /// Builds the error for a shard without a usable copy in the directory or at any holder.
+    fn unavailable(&self, shard: ShardRef, failures: &[String]) -> InspectError {
+        let others = match failures {
+            [] => "no running page server holds it".to_owned(),
+            _ => failures.join("; "),
+        };
+        let reason = format!("{} has no intact copy; {others}", self.dir.display());
+        InspectError::ShardUnavailable {
+            id: shard.id,
+            reason,
+        }
+    }
+}
+
+impl ShardSource for ShardReader {
+    fn required(&self, state: &[u8]) -> Result<Vec<ShardRef>, String> {
+        required_shards(state).map_err(|error| error.to_string())
+    }
+
+    fn pin(&mut self, shards: &[ShardRef]) -> Result<(), InspectError> {
+        self.pinned = shards.iter().map(|it| (*it, Vec::new())).collect();
+        self.opened.clear();
+        if shards.is_empty() {
+            self.leader = None;
+            return Ok(());
+        }
+        let failures = Vec::from_iter(self.locate().err().map(|it| it.to_string()));
+        for &shard in shards {
+            match FileRange::open_shard(&self.dir, shard.id) {
+                Ok(file) if self.opened.len() < OPEN_FILES_MAX => {
+                    self.opened.insert(shard, file);
+                }
+                Err(_) if self.pinned[&shard].is_empty() => {
+                    return Err(self.unavailable(shard, &failures));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn open(&mut self, shard: ShardRef) -> Result<FileRange, InspectError> {
+        let local = self.opened.remove(&shard);
+        let local = local.or_else(|| FileRange::open_shard(&self.dir, shard.id).ok());
+        if let Some(file) = local.filter(|file| file.verify_shard(shard).is_ok()) {
+            return Ok(file);
+        }
+        // The leader and the holders may have changed during a long transfer.
+        let mut failures = Vec::from_iter(self.locate().err().map(|it| it.to_string()));
+        if let (Some(remote), Some(holders)) = (&self.remote, self.pinned.get(&shard)) {
+            for holder in holders {
+                match remote.fetch(shard, holder) {
+                    Ok(file) => return Ok(file),
+                    Err(error) => failures.push(format!("{}: {error}", holder.address)),
+                }
+            }
+        }
+        Err(self.unavailable(shard, &failures))
+    }
+}
+
+/// Flushes `connection`, and waits until `decode` returns a message.
+fn receive<M>(
+    connection: &mut Connection,
+    decode: impl Fn(&mut Connection) -> Result<Option<M>, NetError>,
+) -> Result<M, Failure> {
+    let started = Instant::now();
+    while let Some(left) = RESPONSE_TIMEOUT.checked_sub(started.elapsed()) {
+        connection.flush()?;
+        if let Some(message) = decode(connection)? {
+            return Ok(message);
+        }
+        if !connection.poll_input()? {
+            connection.wait(left)?;
+        }
+    }
+    Err("timed out".into())
+}

@@ -1,0 +1,178 @@
+//! Tests that backups, exports and rollbacks include the shards of team checkpoints.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::process::Signal;
+
+use crate::common::{
+    Member, Scratch, TestPath, assert_contains, fails, files_in, flip_bit, items, json, output,
+    text, verified, wait_until,
+};
+
+/// Runs a job in `dir/heap`, and preempts it with SIGTERM once its team has started. Returns the
+/// job's command line without `options`. The job is rerun with more iterations until it is long
+/// enough for this build and machine load.
+fn preempt(dir: &TestPath, options: &str, address: &str) -> String {
+    let mut iterations = 400;
+    loop {
+        let job = format!("run jacobi --side 64 --stations 3 --json --iterations {iterations}");
+        let mut run = Member::start(&format!("{job} --dir {dir}/heap {options}"));
+        wait_until("the team", || run.has_exited() || has_started(address));
+        if !run.has_exited() {
+            run.signal(Signal::TERM);
+        }
+        let (code, errors) = run.wait();
+        assert!(
+            code != Some(1) && !errors.contains("final backup"),
+            "{errors}"
+        );
+        if code == Some(85) {
+            return job;
+        }
+        (files_in(dir).iter()).for_each(|it| fs::remove_dir_all(it).unwrap());
+        iterations *= 3;
+    }
+}
+
+/// Returns whether a station of the cluster at `address` has reported that it runs a team.
+fn has_started(address: &str) -> bool {
+    let status = plurix::status(
+        &address.parse().unwrap(),
+        plurix::net::Credentials::default(),
+    );
+    let status = serde_json::to_value(status.unwrap_or_default()).unwrap();
+    items(&status["stations"]).any(|it| it["stats"]["team"]["checkpoints"].is_object())
+}
+
+/// Asserts that `job` resumes from a team checkpoint in `heap` and computes the right checksum.
+#[track_caller]
+fn assert_resumes(job: &str, heap: &TestPath) {
+    let facts = &verified(&format!("{job} --dir {heap}"))["facts"];
+    assert!(facts["first_phase"].as_u64() > Some(0), "{facts}");
+}
+
+fn shard_files(dir: &Path) -> Vec<PathBuf> {
+    files_in(&dir.join("shards"))
+}
+
+/// Returns the ids of the shards of the latest checkpoint in `heap` that are in this `state`.
+fn shards_in_state(heap: &TestPath, state: &str) -> Vec<String> {
+    let verified = json(&format!("checkpoint verify --dir {heap} --json"));
+    let latest = &items(&verified["checkpoints"]).last().unwrap()["id"];
+    let shards = items(&verified["shards"]).filter(|it| it["state"] == state);
+    let shards = shards.filter(|it| items(&it["checkpoints"]).any(|id| id == latest));
+    let ids = shards.map(|it| it["id"].as_str().unwrap().to_owned());
+    ids.collect()
+}
+
+#[test]
+fn job_resumes_from_a_backup_only_if_its_shards_are_intact() {
+    let dir = Scratch::new();
+    let [heap, backup, restored] = ["heap", "backup", "restored"].map(|name| dir.join(name));
+    let options = format!("--backup-to {backup} --backup-keep 1");
+    let job = preempt(&dir, &options, &format!("unix:{heap}/socket"));
+    let id = shards_in_state(&heap, "intact").pop().unwrap();
+    let (restore, verify) = (
+        format!("restore --from {backup} --dir {restored}"),
+        format!("restore --from {backup} --verify"),
+    );
+    text(&verify);
+
+    let mut objects = shard_files(&backup).into_iter();
+    let object = objects.find(|it| it.to_str().unwrap().contains(&id));
+    let object = object.unwrap();
+    flip_bit(&object, |_| 5000);
+    fails(&verify, 1, &["cannot be restored"]);
+    fails(&restore, 1, &[&id, "damaged"]);
+    assert!(!restored.join("cluster").exists());
+    fs::remove_file(&object).unwrap();
+    let listed = text(&format!("restore --from {backup} --list"));
+    assert_contains(&listed, "is missing");
+    fails(&restore, 1, &[&id, "is missing"]);
+
+    // A page server uploads the shard again, and expires an object that no backup needs.
+    let unneeded = object.with_extension("unneeded");
+    fs::write(&unneeded, "").unwrap();
+    Member::server(&heap, &options).0.terminate();
+    assert!(object.exists() && !unneeded.exists());
+    fs::remove_dir_all(&heap).unwrap();
+    text(&restore);
+    assert_resumes(&job, &restored);
+}
+
+#[test]
+fn backups_and_exports_of_replicas_include_the_shards_of_other_servers() {
+    let dir = Scratch::new();
+    let [heap, backup, file, imported] = ["heap", "backup", "file", "copy"].map(|it| dir.join(it));
+    let servers = [1, 2, 3].map(|number| heap.join(&format!("server-{number}")));
+    let peers = servers.each_ref().map(|it| format!("unix:{it}/socket"));
+    let peers = peers.join(",");
+    // Each shard has one copy, and only the final backup runs after the team's checkpoint.
+    let options = format!("--page-servers 3 --replicas 1 --backup-to {backup}");
+    let job = preempt(&dir, &format!("{options} --backup-interval 60min"), &peers);
+
+    let incomplete = servers
+        .iter()
+        .find(|it| !shards_in_state(it, "absent").is_empty());
+    let export = format!("checkpoint export {file} --dir {}", incomplete.unwrap());
+    fails(&export, 1, &["unavailable", "--join"]);
+    let running = servers.each_ref().map(|it| {
+        let listen = format!("--listen unix:{it}/socket --peers {peers}");
+        Member::start(&format!("page-server --dir {it} {listen} --replicas 1"))
+    });
+    wait_until("an export", || {
+        output(&format!("{export} --join {peers}")).status.success()
+    });
+    drop(running);
+    fs::remove_dir_all(&heap).unwrap();
+
+    text(&format!("checkpoint import {file} --dir {imported}"));
+    let expected = shards_in_state(&imported, "intact");
+    assert!(shards_in_state(&imported, "absent").is_empty());
+    for number in 1..=3 {
+        let restored = dir.join(&format!("restored-{number}"));
+        text(&format!(
+            "restore --from {backup}/server-{number} --dir {restored}"
+        ));
+        assert_eq!(shards_in_state(&restored, "intact"), expected);
+    }
+    assert_resumes(&job, &dir.join("restored-2"));
+}
+
+#[test]
+fn job_resumes_from_an_export_only_if_its_shards_are_intact() {
+    let dir = Scratch::new();
+    let [heap, file, imported] = ["heap", "file", "copy"].map(|name| dir.join(name));
+    let job = preempt(&dir, "", &format!("unix:{heap}/socket"));
+    let export = format!("checkpoint export {file} --dir {heap} --force");
+    text(&export);
+
+    let id = shards_in_state(&heap, "intact").pop().unwrap();
+    flip_bit(&heap.join(&format!("shards/{id}.shard")), |_| 5000);
+    fails(&format!("checkpoint verify --dir {heap}"), 1, &["damaged"]);
+    fails(&export, 1, &[&id, "no intact copy"]);
+    fs::remove_dir_all(&heap).unwrap();
+
+    let import = format!("checkpoint import {file} --dir {imported}");
+    // These offsets are in the entry of the first shard, and in its first page.
+    for offset in [0, 20, 5000] {
+        flip_bit(&file, |_| offset);
+        fails(&import, 1, &["damaged"]);
+        flip_bit(&file, |_| offset);
+    }
+    text(&import);
+    assert_resumes(&job, &imported);
+}
+
+#[test]
+fn job_resumes_from_an_older_heap_checkpoint() {
+    let dir = Scratch::new();
+    let (heap, keep) = (dir.join("heap"), "--keep-checkpoints 1000");
+    let job = preempt(&dir, keep, &format!("unix:{heap}/socket"));
+    let checkpoints = json(&format!("checkpoint list --dir {heap} --json"));
+    let older = &items(&checkpoints).last().unwrap()["id"];
+    // Supersede the shards, so that only the older heap checkpoint needs them.
+    assert_resumes(&format!("{job} {keep} --checkpoint-interval 10ms"), &heap);
+    assert_resumes(&format!("{job} --restore {older}"), &heap);
+}
