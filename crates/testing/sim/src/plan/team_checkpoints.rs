@@ -164,7 +164,7 @@ impl CheckpointScenario {
         match self {
             Self::Any => return,
             Self::SlowShards => {
-                (plan.network.delay_us, checkpoints.late_shards) = (1_000..8_000, 3)
+                (plan.network.delay_us, checkpoints.late_shards) = (1_000..8_000, 6)
             }
             Self::PowerFailure => {
                 (plan.disk.job_us, plan.disk.pages_per_iteration) = (2_000..20_000, 4);

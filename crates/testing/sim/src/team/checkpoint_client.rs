@@ -40,8 +40,9 @@ const RECONNECT_DELAY: Span = Span::from_micros(500);
 /// Delay between a checkpoint message and the fault that it triggers, in microseconds, if the fault
 /// is meant to occur after the checkpoint commits.
 const LATE_FAULT_DELAY_US: std::ops::Range<u64> = 500..30_000;
-/// Delay of a shard's completion that lets the next epoch start first.
-const LATE_SHARD_DELAY: Span = Span::from_millis(30);
+/// Delay of a shard's completion, in microseconds. On slow links, it then arrives after the query
+/// that starts the next epoch, and before that epoch's first shard.
+const LATE_SHARD_DELAY_US: std::ops::Range<u64> = 8_000..16_000;
 
 /// A station's checkpoint client and checkpoint state.
 #[derive(Debug)]
@@ -283,13 +284,14 @@ impl World {
     /// stations' connections close even later, because that would abort the checkpoint.
     fn may_delay_shard(&mut self, station: usize) {
         let is_possible = self.plan.team.checkpoints.late_shards > 0 && !self.has_silent_faults();
-        if !is_possible || !self.team.timing.chance(30) {
+        if !is_possible || !self.team.timing.chance(50) {
             return;
         }
         self.plan.team.checkpoints.late_shards -= 1;
+        let late = self.team.timing.micros(LATE_SHARD_DELAY_US);
         for (index, other) in self.team.epoch.stations.iter().enumerate() {
             if let Some(connection) = other.checkpointing.connection {
-                let delay = Span(LATE_SHARD_DELAY.0 << u32::from(index != station));
+                let delay = Span(late.0 << u32::from(index != station));
                 self.network
                     .stall(connection, Side::Server, self.now + delay);
             }

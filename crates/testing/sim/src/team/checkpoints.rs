@@ -256,6 +256,10 @@ impl World {
             ManifestUpdate::Commit { shards: new, .. } => {
                 new.iter()
                     .try_for_each(|(shard, _)| shards.check_committed(shard.id))?;
+                require!(
+                    checkpoints.placed.0 >= self.team.epoch.start.epoch,
+                    "checkpoint {number} belongs to an epoch that the team has recovered from"
+                );
                 self.stats.cover(CoveragePoint::TeamCheckpointTaken);
                 checkpoints.placed
             }
