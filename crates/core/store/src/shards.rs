@@ -237,7 +237,7 @@ impl ShardStore {
             true => Bytes::new(),
             false => {
                 let read = read_pages(&*self.directory, file_name(shard.id), entries);
-                self.check(shard.id, read)?.into()
+                self.check(shard.id, read)?
             }
         };
         Ok(Pages { range, bytes })

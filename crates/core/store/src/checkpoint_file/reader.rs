@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use plurix_wire::{CheckpointId, ClusterId, PAGE_BYTES, PageBytes, PageNumber};
 
 use super::format::{
@@ -217,14 +218,17 @@ pub(crate) fn read_pages(
     directory: &dyn Directory,
     name: String,
     entries: &[Entry],
-) -> Result<Vec<u8>, CheckpointFileError> {
+) -> Result<Bytes, CheckpointFileError> {
     let file = RawFile::new(directory, name);
-    let mut bytes = vec![0; entries.len() * PAGE_BYTES];
+    // Align the pages in memory, so that the directory can use direct I/O.
+    let mut bytes = vec![0; entries.len() * PAGE_BYTES + BLOCK_BYTES];
+    let start = bytes.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+    let pages = start..start + entries.len() * PAGE_BYTES;
     let is_raw = |entry: &Entry| entry.blob.codec == Codec::Raw;
     let is_adjacent = |one: &Entry, next: &Entry| {
         is_raw(one) && is_raw(next) && one.blob.offset + PAGE_BYTES as u64 == next.blob.offset
     };
-    let mut rest = &mut bytes[..];
+    let mut rest = &mut bytes[pages.clone()];
     for extent in entries.chunk_by(is_adjacent) {
         let into;
         (into, rest) = rest.split_at_mut(extent.len() * PAGE_BYTES);
@@ -238,7 +242,7 @@ pub(crate) fn read_pages(
             Codec::Lz4 | Codec::Zstd => into.copy_from_slice(&file.page(&extent[0])?[..]),
         }
     }
-    Ok(bytes)
+    Ok(Bytes::from(bytes).slice(pages))
 }
 
 /// Decodes `index` and appends the result to `entries`. Returns whether the entries are valid: page

@@ -5,12 +5,12 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::iter;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::fs::{Advice, SeekFrom, fadvise};
+use rustix::fs::{Advice, OFlags, SeekFrom, fadvise};
 use rustix::io::Errno;
 
 use super::{BLOCK_BYTES, ZEROS};
@@ -21,13 +21,22 @@ use crate::error::FileError;
 /// Number of bytes per read. A chunk that turns out to be all zero is not kept in memory.
 const READ_BYTES: usize = 1 << 20;
 
+/// Maximum number of shard files that are open for reading.
+const OPEN_SHARDS_MAX: usize = 16;
+
 /// A data directory in a real file system.
 pub(crate) struct RealDirectory {
     path: PathBuf,
     /// Files opened by `read_at`, cached by name.
-    open: Mutex<BTreeMap<String, Arc<File>>>,
-    /// Maximum number of cached files.
-    open_max: usize,
+    open: Mutex<BTreeMap<String, Arc<OpenFile>>>,
+    /// Whether the directory is used for shards. See [`for_shards`](Self::for_shards).
+    is_for_shards: bool,
+}
+
+struct OpenFile {
+    buffered: File,
+    /// A second descriptor with `O_DIRECT`, if that is wanted and supported.
+    direct: Option<File>,
 }
 
 impl RealDirectory {
@@ -35,14 +44,18 @@ impl RealDirectory {
         Self {
             path: path.into(),
             open: Mutex::default(),
-            open_max: usize::MAX,
+            is_for_shards: false,
         }
     }
 
-    /// Limits the number of open files. A file that was read earlier may then become unreadable
-    /// when another process removes it.
-    pub(crate) fn with_open_max(self, open_max: usize) -> Self {
-        Self { open_max, ..self }
+    /// Creates a directory for many large files that are read at most once. It keeps few files
+    /// open, and aligned reads bypass the page cache, which saves a copy and leaves the memory to
+    /// the stations.
+    pub(crate) fn for_shards(path: impl Into<PathBuf>) -> Self {
+        Self {
+            is_for_shards: true,
+            ..Self::new(path)
+        }
     }
 
     /// Returns the free space of the file system in bytes, if known.
@@ -52,13 +65,21 @@ impl RealDirectory {
         (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
     }
 
-    fn file(&self, name: &str) -> io::Result<Arc<File>> {
+    fn file(&self, name: &str) -> io::Result<Arc<OpenFile>> {
         let mut open = self.open.lock().expect("the lock is not poisoned");
         if let Some(file) = open.get(name) {
             return Ok(Arc::clone(file));
         }
-        let file = Arc::new(File::open(self.path(name))?);
-        if open.len() >= self.open_max {
+        let (path, mut direct) = (self.path(name), File::options());
+        direct.read(true).custom_flags(OFlags::DIRECT.bits() as i32);
+        let file = Arc::new(OpenFile {
+            buffered: File::open(&path)?,
+            direct: self
+                .is_for_shards
+                .then(|| direct.open(&path).ok())
+                .flatten(),
+        });
+        if self.is_for_shards && open.len() >= OPEN_SHARDS_MAX {
             open.pop_first();
         }
         open.insert(name.to_owned(), Arc::clone(&file));
@@ -88,8 +109,16 @@ impl Directory for RealDirectory {
     }
 
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
-        let file = self.file(name);
-        let read = file.and_then(|file| file.read_exact_at(buffer, offset));
+        let is_aligned =
+            (offset as usize | buffer.len() | buffer.as_ptr().addr()) % BLOCK_BYTES == 0;
+        let read = self.file(name).and_then(|file| {
+            // After any error, the buffered read either succeeds or reports the cause.
+            let direct = file.direct.as_ref().filter(|_| is_aligned);
+            match direct.map(|direct| direct.read_exact_at(buffer, offset)) {
+                Some(Ok(())) => Ok(()),
+                _ => file.buffered.read_exact_at(buffer, offset),
+            }
+        });
         read.map_err(|error| self.file_error("read", name, error))
     }
 

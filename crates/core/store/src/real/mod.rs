@@ -35,8 +35,6 @@ use syncer::Syncer;
 pub use witness::{WitnessState, WitnessStore};
 use worker::Worker;
 
-/// Maximum number of shard files that are open for reading.
-const OPEN_SHARDS_MAX: usize = 32;
 const BLOCK_BYTES: usize = 4096;
 const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -243,8 +241,7 @@ impl RealShardDisk {
     /// Creates a handle for the data directory at `path`.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        let directory = RealDirectory::new(path).with_open_max(OPEN_SHARDS_MAX);
-        Self(Arc::new(directory))
+        Self(Arc::new(RealDirectory::for_shards(path)))
     }
 }
 
