@@ -76,6 +76,9 @@ impl ShardService {
         // Leave room for the WAL's next segments, because a full WAL would stop all commits.
         let (disk, reserved_bytes) = (RealShardDisk::new(&options.dir), 2 * options.segment_bytes);
         let store = ShardStore::open(disk, options.compression, reserved_bytes);
+        // The workers of a job may have another working directory than this process.
+        let parsed = address.parse::<Address>();
+        let address = parsed.map_or(address, |it| it.absolute().to_string());
         let mut service = Self {
             shared: Arc::new(Shared {
                 store: Arc::new(store.map_err(OpenError::from)?),
