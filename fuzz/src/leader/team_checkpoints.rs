@@ -63,7 +63,7 @@ impl World {
             shards: self.shards(input),
             corrupt: self.shards(input).iter().map(|shard| shard.id).collect(),
             bytes: input.near(0),
-            is_full: input.rarely(4),
+            is_unwritable: input.rarely(4),
             is_draining: input.rarely(4),
         }
     }

@@ -181,7 +181,7 @@ impl ShardStore {
             shards: shards.collect(),
             corrupt: state.corrupt.iter().copied().collect(),
             bytes: state.intact.values().map(|stored| stored.bytes).sum(),
-            is_full: state.insufficient_bytes.is_some_and(is_full),
+            is_unwritable: state.insufficient_bytes.map_or(state.is_failing, is_full),
             is_draining: state.is_draining,
             ..StoreReport::default()
         }

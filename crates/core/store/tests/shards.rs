@@ -225,8 +225,21 @@ fn upload_fails_rather_than_use_the_reserved_space() {
     assert_eq!(std::iter::from_fn(|| store.take_warning()).count(), 1);
     assert_eq!(files(dir.path()).len(), 1);
     read(&store, previous, range(0, 3)).unwrap();
-    assert!(store.report().is_full);
+    assert!(store.report().is_unwritable);
     free.store(8 * RESERVED_BYTES, Ordering::Relaxed);
-    assert!(!store.report().is_full);
+    assert!(!store.report().is_unwritable);
     write(&store, 4, 0..3).unwrap();
+}
+
+#[test]
+fn store_with_a_write_error_is_unwritable_until_a_write_succeeds() {
+    let dir = tempdir().unwrap();
+    let store = open(dir.path(), Compression::None);
+    let obstacle = dir.path().join(SHARDS_DIRECTORY);
+    fs::write(&obstacle, "not a directory").unwrap();
+    assert_matches!(write(&store, 1, 0..3), Err(ShardError::File(_)));
+    assert!(store.report().is_unwritable);
+    fs::remove_file(&obstacle).unwrap();
+    write(&store, 2, 0..3).unwrap();
+    assert!(!store.report().is_unwritable);
 }

@@ -135,9 +135,9 @@ fn store_row(store: &StoreStatus) -> Vec<String> {
         "" => "leader",
         address => address,
     };
-    let state = match (store.is_draining, store.is_full) {
+    let state = match (store.is_draining, store.is_unwritable) {
         (true, _) => "draining",
-        (false, true) => "full",
+        (false, true) => "cannot write",
         (false, false) => "ok",
     };
     let (shards, size) = (store.shards.to_string(), format_bytes(store.bytes));

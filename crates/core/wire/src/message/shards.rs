@@ -191,8 +191,9 @@ pub struct StoreReport {
     pub corrupt: Vec<ShardId>,
     /// Total size of the shard files, in bytes.
     pub bytes: u64,
-    /// Whether the last upload failed for lack of disk space, and none has been freed since.
-    pub is_full: bool,
+    /// Whether the last write failed with an I/O error, or for lack of disk space and none has been
+    /// freed since. Other stores are then preferred for new copies.
+    pub is_unwritable: bool,
     /// Whether the store has received [`StoreRequest::Drain`].
     pub is_draining: bool,
 }

@@ -86,8 +86,8 @@ pub struct StoreStatus {
     /// Number of the store's shards that must be copied elsewhere before it can be removed. Only a
     /// draining store's shards are copied for that purpose.
     pub needed: u64,
-    /// Whether the store has run out of disk space.
-    pub is_full: bool,
+    /// Whether the store's disk is full, or its last write has failed.
+    pub is_unwritable: bool,
     /// Whether the store is being drained.
     pub is_draining: bool,
 }

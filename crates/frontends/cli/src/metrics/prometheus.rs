@@ -77,7 +77,7 @@ const SHARDS: Metrics<ShardStatus> = metrics! { ShardStatus:
 const STORE: Metrics<StoreStatus> = metrics! { StoreStatus:
     plurix_store_shards gauge shards "Shard files in the store."
     plurix_store_bytes gauge bytes "Size of the shard files in the store."
-    plurix_store_full gauge is_full "Whether the store has run out of disk space."
+    plurix_store_unwritable gauge is_unwritable "Whether the store has a full or failing disk."
     plurix_store_draining gauge is_draining "Whether the store is being drained."
 };
 

@@ -241,7 +241,7 @@ impl Stores {
                 !store.report.is_draining && !copies.iter().any(|it| std::ptr::eq(*it, *store))
             });
             let best = candidates.min_by_key(|(index, Store { report, .. })| {
-                let is_avoided = report.is_full || preference.avoid.contains(&report.address);
+                let is_avoided = report.is_unwritable || preference.avoid.contains(&report.address);
                 let is_remote = preference.host != Some(report.host);
                 let distance = (index + count - start) % count;
                 (
@@ -339,7 +339,7 @@ impl Stores {
             shards: store.shards.len() as u64,
             bytes: store.report.bytes,
             needed: needed.get(&**address).copied().unwrap_or(0),
-            is_full: store.report.is_full,
+            is_unwritable: store.report.is_unwritable,
             is_draining: store.report.is_draining,
         });
         status.stores = stores.collect();
