@@ -65,6 +65,12 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let backups = Backups::open(&options.from, options.timeout)?;
+    if backups.list()?.is_empty() {
+        output::eprint_line(format_args!(
+            "note: a run with several page servers writes its backups to {}/server-N",
+            options.from
+        ));
+    }
     let selection = Selection {
         timeline: options.timeline,
         checkpoint: options.checkpoint.map(|id| id.0.into()),

@@ -80,3 +80,29 @@ fn an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
     write_file(&dir, "checkpointed", b"");
     text(&line);
 }
+
+#[test]
+fn a_run_whose_page_servers_cannot_elect_a_leader_is_refused() {
+    let dir = Scratch::new();
+    let (heap, moved) = (dir.join("heap"), dir.join("moved"));
+    let run = |heap: &dyn std::fmt::Display, servers: u32| {
+        format!("run jacobi --side 64 --iterations 5 --dir {heap} --page-servers {servers}")
+    };
+    text(&run(&heap, 3));
+    for servers in [2, 5] {
+        fails(
+            &run(&heap, servers),
+            1,
+            &["resume it with --page-servers 3"],
+        );
+    }
+    std::fs::remove_dir_all(heap.join("server-3")).unwrap();
+    std::fs::rename(&heap, &moved).unwrap();
+    fails(&run(&moved, 3), 1, &["resume once with the previous --dir"]);
+    std::fs::rename(&moved, &heap).unwrap();
+    text(&run(&heap, 3));
+    for lost in ["server-1", "server-3"] {
+        std::fs::remove_dir_all(heap.join(lost)).unwrap();
+    }
+    fails(&run(&heap, 3), 1, &["not a quorum", "--force-new-cluster"]);
+}

@@ -102,12 +102,16 @@ fn first_copy_is_on_the_own_host_and_the_others_are_on_distinct_hosts() {
 fn avoided_full_and_draining_stores_are_a_last_resort() {
     let place = |hosts: &[u64], avoid, is_unwritable, is_draining| {
         let mut fixture = Fixture::on_hosts(hosts);
-        (fixture.stores[0].is_unwritable, fixture.stores[0].is_draining) = (is_unwritable, is_draining);
+        (
+            fixture.stores[0].is_unwritable,
+            fixture.stores[0].is_draining,
+        ) = (is_unwritable, is_draining);
         fixture.report(0);
         fixture.announce(fixture.shard_header(0, 1, CUMULATIVE), avoid);
         fixture.placed(0)
     };
-    for (avoid, is_unwritable, is_draining) in [("a", false, false), ("", true, false), ("", false, true)]
+    for (avoid, is_unwritable, is_draining) in
+        [("a", false, false), ("", true, false), ("", false, true)]
     {
         assert_eq!(place(&[0, 1, 2], avoid, is_unwritable, is_draining), "bc");
         assert_eq!(place(&[0], avoid, is_unwritable, is_draining), "a");

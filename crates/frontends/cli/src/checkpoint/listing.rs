@@ -277,6 +277,12 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
             output::print_line(format_args!("checkpoint {id} is {state}{note}"));
         }
     })?;
+    if verified.shards.iter().any(|it| it.state == "absent") {
+        output::eprint_line(
+            "warning: a team can resume only if other page servers hold the shards that are not in \
+             this directory",
+        );
+    }
     if !verified.is_intact {
         output::eprint_line("error: found damaged data; restore the listed files from a backup");
         return Ok(Exit::Failed);

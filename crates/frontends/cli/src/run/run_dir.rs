@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use plurix::TemporaryDir;
 use plurix::net::Address;
 
 /// Maximum value of `--page-servers`.
 pub(super) const SERVERS_MAX: u32 = 9;
+/// The file that lists the addresses with which the replicated page servers were last started.
+const PEERS_FILE: &str = "peers";
 
 /// The data directory of a run. A temporary directory is removed on drop.
 #[derive(Debug)]
@@ -57,10 +59,13 @@ impl RunDir {
         self.is_persistent && entries.next().is_some()
     }
 
-    /// Fails if the data directory holds the heap or the shards of a page server that this run does
-    /// not start. The run would otherwise start over, or miss parts of its checkpoint.
+    /// Fails if the page servers of this run do not match those of the run in the data directory.
+    /// The run would otherwise start over, miss parts of its checkpoint, or never have a leader.
     pub(super) fn check_layout(&self) -> anyhow::Result<()> {
         let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
+        let recorded = std::fs::read_to_string(self.heap.join(PEERS_FILE)).ok();
+        let recorded = recorded.and_then(|text| text.parse().ok());
+        let peers = recorded.map_or_else(Vec::new, Address::into_vec);
         let mut entries = std::fs::read_dir(&self.heap)
             .into_iter()
             .flatten()
@@ -74,7 +79,13 @@ impl RunDir {
         });
         let remedy = match (0..=SERVERS_MAX).rfind(is_heap) {
             _ if is_from_hosts => "--hosts".to_owned(),
+            None => return Ok(()),
             Some(0) if self.servers > 1 => "--page-servers 1".to_owned(),
+            Some(1..) if peers.len() == self.servers as usize => {
+                let (intact, lost): (Vec<_>, Vec<_>) = (1..=self.servers).partition(is_heap);
+                return self.check_lost_servers(&intact, &lost, &peers);
+            }
+            Some(1..) if !peers.is_empty() => format!("--page-servers {}", peers.len()),
             Some(last @ 1..) if last > self.servers || self.servers == 1 => {
                 format!("--page-servers {}", last.max(2))
             }
@@ -82,6 +93,47 @@ impl RunDir {
         };
         let dir = self.heap.display();
         bail!("{dir} holds a run with {remedy}; resume it with {remedy}, or use a new --dir")
+    }
+
+    /// Fails unless the `intact` page servers can replace the `lost` ones, which were at `peers`.
+    fn check_lost_servers(
+        &self,
+        intact: &[u32],
+        lost: &[u32],
+        peers: &[Address],
+    ) -> anyhow::Result<()> {
+        let (Some(survivor), Some(lost_server)) = (intact.first(), lost.first()) else {
+            return Ok(());
+        };
+        let (dir, survivor) = (self.heap.display(), self.dir(*survivor));
+        let survivor = survivor.display();
+        ensure!(
+            intact.len() > lost.len(),
+            "only {} of {} page servers in {dir} have their data, which is not a quorum; restore a \
+             backup, or start and stop 'plurix page-server --force-new-cluster --dir {survivor}' \
+             and resume with --page-servers 1 --dir {survivor}",
+            intact.len(),
+            self.servers
+        );
+        // The others accept an empty server only at the address of the one that it replaces.
+        let previous = &peers[*lost_server as usize - 1];
+        ensure!(
+            *previous == self.address(*lost_server),
+            "page server {lost_server} in {dir} has lost its data, and can be replaced only at its \
+             previous address {previous}; resume once with the previous --dir"
+        );
+        Ok(())
+    }
+
+    /// Records the addresses of replicated page servers for [`check_layout`](Self::check_layout).
+    pub(super) fn record_layout(&self) -> anyhow::Result<()> {
+        let Some(peers) = self.addresses().filter(|_| self.is_persistent) else {
+            return Ok(());
+        };
+        let path = self.heap.join(PEERS_FILE);
+        std::fs::create_dir_all(&self.heap)
+            .and_then(|()| std::fs::write(&path, peers.to_string()))
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// Returns the data directory of a page server. Number 0 is the standalone server.

@@ -138,13 +138,14 @@ impl Supervisor {
         let unused = hosts.is_some().then(PathBuf::new);
         let dir = unused.or(options.dir.take());
         let run_dir = RunDir::new(dir, options.listen.take(), options.page_servers)?;
-        if hosts.is_none() {
-            run_dir.check_layout()?;
-        }
         let resumption = run_dir.has_files().then(|| Resumption {
             id: super::random(),
             stations: options.stations,
         });
+        if hosts.is_none() {
+            run_dir.check_layout()?;
+            run_dir.record_layout()?;
+        }
         let (events, inbox) = channel();
         let stop = events.clone();
         // The supervisor may already have exited.
