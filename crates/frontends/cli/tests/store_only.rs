@@ -96,13 +96,13 @@ fn a_run_whose_page_servers_cannot_elect_a_leader_is_refused() {
             &["resume it with --page-servers 3"],
         );
     }
-    std::fs::remove_dir_all(heap.join("server-3")).unwrap();
-    std::fs::rename(&heap, &moved).unwrap();
+    fs::remove_dir_all(heap.join("server-3")).unwrap();
+    fs::rename(&heap, &moved).unwrap();
     fails(&run(&moved, 3), 1, &["resume once with the previous --dir"]);
-    std::fs::rename(&moved, &heap).unwrap();
+    fs::rename(&moved, &heap).unwrap();
     text(&run(&heap, 3));
     for lost in ["server-1", "server-3"] {
-        std::fs::remove_dir_all(heap.join(lost)).unwrap();
+        fs::remove_dir_all(heap.join(lost)).unwrap();
     }
     fails(&run(&heap, 3), 1, &["not a quorum", "--force-new-cluster"]);
 }
