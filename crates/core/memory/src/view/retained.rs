@@ -21,8 +21,9 @@ pub struct RetainedPages {
 }
 
 impl View {
-    /// Makes `page` and its neighbors writable, with arbitrary contents. Calling this for each fault
-    /// is an alternative to [`abandon`](Self::abandon) that keeps track of the untouched pages.
+    /// Makes `page` and its neighbors writable, with arbitrary contents. Calling this for each
+    /// fault is an alternative to [`abandon`](Self::abandon) that keeps track of the untouched
+    /// pages.
     pub fn unprotect_around(&mut self, page: PageNumber) {
         let first = PageNumber(page.0 / UNPROTECTED_PAGES * UNPROTECTED_PAGES);
         let block = PageRange::new(first, UNPROTECTED_PAGES).intersection(self.inner.all_pages());

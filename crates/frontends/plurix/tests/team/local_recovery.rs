@@ -1,4 +1,5 @@
-//! Tests of local recovery: a survivor reads from the checkpoint only the pages that it has changed.
+//! Tests of local recovery: a survivor reads from the checkpoint only the pages that it has
+//! changed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Writes team checkpoints to the write-ahead log. Once all shards are stored, the published pages
-//! are appended in small batches so that transactions can commit in between. A final record with the
-//! manifest commits the checkpoint.
+//! are appended in small batches so that transactions can commit in between. A final record with
+//! the manifest commits the checkpoint.
 //!
 //! ```text
 //!   all shards ──► page record ──► … ──► commit record

@@ -360,7 +360,8 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    /// Handles the leader's responses and flushes its connection. Returns whether any input arrived.
+    /// Handles the leader's responses and flushes its connection. Returns whether any input
+    /// arrived.
     fn exchange(&mut self) -> Result<bool, NetError> {
         let Some(connection) = &mut self.connection else {
             return Ok(false);

@@ -2,8 +2,8 @@
 //! a failure the team restarts from the latest checkpoint that the page server still has.
 //!
 //! - Every collected or stored page matches the reference memory at the barrier.
-//! - When a checkpoint commits, and when a page server restarts, the pages that the manifest selects
-//!   and the published pages in the heap match that barrier. Checkpoint numbers increase.
+//! - When a checkpoint commits, and when a page server restarts, the pages that the manifest
+//!   selects and the published pages in the heap match that barrier. Checkpoint numbers increase.
 //! - Every page loaded from a checkpoint, or retained for local recovery, matches its barrier.
 //! - The latest checkpoint is the last one that committed and was not lost in a page server
 //!   failure. An acknowledged checkpoint is never lost in such a failure.

@@ -83,8 +83,8 @@ impl World {
         model.shards_at(positions.collect(), process.store().synced())
     }
 
-    /// Returns whether the stores of a team that finished at `finished` have converged, and no fault
-    /// remains. Fails if they take too long.
+    /// Returns whether the stores of a team that finished at `finished` have converged, and no
+    /// fault remains. Fails if they take too long.
     pub(in crate::team) fn have_stores_converged(&mut self, finished: Time) -> Result<bool> {
         let stores = &mut self.team.stores;
         if self.now < stores.next_check {

@@ -109,7 +109,8 @@ impl Upload {
         lagging.map(|it| &it.address)
     }
 
-    /// Returns the highest number of pages that any store did not need, because it had snooped them.
+    /// Returns the highest number of pages that any store did not need, because it had snooped
+    /// them.
     pub(super) fn snooped_pages(&self) -> u64 {
         let counts = self.targets.iter().map(|it| it.snooped_pages);
         counts.max().unwrap_or(0)
