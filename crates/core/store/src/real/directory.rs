@@ -110,7 +110,7 @@ impl Directory for RealDirectory {
 
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         let is_aligned =
-            (offset as usize | buffer.len() | buffer.as_ptr().addr()) % BLOCK_BYTES == 0;
+            (offset as usize | buffer.len() | buffer.as_ptr().addr()).is_multiple_of(BLOCK_BYTES);
         let read = self.file(name).and_then(|file| {
             // After any error, the buffered read either succeeds or reports the cause.
             let direct = file.direct.as_ref().filter(|_| is_aligned);

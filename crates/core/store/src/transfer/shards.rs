@@ -156,7 +156,7 @@ impl io::Read for FileRange {
     }
 }
 
-/// Lets [`CheckpointFile`] read the range, which every file name refers to.
+/// Lets `CheckpointFile` read the range, which every file name refers to.
 impl Directory for FileRange {
     fn path(&self, _: &str) -> PathBuf {
         self.path.clone()
