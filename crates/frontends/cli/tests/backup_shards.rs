@@ -105,7 +105,7 @@ fn job_resumes_from_a_backup_only_if_its_shards_are_intact() {
 fn backups_and_exports_of_replicas_include_the_shards_of_other_servers() {
     let dir = Scratch::new();
     let [heap, backup, file, imported] = ["heap", "backup", "file", "copy"].map(|it| dir.join(it));
-    let servers = [1, 2, 3].map(|number| heap.join(&format!("server-{number}")));
+    let servers = [1, 2, 3].map(|number| heap.join(format!("server-{number}")));
     let peers = servers.each_ref().map(|it| format!("unix:{it}/socket"));
     let peers = peers.join(",");
     // Each shard has one copy, and only the final backup runs after the team's checkpoint.
@@ -131,7 +131,7 @@ fn backups_and_exports_of_replicas_include_the_shards_of_other_servers() {
     let expected = shards_in_state(&imported, "intact");
     assert!(shards_in_state(&imported, "absent").is_empty());
     for number in 1..=3 {
-        let restored = dir.join(&format!("restored-{number}"));
+        let restored = dir.join(format!("restored-{number}"));
         text(&format!(
             "restore --from {backup}/server-{number} --dir {restored}"
         ));
@@ -149,7 +149,7 @@ fn job_resumes_from_an_export_only_if_its_shards_are_intact() {
     text(&export);
 
     let id = shards_in_state(&heap, "intact").pop().unwrap();
-    flip_bit(&heap.join(&format!("shards/{id}.shard")), |_| 5000);
+    flip_bit(&heap.join(format!("shards/{id}.shard")), |_| 5000);
     fails(&format!("checkpoint verify --dir {heap}"), 1, &["damaged"]);
     fails(&export, 1, &[&id, "no intact copy"]);
     fs::remove_dir_all(&heap).unwrap();
