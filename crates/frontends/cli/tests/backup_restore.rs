@@ -75,7 +75,7 @@ fn run_backs_up_its_checkpoints() {
     let run = format!("run bank --backup-to {backup_url} --json");
     json(&format!("{run} --transfers 500"));
     assert!(backup_commits(&backup_url).last() > Some(&500));
-    // Replicated page servers checkpoint independently, and take no final checkpoint.
+    // Each replicated page server writes its own backup.
     json(&format!("{run} --seconds 3 --page-servers 3"));
     for server in 1..=3 {
         let backups = backup_commits(&format!("{backup_url}/server-{server}"));
