@@ -63,7 +63,7 @@ impl<'p> TestCluster<'p> {
         &self,
         what: &str,
         arguments: &[&str],
-        predicate: fn(&str) -> bool,
+        predicate: impl Fn(&str) -> bool,
     ) -> Result<String> {
         let started = Instant::now();
         loop {
@@ -93,6 +93,19 @@ impl<'p> TestCluster<'p> {
         Ok(job_id.trim().to_owned())
     }
 
+    /// Waits for the first checkpoint of job `number`. Returns `false` if the job ends without one.
+    fn wait_for_checkpoint(&self, number: u64) -> Result<bool> {
+        let outcome = |stdout: &str| {
+            let jobs: Vec<serde_json::Value> = serde_json::from_str(stdout).ok()?;
+            let job = jobs.iter().find(|job| job["number"] == number)?;
+            let has_checkpoint = job["checkpoints"].as_u64() > Some(0);
+            (has_checkpoint || job["state"] != "running").then_some(has_checkpoint)
+        };
+        let is_decided = |stdout: &str| outcome(stdout).is_some();
+        let stdout = self.wait_for("a checkpoint", &["jobs", "--json"], is_decided)?;
+        Ok(outcome(&stdout) == Some(true))
+    }
+
     /// Waits for a job to finish and returns its output.
     fn output(&self, job_id: &str) -> Result<String> {
         let output = ["logs", job_id, "--follow"];
@@ -105,14 +118,21 @@ impl<'p> TestCluster<'p> {
 pub(super) fn job_survives_restart(harness: &Harness, coherence: &str) -> Result<()> {
     let work_dir = &harness.work_dir;
     let cluster = TestCluster::new(harness, coherence)?;
-    let arguments = ["-p2", "-n200", "-s6000"];
     let (server, stations) = (cluster.start_server()?, cluster.start_stations()?);
-    let job_id = cluster.submit("50ms", &work_dir.join("grid.stations"), &arguments)?;
-    let has_checkpoint = |stdout: &str| {
-        let jobs = serde_json::from_str::<serde_json::Value>(stdout).unwrap_or_default();
-        jobs[0]["checkpoints"].as_u64() > Some(0)
+    // Submit a longer job if the job ends before the disk has stored its first checkpoint.
+    let mut steps = 6000;
+    let (job_id, arguments) = loop {
+        let arguments = format!("-p2 -n200 -s{steps}");
+        let words: Vec<_> = arguments.split(' ').collect();
+        let job_id = cluster.submit("50ms", &work_dir.join("grid.stations"), &words)?;
+        if cluster.wait_for_checkpoint(job_id.parse()?)? {
+            break (job_id, arguments);
+        }
+        // Fail if the job has ended with an error.
+        cluster.output(&job_id)?;
+        steps *= 4;
+        ensure!(steps < 1_000_000, "the job takes no checkpoints");
     };
-    cluster.wait_for("a checkpoint", &["jobs", "--json"], has_checkpoint)?;
     drop(stations);
     let _server = match coherence {
         "update" => {
@@ -124,7 +144,7 @@ pub(super) fn job_survives_restart(harness: &Harness, coherence: &str) -> Result
     let _stations = cluster.start_stations()?;
     let found = cluster.output(&job_id)?;
     let mut threads = Command::new(work_dir.join("grid.threads"));
-    let [expected, _] = text_of(&threads.args(arguments).output()?);
+    let [expected, _] = text_of(&threads.args(arguments.split(' ')).output()?);
     ensure!(
         found == expected,
         "unexpected job output:\n{found}\nexpected:\n{expected}"

@@ -109,10 +109,15 @@ impl Counter {
 
     /// Increments the counter until the WAL is full, and returns the number of increments.
     fn increment_until_full(&self, station: &mut Station) -> u64 {
-        let mut acked = 0;
+        let (mut acked, mut rejected) = (0, 0);
         loop {
             match self.increment(station) {
-                Ok(()) => acked += 1,
+                Ok(()) => (acked, rejected) = (acked + 1, 0),
+                // The WAL is also full while a slow disk is still creating its next segment.
+                Err(error) if matches!(error.kind(), ErrorKind::LogFull) && rejected < 10 => {
+                    rejected += 1;
+                    std::thread::sleep(Duration::from_millis(100));
+                }
                 Err(error) => {
                     assert!(matches!(error.kind(), ErrorKind::LogFull), "{error}");
                     return acked;

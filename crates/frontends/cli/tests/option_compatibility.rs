@@ -62,9 +62,11 @@ fn unsupported_combinations_are_usage_errors_that_name_both_options() {
 #[test]
 fn team_checkpoints_adapt_to_the_model_and_follow_their_own_interval() {
     let transactional = "--model transactional --checkpoint log --checkpoint-interval 1MiB";
-    let own_interval = "--checkpoint-interval 1TiB --team-checkpoint-interval 1ms";
+    // The run would not wait for a non-blocking checkpoint.
+    let own_interval =
+        "--checkpoint blocking --checkpoint-interval 1TiB --team-checkpoint-interval 1ms";
     for (options, has_checkpoints) in [(transactional, false), (own_interval, true)] {
-        let line = format!("run jacobi --side 64 --iterations 300 --json {options}");
+        let line = format!("run jacobi --side 64 --iterations 150 --json {options}");
         let run = verified(&line);
         assert_eq!(run["facts"]["checkpoints"] != 0, has_checkpoints, "{run}");
     }

@@ -252,7 +252,10 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
     write_input("original");
     let killed = run("6");
     assert_eq!(killed.code, None);
-    assert_refused(run("2"), "JOB_PHASES");
+    // The page server of the killed run holds the directory until it has synced its files.
+    let is_unlocked = |run: &Run| !run.stderr.contains("is in use");
+    let refused = (0..100).map(|_| run("2")).find(is_unlocked);
+    assert_refused(refused.unwrap(), "JOB_PHASES");
     let resumed = run_in(
         dir.path(),
         "--dir heap --stations 2",

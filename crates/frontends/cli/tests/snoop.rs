@@ -9,6 +9,7 @@
 //! ```
 use std::time::Duration;
 
+use plurix::CheckpointStrategy;
 use plurix::team::CheckpointPolicy;
 use plurix_apps::team::Placement;
 use serde_json::Value;
@@ -23,14 +24,20 @@ use crate::common::{
 fn snooped_pages_are_not_uploaded_for_checkpoints() {
     let line = "run water --molecules 500 --steps 12 --json --timeout 60s --stations 3";
     let expected = json(&format!("{line} --checkpoint none"));
-    for extra_args in ["", "--kill 2@200ms", "--kill 1@250ms --kill server@150ms"] {
-        let options = format!("--checkpoint-interval 20ms --snoop multicast {extra_args}");
+    // Without blocking, the run may end before a slow disk has stored the first checkpoint.
+    let blocking = "--checkpoint blocking";
+    for extra_args in [
+        blocking,
+        "--kill 2@200ms",
+        "--kill 1@250ms --kill server@150ms --checkpoint-interval 20ms",
+    ] {
+        let options = format!("--team-checkpoint-interval 20ms --snoop multicast {extra_args}");
         let run = verified(&format!("{line} {options}"));
         let (facts, checksum) = (&run["facts"], &expected["facts"]["checksum"]);
         assert_eq!(&facts["checksum"], checksum, "{extra_args}");
         let [snooped, all] = ["snooped_pages", "checkpoint_pages"].map(|fact| facts[fact].as_u64());
         assert!(snooped <= all, "{extra_args}: {run}");
-        assert!(snooped > Some(0) || !extra_args.is_empty(), "{run}");
+        assert!(snooped > Some(0) || extra_args != blocking, "{run}");
     }
 }
 
@@ -77,12 +84,16 @@ fn capture_snoops_pages_between_hosts() {
     )));
     let join = format!("station --join 10.78.0.1:7700 {credentials}");
     let _stations = [first, second].map(|host| (Member::spawn_ready(host.plurix(&join)), host));
+    let policy = CheckpointPolicy::every(Duration::from_millis(20));
     let placement = Placement {
-        checkpoints: Some(CheckpointPolicy::every(Duration::from_millis(20))),
+        checkpoints: Some(policy.strategy(CheckpointStrategy::Blocking)),
         ..Placement::new(2)
     };
     let app = parse_app("water --molecules 500 --steps 12", placement);
     Workload::start(app, &address, Some(&secret)).finish();
+    json(&format!(
+        "checkpoint now --json --join {address} {credentials}"
+    ));
     let checkpoints = json(&format!("checkpoint list --json --dir {dir}/heap"));
     let has_snooped = |it: &Value| it["snooped_percent"].as_u64() > Some(0);
     assert!(items(&checkpoints).any(has_snooped), "{checkpoints}");

@@ -32,15 +32,10 @@ fn jacobi_resumes_from_last_checkpoint() {
     let line = "run jacobi --side 400 --iterations 1500 --json --timeout 3min";
     let expected = json(&format!("{line} --stations 1 --checkpoint none"));
     assert_eq!(expected["facts"]["checkpoints"], 0);
-    let mut resumed = 0;
-    for extra_args in [
-        "--stations 2 --kill 1@200ms",
-        "--stations 2 --kill 2@150ms --checkpoint blocking",
-        "--stations 2 --kill 2@200ms --kill server@100ms",
-        "--stations 3 --kill 1@150ms --kill 3@250ms --on-failure shrink",
-        "--stations 2 --workers 2 --kill 2@200ms --on-failure shrink",
-    ] {
-        let run = verified(&format!("{line} --checkpoint-interval 20ms {extra_args}"));
+    let resumes = |extra_args: &str| {
+        let run = verified(&format!(
+            "{line} --team-checkpoint-interval 20ms {extra_args}"
+        ));
         let found = &run["facts"]["checksum"];
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");
         let failures = run["failures"].as_array().unwrap();
@@ -48,16 +43,38 @@ fn jacobi_resumes_from_last_checkpoint() {
         let is_not_restarted = |failure: &serde_json::Value| failure["ready_after_ms"].is_null();
         let is_consistent = !shrinks || failures.iter().all(is_not_restarted);
         assert!(is_consistent, "{extra_args}: {run}");
-        resumed += u64::from(run["facts"]["first_phase"].as_u64() > Some(0));
+        run["facts"]["first_phase"].as_u64() > Some(0)
+    };
+    for extra_args in [
+        "--stations 2 --kill 1@200ms",
+        "--stations 2 --kill 2@200ms --kill server@100ms --checkpoint-interval 20ms",
+        "--stations 3 --kill 1@150ms --kill 3@250ms --on-failure shrink",
+        "--stations 2 --workers 2 --kill 2@200ms --on-failure shrink",
+    ] {
+        resumes(extra_args);
     }
-    assert!(resumed >= 1, "no team lost a station after a checkpoint");
+    // A run with blocking checkpoints outlasts several of them on any disk, so one of these kills
+    // comes after the first checkpoint and before the end.
+    let is_resumed = [150, 75, 300, 600, 1200, 2400, 4800, 9600]
+        .iter()
+        .any(|ms| {
+            resumes(&format!(
+                "--stations 2 --kill 2@{ms}ms --checkpoint blocking"
+            ))
+        });
+    assert!(is_resumed, "no team lost a station after a checkpoint");
 }
 
 #[test]
 fn timed_out_run_resumes_from_last_checkpoint() {
     let dir = Scratch::new();
     // Retry with a longer run if a run finishes, or takes no checkpoint, before its timeout.
-    for (iterations, ms) in [(8_000, 700), (16_000, 1_500), (48_000, 4_000)] {
+    for (iterations, ms) in [
+        (8_000, 700),
+        (16_000, 1_500),
+        (48_000, 4_000),
+        (200_000, 12_000),
+    ] {
         let line = format!("run jacobi --side 400 --iterations {iterations} --no-verify --json");
         let heap = dir.join(iterations.to_string());
         let persistent = format!("{line} --checkpoint-interval 20ms --dir {heap}");

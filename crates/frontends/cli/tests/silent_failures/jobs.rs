@@ -39,7 +39,9 @@ impl Job {
         let cluster = Cluster::start(servers)?;
         let dir = cluster.network.dir();
         write_file(dir, "slow", b"");
-        let arguments = format!("--json --workers 2 {} 2 {dir}", program.display());
+        // On a slow disk, the automatic interval would leave too few checkpoints in the job.
+        let options = "--json --workers 2 --checkpoint-interval 1s";
+        let arguments = format!("{options} {} 2 {dir}", program.display());
         json_of(cluster.client("submit", &arguments));
         let number = &cluster.query("jobs")[0]["number"];
         let follower = Member::spawn(cluster.client("logs", &format!("{number} --follow")));

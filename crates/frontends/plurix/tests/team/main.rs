@@ -115,6 +115,14 @@ fn run_with_replacement<P: Program>(
     })
 }
 
+/// Makes worker 0 wait until no checkpoint is in progress, so that a test does not depend on the
+/// speed of the disk. The team must have a checkpoint interval of zero.
+fn await_checkpoint(worker: &Worker<'_>) {
+    while worker.index() == 0 && !worker.checkpoint_due() {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
 /// Returns the cause of a result that must be a team error.
 #[track_caller]
 fn team_error<T>(result: Result<T>) -> TeamError {

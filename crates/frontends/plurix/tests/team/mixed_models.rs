@@ -10,7 +10,7 @@ use plurix::team::{
 };
 use plurix::{CheckpointStrategy, Cluster, Interrupt, Result};
 
-use super::{outputs, program, run_with_replacement};
+use super::{await_checkpoint, outputs, program, run_with_replacement};
 
 const PHASES: u64 = 16;
 /// The phase in which one station fails, on the first execution only.
@@ -23,6 +23,7 @@ const ACCOUNTS_PER_WORKER: usize = 600;
 struct Bank<'a> {
     /// Whether a station has already failed, and the handle that makes this station fail.
     failure: Option<(&'a AtomicBool, Interrupt)>,
+    has_checkpoints: bool,
 }
 
 #[plurix::plain]
@@ -66,6 +67,9 @@ impl Program for Bank<'_> {
             let notes = sum(&worker.read(notes, 0..notes.len())?);
             let counter = worker.cell(regions.counter, 0)?.load();
             return Ok(Phase::Done([all[0], all[1], notes, counter]));
+        }
+        if self.has_checkpoints && phase == FAILURE_PHASE - 3 {
+            await_checkpoint(worker);
         }
         let mut found = 0;
         for at in [0, ACCOUNTS_PER_WORKER / 2, ACCOUNTS_PER_WORKER - 1] {
@@ -138,6 +142,7 @@ fn transactional_regions_roll_back_with_the_others() {
         let has_failed = AtomicBool::default();
         let reports = run_with_replacement(&cluster, &options, |interrupt| Bank {
             failure: Some((&has_failed, interrupt)),
+            has_checkpoints: strategy.is_some(),
         });
         let expected = vec![expected(u64::from(stations * workers)); workers.into()];
         for report in &reports {

@@ -13,18 +13,22 @@ use plurix::team::{
 };
 use plurix::{CheckpointStrategy, Cluster, Interrupt, Options, PageServer, Result, ServerOptions};
 
-use super::{on_each_station, outputs, run_with_replacement, team, variants};
+use super::{await_checkpoint, on_each_station, outputs, run_with_replacement, team, variants};
 
 const LEN: usize = 6000;
 const PHASES: u64 = 24;
 /// The phase in which one station fails, on the first execution only.
 const FAILURE_PHASE: u64 = 15;
+/// The phases that wait for the checkpoint in progress, once before the failure and once after it.
+/// Neither is next to the failure, which can therefore interrupt a later checkpoint.
+const WAITING_PHASES: [u64; 2] = [FAILURE_PHASE - 3, PHASES - 1];
 const COUNTER: u32 = 1;
 const FLAG: u32 = 2;
 
 /// Test state shared by all incarnations of all stations.
 #[derive(Default)]
 struct Observer {
+    has_checkpoints: bool,
     has_failed: AtomicBool,
     /// The first phase that each incarnation of worker 0 executed.
     start_phases: Mutex<Vec<u64>>,
@@ -66,6 +70,9 @@ impl Stencil<'_> {
         };
         if worker.index() == 0 && !self.has_started.swap(true, Ordering::Relaxed) {
             observer.start_phases.lock().unwrap().push(phase);
+        }
+        if observer.has_checkpoints && WAITING_PHASES.contains(&phase) {
+            await_checkpoint(worker);
         }
         let had_failed = observer.has_failed.load(Ordering::Relaxed);
         if phase == FAILURE_PHASE && worker.reduce(u64::from(had_failed), u64::max)? == 0 {
@@ -160,7 +167,10 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
         options.progress = Some(progress.unwrap());
         options.checkpoints =
             strategy.map(|kind| CheckpointPolicy::every(Duration::ZERO).strategy(kind));
-        let observer = Observer::default();
+        let observer = Observer {
+            has_checkpoints: strategy.is_some(),
+            ..Observer::default()
+        };
         let reports = run_with_replacement(&cluster, &options, |interrupt| Stencil {
             observer: Some((&observer, interrupt)),
             placement: Some(placement),
@@ -185,7 +195,7 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
             None => assert_eq!(resumed, 0, "{case}"),
             // A blocking checkpoint completes after every phase.
             Some(Blocking) => assert_eq!(resumed, FAILURE_PHASE, "{case}"),
-            Some(_) => assert!(resumed <= FAILURE_PHASE, "{case}"),
+            Some(_) => assert!((1..=FAILURE_PHASE).contains(&resumed), "{case}"),
         }
     }
 }
