@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use plurix_net::Address;
 use plurix_protocol::ConnectionId;
+use plurix_wire::CommitNumber;
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::{ToLeader, ToStation};
 
@@ -19,15 +20,19 @@ use crate::peers::Peers;
 use crate::shards::{RemoteShards, ShardReader};
 use crate::{PageServer, ServerError, StopHandle, system_error};
 
-/// Maximum wait for a checkpoint that may never complete, for example without a quorum.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which the final checkpoint may wait for other processes, such as a quorum. The
+/// time that the local disk takes is not limited.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that other page servers, which are stopped concurrently, get to announce their backups.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum wait for the final backups of other page servers.
 const OTHER_BACKUPS_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-pub(crate) type FinalBackup = Box<dyn FnOnce() + Send>;
+/// Whether the final checkpoint has completed.
+type CheckpointResult = Result<(), ServerError>;
+
+pub(crate) type FinalBackup = Box<dyn FnOnce(CheckpointResult) + Send>;
 
 impl PageServer {
     /// Returns the source from which a backup of this server's checkpoints reads their shards.
@@ -38,8 +43,12 @@ impl PageServer {
 
     /// Sets a callback that runs on another thread during a graceful shutdown, after a final
     /// checkpoint and while the shard stores are still reachable. It is not called if this server
-    /// is standalone and has the only shard store.
-    pub fn on_final_backup(&mut self, callback: impl FnOnce() + Send + 'static) {
+    /// is standalone and has the only shard store. Its argument is an error if the latest
+    /// checkpoint lacks commits that were made before the shutdown.
+    pub fn on_final_backup(
+        &mut self,
+        callback: impl FnOnce(Result<(), ServerError>) + Send + 'static,
+    ) {
         self.final_backup = Some(Box::new(callback));
     }
 
@@ -68,33 +77,70 @@ impl PageServer {
             // Reply now, because the backup may take longer than the requester waits.
             self.peers.send(connection, &ToStation::Stopping);
         }
-        let (remote, (checkpoint_guard, checkpointed)) = (self.remote_shards(), channel());
+        let (remote, (sender, checkpointed)) = (self.remote_shards(), channel());
         let thread = thread::Builder::new().name("plurix-stop".to_owned());
         let thread = thread.spawn(move || coordinate(&remote, &checkpointed, back_up));
         let thread = thread.map_err(system_error("cannot start a thread"))?;
-        let (since, commit) = (Instant::now(), self.core.leader().last_commit());
-        let (mut checkpoint_guard, mut is_started) = (Some(checkpoint_guard), false);
+        let mut checkpoint = Some(FinalCheckpoint {
+            commit: self.core.leader().last_commit(),
+            is_started: false,
+            progressed_at: Instant::now(),
+        });
         let mut events = Vec::new();
         while !thread.is_finished() {
-            if checkpoint_guard.is_some() {
-                is_started = is_started || self.core.start_backup_checkpoint(self.now());
-                self.process_outputs(self.now())?;
-                let store = self.core.store();
-                let latest = store.checkpoints().last().map(|it| it.stamp.number);
-                let is_late = since.elapsed() > CHECKPOINT_TIMEOUT;
-                let is_over = match store.is_checkpointing() {
-                    true => is_late && self.replicated.is_some(),
-                    false => is_late || is_started || self.options.checkpoint.is_none(),
-                };
-                checkpoint_guard.take_if(|_| is_over || latest.unwrap_or_default() >= commit);
+            if let Some(pending) = &mut checkpoint
+                && let Some(result) = self.poll_backup_checkpoint(pending)?
+            {
+                // The send fails only if the thread has panicked.
+                let _ = sender.send(result);
+                checkpoint = None;
             }
             ignore_stop(&self.stop, &mut self.peers);
             if let LoopAction::Restart(snapshot_source) = self.run_iteration(&mut events)? {
                 self = self.restart(snapshot_source)?;
+                // The restart has dropped the running checkpoint and any uncommitted records.
+                if let Some(pending) = &mut checkpoint {
+                    pending.commit = pending.commit.min(self.core.leader().last_commit());
+                    (pending.is_started, pending.progressed_at) = (false, Instant::now());
+                }
             }
         }
         Ok(self)
     }
+
+    /// Starts the final checkpoint if necessary, and returns its result once that is known.
+    fn poll_backup_checkpoint(
+        &mut self,
+        pending: &mut FinalCheckpoint,
+    ) -> Result<Option<CheckpointResult>, ServerError> {
+        pending.is_started = pending.is_started || self.core.start_backup_checkpoint(self.now());
+        self.process_outputs(self.now())?;
+        let store = self.core.store();
+        let latest = store.checkpoints().last().map(|it| it.stamp.number);
+        if latest.unwrap_or_default() >= pending.commit || self.options.checkpoint.is_none() {
+            return Ok(Some(Ok(())));
+        }
+        if store.is_checkpointing() && self.core.is_checkpoint_committed() {
+            pending.progressed_at = Instant::now();
+        }
+        let error = if pending.is_started && !store.is_checkpointing() {
+            ServerError::FinalCheckpointFailed
+        } else if pending.progressed_at.elapsed() > STALL_TIMEOUT {
+            ServerError::FinalCheckpointStalled
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Err(error)))
+    }
+}
+
+/// The state of the checkpoint for a final backup.
+struct FinalCheckpoint {
+    /// The last commit that the checkpoint must include.
+    commit: CommitNumber,
+    is_started: bool,
+    /// The last time at which a checkpoint was waiting only for the local disk.
+    progressed_at: Instant,
 }
 
 /// Discards the pending requests to stop, so that an event loop can continue.
@@ -104,9 +150,13 @@ pub(crate) fn ignore_stop(stop: &StopHandle, peers: &mut Peers) {
     peers.stopped = false;
 }
 
-/// Announces the final backup, runs it once `checkpointed` is disconnected, and waits for the other
+/// Announces the final backup, runs it once `checkpointed` has a result, and waits for the other
 /// announced backups.
-fn coordinate(remote: &RemoteShards, checkpointed: &Receiver<()>, back_up: FinalBackup) {
+fn coordinate(
+    remote: &RemoteShards,
+    checkpointed: &Receiver<CheckpointResult>,
+    back_up: FinalBackup,
+) {
     let (since, mut leader) = (Instant::now(), None);
     // Without a leader nothing can be announced, and the backup fails if it needs other stores.
     if remote.request(&mut leader, &ToLeader::Status).is_ok()
@@ -114,20 +164,22 @@ fn coordinate(remote: &RemoteShards, checkpointed: &Receiver<()>, back_up: Final
     {
         let _ = connection.send(&ToLeader::AnnounceFinalBackup);
     }
-    let _ = checkpointed.recv();
-    back_up();
+    // The channel is closed without a result if the event loop fails.
+    let result = checkpointed.recv();
+    back_up(result.unwrap_or(Err(ServerError::FinalCheckpointFailed)));
     drop(leader);
     await_final_backups(remote, since);
 }
 
-/// Waits until no final backup needs the shard store of a server that has been stopping `since`.
-/// Returns early if there is no leader, because a leader that backs up stays until the end.
+/// Waits until no final backup needs the shard store or the vote of a server that has been stopping
+/// `since`. Returns early if there is no leader, because a leader that backs up stays until the
+/// end.
 pub(crate) fn await_final_backups(remote: &RemoteShards, since: Instant) {
     let mut leader = None;
     let finished = Instant::now();
     while let Ok(ToStation::Status(status)) = remote.request(&mut leader, &ToLeader::Status)
-        && status.shards.stores.iter().any(|store| store.shards > 0)
-        && (status.shards.final_backups > 0 || since.elapsed() < ANNOUNCEMENT_DELAY)
+        && let has_shards = status.shards.stores.iter().any(|store| store.shards > 0)
+        && (status.shards.final_backups > 0 || has_shards && since.elapsed() < ANNOUNCEMENT_DELAY)
         && finished.elapsed() < OTHER_BACKUPS_TIMEOUT
     {
         thread::sleep(POLL_PERIOD);

@@ -105,6 +105,18 @@ pub enum ServerError {
     /// The leader state in the checkpoint to recover from is invalid.
     #[error(transparent)]
     Base(#[from] HistoryError),
+    /// The checkpoint for the final backup could not be written.
+    #[error(
+        "the final checkpoint could not be written, so the backup lacks the latest commits; check \
+         the disk, and start the page server again to back them up"
+    )]
+    FinalCheckpointFailed,
+    /// The checkpoint for the final backup timed out while waiting for other page servers.
+    #[error(
+        "the final checkpoint timed out waiting for a quorum, so the backup may lack the latest \
+         commits; start the page servers again, and stop them with 'plurix shutdown'"
+    )]
+    FinalCheckpointStalled,
     /// A listen address could not be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),

@@ -208,12 +208,14 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     let agent = (options.backup).start(&server, &options.dir, reporter, backup_status)?;
     let agent = Arc::new(Mutex::new(agent));
     // Runs once: while the server is stopping if it may need other shard stores, or afterwards.
-    let finish_backup = move || {
+    let finish_backup = move |checkpointed: Result<(), ServerError>| {
         // Hold the lock, so that a second call returns only when the result is available.
         let mut agent = lock(&agent);
         if let Some(agent) = agent.take() {
             IS_BACKING_UP.store(true, Ordering::Release);
-            let _ = sender.send(agent.finish());
+            // Upload the latest checkpoint even if it is not the final one.
+            let uploaded = agent.finish().map_err(anyhow::Error::from);
+            let _ = sender.send(uploaded.and_then(|()| Ok(checkpointed?)));
             IS_BACKING_UP.store(false, Ordering::Release);
         }
     };
@@ -221,7 +223,7 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
         server.on_final_backup(finish_backup.clone());
     }
     let ran = server.run();
-    finish_backup();
+    finish_backup(Ok(()));
     ran?;
     let backed_up = result.try_recv().unwrap_or(Ok(()));
     backed_up.context(FINAL_BACKUP_FAILED)

@@ -9,8 +9,9 @@ use rustix::process::Signal;
 use crate::common::ledger::{Ledger, status, wait_for_checkpoint};
 use crate::common::{
     Member, Scratch, assert_contains, assert_fails, fails, files_in, flip_bit, items, json, output,
-    text, wait_until,
+    page_servers, text, wait_until,
 };
+use crate::replication::Servers;
 
 /// Returns the backup URL: a local directory, or an S3 bucket under `cargo xtask s3`.
 fn location(dir: &Path) -> String {
@@ -81,6 +82,27 @@ fn run_backs_up_its_checkpoints() {
         let backups = backup_commits(&format!("{backup_url}/server-{server}"));
         assert!(backups.last() > Some(&0), "{server}: {backups:?}");
     }
+}
+
+#[test]
+fn replica_whose_final_checkpoint_fails_reports_a_failed_backup() {
+    let dir = Scratch::new();
+    let mut servers = Servers::start_with(&dir, "--checkpoint-interval 60min").0;
+    servers.members[0] = None;
+    let (heap, peers) = (dir.join("0"), servers.addresses());
+    let server = Member::start_ready(&format!(
+        "page-server --dir {heap} --listen unix:{dir}/0.socket --peers {peers} \
+         --checkpoint-interval 60min --backup-to {dir}/backup"
+    ));
+    Ledger::join(&peers).unwrap().change_until(5);
+    wait_until("replication", || {
+        page_servers(&peers).iter().all(|it| it["lag"] == 0)
+    });
+    // A file in place of the directory for checkpoint files makes each checkpoint fail.
+    let _ = fs::remove_dir_all(heap.join("images"));
+    fs::write(heap.join("images"), "").unwrap();
+    server.0.signal(Signal::TERM);
+    (server.0).assert_fails(1, &["final backup failed", "lacks the latest commits"]);
 }
 
 #[test]

@@ -492,6 +492,11 @@ impl<D: Disk> Core<D> {
         !self.store.is_checkpointing() && self.leader.start_backup_checkpoint(now)
     }
 
+    /// Returns whether a quorum has all records that the latest started checkpoint covers.
+    pub(crate) fn is_checkpoint_committed(&self) -> bool {
+        self.is_committed(self.checkpoint_records)
+    }
+
     /// Records a clean shutdown in the WAL.
     ///
     /// # Errors
