@@ -94,6 +94,7 @@ pub(crate) fn run(
         Outcome::Finished(summary, backup_error) => (summary, backup_error),
         Outcome::Interrupted => return Ok(Exit::Interrupted),
         Outcome::Preempted => return Ok(Exit::Code(EXIT_PREEMPTED)),
+        Outcome::PreemptedWithoutBackup => return Ok(Exit::Failed),
     };
     if json {
         output::print_line(serde_json::to_string_pretty(&summary)?);

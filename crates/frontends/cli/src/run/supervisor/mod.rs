@@ -62,6 +62,8 @@ pub(super) enum Outcome {
     Interrupted,
     /// The job was stopped by SIGTERM, after a final checkpoint.
     Preempted,
+    /// The job was stopped by SIGTERM after a final checkpoint, but its final backup failed.
+    PreemptedWithoutBackup,
 }
 
 pub(super) struct Supervisor {
@@ -227,6 +229,7 @@ impl Supervisor {
             ));
         }
         Ok(match self.preemption.is_saved {
+            true if self.backup_error.is_some() => Outcome::PreemptedWithoutBackup,
             true => Outcome::Preempted,
             false => Outcome::Interrupted,
         })
