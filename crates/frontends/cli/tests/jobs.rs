@@ -12,8 +12,9 @@ use serde_json::Value;
 
 use crate::common::c::compile_job;
 use crate::common::{
-    Member, Scratch, TestPath, after_shell_setup, assert_contains, assert_fails, items, join, json,
-    json_of, output, plurix, proc_status, stderr_text, text, wait_for, wait_until, write_file,
+    Member, Scratch, TestPath, after_shell_setup, assert_contains, assert_fails, concurrently,
+    items, join, json, json_of, output, plurix, proc_status, stderr_text, text, wait_for,
+    wait_until, write_file,
 };
 use crate::replication::Servers;
 
@@ -142,6 +143,40 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     wait_until("the takeover", || workers_of(&survivor).len() == 3);
     fs::write(stop, "").unwrap();
     assert_counted(&text(&format!("logs {number} --follow --join {address}")));
+}
+
+#[test]
+fn job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
+    let Some(program) = program() else { return };
+    concurrently([true, false], |shards_return| {
+        let dir = Scratch::new();
+        let [heap, stop, away] = ["heap", "stop", "away"].map(|name| dir.join(name));
+        let start = || Member::server(&heap, "--failure-timeout 1s");
+        let (server, address) = start();
+        let station = Member::station(&address);
+        let line = format!("--workers 2 --checkpoint-interval 20ms {program} count {stop}");
+        let number = submit(&address, &line);
+        wait_for_checkpoints(&address, number);
+        station.stop_with(Signal::TERM);
+        server.terminate();
+        fs::rename(heap.join("shards"), &away).unwrap();
+        let (server, _) = start();
+        let _station = Member::station(&address);
+        wait_for_reason(&address, number, "start the missing page servers");
+        wait_for_reason(&address, number, &format!("plurix cancel {number}"));
+        if shards_return {
+            server.stop_with(Signal::KILL);
+            fs::rename(&away, heap.join("shards")).unwrap();
+            let _server = start();
+            fs::write(&stop, "").unwrap();
+            assert_counted(&text(&format!("logs {number} --follow --join {address}")));
+        } else {
+            text(&format!("cancel {number} --join {address}"));
+            let next = submit(&address, &format!("{program} fill 4 next"));
+            let printed = text(&format!("logs {next} --follow --join {address}"));
+            assert_eq!(printed, "filled\nnext\n");
+        }
+    });
 }
 
 #[test]

@@ -81,6 +81,7 @@ struct WorkerExit {
     /// The incarnation of this station that claimed the slot.
     owner: Incarnation,
     number: u64,
+    slot_index: usize,
     exit: Exit,
 }
 
@@ -147,16 +148,23 @@ impl Launcher {
         let WorkerExit {
             owner,
             number,
+            slot_index,
             exit,
         } = event;
         if let (EXIT_EXCLUDED, Some(text)) = (exit.code, &exit.failure) {
+            let lacks_checkpoint = text.contains(TeamError::CHECKPOINT_UNAVAILABLE);
             // Repeat the warning about a checkpoint, because a supervisor may attach later.
-            if self.excluded.insert(number) || text.contains(TeamError::CHECKPOINT_UNAVAILABLE) {
+            if self.excluded.insert(number) || lacks_checkpoint {
                 warn!(target: "plurix::progress", "job {number}: {text}");
             }
             // Release all of this station's slots in the job. `stop_stale_workers` then kills their
             // workers.
+            let mut note = text.clone();
+            slots::truncate(&mut note);
             return station.transaction(|tx| {
+                if lacks_checkpoint && let Some(slot) = slots::slot(tx, number, slot_index)? {
+                    slots::set_note(tx, slot, &note)?;
+                }
                 if let Some(at) = record(tx, number)? {
                     let claims = tx.get_mut(at)?.claims.iter_mut();
                     claims
@@ -339,6 +347,7 @@ impl Launcher {
                 let _ = events.send(WorkerExit {
                     owner,
                     number,
+                    slot_index,
                     exit,
                 });
             }
@@ -349,6 +358,7 @@ impl Launcher {
             let _ = self.events.send(WorkerExit {
                 owner,
                 number,
+                slot_index,
                 exit,
             });
         }

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use plurix::team::job;
+use plurix::team::{TeamError, job};
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::SLOTS_MAX;
@@ -160,6 +160,16 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
 pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<String>> {
     if !record.is_running() {
         return Ok(None);
+    }
+    for slot in slots(tx, record.number)? {
+        let note = slot.note(tx)?;
+        if note.contains(TeamError::CHECKPOINT_UNAVAILABLE) {
+            return Ok(Some(format!(
+                "its checkpoint, and retries every few seconds; to give up, run 'plurix cancel \
+                 {}' ({note})",
+                record.number
+            )));
+        }
     }
     let free = record.free_slots(tx).len();
     if free > 0 {

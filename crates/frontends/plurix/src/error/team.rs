@@ -114,8 +114,8 @@ pub enum TeamError {
     /// The team cannot read all shards of its checkpoint. Nothing has been deleted, so the team
     /// resumes if it is started again when the shards are available.
     #[error(
-        "{prefix}: {0}; start the missing page servers or check the network and run the team \
-         again, or restore a backup",
+        "{prefix}: {0}; start the missing page servers with their data directories or check the \
+         network, and run the team again if it has ended; if the disks are lost, restore a backup",
         prefix = Self::CHECKPOINT_UNAVAILABLE
     )]
     CheckpointUnavailable(TeamCheckpointError),
