@@ -58,7 +58,7 @@ fn shard_files(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the ids of the shards of the latest checkpoint in `heap` that are in this `state`.
 fn shards_in_state(heap: &TestPath, state: &str) -> Vec<String> {
-    let verified = json(&format!("checkpoint verify --dir {heap} --json"));
+    let verified = json(&format!("checkpoint verify --dir {heap} --local --json"));
     let latest = &items(&verified["checkpoints"]).last().unwrap()["id"];
     let shards = items(&verified["shards"]).filter(|it| it["state"] == state);
     let shards = shards.filter(|it| items(&it["checkpoints"]).any(|id| id == latest));
@@ -115,6 +115,8 @@ fn backups_and_exports_of_replicas_include_the_shards_of_other_servers() {
     let incomplete = servers
         .iter()
         .find(|it| !shards_in_state(it, "absent").is_empty());
+    let verify = format!("checkpoint verify --dir {}", incomplete.unwrap());
+    fails(&verify, 1, &["shards are missing", "--local"]);
     let export = format!("checkpoint export {file} --dir {}", incomplete.unwrap());
     fails(&export, 1, &["unavailable", "--join"]);
     let running = servers.each_ref().map(|it| {

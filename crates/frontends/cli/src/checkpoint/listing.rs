@@ -246,14 +246,21 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
     let results = with_progress("verifying", |progress| inspector.verify(&chosen, progress));
     let is_corrupt = |it: &&FileVerification| matches!(it.state, FileState::Damaged(_));
     let corrupt = || results.iter().filter(is_corrupt);
-    let shards = with_spinner("verifying shards", || {
+    let mut shards = with_spinner("verifying shards", || {
         verify_shards(&inspector, &chosen, &options.place.dir)
     });
-    let damaged_shards = || shards.iter().filter(|it| it.reason.is_some());
+    // A running page server deletes the shards of the checkpoints that it has removed meanwhile.
+    let current = open(&options.place)?;
+    let exists = |id: &u32| current.checkpoints().iter().any(|it| it.id.0 == *id);
+    shards.retain(|it| it.state != "absent" || it.checkpoints.iter().any(exists));
+    let has_damage = corrupt().next().is_some() || shards.iter().any(|it| it.state == "damaged");
+    let is_unusable =
+        |it: &&ShardResult| it.reason.is_some() || it.state == "absent" && !options.local;
+    let unusable_shards = || shards.iter().filter(is_unusable);
     let result_of = |checkpoint: &&Checkpoint| CheckpointResult {
         id: checkpoint.id.0,
         is_intact: !corrupt().any(|it| checkpoint.files.contains(&it.file.id))
-            && !damaged_shards().any(|it| it.checkpoints.contains(&checkpoint.id.0)),
+            && !unusable_shards().any(|it| it.checkpoints.contains(&checkpoint.id.0)),
     };
     let checkpoints: Vec<_> = chosen.iter().map(result_of).collect();
     let verified = VerifyOutput {
@@ -268,7 +275,11 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
         let problems = problems.chain(shards.iter().filter_map(|it| it.reason.as_ref()));
         problems.for_each(output::print_line);
         for CheckpointResult { id, is_intact } in &verified.checkpoints {
-            let state = if *is_intact { "intact" } else { "damaged" };
+            let state = match (is_intact, has_damage) {
+                (true, _) => "intact",
+                (false, true) => "damaged",
+                (false, false) => "incomplete",
+            };
             let absent = shards.iter().filter(|it| it.state == "absent");
             let note = match absent.filter(|it| it.checkpoints.contains(id)).count() {
                 0 => String::new(),
@@ -277,14 +288,14 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
             output::print_line(format_args!("checkpoint {id} is {state}{note}"));
         }
     })?;
-    if verified.shards.iter().any(|it| it.state == "absent") {
-        output::eprint_line(
-            "warning: a team can resume only if other page servers hold the shards that are not in \
-             this directory",
-        );
-    }
     if !verified.is_intact {
-        output::eprint_line("error: found damaged data; restore the listed files from a backup");
+        output::eprint_line(match has_damage {
+            true => "error: found damaged data; restore the listed files from a backup",
+            false => {
+                "error: a team cannot resume from this directory alone, because shards are \
+                      missing; restore a backup, or pass --local if other page servers store them"
+            }
+        });
         return Ok(Exit::Failed);
     }
     Ok(Exit::Done)

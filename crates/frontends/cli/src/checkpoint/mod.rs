@@ -61,7 +61,7 @@ enum Action {
     List(DirArgs),
     /// Show the details of one checkpoint.
     Show(ShowOptions),
-    /// Read checkpoints and their local shards completely, and verify their checksums.
+    /// Read checkpoints and their shards completely, and verify their checksums.
     Verify(VerifyOptions),
     /// Show which pages differ between two checkpoints.
     Diff(diff::DiffOptions),
@@ -120,7 +120,7 @@ Examples:
       Verify all checkpoints, reading each checkpoint file once
   plurix checkpoint verify 17 --dir heap --json
 
-Exits with code 1 if a checkpoint is damaged.";
+Exits with code 1 if a checkpoint is damaged, or if one of its shards is not in the directory.";
 
 #[derive(Debug, Args)]
 #[command(after_help = VERIFY_EXAMPLES)]
@@ -128,6 +128,9 @@ struct VerifyOptions {
     /// Checkpoint to verify [default: all].
     #[arg(value_name = "N", value_parser = parse_id)]
     id: Option<CheckpointId>,
+    /// Accept shards that are not in the directory, because other page servers may store them.
+    #[arg(long)]
+    local: bool,
     #[command(flatten)]
     place: DirArgs,
 }
