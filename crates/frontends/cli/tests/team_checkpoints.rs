@@ -47,6 +47,17 @@ fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
 }
 
 #[test]
+fn preempted_run_fails_if_its_final_backup_fails() {
+    let dir = Scratch::new();
+    let run = Member::start(&format!(
+        "run jacobi --side 64 --iterations 100000000 --dir {dir}/heap --backup-to /dev/null/backup"
+    ));
+    wait_for_timing(&format!("unix:{dir}/heap/socket"), |_| true);
+    run.signal(Signal::TERM);
+    run.assert_fails(1, &["final backup failed"]);
+}
+
+#[test]
 fn automatic_interval_follows_the_cost_and_is_shown() {
     let dir = Scratch::new();
     let address = format!("unix:{}", dir.join("socket"));
@@ -55,7 +66,7 @@ fn automatic_interval_follows_the_cost_and_is_shown() {
     ));
     let timing = wait_for_timing(&address, |it| it["cost_ms"].as_u64() > Some(10));
     assert_eq!(
-        timing["interval_ms"].as_u64().unwrap() / 100,
+        timing["interval_ms"].as_u64().unwrap() / 125,
         timing["cost_ms"]
     );
     for command in ["status", "top --once"] {

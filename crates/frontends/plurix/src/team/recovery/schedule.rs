@@ -12,6 +12,10 @@ pub(crate) const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Assumed upload time, in nanoseconds, of each page by which a checkpoint is larger than the
 /// measured ones. It corresponds to 256 MB/s per station.
 const ASSUMED_PAGE_COST_NS: u64 = 16_000;
+/// Factor by which an interval exceeds the cost divided by the permitted overhead. It covers
+/// checkpoints that take longer than predicted, and the work after the commit: write faults and the
+/// deletion of old shards.
+const OVERHEAD_MARGIN: f64 = 1.25;
 /// After a failure, the first checkpoint is taken no later than this multiple of its cost.
 /// Otherwise a job that fails more often than its interval would never make progress.
 const RECOVERY_INTERVAL_FACTOR: u32 = 4;
@@ -21,8 +25,8 @@ const RECOVERY_INTERVAL_FACTOR: u32 = 4;
 pub enum Schedule {
     /// A fixed interval, regardless of the cost of a checkpoint.
     Every(Duration),
-    /// The shortest interval, but at least one second, at which checkpoints take no more than this
-    /// share of the run time, in thousandths.
+    /// An interval of at least one second that keeps checkpoints below this share of the run time,
+    /// in thousandths. It is the cost divided by the share, plus a margin of 25 %.
     OverheadPermille(u16),
     /// The interval, but at least one second, that minimizes the expected run time for this mean
     /// time between failures of the whole team (Daly, "A higher order estimate of the optimum
@@ -44,7 +48,7 @@ impl Schedule {
         let seconds = match self {
             Self::Every(interval) => return interval,
             Self::OverheadPermille(permille) => {
-                cost.as_secs_f64() * 1000.0 / f64::from(permille.max(1))
+                cost.as_secs_f64() * OVERHEAD_MARGIN * 1000.0 / f64::from(permille.max(1))
             }
             Self::Mtbf(mtbf) if cost / 2 >= mtbf => mtbf.as_secs_f64() + cost.as_secs_f64(),
             Self::Mtbf(mtbf) => {
@@ -208,8 +212,8 @@ mod tests {
         for (schedule, cost_ms, interval_s) in [
             (Schedule::Every(5 * SECOND), 60_000, 5),
             (Schedule::default(), 2, 1),
-            (Schedule::default(), 3000, 100),
-            (Schedule::OverheadPermille(100), 3000, 30),
+            (Schedule::default(), 3000, 125),
+            (Schedule::OverheadPermille(100), 3000, 37),
             (mtbf, 0, 1),
             // Daly's formula gives 7301 s here, close to Young's first-order estimate of 7200 s.
             (mtbf, 300_000, 7301),
@@ -254,7 +258,7 @@ mod tests {
         };
         assert_eq!(model.interval(Schedule::default(), GIGABYTE), 16 * SECOND);
         model.record(Some(3 * SECOND), GIGABYTE);
-        assert_eq!(model.interval(Schedule::default(), GIGABYTE), 100 * SECOND);
+        assert_eq!(model.interval(Schedule::default(), GIGABYTE), 125 * SECOND);
     }
 
     #[test]
