@@ -1,22 +1,35 @@
 //! `plurix status`: shows the status of a page server and its stations.
 
+use clap::Args;
 use plurix::{CheckpointTiming, ShardStatus, Status, StoreStatus};
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
-use crate::client::args::QueryArgs;
+use crate::client::observer::ObserverArgs;
 use crate::units::{format_bytes, format_millis};
 use crate::{Exit, members, output, table};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   plurix status --join 127.0.0.1:7700
-  plurix status --join node-1:7700 --keys keys --json | jq .stations";
+  plurix status --join node-1:7700 --keys keys --json | jq .stations
+  plurix status --via a --dir job
+      Show the job of 'plurix run --hosts a,b,c --dir job'";
 
 const PAGE_BYTES: u64 = 4096;
 
-pub(crate) fn run(options: &QueryArgs) -> anyhow::Result<Exit> {
-    let status = options.server.status()?;
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    target: ObserverArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+    let (address, credentials) = options.target.resolve()?;
+    let status = plurix::status(&address, credentials)?;
     let output = Output {
         checkpoint_age_ms: status.checkpoint.as_ref().map(age_ms),
         status,

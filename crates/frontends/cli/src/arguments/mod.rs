@@ -68,7 +68,7 @@ pub(crate) enum Command {
     Station(station::Options),
     /// Show the status of a page server and its stations.
     #[command(after_help = status::EXAMPLES)]
-    Status(QueryArgs),
+    Status(status::Options),
     /// Show live statistics of stations and teams.
     Top(top::Options),
     /// Show the roots, pages and transaction conflicts of a heap.

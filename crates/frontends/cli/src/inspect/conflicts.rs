@@ -118,8 +118,7 @@ impl ConflictKind {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let credentials = options.target.credentials()?;
-    let address = options.target.address();
+    let (ref address, credentials) = options.target.resolve()?;
     let conflicts = plurix::conflicts(address, credentials.clone(), options.limit, options.reset)?;
     let offsets: Vec<u64> = conflicts.cache_lines.iter().map(offset_of).collect();
     let locations = if offsets.is_empty() {

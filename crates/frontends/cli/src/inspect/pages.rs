@@ -82,11 +82,11 @@ struct Output {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let PageRange { first, end } = options.range;
     let blocks = (options.target.join_observer()?).page_map(first, end, options.limit)?;
-    let credentials = options.target.credentials()?;
+    let (address, credentials) = options.target.resolve()?;
     let mut entries = Vec::new();
     for batch in blocks.chunks(BLOCKS_PER_QUERY) {
         let ranges: Vec<_> = batch.iter().map(query_range).collect();
-        let infos = plurix::page_holders(options.target.address(), credentials.clone(), &ranges)?;
+        let infos = plurix::page_holders(&address, credentials.clone(), &ranges)?;
         let batch = batch.iter().zip(&ranges).zip(&infos);
         entries.extend(batch.map(|((block, range), info)| Output::of(block, range.1, info)));
     }

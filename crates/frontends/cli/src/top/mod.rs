@@ -36,6 +36,7 @@ Examples:
   plurix top 127.0.0.1:7700
   plurix top node-1:7700 --keys keys --interval 5s
   plurix top unix:heap/socket --once
+  plurix top --via a --dir job
   plurix top node-1:7700 --json | jq '.teams[] | [.name, .phases, .imbalance]'
   plurix top node-1:7700 --json | jq '.stations[] | [.station, .recent.commits_per_s]'
 
@@ -122,8 +123,8 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let address = options.target.address();
-    let config = observer_options(options.target.credentials()?);
+    let (address, credentials) = options.target.resolve()?;
+    let config = observer_options(credentials);
     let mut observer = Observer::join(address.clone(), config)?;
     if options.once {
         // Ignore write errors: the reader may have closed the pipe.

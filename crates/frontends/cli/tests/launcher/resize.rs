@@ -1,4 +1,4 @@
-//! `plurix drain` and `plurix add-host`.
+//! The commands that connect to a running job: `drain`, `add-host`, `status` and `top`.
 
 use std::fs;
 use std::path::Path;
@@ -151,6 +151,24 @@ fn a_host_with_a_new_address_joins_over_ssh() {
     cluster.network.crash(0);
     job.finish();
     (1..4).for_each(|host| assert_clean(&cluster.tmp(host)));
+}
+
+#[test]
+fn status_and_top_reach_a_job_through_any_of_its_hosts() {
+    let hosts = Hosts::new();
+    let mut run = hosts.run(&format!("--hosts a,b,c --dir job {JACOBI} 100000000"));
+    run.wait_for_log("commits/s");
+    for line in ["status --via b", "top --once --via c"] {
+        wait_until(line, || {
+            let shown = assert_succeeds(&mut hosts.command(&format!("{line} --dir job"))).stdout;
+            String::from_utf8_lossy(&shown).contains("a failure now would lose")
+        });
+    }
+    let other = hosts.command("status --via a --dir other").output();
+    assert_fails(&other.unwrap(), 1, &["host a does not run a job"]);
+    run.signal(Signal::INT);
+    assert_eq!(run.wait(), Some(130), "{}", run.log());
+    assert_clean(&hosts.tmp);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Drains a host of a running job, or adds one.
+//! Connects to a running job, to drain a host, add one, or monitor the job.
 //!
 //! The commands obtain the job and its keys from an agent, as a launcher does, and then store new
 //! [layouts](super::layout) in the heap. The agents do the rest, so no launcher has to be attached.
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use plurix::Status;
+use plurix::net::{Address, Credentials};
 
 use super::connections::{Connections, Host, State};
 use super::layout::HostState;
@@ -47,6 +48,32 @@ pub(crate) fn add(
     Resize::run(&[host, via], dir, options, |it| it.add(host))
 }
 
+/// Returns the page servers and the credentials of the job that is running on `via`.
+pub(crate) fn locate(
+    via: &str,
+    dir: &Path,
+    ssh: Option<String>,
+) -> anyhow::Result<(Address, Credentials)> {
+    with_job(&[via], dir, ssh, |_, job| {
+        Ok((job.address(), job.keys.credentials()?))
+    })
+}
+
+/// Connects to `hosts`, the last of which must run the job, and calls `action`.
+fn with_job<T>(
+    hosts: &[&str],
+    dir: &Path,
+    ssh: Option<String>,
+    action: impl FnOnce(&mut Connections, Job) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let hosts = Hosts::of_running_job(hosts, ssh, dir)?;
+    let mut remote = Connections::connect(hosts, ANSWER_TIMEOUT / 2)?;
+    let result = find_job(&mut remote).and_then(|job| action(&mut remote, job));
+    let has_backup = false;
+    remote.shut_down(has_backup, || false);
+    result
+}
+
 struct Resize<'a> {
     remote: &'a mut Connections,
     job: Job,
@@ -61,16 +88,10 @@ impl Resize<'_> {
         options: &CommonArgs,
         change: impl FnOnce(&mut Resize<'_>) -> anyhow::Result<Report>,
     ) -> anyhow::Result<Report> {
-        let hosts = Hosts::of_running_job(hosts, options.ssh.clone(), dir)?;
-        let mut remote = Connections::connect(hosts, ANSWER_TIMEOUT / 2)?;
-        let result = find_job(&mut remote).and_then(|job| {
+        with_job(hosts, dir, options.ssh.clone(), |remote, job| {
             let admin = Admin::join(&job.address(), job.keys.credentials()?, options.timeout)?;
-            let remote = &mut remote;
             change(&mut Resize { remote, job, admin })
-        });
-        let has_backup = false;
-        remote.shut_down(has_backup, || false);
-        result
+        })
     }
 
     fn drain(&mut self, name: &str) -> anyhow::Result<Report> {
