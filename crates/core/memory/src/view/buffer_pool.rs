@@ -13,23 +13,36 @@ use super::{PageRange, View};
 const BUFFER_PAGES: usize = 64;
 /// Copies of fewer pages than this use a dedicated allocation instead of the pool.
 const POOLED_PAGES_MIN: usize = 16;
-/// Maximum number of idle buffers in the pool (64 MiB).
-const IDLE_BUFFERS_MAX: usize = 256;
+/// Default for the maximum number of idle buffers in the pool (64 MiB).
+const IDLE_BUFFERS_DEFAULT: usize = 256;
 
 /// The idle copy buffers of a view.
-#[derive(Default)]
-pub(super) struct BufferPool(Arc<Pool>);
+pub(super) struct BufferPool {
+    idle: Arc<Pool>,
+    /// Maximum number of idle buffers.
+    capacity: usize,
+}
 
 type Pool = Mutex<Vec<Vec<u8>>>;
+
+impl Default for BufferPool {
+    fn default() -> Self {
+        Self {
+            idle: Arc::default(),
+            capacity: IDLE_BUFFERS_DEFAULT,
+        }
+    }
+}
 
 impl BufferPool {
     /// Returns a buffer that exposes `length` bytes. A reused buffer keeps its old contents.
     fn take(&self, length: usize) -> Buffer {
-        let reused = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let reused = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         Buffer {
             bytes: reused.unwrap_or_else(|| vec![0; BUFFER_PAGES * PAGE_BYTES]),
             length,
-            pool: Arc::downgrade(&self.0),
+            pool: Arc::downgrade(&self.idle),
+            pool_capacity: self.capacity,
         }
     }
 }
@@ -39,6 +52,7 @@ struct Buffer {
     bytes: Vec<u8>,
     length: usize,
     pool: Weak<Pool>,
+    pool_capacity: usize,
 }
 
 impl AsRef<[u8]> for Buffer {
@@ -53,13 +67,19 @@ impl Drop for Buffer {
             return;
         };
         let mut pool = pool.lock().unwrap_or_else(PoisonError::into_inner);
-        if pool.len() < IDLE_BUFFERS_MAX {
+        if pool.len() < self.pool_capacity {
             pool.push(std::mem::take(&mut self.bytes));
         }
     }
 }
 
 impl View {
+    /// Retains the memory of up to `pages` [copied](Self::copy_range) pages for later copies, or
+    /// 64 MiB if that is more.
+    pub fn retain_copy_buffers(&mut self, pages: u64) {
+        self.buffers.capacity = IDLE_BUFFERS_DEFAULT.max(pages as usize / BUFFER_PAGES);
+    }
+
     /// Copies a range of pages, with the per-page guarantees of [`read_page`](Self::read_page).
     ///
     /// # Panics
