@@ -132,7 +132,11 @@ impl Directory for RealDirectory {
         let _closed = open.remove(name);
         drop(open);
         let path = self.path(name);
-        let removed = fs::remove_file(&path).and_then(|()| sync_parent(&path));
+        let removed = fs::remove_file(&path).and_then(|()| match self.is_for_shards {
+            // A shard that reappears after a power failure is reported and deleted again.
+            true => Ok(()),
+            false => sync_parent(&path),
+        });
         removed.map_err(|error| self.file_error("remove", name, error))
     }
 
