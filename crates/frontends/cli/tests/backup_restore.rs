@@ -98,7 +98,7 @@ fn replica_whose_final_checkpoint_fails_reports_a_failed_backup() {
     wait_until("replication", || {
         page_servers(&peers).iter().all(|it| it["lag"] == 0)
     });
-    // A file in place of the directory for checkpoint files makes each checkpoint fail.
+    // A file instead of the directory for checkpoint files makes each checkpoint fail.
     let _ = fs::remove_dir_all(heap.join("images"));
     fs::write(heap.join("images"), "").unwrap();
     server.0.signal(Signal::TERM);

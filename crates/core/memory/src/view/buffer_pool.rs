@@ -37,7 +37,11 @@ impl Default for BufferPool {
 impl BufferPool {
     /// Returns a buffer that exposes `length` bytes. A reused buffer keeps its old contents.
     fn take(&self, length: usize) -> Buffer {
-        let reused = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let reused = self
+            .idle
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .pop();
         Buffer {
             bytes: reused.unwrap_or_else(|| vec![0; BUFFER_PAGES * PAGE_BYTES]),
             length,
