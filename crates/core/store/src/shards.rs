@@ -25,7 +25,7 @@ use plurix_wire::{Compression, PAGE_BYTES, PageBytes, PageNumber};
 use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 use crate::checkpoint_file::format::{BLOCK_BYTES, Codec, Entry};
 use crate::checkpoint_file::reader::{CheckpointFile, read_pages};
-use crate::checkpoint_file::writer::CheckpointFileWriter;
+use crate::checkpoint_file::writer::{CheckpointFileWriter, retain_latest};
 use crate::directory::TEMP_SUFFIX;
 use crate::disk::{Directory, Files};
 use crate::error::{CheckpointFileError, FileError};
@@ -70,7 +70,7 @@ pub enum ShardError {
     /// A read names pages that are not in the shard, or too many pages.
     #[error("cannot read {1} from shard {0}: the range is too long or not in the shard")]
     InvalidRange(ShardId, PageRange),
-    /// An upload has duplicate or missing pages, or a copy has the wrong checksum.
+    /// An upload has missing pages, or a copy has the wrong checksum.
     #[error("the pages received for shard {0} differ from those that were announced")]
     Mismatch(ShardId),
     /// A shard file is corrupt, or a file system operation failed.
@@ -216,8 +216,7 @@ impl ShardStore {
                 id,
                 files: Some(files),
                 file,
-                pages: 0,
-                checksum: 0,
+                pages: Vec::new(),
                 free_bytes_max: 0,
             })
         };
@@ -391,14 +390,15 @@ pub struct ShardWriter {
     /// `None` only while the writer is dropped.
     files: Option<Box<dyn Files + Send>>,
     file: CheckpointFileWriter,
-    pages: u64,
-    checksum: u64,
+    /// The number and the CRC of each page, in order of arrival.
+    pages: Vec<(PageNumber, u32)>,
     /// The most free disk space that the writer has observed, in bytes.
     free_bytes_max: u64,
 }
 
 impl ShardWriter {
-    /// Appends a page, which is zero if `bytes` is `None`. Pages may arrive in any order.
+    /// Appends a page, which is zero if `bytes` is `None`. Pages may arrive in any order. A page
+    /// that is written again replaces its earlier version, whose space remains in use.
     pub fn write(&mut self, page: PageNumber, bytes: Option<&PageBytes>) -> Result<(), ShardError> {
         let written = self.try_write(page, bytes.unwrap_or(&[0; PAGE_BYTES]));
         written.inspect_err(|error| self.store.on_write_failure(error, self.free_bytes_max))
@@ -410,17 +410,19 @@ impl ShardWriter {
         mut self,
         is_expected: impl FnOnce(u64, u64) -> bool,
     ) -> Result<ShardRef, ShardError> {
-        let mut pairs = self.file.sorted_entries().windows(2);
-        let has_duplicates = pairs.any(|pair| pair[0].page == pair[1].page);
-        if has_duplicates || !is_expected(self.pages, self.checksum) {
+        self.file.drop_superseded();
+        retain_latest(&mut self.pages, |(page, _)| *page);
+        let terms = self.pages.iter().map(|it| page_checksum(it.0, it.1));
+        let checksum = terms.fold(0, u64::wrapping_add);
+        if !is_expected(self.pages.len() as u64, checksum) {
             return Err(ShardError::Mismatch(self.id));
         }
-        let finished = self.try_finish();
+        let finished = self.try_finish(checksum);
         finished.inspect_err(|error| self.store.on_write_failure(error, self.free_bytes_max))
     }
 
     fn try_write(&mut self, page: PageNumber, bytes: &PageBytes) -> Result<(), ShardError> {
-        if self.pages.is_multiple_of(SPACE_CHECK_PAGES)
+        if (self.pages.len() as u64).is_multiple_of(SPACE_CHECK_PAGES)
             && let Some(free) = self.store.disk.free_bytes()
         {
             self.free_bytes_max = self.free_bytes_max.max(free);
@@ -438,13 +440,12 @@ impl ShardWriter {
             Codec::Zero | Codec::Raw => blob.crc,
             Codec::Lz4 | Codec::Zstd => crc32fast::hash(bytes),
         };
-        self.checksum = self.checksum.wrapping_add(page_checksum(page, crc));
-        self.pages += 1;
+        self.pages.push((page, crc));
         Ok(())
     }
 
-    fn try_finish(&mut self) -> Result<ShardRef, ShardError> {
-        let (id, checksum, store) = (self.id, self.checksum, &self.store);
+    fn try_finish(&mut self, checksum: u64) -> Result<ShardRef, ShardError> {
+        let (id, store) = (self.id, &self.store);
         let files = self
             .files
             .as_deref_mut()

@@ -127,10 +127,24 @@ fn checksum_and_pages_do_not_depend_on_order_or_compression() {
 }
 
 #[test]
+fn page_that_is_written_again_replaces_its_earlier_version() {
+    let dir = tempdir().unwrap();
+    let store = open(dir.path(), Compression::Lz4);
+    let mut writer = store.create(id(1)).unwrap();
+    for (page, version) in [(0, 1), (1, 2), (2, 0), (0, 0), (2, 2), (1, 1)] {
+        (writer.write(PageNumber(page), Some(&contents(version)))).unwrap();
+    }
+    let shard = writer.finish(|pages, _| pages == 3).unwrap();
+    let pages = store.read(shard, range(0, 3)).unwrap();
+    assert_eq!(pages.bytes, [0, 1, 2].map(contents).concat());
+    // A copy has only the latest versions, and must get the same checksum.
+    assert_eq!(write(&store, 2, 0..3).unwrap().checksum, shard.checksum);
+}
+
+#[test]
 fn invalid_unfinished_and_deleted_shards_leave_no_files() {
     let dir = tempdir().unwrap();
     let store = open(dir.path(), Compression::None);
-    assert_matches!(write(&store, 1, [1, 2, 1]), Err(ShardError::Mismatch(_)));
     let incomplete = store.create(id(2)).unwrap().finish(|pages, _| pages == 1);
     assert_matches!(incomplete, Err(ShardError::Mismatch(_)));
     drop(store.create(id(3)).unwrap());

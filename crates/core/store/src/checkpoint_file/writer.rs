@@ -89,7 +89,8 @@ impl CheckpointFileWriter {
         outcome.map_err(|error| files.directory().file_error("write", &self.name, error))
     }
 
-    /// Encodes and appends a page. Each page may be written only once.
+    /// Encodes and appends a page. Each page may be written only once, unless
+    /// [`drop_superseded`](Self::drop_superseded) is called.
     pub(crate) fn write_page(
         &mut self,
         files: &mut dyn Files,
@@ -131,6 +132,11 @@ impl CheckpointFileWriter {
     pub(crate) fn sorted_entries(&mut self) -> &[Entry] {
         self.entries.sort_unstable_by_key(|entry| entry.page);
         &self.entries
+    }
+
+    /// Removes the earlier versions of pages that were written more than once from the index.
+    pub(crate) fn drop_superseded(&mut self) {
+        retain_latest(&mut self.entries, |entry| entry.page);
     }
 
     /// Appends the index, the leader's state and the footer. Call [`finish`](Self::finish)
@@ -182,4 +188,11 @@ impl CheckpointFileWriter {
         let finished = files.finish();
         self.check(files, finished)
     }
+}
+
+/// Sorts `items` by page number, and keeps only the last item of each page.
+pub(crate) fn retain_latest<T>(items: &mut Vec<T>, page: impl Fn(&T) -> PageNumber) {
+    items.reverse();
+    items.sort_by_key(&page);
+    items.dedup_by_key(|item| page(item));
 }
