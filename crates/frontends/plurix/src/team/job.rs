@@ -11,18 +11,23 @@
 //! The process moves its output into the heap after each phase. The station stores whatever is
 //! left when the process exits, in the same transaction as the exit code.
 
+use std::env::{var, var_os};
 use std::fmt;
+use std::path::Path;
 use std::str::FromStr;
 
+use plurix_net::{Address, Credentials, Secret};
+use plurix_protocol::team::Error as ProtocolError;
 use plurix_wire::Incarnation;
 use plurix_wire::handshake::VERSION;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use zerocopy::FromZeros;
 
 use super::record::lifecycle::take_root;
-use super::{CheckpointPolicy, Consistency};
+pub use super::recovery::store::{CheckpointStore, Extent};
+use super::{CheckpointPolicy, Consistency, TeamError};
 use crate::collections::HeapVec;
-use crate::error::{OrCorrupt as _, Result};
+use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
@@ -53,7 +58,7 @@ pub const EXIT_RESTART: i32 = 75;
 /// Exit code of a worker process that has reported an error which may be transient. It is restarted
 /// after a back-off, and the job fails with that error if it recurs.
 pub const EXIT_RETRY: i32 = 76;
-/// Exit code of a process whose host was [excluded](super::TeamError::Excluded) from its team, or
+/// Exit code of a process whose host was [excluded](TeamError::Excluded) from its team, or
 /// cannot read the team's checkpoint. The job does not fail. The process is replaced on another
 /// host or, after a delay, on the same one.
 pub const EXIT_EXCLUDED: i32 = 77;
@@ -69,6 +74,79 @@ pub(super) static MARKER: [u8; 25] = {
     mark[23] += (VERSION % 10) as u8;
     mark
 };
+
+/// How a worker process reaches its job.
+#[derive(Debug)]
+pub struct WorkerEnvironment {
+    /// The address of the page servers.
+    pub address: Address,
+    /// The credentials of the station.
+    pub credentials: Credentials,
+    /// The job's number.
+    pub job: u64,
+    /// The worker slot.
+    pub slot: usize,
+    /// The process id of the station that started the worker.
+    pub parent: i32,
+}
+
+impl WorkerEnvironment {
+    /// Reads the [`environment`] variables that the station has set.
+    pub fn read() -> Result<Self, Box<dyn std::error::Error>> {
+        let mut credentials = match var_os(environment::KEYS) {
+            Some(keys) => Credentials::from_dir(Path::new(&keys))?,
+            None => Credentials::default(),
+        };
+        if let Some(secret) = var_os(environment::SECRET) {
+            credentials.secret = Some(Secret::from_file(Path::new(&secret))?);
+        }
+        credentials.insecure_plain = var_os(environment::PLAIN).is_some();
+        Ok(Self {
+            address: var(environment::JOIN)?.parse()?,
+            credentials,
+            job: var(environment::JOB)?.parse()?,
+            slot: var(environment::SLOT)?.parse()?,
+            parent: var(environment::PARENT)?.parse()?,
+        })
+    }
+
+    /// Returns the exit code with which a worker requests a restart after `error`, or `None` if the
+    /// program is at fault.
+    #[must_use]
+    pub fn restart_code(error: &Error) -> Option<i32> {
+        match error.kind() {
+            ErrorKind::Team(reason) => restart_code(reason),
+            ErrorKind::Reservation { .. }
+            | ErrorKind::System(_)
+            | ErrorKind::LogFull
+            | ErrorKind::Connect(_)
+            | ErrorKind::ServerUnreachable { .. } => Some(EXIT_RETRY),
+            kind => is_station_error(kind).then_some(EXIT_RESTART),
+        }
+    }
+}
+
+/// Returns the exit code that requests a restart after `reason`, or `None` if the program is at
+/// fault.
+pub(super) fn restart_code(reason: &TeamError) -> Option<i32> {
+    use TeamError::*;
+    match reason {
+        Reservation(_)
+        | Memory(_)
+        | Listen(_)
+        | UnreachableAddress(_)
+        | AddressTooLong(_)
+        | JoinTimeout(_)
+        | RestartLimit { .. } => Some(EXIT_RETRY),
+        Excluded { .. } | CheckpointUnavailable(_) | IncompatibleCheckpoint(_) => {
+            Some(EXIT_EXCLUDED)
+        }
+        // The peer that aborted reports the cause and ends the job.
+        Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
+        _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))
+            .then_some(EXIT_RESTART),
+    }
+}
 
 /// The team configuration that is passed to each process of a job.
 #[derive(Debug, Clone, PartialEq, Eq)]

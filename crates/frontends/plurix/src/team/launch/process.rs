@@ -3,8 +3,8 @@
 //! | event | reaction |
 //! |---|---|
 //! | a peer or the session fails | exit with [`EXIT_RESTART`]; the station restarts the process |
-//! | this host cannot take part | exit with [`EXIT_RETRY`]; the job fails if that recurs |
-//! | a host or a shard is unreachable | exit with [`EXIT_EXCLUDED`]; another host takes the slot |
+//! | this host cannot take part | exit with `EXIT_RETRY`; the job fails if that recurs |
+//! | a host or a shard is unreachable | exit with `EXIT_EXCLUDED`; another host takes the slot |
 //! | the program returns an error or panics | pass it to `main`, whose exit code ends the job |
 //! | a peer fails after the last phase | restart only if the result is still needed |
 //!
@@ -18,19 +18,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use plurix_net::{Address, Credentials, Secret};
-use plurix_protocol::team::Error as ProtocolError;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
 use super::job_output::Console;
-use crate::error::{Error, ErrorKind, Result, SessionRejection, is_station_error};
+use crate::error::{Error, ErrorKind, Result, SessionRejection};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::session::Options;
 use crate::station::Station;
 use crate::team::job::{
-    EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, Session, Settings, State, environment,
+    EXIT_RESTART, Session, Settings, State, WorkerEnvironment, environment, restart_code,
 };
 use crate::team::{Consistency, TeamError, TeamOptions};
 use crate::threading::MutexExt as _;
@@ -65,32 +63,16 @@ pub(super) struct Process {
     side: Mutex<Station>,
 }
 
-/// The configuration that the station passes in environment variables.
+/// The configuration that the station passes to a Rust job in environment variables.
 struct Environment {
-    address: Address,
-    credentials: Credentials,
-    job: u64,
-    slot: usize,
-    parent: i32,
+    worker: WorkerEnvironment,
     settings: Settings,
 }
 
 impl Environment {
     fn read() -> Result<Self, Box<dyn StdError>> {
-        let mut credentials = match var_os(environment::KEYS) {
-            Some(keys) => Credentials::from_dir(Path::new(&keys))?,
-            None => Credentials::default(),
-        };
-        if let Some(secret) = var_os(environment::SECRET) {
-            credentials.secret = Some(Secret::from_file(Path::new(&secret))?);
-        }
-        credentials.insecure_plain = var_os(environment::PLAIN).is_some();
         Ok(Self {
-            address: var(environment::JOIN)?.parse()?,
-            credentials,
-            job: var(environment::JOB)?.parse()?,
-            slot: var(environment::SLOT)?.parse()?,
-            parent: var(environment::PARENT)?.parse()?,
+            worker: WorkerEnvironment::read()?,
             settings: var(environment::TEAM)?.parse()?,
         })
     }
@@ -100,12 +82,12 @@ impl Environment {
         let options = Options {
             station: number,
             observer: true,
-            credentials: self.credentials.clone(),
+            credentials: self.worker.credentials.clone(),
             ..Options::default()
         };
         let start = Instant::now();
         loop {
-            let joined = Station::join(&self.address, options.clone());
+            let joined = Station::join(&self.worker.address, options.clone());
             let is_taken = matches!(
                 joined.as_ref().map_err(Error::kind),
                 Err(ErrorKind::Refused(SessionRejection::StationTaken(_)))
@@ -134,7 +116,7 @@ impl Process {
             Err(error) => return refused(&format!("invalid PLURIX_* environment: {error}")),
         };
         set_parent_process_death_signal(Some(Signal::KILL)).map_err(ErrorKind::system)?;
-        if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(config.parent) {
+        if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(config.worker.parent) {
             return refused("this process was not started by the station that runs its job");
         }
         // Set the process name from `argv[0]`. The station executed the program through a file
@@ -147,7 +129,7 @@ impl Process {
     }
 
     fn join(config: Environment) -> Result<Self> {
-        let (job, slot) = (config.job, config.slot);
+        let (job, slot) = (config.worker.job, config.worker.slot);
         let number = FIRST_STATION + (job as u32 % (1 << 23)) * 64 + slot as u32;
         let (mut station, mut side) = (config.join(Some(number))?, config.join(None)?);
         let session = Session {
@@ -283,40 +265,9 @@ fn on_team_failure(reason: &TeamError) {
     }
 }
 
-/// Returns the exit code that requests a restart after `reason`, or `None` if the program is at
-/// fault.
-fn restart_code(reason: &TeamError) -> Option<i32> {
-    use TeamError::*;
-    match reason {
-        Reservation(_)
-        | Memory(_)
-        | Listen(_)
-        | UnreachableAddress(_)
-        | AddressTooLong(_)
-        | JoinTimeout(_)
-        | RestartLimit { .. } => Some(EXIT_RETRY),
-        Excluded { .. } | CheckpointUnavailable(_) | IncompatibleCheckpoint(_) => {
-            Some(EXIT_EXCLUDED)
-        }
-        // The peer that aborted reports the cause and ends the job.
-        Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
-        _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))
-            .then_some(EXIT_RESTART),
-    }
-}
-
 fn restart_on_failure<T>(result: Result<T>) -> Result<T> {
     let Err(error) = &result else { return result };
-    let code = match error.kind() {
-        ErrorKind::Team(reason) => restart_code(reason),
-        ErrorKind::Reservation { .. }
-        | ErrorKind::System(_)
-        | ErrorKind::LogFull
-        | ErrorKind::Connect(_)
-        | ErrorKind::ServerUnreachable { .. } => Some(EXIT_RETRY),
-        kind => is_station_error(kind).then_some(EXIT_RESTART),
-    };
-    match code {
+    match WorkerEnvironment::restart_code(error) {
         Some(code) => restart(code, &error.to_string()),
         None => result,
     }

@@ -24,7 +24,8 @@ use tracing::{info, warn};
 
 use super::engine::{Core, Engine, ParkedWorkers};
 use super::record::{self, Epoch};
-use super::recovery::checkpoint_client::{self, CheckpointConnector};
+use super::recovery::checkpoint_client::CheckpointConnector;
+use super::recovery::checkpoint_thread::CheckpointDriver;
 use super::recovery::{message_logging, request};
 use super::region::{RegionRecord, any_region_is};
 use super::run::type_erasure::ErasedProgram;
@@ -159,9 +160,8 @@ impl<'t> Membership<'t> {
         let connector = join::checkpoint_connector(station, epoch, team);
         if let Some(connector) = connector.clone() {
             let mailbox = self.engine.with(|core| core.checkpoints.mailbox().clone());
-            let run_client = move |engine: &Engine| {
-                checkpoint_client::CheckpointDriver::new(engine, mailbox, &connector).run()
-            };
+            let run_client =
+                move |engine: &Engine| CheckpointDriver::new(engine, mailbox, &connector).run();
             self.threads.push(self.spawn("plurix-ckpt", run_client)?);
         }
         let (phase, regions) = self.init_regions(station, connector.as_ref())?;

@@ -1,16 +1,10 @@
-//! The checkpoint thread of a station. It has its own connections to the leader and to the shard
-//! stores, and drives the protocol's [`CheckpointClient`].
+//! Connects the protocol's [`CheckpointClient`] to the leader and to the shard stores.
 //!
-//! ```text
-//!   engine ── jobs ───────────────────► client ◄── placement, commit ──► leader
-//!          ◄── collects pages in batches ──┘   ◄── pages ──────────────► shard stores
-//! ```
-//!
-//! This driver adds what the protocol leaves open: retries with a back-off, a [`ConnectionMonitor`]
-//! for connections that fail silently, and the batch size.
+//! This adds what the protocol leaves open: retries with a back-off, and a [`ConnectionMonitor`]
+//! for connections that fail silently.
 
 use std::collections::VecDeque;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -22,34 +16,27 @@ use plurix_protocol::team::liveness::{ConnectionAction, ConnectionMonitor};
 use plurix_protocol::team::{
     CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest,
 };
+use plurix_wire::message::peer::Pages;
 use plurix_wire::message::team_checkpoint::{
     CheckpointBarrier, TeamCheckpoint, TeamCheckpointError, TeamCheckpointRequest,
     TeamCheckpointResponse,
 };
-use plurix_wire::message::{IncarnationTag, ToLeader, ToStation};
-use plurix_wire::{ClusterId, Generation, Incarnation};
+use plurix_wire::message::{IncarnationTag, PageRange, ToLeader, ToStation};
+use plurix_wire::{ClusterId, CommitNumber, Generation, Incarnation};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use tracing::warn;
 
-use super::local::LocalPages;
 use super::store_links::StoreLinks;
 use crate::admin::wait_until;
 use crate::session::{HANDSHAKE_TIMEOUT, SessionWatch};
 use crate::team::TeamError;
-use crate::team::engine::Engine;
 use crate::team::statistics::wait_time::ns;
 
-/// Number of pages to collect per batch. A batch holds the driver lock for about 20 µs, which may
-/// delay a worker.
-const COLLECT_BATCH_PAGES: usize = 64;
-/// Retry interval while a shard waits for other stations to copy theirs. This occurs only with
-/// host-shared memory.
-const COLLECT_RETRY_PERIOD: Duration = Duration::from_millis(1);
 /// Minimum and maximum pause between two attempts to reach the page server.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(100);
 /// Interval between two checks of a connection's liveness.
-const CHECK_PERIOD: Duration = Duration::from_millis(50);
+pub(super) const CHECK_PERIOD: Duration = Duration::from_millis(50);
 
 /// The queue of jobs from the engine to the checkpoint thread.
 #[derive(Debug, Clone)]
@@ -89,14 +76,14 @@ impl Mailbox {
         let _ = rustix::io::write(&self.0.waker, &1_u64.to_ne_bytes());
     }
 
-    fn take(&self) -> VecDeque<CheckpointRequest> {
+    pub(super) fn take(&self) -> VecDeque<CheckpointRequest> {
         let mut count = [0; 8];
         // The read fails if no wake-up is pending.
         let _ = rustix::io::read(&self.0.waker, &mut count);
         std::mem::take(&mut self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.0.is_closed.load(Ordering::Acquire)
     }
 }
@@ -267,97 +254,73 @@ impl Liveness {
     }
 }
 
-/// The state of the checkpoint thread.
-pub(crate) struct CheckpointDriver<'e> {
-    engine: &'e Engine,
+/// A [`CheckpointClient`] with its connections.
+pub(super) struct ConnectedClient {
+    pub(super) machine: CheckpointClient,
+    connector: CheckpointConnector,
     mailbox: Mailbox,
-    connector: &'e CheckpointConnector,
-    machine: CheckpointClient,
     connection: Option<Connection>,
     /// Set together with `connection`.
     liveness: Option<Liveness>,
     stores: StoreLinks,
-    local_pages: Option<LocalPages>,
     /// The origin of the client's clock.
     origin: Instant,
     /// When the first of the current series of attempts to connect failed.
     failing_since: Option<Instant>,
-    /// The earliest time at which pages of the current checkpoint may be collected.
-    collect_at: Instant,
+    events: VecDeque<Event>,
 }
 
-impl<'e> CheckpointDriver<'e> {
-    pub(crate) fn new(
-        engine: &'e Engine,
-        mailbox: Mailbox,
-        connector: &'e CheckpointConnector,
-    ) -> Self {
+/// A result of a [`ConnectedClient`].
+#[derive(Debug)]
+pub(super) enum Event {
+    /// The next checkpoint should include these pages, even if they do not change.
+    Rewrite(Vec<PageRange>),
+    Loaded(Pages),
+    /// A checkpoint was committed or abandoned, with this number of snooped pages.
+    Finished(CheckpointBarrier, Option<CommitNumber>, u64),
+    Failed(TeamError),
+}
+
+impl ConnectedClient {
+    pub(super) fn new(connector: CheckpointConnector, mailbox: Mailbox) -> Self {
         Self {
-            engine,
-            stores: StoreLinks::new(mailbox.clone()),
-            local_pages: engine.with(|core| core.checkpoints.local_pages.take()),
-            origin: Instant::now(),
-            mailbox,
-            connector,
             machine: CheckpointClient::new(connector.settings.clone()),
+            connector,
+            stores: StoreLinks::new(mailbox.clone()),
+            mailbox,
             connection: None,
             liveness: None,
+            origin: Instant::now(),
             failing_since: None,
-            collect_at: Instant::now(),
+            events: VecDeque::new(),
         }
     }
 
-    /// Processes jobs from the engine until the mailbox is closed.
-    pub(crate) fn run(mut self) {
-        while !self.mailbox.is_closed() {
-            for job in self.mailbox.take() {
-                self.submit(job);
-                self.run_commands();
-            }
-            self.local_pages.take_if(LocalPages::is_expired);
-            let mut is_busy = self.stores.exchange(&mut self.machine);
-            self.machine.tick(Time(ns(self.origin.elapsed())));
-            self.run_commands();
-            let mut timeout = Some(CHECK_PERIOD);
-            if self.machine.is_idle() {
-                timeout = timeout.filter(|_| !self.stores.is_empty() || self.local_pages.is_some());
-            } else if self.connection.is_none() && !self.reconnect() {
-                timeout = Some(self.failing_since.map_or(RETRY_MIN, retry_pause));
-            } else if let Ok(has_received) = self.exchange() {
-                is_busy |= has_received | self.collect();
-                timeout = timeout.min(self.next_collect_in().or(timeout));
-            } else {
-                self.disconnect();
-                continue;
-            }
-            if !is_busy {
-                self.sleep(timeout);
-            }
+    /// Sends and receives without blocking. Returns the maximum time until the next call, which is
+    /// zero if there was progress, or `None` if the client has no connections.
+    pub(super) fn advance(&mut self) -> Option<Duration> {
+        self.run_commands();
+        let is_busy = self.stores.exchange(&mut self.machine);
+        self.machine.tick(Time(ns(self.origin.elapsed())));
+        self.run_commands();
+        let timeout = if self.machine.is_idle() {
+            Some(CHECK_PERIOD).filter(|_| !self.stores.is_empty())
+        } else if self.connection.is_none() && !self.reconnect() {
+            Some(self.failing_since.map_or(RETRY_MIN, retry_pause))
+        } else {
+            let has_received = self.exchange().inspect_err(|_| self.disconnect());
+            Some(CHECK_PERIOD * u32::from(!has_received.unwrap_or(true)))
+        };
+        if is_busy {
+            Some(Duration::ZERO)
+        } else {
+            timeout
         }
     }
 
-    fn submit(&mut self, job: CheckpointRequest) {
-        match job {
-            CheckpointRequest::Load { checkpoint, range } => {
-                let (found, rest) =
-                    LocalPages::split_load(&mut self.local_pages, checkpoint, range);
-                for range in rest {
-                    (self.machine).submit(CheckpointRequest::Load { checkpoint, range });
-                }
-                for pages in found {
-                    // Ignore a failure of the team, which the workers report.
-                    let _ = self.engine.wait(|core| {
-                        core.checkpoints.retained += u64::from(pages.range.count);
-                        Ok(Some(core.peer.on_pages_loaded(&pages)?))
-                    });
-                }
-            }
-            CheckpointRequest::Upload { .. } => {
-                self.collect_at = Instant::now() + self.connector.delay;
-                self.machine.submit(job);
-            }
-            CheckpointRequest::Abandon(_) => self.machine.submit(job),
-        }
+    pub(super) fn next_event(&mut self) -> Option<Event> {
+        self.run_commands();
+        self.events.pop_front()
     }
 
     /// Handles the leader's responses and flushes its connection. Returns whether any input
@@ -368,7 +331,7 @@ impl<'e> CheckpointDriver<'e> {
         };
         let received = connection.receive()?;
         if let Some(liveness) = &mut self.liveness {
-            liveness.check(connection, self.connector)?;
+            liveness.check(connection, &self.connector)?;
         }
         while let Some(answer) = match &mut self.connection {
             Some(connection) => connection.next::<ToStation>()?,
@@ -387,48 +350,10 @@ impl<'e> CheckpointDriver<'e> {
     }
 
     /// Returns the checkpoint whose pages can be sent without queuing behind earlier ones.
-    fn wants_pages(&self) -> Option<CheckpointBarrier> {
+    pub(super) fn wants_pages(&self) -> Option<CheckpointBarrier> {
         let is_congested = self.connection.as_ref().is_some_and(Connection::is_sending);
         let wanted = self.machine.wants_pages();
         wanted.filter(|_| !is_congested && !self.stores.is_congested())
-    }
-
-    /// Returns the time until pages may be collected, if it is not zero.
-    fn remaining_delay(&self) -> Option<Duration> {
-        let remaining = self.collect_at.saturating_duration_since(Instant::now());
-        Some(remaining).filter(|remaining| !remaining.is_zero())
-    }
-
-    /// Returns the time until the next attempt to collect pages, or `None` if none are needed.
-    fn next_collect_in(&self) -> Option<Duration> {
-        let wanted = self.wants_pages();
-        wanted.map(|_| self.remaining_delay().unwrap_or(COLLECT_RETRY_PERIOD))
-    }
-
-    /// Collects the next batch of pages of this station's shard. Returns whether it made progress.
-    fn collect(&mut self) -> bool {
-        let wanted = self.wants_pages();
-        if self.remaining_delay().is_some()
-            && self
-                .engine
-                .with(|core| core.peer.is_checkpoint_buffer_full())
-        {
-            // The full copy-on-write buffer blocks the workers, so upload now instead of giving the
-            // page server more time to snoop the pages.
-            self.collect_at = Instant::now();
-        }
-        let Some(barrier) = wanted.filter(|_| self.remaining_delay().is_none()) else {
-            return false;
-        };
-        let collected = self
-            .engine
-            .with_peer(|peer| Ok(peer.collect(barrier, COLLECT_BATCH_PAGES)));
-        // A failed team has no shard to upload.
-        let collected = collected.unwrap_or_default();
-        let is_waiting = matches!(&collected, Some((pages, false)) if pages.is_empty());
-        self.machine.on_collected(collected);
-        self.run_commands();
-        !is_waiting
     }
 
     fn run_commands(&mut self) {
@@ -436,25 +361,20 @@ impl<'e> CheckpointDriver<'e> {
             match command {
                 CheckpointCommand::Send(request) => self.send(&self.connector.request(request)),
                 CheckpointCommand::Connect(link, address) => {
-                    self.stores.connect(link, address, self.connector);
+                    self.stores.connect(link, address, &self.connector);
                 }
                 CheckpointCommand::SendToStore(link, request) => self.stores.send(link, request),
                 CheckpointCommand::Close(link) => self.stores.close(link),
                 CheckpointCommand::StoreFailed { address, reason } => {
                     warn!(target: "plurix::team", store = address, reason, "shard store failed");
                 }
-                CheckpointCommand::Rewrite(ranges) => {
-                    self.engine.with(|core| core.peer.rewrite(ranges));
-                }
-                CheckpointCommand::Loaded(pages) => {
-                    // Ignore a failure of the team, which the workers report.
-                    let _ = self.engine.with_peer(|peer| peer.on_pages_loaded(&pages));
-                }
+                CheckpointCommand::Rewrite(ranges) => self.events.push_back(Event::Rewrite(ranges)),
+                CheckpointCommand::Loaded(pages) => self.events.push_back(Event::Loaded(pages)),
                 CheckpointCommand::Finished {
                     barrier,
-                    commit: number,
-                    snooped_pages: snooped,
-                } => self.engine.end_checkpoint(barrier, number, snooped),
+                    commit,
+                    snooped_pages,
+                } => (self.events).push_back(Event::Finished(barrier, commit, snooped_pages)),
                 CheckpointCommand::Unavailable(it @ TeamCheckpointError::ShardUnreachable(_)) => {
                     self.fail(TeamError::CheckpointUnavailable(it));
                 }
@@ -483,9 +403,8 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    fn fail(&self, reason: TeamError) {
-        self.engine.report_failure(reason);
-        self.mailbox.close();
+    fn fail(&mut self, reason: TeamError) {
+        self.events.push_back(Event::Failed(reason));
     }
 
     fn disconnect(&mut self) {
@@ -513,16 +432,24 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    /// Sleeps until a job arrives, a connection is ready, or `timeout` expires.
-    fn sleep(&self, timeout: Option<Duration>) {
+    /// Sleeps until the mailbox is woken, a connection or one of `others` is ready, or `timeout`
+    /// expires. Returns whether one of `others` is readable.
+    pub(super) fn sleep(&self, timeout: Option<Duration>, others: &[BorrowedFd<'_>]) -> bool {
         let connections = || self.connection.iter().chain(self.stores.connections());
-        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        let mut fds = vec![PollFd::new(&self.mailbox.0.waker, PollFlags::IN)];
+        let readable = |file| PollFd::from_borrowed_fd(file, PollFlags::IN);
+        let mut fds: Vec<_> = others.iter().copied().map(readable).collect();
+        fds.push(readable(self.mailbox.0.waker.as_fd()));
         fds.extend(connections().map(|it| PollFd::from_borrowed_fd(it.as_fd(), it.interest())));
-        if connections().all(Connection::prepare_sleep) {
+        if timeout != Some(Duration::ZERO) && connections().all(Connection::prepare_sleep) {
             // The result is irrelevant, because the caller checks all conditions again.
-            let _ = poll(&mut fds, timeout.as_ref());
+            let _ = poll(
+                &mut fds,
+                timeout.and_then(|it| Timespec::try_from(it).ok()).as_ref(),
+            );
         }
         connections().for_each(Connection::mark_awake);
+        fds[..others.len()]
+            .iter()
+            .any(|it| !it.revents().is_empty())
     }
 }

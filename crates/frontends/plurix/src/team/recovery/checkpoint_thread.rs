@@ -1,0 +1,152 @@
+//! The checkpoint thread of a team's station, which moves pages between the engine and the shard
+//! stores.
+//!
+//! ```text
+//!   engine ── jobs ───────────────────► client ◄── placement, commit ──► leader
+//!          ◄── collects pages in batches ──┘   ◄── pages ──────────────► shard stores
+//! ```
+
+use std::time::{Duration, Instant};
+
+use plurix_protocol::team::CheckpointRequest;
+
+use super::checkpoint_client::{
+    CHECK_PERIOD, CheckpointConnector, ConnectedClient, Event, Mailbox,
+};
+use super::local::LocalPages;
+use crate::team::engine::Engine;
+
+/// Number of pages to collect per batch. A batch holds the driver lock for about 20 µs, which may
+/// delay a worker.
+const COLLECT_BATCH_PAGES: usize = 64;
+/// Retry interval while a shard waits for other stations to copy theirs. This occurs only with
+/// host-shared memory.
+const COLLECT_RETRY_PERIOD: Duration = Duration::from_millis(1);
+
+/// The state of the checkpoint thread.
+pub(crate) struct CheckpointDriver<'e> {
+    engine: &'e Engine,
+    mailbox: Mailbox,
+    client: ConnectedClient,
+    local_pages: Option<LocalPages>,
+    /// See [`CheckpointConnector::delay`].
+    delay: Duration,
+    /// The earliest time at which pages of the current checkpoint may be collected.
+    collect_at: Instant,
+}
+
+impl<'e> CheckpointDriver<'e> {
+    pub(crate) fn new(
+        engine: &'e Engine,
+        mailbox: Mailbox,
+        connector: &CheckpointConnector,
+    ) -> Self {
+        Self {
+            engine,
+            client: ConnectedClient::new(connector.clone(), mailbox.clone()),
+            mailbox,
+            local_pages: engine.with(|core| core.checkpoints.local_pages.take()),
+            delay: connector.delay,
+            collect_at: Instant::now(),
+        }
+    }
+
+    /// Processes jobs from the engine until the mailbox is closed.
+    pub(crate) fn run(mut self) {
+        while !self.mailbox.is_closed() {
+            for job in self.mailbox.take() {
+                self.submit(job);
+                self.handle_events();
+            }
+            self.local_pages.take_if(LocalPages::is_expired);
+            let timeout = self.client.advance();
+            self.handle_events();
+            if !self.collect() && timeout != Some(Duration::ZERO) {
+                let expiry = self.local_pages.as_ref().map(|_| CHECK_PERIOD);
+                let timeouts = [timeout, expiry, self.next_collect_in()];
+                self.client.sleep(timeouts.into_iter().flatten().min(), &[]);
+            }
+        }
+    }
+
+    fn submit(&mut self, job: CheckpointRequest) {
+        match job {
+            CheckpointRequest::Load { checkpoint, range } => {
+                let (found, rest) =
+                    LocalPages::split_load(&mut self.local_pages, checkpoint, range);
+                for range in rest {
+                    (self.client.machine).submit(CheckpointRequest::Load { checkpoint, range });
+                }
+                for pages in found {
+                    // Ignore a failure of the team, which the workers report.
+                    let _ = self.engine.wait(|core| {
+                        core.checkpoints.retained += u64::from(pages.range.count);
+                        Ok(Some(core.peer.on_pages_loaded(&pages)?))
+                    });
+                }
+            }
+            CheckpointRequest::Upload { .. } => {
+                self.collect_at = Instant::now() + self.delay;
+                self.client.machine.submit(job);
+            }
+            CheckpointRequest::Abandon(_) => self.client.machine.submit(job),
+        }
+    }
+
+    /// Returns the time until pages may be collected, if it is not zero.
+    fn remaining_delay(&self) -> Option<Duration> {
+        let remaining = self.collect_at.saturating_duration_since(Instant::now());
+        Some(remaining).filter(|remaining| !remaining.is_zero())
+    }
+
+    /// Returns the time until the next attempt to collect pages, or `None` if none are needed.
+    fn next_collect_in(&self) -> Option<Duration> {
+        let wanted = self.client.wants_pages();
+        wanted.map(|_| self.remaining_delay().unwrap_or(COLLECT_RETRY_PERIOD))
+    }
+
+    /// Collects the next batch of pages of this station's shard. Returns whether it made progress.
+    fn collect(&mut self) -> bool {
+        let wanted = self.client.wants_pages();
+        if self.remaining_delay().is_some()
+            && self
+                .engine
+                .with(|core| core.peer.is_checkpoint_buffer_full())
+        {
+            // The full copy-on-write buffer blocks the workers, so upload now instead of giving the
+            // page server more time to snoop the pages.
+            self.collect_at = Instant::now();
+        }
+        let Some(barrier) = wanted.filter(|_| self.remaining_delay().is_none()) else {
+            return false;
+        };
+        let collected = self
+            .engine
+            .with_peer(|peer| Ok(peer.collect(barrier, COLLECT_BATCH_PAGES)));
+        // A failed team has no shard to upload.
+        let collected = collected.unwrap_or_default();
+        let is_waiting = matches!(&collected, Some((pages, false)) if pages.is_empty());
+        self.client.machine.on_collected(collected);
+        self.handle_events();
+        !is_waiting
+    }
+
+    fn handle_events(&mut self) {
+        while let Some(event) = self.client.next_event() {
+            match event {
+                Event::Rewrite(ranges) => self.engine.with(|core| core.peer.rewrite(ranges)),
+                Event::Loaded(pages) => {
+                    // Ignore a failure of the team, which the workers report.
+                    let _ = self.engine.with_peer(|peer| peer.on_pages_loaded(&pages));
+                }
+                Event::Finished(barrier, commit, snooped) => {
+                    self.engine.end_checkpoint(barrier, commit, snooped);
+                }
+                Event::Failed(reason) => {
+                    self.engine.report_failure(reason);
+                    self.mailbox.close();
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! Checkpoints of a single process that manages its own pages.
+//!
+//! To the page servers, the process is a team of one station. Its page numbers are private to it,
+//! and do not refer to the heap.
+
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use plurix_protocol::team::{
+    BarrierKind, CheckpointChain, CheckpointClientSettings, CheckpointRequest,
+};
+use plurix_wire::message::PageRange;
+use plurix_wire::message::introspection::CheckpointTiming;
+use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
+use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointState};
+use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Rank, TeamId};
+
+use super::checkpoint_client::{
+    CHECK_PERIOD, CheckpointConnector, ConnectedClient, Event, Mailbox,
+};
+use super::request;
+use super::schedule::{CheckpointPolicy, CostModel, MIN_INTERVAL, Schedule};
+use crate::error::{ErrorKind, OrCorrupt as _, Result};
+use crate::station::Station;
+use crate::team::TeamError;
+use crate::team::membership::watchdog::Warnings;
+use crate::transaction::Transaction;
+
+/// An upload is abandoned if the stores accept no pages for this long, because the process may be
+/// paused meanwhile.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The first checkpoint is taken early if it is expected to cost at most this much. It saves what
+/// the process has chosen at startup, such as a random seed, and calibrates the cost model.
+const EARLY_COST_MAX: Duration = Duration::from_millis(500);
+
+/// Consecutive pages with their contents, which are empty if the pages are zero.
+pub type Extent = (Range<u32>, Bytes);
+
+/// Stores and loads the incremental checkpoints of one process, and schedules them. All methods
+/// block.
+pub struct CheckpointStore {
+    client: ConnectedClient,
+    mailbox: Mailbox,
+    chain: CheckpointChain,
+    warnings: Warnings,
+    policy: Option<CheckpointPolicy>,
+    costs: CostModel,
+    capacity: u32,
+    failure_timeout: Duration,
+    /// Number of committed checkpoints, including those of earlier processes.
+    count: u64,
+    ordinal: u32,
+    upload: Option<Upload>,
+    loaded: Vec<Extent>,
+    /// Pages that the next checkpoint should include, so that old shards can be deleted.
+    rewrite: Vec<Range<u32>>,
+    /// When the last checkpoint started, and when the last committed one did.
+    started_at: Instant,
+    saved_at: Instant,
+    /// The number of the latest checkpoint request, and of the latest one that has been served.
+    requests: [u64; 2],
+    has_served_request: bool,
+}
+
+#[derive(Debug)]
+struct Upload {
+    barrier: CheckpointBarrier,
+    pages: u64,
+    /// The latest request at the start of the checkpoint.
+    request: u64,
+}
+
+fn to_range(range: PageRange) -> Range<u32> {
+    range.first.0..range.end() as u32
+}
+
+fn to_pages(range: &Range<u32>) -> PageRange {
+    PageRange::new(PageNumber(range.start), range.end - range.start)
+}
+
+impl CheckpointStore {
+    /// Opens the checkpoints of team `id`. An earlier process can then no longer commit any.
+    ///
+    /// # Errors
+    /// [`TeamError::CheckpointUnavailable`] if a shard of the latest checkpoint cannot be read.
+    pub fn open(station: &mut Station, id: u64, policy: Option<CheckpointPolicy>) -> Result<Self> {
+        let session = station.watch_session();
+        let options = station.shared.driver().options().clone();
+        let connector = CheckpointConnector {
+            route: station.route.clone().or_corrupt("route")?,
+            cluster: station.cluster(),
+            credentials: options.credentials,
+            timeout: options.connect_timeout,
+            incarnation: station.incarnation(),
+            generation: station.generation(),
+            settings: CheckpointClientSettings {
+                team: TeamId(id),
+                rank: Rank(0),
+                size: 1,
+                host: plurix_net::host_id(),
+                failure_timeout: session.failure_timeout(),
+                published: Vec::new(),
+                digest: None,
+            },
+            session: session.clone(),
+            delay: Duration::ZERO,
+        };
+        let (mut chain, mut count) = (CheckpointChain::default(), 0);
+        let (epoch, latest) = connector.get_latest()?;
+        chain.begin_epoch(epoch);
+        if let Some(latest) = latest {
+            let state = TeamCheckpointState::from_bytes(&latest.state);
+            count = state
+                .map_err(|_| TeamError::IncompatibleCheckpoint(latest.number))?
+                .phase;
+            chain.restore(latest.number);
+        }
+        let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
+        Ok(Self {
+            client: ConnectedClient::new(connector, mailbox.clone()),
+            mailbox,
+            chain,
+            failure_timeout: Duration::from_nanos(session.failure_timeout().0),
+            warnings: Warnings::new(session, ""),
+            policy,
+            costs: CostModel::default(),
+            capacity: u32::try_from(station.heap_bytes() / PAGE_BYTES as u64).unwrap_or(u32::MAX),
+            count,
+            ordinal: 0,
+            upload: None,
+            loaded: Vec::new(),
+            rewrite: Vec::new(),
+            started_at: Instant::now(),
+            saved_at: Instant::now(),
+            requests: [station.transaction(|tx| request::latest(tx))?; 2],
+            has_served_request: false,
+        })
+    }
+
+    /// Deletes all checkpoints of team `id`.
+    pub fn discard(station: &mut Station, id: u64) -> Result<()> {
+        let nothing = PageRange::new(PageNumber(0), 0);
+        station
+            .discard_range(Some(TeamId(id)), nothing, |_| Ok(true))
+            .map(drop)
+    }
+
+    /// Returns the number of committed checkpoints, including those of earlier processes.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns the number of pages that a checkpoint can have. It equals that of the heap.
+    #[must_use]
+    pub fn capacity(&self) -> u32 {
+        self.capacity
+    }
+
+    /// Returns the time after which the cluster declares a silent member failed.
+    #[must_use]
+    pub fn failure_timeout(&self) -> Duration {
+        self.failure_timeout
+    }
+
+    /// Brings the next checkpoint forward, because the process has failed before.
+    pub fn on_restart(&mut self) {
+        self.costs.is_recovering = true;
+    }
+
+    /// Starts to load `pages` of the latest checkpoint.
+    pub fn request(&mut self, pages: &Range<u32>) {
+        self.client.machine.submit(self.chain.load(to_pages(pages)));
+    }
+
+    /// Waits until requested pages have arrived, or until one of `wake` is readable.
+    pub fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<Extent>> {
+        self.wait(wake, Duration::MAX, |store| !store.loaded.is_empty())?;
+        Ok(std::mem::take(&mut self.loaded))
+    }
+
+    /// Maintains the connections for `duration`, or until `wake` is readable.
+    pub fn idle(&mut self, duration: Duration, wake: &[BorrowedFd<'_>]) -> Result<()> {
+        self.wait(wake, duration, |_| false).map(drop)
+    }
+
+    /// Looks for a new [request](crate::team::request_checkpoint) in the heap.
+    pub fn poll_requests(&mut self, tx: &Transaction<'_>) -> Result<()> {
+        self.requests[0] = request::latest(tx)?;
+        Ok(())
+    }
+
+    /// Returns whether a checkpoint of about `pages` pages is due. Also publishes the schedule and
+    /// whether a checkpoint `is_overdue` in the cluster's status.
+    pub fn is_due(&mut self, pages: u64, is_overdue: bool) -> bool {
+        let Some(policy) = self.policy else {
+            return false;
+        };
+        let mut interval = self.costs.interval(policy.schedule, pages);
+        let is_cheap_first =
+            self.count == 0 && self.ordinal == 0 && self.costs.cost(pages) <= EARLY_COST_MAX;
+        if is_cheap_first && !matches!(policy.schedule, Schedule::Every(_)) {
+            interval = MIN_INTERVAL;
+        }
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        self.warnings.checkpoints = Some(CheckpointTiming {
+            interval_ms: ms(interval),
+            cost_ms: ms(self.costs.cost(pages)),
+            at_risk_ms: ms(self.saved_at.elapsed()),
+            served_request: self.requests[1] * u64::from(self.has_served_request),
+        });
+        let overdue = is_overdue.then(|| self.saved_at.elapsed());
+        self.warnings.set(None, overdue);
+        self.requests[0] > self.requests[1] || self.started_at.elapsed() >= interval
+    }
+
+    /// Starts a checkpoint. It must contain the pages that have changed since the last committed
+    /// one, or all pages if the previous checkpoint was abandoned.
+    pub fn begin(&mut self) {
+        self.abandon();
+        let BarrierKind::Checkpoint(base) = self.chain.barrier_kind(self.count + 1, true) else {
+            unreachable!("no checkpoint is in progress");
+        };
+        self.ordinal += 1;
+        let (ordinal, request) = (self.ordinal, self.requests[0]);
+        let barrier = CheckpointBarrier { ordinal, base };
+        self.client.machine.submit(self.chain.begin(barrier, None));
+        self.upload = Some(Upload {
+            barrier,
+            pages: 0,
+            request,
+        });
+        self.started_at = Instant::now();
+    }
+
+    /// Adds pages to the checkpoint, replacing any earlier version. Returns `false` if the
+    /// checkpoint has been abandoned.
+    pub fn send(&mut self, extents: Vec<Extent>) -> Result<bool> {
+        let mut batch = Vec::new();
+        for (range, bytes) in extents {
+            let pages = Pages {
+                range: to_pages(&range),
+                bytes,
+            };
+            batch.extend(
+                pages
+                    .range
+                    .chunks(SERVED_PAGES_MAX)
+                    .map(|it| pages.slice(it)),
+            );
+        }
+        self.send_batch(batch, false)
+    }
+
+    fn send_batch(&mut self, batch: Vec<Pages>, is_last: bool) -> Result<bool> {
+        let is_ready =
+            |store: &Self| store.upload.is_none() || store.client.wants_pages().is_some();
+        if !self.wait(&[], STALL_TIMEOUT, is_ready)? {
+            self.abandon();
+        }
+        let Some(upload) = &mut self.upload else {
+            return Ok(false);
+        };
+        upload.pages += batch
+            .iter()
+            .map(|it| u64::from(it.range.count))
+            .sum::<u64>();
+        self.client.machine.on_collected(Some((batch, is_last)));
+        self.handle_events().map(|()| true)
+    }
+
+    /// Commits the checkpoint. Returns pages to include in the next one even if they do not change,
+    /// or `None` if the checkpoint has been abandoned.
+    pub fn commit(&mut self) -> Result<Option<Vec<Range<u32>>>> {
+        let count = self.count;
+        self.send_batch(Vec::new(), true)?;
+        self.wait(&[], Duration::MAX, |store| store.upload.is_none())?;
+        Ok((self.count > count).then(|| std::mem::take(&mut self.rewrite)))
+    }
+
+    /// Abandons the checkpoint in progress, if there is one.
+    pub fn abandon(&mut self) {
+        if let Some(upload) = &self.upload {
+            let barrier = upload.barrier;
+            self.client
+                .machine
+                .submit(CheckpointRequest::Abandon(barrier));
+            self.finish(barrier, None);
+        }
+    }
+
+    fn finish(&mut self, barrier: CheckpointBarrier, commit: Option<CommitNumber>) {
+        let Some(upload) = self.upload.take_if(|it| it.barrier == barrier) else {
+            return;
+        };
+        self.chain.finish(barrier, commit);
+        self.costs
+            .record(commit.map(|_| self.started_at.elapsed()), upload.pages);
+        if commit.is_some() {
+            self.has_served_request |= upload.request > self.requests[1];
+            (self.saved_at, self.requests[1]) = (self.started_at, upload.request);
+            self.count += 1;
+        }
+        // A blocked process must get time to compute, however long its checkpoints take.
+        if self.policy.is_some_and(CheckpointPolicy::is_blocking) {
+            self.started_at = Instant::now();
+        }
+    }
+
+    /// Drives the connections until `is_done` holds, one of `wake` is readable, or `timeout`
+    /// expires. Returns whether `is_done` holds.
+    fn wait(
+        &mut self,
+        wake: &[BorrowedFd<'_>],
+        timeout: Duration,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Result<bool> {
+        let start = Instant::now();
+        loop {
+            // This only resets the wake-up for a new connection, because no jobs are posted.
+            self.mailbox.take();
+            let pause = self.client.advance().unwrap_or(CHECK_PERIOD);
+            self.handle_events()?;
+            let remaining = timeout.saturating_sub(start.elapsed());
+            if is_done(self)
+                || remaining.is_zero()
+                || self.client.sleep(Some(pause.min(remaining)), wake)
+            {
+                return Ok(is_done(self));
+            }
+        }
+    }
+
+    fn handle_events(&mut self) -> Result<()> {
+        while let Some(event) = self.client.next_event() {
+            match event {
+                Event::Rewrite(ranges) => self.rewrite = ranges.into_iter().map(to_range).collect(),
+                Event::Loaded(pages) => self.loaded.push((to_range(pages.range), pages.bytes)),
+                Event::Finished(barrier, commit, _) => self.finish(barrier, commit),
+                Event::Failed(reason) => return Err(reason.into()),
+            }
+        }
+        Ok(())
+    }
+}
