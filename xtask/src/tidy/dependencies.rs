@@ -13,7 +13,7 @@ use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &str); 24] = [
+const ALLOWED_DEPENDENCIES: [(&str, &str); 26] = [
     ("sys", ""),
     ("wire", ""),
     ("protocol", "wire"),
@@ -23,19 +23,24 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 24] = [
     ("backup", "wire store"),
     ("net", "sys wire net"),
     ("server", "sys wire protocol memory store net"),
+    ("process", ""),
     ("derive", ""),
     ("plurix", "sys wire derive protocol memory net server"),
     // `jobs` is shared by stations and the jobs that they run.
     ("jobs", "plurix"),
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix jobs"),
+    ("native", "process plurix jobs"),
     ("trace", "plurix"),
     ("apps", "plurix trace"),
     // `estimate` replays recorded traces directly on the protocol state machines.
     ("estimate", "plurix protocol wire"),
     // `compare` plans runs and evaluates their results, but starts no processes.
     ("compare", "estimate"),
-    ("cli", "plurix jobs apps backup compare estimate trace"),
+    (
+        "cli",
+        "plurix jobs native apps backup compare estimate trace",
+    ),
     // Examples may use only the public API.
     ("examples", "plurix"),
     ("sim", "sys wire protocol memory store server plurix"),

@@ -1,5 +1,5 @@
 //! Source style rules: every file starts with a module doc comment and has a bounded length, unsafe
-//! code is confined to three crates, and every to-do marker references an issue.
+//! code is confined to four crates, and every to-do marker references an issue.
 
 use proc_macro2::TokenStream;
 
@@ -14,8 +14,9 @@ const MAX_LINES: usize = 600;
 const MAX_PROSE_WIDTH: usize = 100;
 
 /// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 3] = [
+const UNSAFE_CRATES: [&str; 4] = [
     "crates/core/sys/",
+    "crates/core/process/src/sys/",
     "crates/core/memory/",
     "crates/frontends/capi/",
 ];

@@ -96,6 +96,14 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_FATAL: u8 = 3;
 
 fn main() -> ExitCode {
+    // Building the parser would add several milliseconds to every start and recovery of a job.
+    if std::env::args_os()
+        .nth(1)
+        .is_some_and(|it| it == plurix_jobs::native::WORKER_COMMAND)
+    {
+        logging::LogArgs::from_environment().init();
+        executable::native::run_worker();
+    }
     let (command, logging, matches) = match arguments::parse(std::env::args_os()) {
         Ok(parsed) => parsed,
         Err(code) => return code,

@@ -155,10 +155,12 @@ fn run_session(
         credentials: config.credentials.clone(),
     });
     while !stop.is_requested() {
+        let polled = station.snapshot();
         if let Some(warning) = launcher.poll(&mut station)? {
             reporter.notice(warning);
         }
-        if !station.run_next_task()? {
+        // An update that arrived after the poll does not end the wait.
+        if !station.run_next_task()? && station.snapshot() == polled {
             station.wait_for_update(launcher.poll_interval())?;
         }
     }

@@ -278,18 +278,11 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
 }
 
 #[test]
-fn unsupported_executables_and_options_are_refused() {
+fn unsupported_options_are_refused() {
     let run = run("--memory 1TiB", "1", "");
     assert!(
         run.code == Some(2) && run.stderr.contains("--memory"),
         "{}",
         run.stderr
-    );
-    let mut plurix = Command::new(env!("CARGO_BIN_EXE_plurix"));
-    let output = plurix.args(["run", "/bin/sh"]).output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        !output.status.success() && stderr.contains("team::launch"),
-        "{stderr}"
     );
 }

@@ -19,7 +19,7 @@ use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
 use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
 use crate::record::{Record, bytes_of, record, root, team_name};
 use crate::submit::Invocation;
-use crate::{LauncherOptions, OutputReader, slots};
+use crate::{LauncherOptions, OutputReader, native, slots};
 
 /// Number of finished jobs whose records and output are retained.
 pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
@@ -180,6 +180,7 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
     for epoch in 0..=job.epoch {
         team::remove(station, &team_name(number, epoch))?;
     }
+    native::retire(station, number)?;
     let output = OutputReader::copy(station, number)?;
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
@@ -204,7 +205,9 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
         job.invocation = tx.alloc_slice_from(&command)?;
         tx.set(at, job)?;
         let mut retained = catalog::retained(tx)?;
-        let bytes = job.output_tail.len() as u64 + team::job::State::output_bytes(tx, number)?;
+        let bytes = job.output_tail.len() as u64
+            + team::job::State::output_bytes(tx, number)?
+            + native::output_bytes(tx, number)?;
         retained.push(Retained { number, bytes });
         for expired in retained.drain(..excess(&retained)) {
             expire(tx, expired.number)?;
@@ -231,6 +234,7 @@ fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     let job = *tx.get(at)?;
     catalog::release(tx, job.output_tail, 0)?;
     team::job::State::remove(tx, number)?;
+    native::remove(tx, number)?;
     tx.free(job.invocation)?;
     tx.free(job.failure)?;
     tx.free(job.progress)?;

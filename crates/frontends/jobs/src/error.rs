@@ -18,7 +18,7 @@ pub enum JobError {
         source: std::io::Error,
     },
     /// The file is not an ELF executable. It may be a script.
-    #[error("{0} is not an ELF executable; pass a compiled Linux program")]
+    #[error("{0} is not an ELF executable; to run a script, name its interpreter first")]
     NotExecutable(PathBuf),
     /// The executable was built for another CPU architecture.
     #[error("{path} was built for {found}, but this machine is {expected}; recompile it here")]
@@ -37,12 +37,6 @@ pub enum JobError {
          link it with -no-pie, which `pkg-config --cflags --libs plurix` includes"
     )]
     PositionIndependent(PathBuf),
-    /// The executable is not linked with a Plurix job runtime.
-    #[error(
-        "{0} is not linked with Plurix as a job: a Rust program must call plurix::team::launch, \
-         and a C program must be built with `$(pkg-config --cflags --libs plurix)`"
-    )]
-    NotLinked(PathBuf),
     /// The executable is linked with an incompatible version of Plurix.
     #[error("{path} was linked for Plurix protocol {found}, but this is protocol {own}; \
              relink it", own = crate::INTERFACE)]
@@ -71,6 +65,12 @@ pub enum JobError {
         gibibytes = crate::RETAINED_BYTES >> 30
     )]
     Expired(u64),
+    /// The start of a job's output was freed after it had been printed.
+    #[error(
+        "the output of job {0} was too large to be retained after 'plurix run' had printed it; to \
+         get it again, run the program with a new --dir"
+    )]
+    OutputDiscarded(u64),
     /// The heap has no free address range for the job's memory.
     #[error(
         "the job needs {} MiB of contiguous address space, which the heap does not have; lower \

@@ -21,6 +21,9 @@ const UNSUPPORTED_MARKER: &[u8] = b"plurix-refuses=";
 /// The reason for rejecting a statically linked C program, phrased to follow its path.
 const STATIC_LINKING: &str = "is linked with -static, so the C library's variables cannot be \
                               separated from its own; link it dynamically";
+/// The reason for rejecting a C program that uses OpenMP, phrased to follow its path.
+const OPENMP: &str = "uses OpenMP, which does not work in a program that is linked with Plurix; \
+                      build it without Plurix, and run it unmodified";
 /// Maximum length of the text after a marker.
 const TEXT_BYTES_MAX: usize = 400;
 
@@ -44,6 +47,8 @@ pub enum Language {
     C,
     /// The Rust library, entered through [`plurix::team::launch`].
     Rust,
+    /// None. The executable runs unmodified, as a [`native`](crate::native) job.
+    Native,
 }
 
 /// Checks that `bytes` is an executable that can run as a job, and returns its language.
@@ -72,7 +77,7 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
     let c = text_after(bytes, C_MARKER).map(|found| (Language::C, found));
     let rust = || text_after(bytes, RUST_MARKER).map(|found| (Language::Rust, found));
     let Some((language, found)) = c.or_else(rust) else {
-        return Err(JobError::NotLinked(path));
+        return Ok(Language::Native);
     };
     if language == Language::C && kind == POSITION_INDEPENDENT {
         return Err(JobError::PositionIndependent(path));
@@ -81,8 +86,11 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
         return Err(JobError::WrongInterfaceVersion { path, found });
     }
     let unsupported = match language {
-        Language::Rust => None,
+        Language::Rust | Language::Native => None,
         Language::C if !has_interpreter(bytes) => Some(STATIC_LINKING.to_owned()),
+        Language::C if memchr::memmem::find(bytes, b"\0GOMP_parallel").is_some() => {
+            Some(OPENMP.to_owned())
+        }
         Language::C => text_after(bytes, UNSUPPORTED_MARKER),
     };
     match unsupported {
@@ -149,11 +157,13 @@ mod tests {
         assert!(check(2, native, &valid).is_ok());
         assert!(matches!(error(2, 999, &valid), WrongArchitecture { .. }));
         assert!(matches!(error(3, native, &valid), PositionIndependent(_)));
-        assert!(matches!(error(2, native, ""), NotLinked(_)));
+        assert_eq!(check(2, native, "").unwrap(), Language::Native);
         let rust = format!("plurix-rust-interface={INTERFACE}\0");
         assert_eq!(check(3, native, &rust).unwrap(), Language::Rust);
         let outdated = error(2, native, "plurix-interface=0\0");
         assert!(matches!(outdated, WrongInterfaceVersion { .. }));
+        let openmp = error(2, native, &format!("{valid}GOMP_parallel\0"));
+        assert!(openmp.to_string().contains("OpenMP"));
         let unsupported = format!("{valid}plurix-refuses=uses threads\0");
         assert_eq!(error(2, native, &unsupported).to_string(), "x uses threads");
     }

@@ -11,29 +11,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
-use plurix::team::TeamError;
-use plurix::team::job::{self, environment};
+use plurix::team::{TeamError, job};
 use plurix::{ErrorKind, Incarnation, Result, Station};
-use rustix::fs::{MemfdFlags, memfd_create};
 use tracing::warn;
 
 use crate::collector::Collector;
+use crate::native::{NO_HOST, NativeState};
 use crate::record::{Record, record};
-use crate::rust_job::Capture;
-use crate::submit::Invocation;
-use crate::supervisor::{Channel, Exit, Supervisor};
+use crate::supervisor::{Exit, Supervisor};
+use crate::worker::Executable;
 use crate::{EXIT_EXCLUDED, JobExit, catalog, finish, slots};
 
 /// Delays after a station failure at which each surviving station's quota of a job's worker slots
@@ -45,6 +36,10 @@ const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
 /// How long a worker slot must be free before a station that was excluded from the job takes it.
 /// After this delay, no other station is assumed to be available.
 const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
+/// Stations take a native job in the order of their load, and station 1 before others of the same
+/// load. Each rank in that order waits this much longer.
+const NATIVE_STAGGER: Duration = Duration::from_millis(30);
+const NATIVE_RANK_MAX: u32 = 32;
 /// Interval between calls of [`Launcher::poll`] while a deadline is pending.
 const BUSY_PERIOD: Duration = Duration::from_millis(10);
 const IDLE_PERIOD: Duration = Duration::from_millis(100);
@@ -54,7 +49,7 @@ const IDLE_PERIOD: Duration = Duration::from_millis(100);
 pub struct LauncherOptions {
     /// Address of the page server.
     pub address: Address,
-    /// The [`environment`] variables that pass the credentials to worker processes.
+    /// The [environment variables](crate::environment) that pass the credentials to workers.
     pub security_env: Vec<(&'static str, OsString)>,
     /// Credentials for the launcher's own additional sessions.
     pub credentials: Credentials,
@@ -83,18 +78,6 @@ struct WorkerExit {
     number: u64,
     slot_index: usize,
     exit: Exit,
-}
-
-/// A job's executable, invocation and input, as available on this machine.
-#[derive(Debug)]
-struct Executable {
-    invocation: Invocation,
-    path: PathBuf,
-    /// The open file that `path` refers to.
-    _file: Option<OwnedFd>,
-    input: Option<File>,
-    /// `None` for a C job.
-    rust: Option<job::Settings>,
 }
 
 impl Launcher {
@@ -152,17 +135,25 @@ impl Launcher {
             exit,
         } = event;
         if let (EXIT_EXCLUDED, Some(text)) = (exit.code, &exit.failure) {
-            let lacks_checkpoint = text.contains(TeamError::CHECKPOINT_UNAVAILABLE);
-            // Repeat the warning about a checkpoint, because a supervisor may attach later.
-            if self.excluded.insert(number) || lacks_checkpoint {
-                warn!(target: "plurix::progress", "job {number}: {text}");
+            let is_new = self.excluded.insert(number);
+            let mut note = text.clone();
+            let mut is_stuck = text.contains(TeamError::CHECKPOINT_UNAVAILABLE);
+            // A native job returns to an excluded host only if no other host has taken it.
+            if (!is_new || station.members() == 1)
+                && station.transaction(|tx| NativeState::exists(tx, number))?
+            {
+                let reason = text.strip_prefix("worker 0: ").unwrap_or(text);
+                (note, is_stuck) = (format!("{NO_HOST}: {reason}"), true);
+            }
+            // Repeat the warning about a job that is stuck, because a supervisor may attach later.
+            if is_new || is_stuck {
+                warn!(target: "plurix::progress", "job {number}: {note}");
             }
             // Release all of this station's slots in the job. `stop_stale_workers` then kills their
             // workers.
-            let mut note = text.clone();
             slots::truncate(&mut note);
             return station.transaction(|tx| {
-                if lacks_checkpoint && let Some(slot) = slots::slot(tx, number, slot_index)? {
+                if is_stuck && let Some(slot) = slots::slot(tx, number, slot_index)? {
                     slots::set_note(tx, slot, &note)?;
                 }
                 if let Some(at) = record(tx, number)? {
@@ -272,6 +263,13 @@ impl Launcher {
         if self.excluded.contains(&number) && since.elapsed() < EXCLUDED_DELAY {
             return Ok(());
         }
+        if station.transaction(|tx| NativeState::exists(tx, number))? {
+            let rank = 2 * self.running.len() as u32 + u32::from(station.number() > 1);
+            if station.members() > 1 && since.elapsed() < NATIVE_STAGGER * rank.min(NATIVE_RANK_MAX)
+            {
+                return Ok(());
+            }
+        }
         let quota = quota(
             record.workers as usize,
             station.members(),
@@ -331,14 +329,7 @@ impl Launcher {
         let (options, events) = (self.options.clone(), self.events.clone());
         let owner = station.incarnation();
         let supervise = move || {
-            let start = || {
-                file.start(&options, (number, slot_index)).map_err(|error| {
-                    io::Error::other(format!(
-                        "cannot run {}: {error}",
-                        file.invocation.path.display()
-                    ))
-                })
-            };
+            let start = || file.start(&options, (number, slot_index));
             if let Some(mut exit) = supervisor.run(start) {
                 exit.failure = exit
                     .failure
@@ -422,117 +413,6 @@ fn surplus_slots(claims: &[u64], stations: usize) -> Vec<usize> {
     let ranked = owned.into_iter().enumerate();
     let surplus = ranked.flat_map(|(rank, slots)| slots.into_iter().skip(share(rank)));
     surplus.collect()
-}
-
-impl Executable {
-    /// Opens the executable at its submitted path if its checksum matches, and otherwise downloads
-    /// it from the heap.
-    fn load(station: &mut Station, record: &Record) -> Result<Self> {
-        let mut read = |from| -> Result<Vec<u8>> {
-            Ok(station
-                .read_chunks(from)
-                .collect::<Result<Vec<_>>>()?
-                .concat())
-        };
-        let invocation = Invocation::decode(&read(record.invocation)?);
-        let input = match record.input.is_null() {
-            true => None,
-            false => memory_file("plurix-input", &read(record.input)?).ok(),
-        };
-        let is_same = |mut file: &File| {
-            let mut bytes = Vec::new();
-            file.read_to_end(&mut bytes).is_ok()
-                && bytes.len() == record.executable.len()
-                && u64::from(crc32fast::hash(&bytes)) == record.executable_crc
-        };
-        // The file stays open, so that a restarted worker never runs a rebuilt executable.
-        let file = match File::open(&invocation.path).ok().filter(is_same) {
-            Some(file) => Some(file.into()),
-            None => memory_file("plurix-program", &read(record.executable)?).ok(),
-        };
-        let is_rust =
-            station.transaction(|tx| Ok(job::State::find(tx, record.number)?.is_some()))?;
-        Ok(Self {
-            path: file
-                .as_ref()
-                .map_or_else(|| invocation.path.clone().into(), path_of),
-            invocation,
-            _file: file,
-            input: input.map(File::from),
-            rust: is_rust.then(|| record.rust_settings()),
-        })
-    }
-
-    /// Starts a worker process.
-    fn start(
-        &self,
-        options: &LauncherOptions,
-        (number, slot_index): (u64, usize),
-    ) -> io::Result<(Child, Channel)> {
-        use environment::{JOB, JOIN, PARENT, SLOT};
-        let input = match &self.input {
-            // Reopen the file, so that each process reads it from the beginning.
-            Some(input) => File::open(path_of(input))?.into(),
-            None => Stdio::null(),
-        };
-        let mut command = Command::new(&self.path);
-        command
-            .arg0(&self.invocation.name)
-            .args(&self.invocation.arguments)
-            .env_clear()
-            .stdin(input)
-            .process_group(0);
-        for text in &self.invocation.environment {
-            let bytes = text.as_bytes();
-            let end = bytes
-                .iter()
-                .position(|byte| *byte == b'=')
-                .unwrap_or(bytes.len());
-            let value = bytes.get(end + 1..).unwrap_or_default();
-            command.env(
-                std::ffi::OsStr::from_bytes(&bytes[..end]),
-                std::ffi::OsStr::from_bytes(value),
-            );
-        }
-        command
-            .envs(
-                options
-                    .security_env
-                    .iter()
-                    .map(|(name, value)| (name, value)),
-            )
-            .env(JOIN, options.address.to_string())
-            .env(JOB, number.to_string())
-            .env(SLOT, slot_index.to_string())
-            .env(PARENT, std::process::id().to_string());
-        let directory = Path::new(&self.invocation.directory);
-        let directory = match directory.is_dir() {
-            true => directory.to_owned(),
-            false => std::env::temp_dir(),
-        };
-        command.current_dir(directory);
-        let channel = if let Some(settings) = &self.rust {
-            command.env(environment::TEAM, settings.to_string());
-            Channel::Files(Capture::attach(&mut command)?)
-        } else {
-            let (reader, writer) = io::pipe()?;
-            command.stdout(writer.try_clone()?).stderr(writer);
-            Channel::Pipe(reader)
-        };
-        Ok((command.spawn()?, channel))
-    }
-}
-
-/// Creates an anonymous in-memory file that contains `bytes`.
-fn memory_file(name: &str, bytes: &[u8]) -> io::Result<OwnedFd> {
-    let file = memfd_create(name, MemfdFlags::CLOEXEC)?;
-    File::from(file.try_clone()?).write_all(bytes)?;
-    Ok(file)
-}
-
-/// Returns a `/proc` path through which other local processes can open `file`.
-pub(crate) fn path_of(file: &impl AsRawFd) -> PathBuf {
-    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
 }
 
 #[cfg(test)]

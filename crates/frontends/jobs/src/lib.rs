@@ -14,7 +14,8 @@
 //!
 //! A job runs as one process per *worker slot*. The runtime linked into the executable decides how
 //! the processes cooperate. The C library (`crates/frontends/capi`) forms a team on the memory that
-//! [`Layout`] describes. A Rust program forms its team by calling [`plurix::team::launch`].
+//! [`Layout`] describes. A Rust program forms its team by calling [`plurix::team::launch`]. Any
+//! other executable runs as a [`native`] job.
 
 mod address_space;
 mod catalog;
@@ -23,6 +24,7 @@ mod error;
 mod executable;
 mod launcher;
 mod layout;
+pub mod native;
 mod oom;
 mod output;
 mod record;
@@ -32,6 +34,7 @@ mod rust_job;
 mod slots;
 mod submit;
 mod supervisor;
+mod worker;
 
 pub use collector::{RETAINED_BYTES, RETAINED_JOBS};
 pub use error::JobError;
@@ -45,5 +48,5 @@ pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, restart_with_workers,
     set_checkpoint_policy,
 };
-pub use slots::{WaitReporter, is_registered, register};
+pub use slots::{WaitReporter, is_registered, register, register_process};
 pub use submit::{Submission, submit, submit_with};

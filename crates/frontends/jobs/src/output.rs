@@ -91,8 +91,10 @@ pub struct OutputReader {
     epoch: u64,
     /// Number of bytes already read from each slot's output area.
     consumed: Vec<usize>,
-    /// Number of chunks of a Rust job's published output that were read.
+    /// Number of chunks of a Rust job's published output that were read, or the position in a
+    /// native job's output.
     chunks: u64,
+    omits_recoveries: bool,
     is_finished: bool,
 }
 
@@ -140,6 +142,17 @@ impl OutputReader {
             .into_iter()
             .chain(consumed)
             .collect()
+    }
+
+    /// Makes the reader skip the reports of a native job's recoveries.
+    pub fn omit_recoveries(&mut self) {
+        self.omits_recoveries = true;
+    }
+
+    /// Returns the position up to which the output of a native job has been read.
+    #[must_use]
+    pub fn native_position(&self) -> u64 {
+        self.chunks
     }
 
     /// Returns the job's number.
@@ -192,6 +205,8 @@ impl OutputReader {
             }
         }
         crate::rust_job::read_output(station, self.number, &mut self.chunks, &mut entries)?;
+        let (next, has_recoveries) = (&mut self.chunks, !self.omits_recoveries);
+        crate::native::read_output(station, self.number, next, has_recoveries, &mut entries)?;
         if snapshot.is_finished && !snapshot.tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(snapshot.tail).collect();
             self.read_tail(&tail?.concat(), &mut entries);

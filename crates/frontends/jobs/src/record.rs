@@ -16,6 +16,7 @@ use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
+use crate::native::NativeState;
 use crate::submit::Invocation;
 use crate::{JobError, Language, Layout};
 
@@ -140,7 +141,7 @@ pub struct Job {
     pub workers: usize,
     /// Number of slots that live stations have claimed.
     pub live_workers: usize,
-    /// The job's progress: the number of checkpoints of a C job, or of phases of a Rust job.
+    /// The job's progress: the number of phases of a Rust job, and otherwise of checkpoints.
     pub progress_count: u64,
     /// The executable's file name, followed by its arguments.
     pub command: Vec<String>,
@@ -276,6 +277,7 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         state: record.state(),
         language: match job::State::find(tx, record.number)? {
             Some(_) => Language::Rust,
+            None if NativeState::exists(tx, record.number)? => Language::Native,
             None => Language::C,
         },
         exit_code: record.exit_code as i32,

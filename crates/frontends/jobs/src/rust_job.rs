@@ -10,7 +10,7 @@ use plurix::team::job::{OUTPUT_BYTES_MAX, State, environment};
 use plurix::{Result, Station};
 use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 
-use crate::launcher::path_of;
+use crate::worker::path_of;
 use crate::{Entry, OutputReader, Stream};
 
 /// Stored as a Rust job's consistency model if the program chooses one for each region.

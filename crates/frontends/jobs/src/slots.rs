@@ -111,16 +111,28 @@ pub(crate) fn set_note(tx: &mut Transaction<'_>, slot: Ptr<Slot>, note: &str) ->
 ///
 /// Returns `false` if the job is not running; the process must then exit with code 0.
 pub fn register(station: &mut Station, number: u64, slot_index: usize) -> Result<bool> {
+    Ok(register_process(station, number, slot_index, std::process::id())?.is_some())
+}
+
+/// Like [`register`], for the process that the station knows as `pid`. Returns the session of the
+/// slot's previous worker, which is zero if it had none, or `None` if the job is not running.
+pub fn register_process(
+    station: &mut Station,
+    number: u64,
+    slot_index: usize,
+    pid: u32,
+) -> Result<Option<Incarnation>> {
     station.latest()?;
     station.transaction(|tx| {
         let Some(at) = slot(tx, number, slot_index)? else {
-            return Ok(false);
+            return Ok(None);
         };
         let incarnation = tx.incarnation().0;
         let slot = tx.get_mut(at)?;
-        (slot.incarnation, slot.pid) = (incarnation, std::process::id().into());
+        let previous = Incarnation(slot.incarnation);
+        (slot.incarnation, slot.pid) = (incarnation, pid.into());
         slot.wanted_bytes = 0;
-        Ok(true)
+        Ok(Some(previous))
     })
 }
 
@@ -170,6 +182,14 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
                 record.number
             )));
         }
+    }
+    if let Some(slot) = slots(tx, record.number)?.first()
+        && let Some(reason) = slot.note(tx)?.strip_prefix(crate::native::NO_HOST)
+    {
+        let number = record.number;
+        return Ok(Some(format!(
+            "a suitable host; to give up, run 'plurix cancel {number}'{reason}"
+        )));
     }
     let free = record.free_slots(tx).len();
     if free > 0 {

@@ -1,5 +1,6 @@
 //! Job submission: validates an executable and uploads it to the heap.
 
+use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -9,6 +10,7 @@ use plurix::zerocopy::FromZeros;
 use plurix::{ErrorKind, Result, Station, Transaction};
 
 use crate::catalog::{self, ACTIVE, Block};
+use crate::native::NativeState;
 use crate::record::{Record, directory_mut, root, since_epoch};
 use crate::rust_job::NO_MODEL;
 use crate::{CHUNK_BYTES, JobError, Language, SLOTS_MAX, executable};
@@ -23,6 +25,10 @@ const MEMORY_BYTES_MAX: u64 = 12 << 30;
 pub struct Submission {
     /// Path of the executable.
     pub path: PathBuf,
+    /// The program's name as the user gave it, which becomes `argv[0]`.
+    pub name: OsString,
+    /// For a [native](crate::native) job, the executable together with its libraries.
+    pub bundle: Option<Vec<u8>>,
     /// The program's arguments.
     pub arguments: Vec<OsString>,
     /// The environment variables, as names and values.
@@ -70,7 +76,7 @@ impl Invocation {
             bytes.push(0);
         };
         put(path.as_os_str());
-        put(submission.path.as_os_str());
+        put(&submission.name);
         put(submission.directory.as_os_str());
         put(OsStr::new(&count));
         submission.arguments.iter().for_each(|text| put(text));
@@ -144,8 +150,14 @@ pub fn submit_with(
         source,
     };
     let path = submission.path.canonicalize().map_err(file_error)?;
-    let bytes = std::fs::read(&path).map_err(file_error)?;
-    let language = executable::check(&submission.path, &bytes)?;
+    let (bytes, language) = match &submission.bundle {
+        Some(bundle) => (Cow::Borrowed(&bundle[..]), Language::Native),
+        None => {
+            let bytes = std::fs::read(&path).map_err(file_error)?;
+            let language = executable::check(&submission.path, &bytes)?;
+            (Cow::Owned(bytes), language)
+        }
+    };
     let mut record = Record::new_zeroed();
     record.workers = workers as u64;
     record.executable_crc = crc32fast::hash(&bytes).into();
@@ -155,8 +167,10 @@ pub fn submit_with(
         record.models[1] = submission.rust_model.map_or(NO_MODEL, |model| model as u64);
     }
     let on_create = |tx: &mut Transaction<'_>, number| {
-        if language == Language::Rust {
-            job::State::create(tx, number)?;
+        match language {
+            Language::C => {}
+            Language::Rust => job::State::create(tx, number)?,
+            Language::Native => NativeState::create(tx, number, &submission.directory)?,
         }
         on_create(tx, number)
     };
@@ -243,6 +257,8 @@ mod tests {
     fn invocation_round_trips() {
         let submission = Submission {
             path: "/bin/fft".into(),
+            name: "fft".into(),
+            bundle: None,
             arguments: ["-p4", "", "a b"].map(OsString::from).to_vec(),
             environment: vec![("HOME".into(), "/root".into()), ("EMPTY".into(), "".into())],
             directory: "/tmp".into(),

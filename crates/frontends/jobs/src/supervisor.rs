@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use tracing::debug;
+
 use crate::oom::OomWatch;
 use crate::restart::{Cause, Restarts};
 use crate::rust_job::Capture;
@@ -230,6 +232,8 @@ impl Supervisor {
         while let Channel::Pipe(pipe) = &mut channel
             && let Ok(count @ 1..) = pipe.read(&mut buffer)
         {
+            let text = String::from_utf8_lossy(&buffer[..count]);
+            debug!(target: "plurix::jobs", "{}", text.trim_end());
             if let Some(Process { messages, .. }) = &mut self.state().process {
                 messages.extend_from_slice(&buffer[..count]);
                 messages.drain(..messages.len().saturating_sub(MESSAGES_BYTES_MAX));

@@ -37,6 +37,11 @@ pub trait App: Send {
     /// Returns the current progress of the run.
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError>;
 
+    /// Called when the run is interrupted, after the last call of [`progress`](Self::progress).
+    fn interrupt(&mut self, _station: &mut Station) -> Result<(), AppError> {
+        Ok(())
+    }
+
     /// Verifies the result and writes the output.
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError>;
 }

@@ -1,6 +1,7 @@
 //! Lets `plurix run` take an executable instead of a built-in app.
 //!
 //! As with `mpirun`, Plurix's options come first, and all later arguments belong to the executable.
+//! The name of a built-in app takes precedence over a program in `PATH`, unless `--` precedes it.
 //!
 //! ```text
 //!   plurix run --stations 4 ./fft -p4    ──►    plurix run program --stations 4 -- ./fft -p4
@@ -9,6 +10,8 @@
 use std::ffi::OsString;
 
 use clap::Command;
+
+use crate::executable::search_path;
 
 /// Inserts the `program` subcommand if `line` is a `run` command that names an executable.
 pub(super) fn insert_program_subcommand(cli: &Command, line: &mut Vec<OsString>) {
@@ -21,7 +24,14 @@ pub(super) fn insert_program_subcommand(cli: &Command, line: &mut Vec<OsString>)
     let at = skip_options(&[cli, run, program], line, command_at + 1);
     match line.get(at) {
         Some(word) if word == "--" => {}
-        Some(word) if is_path(word) => line.insert(at, "--".into()),
+        Some(word)
+            if is_path(word)
+                || (run.find_subcommand(word).is_none()
+                    && word != "help"
+                    && search_path(word).is_some()) =>
+        {
+            line.insert(at, "--".into());
+        }
         _ => return,
     }
     line.insert(command_at + 1, "program".into());

@@ -25,6 +25,8 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
+  plurix run --dir job ./solver input.dat
+      Run any program with checkpoints; after a crash or a reboot, the same command resumes it
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
       Start a local cluster, and kill station 2 after one second to demonstrate recovery
   plurix run --hosts a,b,c ./program
@@ -51,7 +53,7 @@ pub(crate) enum Command {
     /// Start a cluster on this machine or on several hosts, and run a program on it.
     #[command(
         after_help = run::EXAMPLES,
-        override_usage = "plurix run [OPTIONS] <PATH> [ARGUMENTS]...\n       \
+        override_usage = "plurix run [OPTIONS] <PROGRAM> [ARGUMENTS]...\n       \
                           plurix run [OPTIONS] <APP> [APP OPTIONS]",
         subcommand_value_name = "APP",
         subcommand_help_heading = "Apps"
@@ -193,7 +195,10 @@ fn explain_run_error(error: &clap::Error) -> Option<String> {
     Some(if Path::new(&app).is_file() {
         format!("unknown app '{app}'; to run the file of that name, use './{app}'")
     } else {
-        format!("unknown app '{app}'; available apps: {apps} (see 'plurix run --help')")
+        format!(
+            "unknown app '{app}', and no such program in PATH; available apps: {apps} (see 'plurix \
+             run --help')"
+        )
     })
 }
 

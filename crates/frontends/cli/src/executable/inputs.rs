@@ -27,6 +27,9 @@ const SESSION_PREFIXES: &str = "CARGO CLICOLOR LC_ LD_ PLURIX_ RUST SLURM SSH_ T
 /// The description of the job's options. Their value starts with the number of workers.
 const OPTIONS: &str = "the workers, model or memory size";
 
+const VARIABLE: &str = "the environment variable";
+const EXECUTABLE: &str = "the executable";
+
 /// Checksums of a job's inputs, each under a description for error messages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Inputs {
@@ -39,13 +42,15 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    pub(crate) fn collect(submission: &Submission, executable: &[u8]) -> Self {
+    /// Collects the inputs. Files are skipped unless the job `is_resumable`, because reading them
+    /// takes time.
+    pub(crate) fn collect(submission: &Submission, executable: &[u8], is_resumable: bool) -> Self {
         let (workers, memory) = (submission.workers, submission.memory_bytes);
         let (models, rust_model) = (submission.models, submission.rust_model);
         let options = format!("{workers} {models:?} {rust_model:?} {memory}");
         let arguments = submission.arguments.iter().map(|text| text.as_bytes());
         let mut values = BTreeMap::from([
-            ("the executable".to_owned(), digest([executable])),
+            (EXECUTABLE.to_owned(), digest([executable])),
             ("the arguments".to_owned(), digest(arguments)),
             ("standard input".to_owned(), digest([&submission.input[..]])),
             (OPTIONS.to_owned(), options),
@@ -55,12 +60,12 @@ impl Inputs {
             let is_session = SESSION_VARIABLES.split(' ').any(|known| text == known)
                 || SESSION_PREFIXES.split(' ').any(|it| text.starts_with(it));
             if !is_session && memchr::memmem::find(executable, name.as_bytes()).is_some() {
-                let description = format!("the environment variable {text}");
+                let description = format!("{VARIABLE} {text}");
                 values.insert(description, digest([value.as_bytes()]));
             }
         }
         let (mut files, mut modified) = (BTreeMap::new(), Vec::new());
-        for argument in &submission.arguments {
+        for argument in submission.arguments.iter().filter(|_| is_resumable) {
             // An argument can name a file as `FILE`, `--option=FILE` or `-oFILE`.
             let bytes = argument.as_bytes();
             let attached = bytes.strip_prefix(b"-").and_then(|option| option.get(1..));
@@ -90,6 +95,25 @@ impl Inputs {
             self.values
                 .insert(OPTIONS.to_owned(), format!("{workers} {rest}"));
         }
+    }
+
+    /// Accepts the executable of the `original` run in place of this one. Returns whether they
+    /// differ.
+    pub(crate) fn adopt_executable(&mut self, original: &Self) -> bool {
+        let differs = self.values.get(EXECUTABLE) != original.values.get(EXECUTABLE);
+        if differs {
+            // The environment variables that count as inputs depend on the executable.
+            let is_adopted = |name: &String| name == EXECUTABLE || name.starts_with(VARIABLE);
+            self.values.retain(|name, _| !is_adopted(name));
+            self.values.extend(
+                original
+                    .values
+                    .clone()
+                    .into_iter()
+                    .filter(|it| is_adopted(&it.0)),
+            );
+        }
+        differs
     }
 
     /// Describes an input that differs from that of the `original` run. If that run has `ended`, a

@@ -1,134 +1,33 @@
-//! Runs a user-supplied C or Rust executable that is linked with Plurix.
+//! Runs a user's executable: one that is linked with Plurix, or an unmodified (*native*) one.
 //!
 //! The executable is submitted to the heap as a job and run by the stations. Its output is
 //! forwarded to this process.
 
 mod inputs;
+#[cfg_attr(not(target_arch = "x86_64"), path = "native_unsupported.rs")]
+pub(crate) mod native;
+mod options;
 mod stdin;
 
-use std::ffi::OsString;
 use std::io::{self, Write};
-use std::path::PathBuf;
 
-use bytesize::ByteSize;
-use plurix::team::{CheckpointPolicy, Consistency};
 use plurix::{ErrorKind, Ptr, Station, Transaction, plain};
 use plurix_apps::team::Placement;
 use plurix_apps::{App, AppError, Progress, Report};
 use plurix_jobs::{
-    DEFAULT_MODELS, JobError, Language, OutputReader, State, Stream, Submission, WaitReporter,
-    check_executable, find, poll, set_checkpoint_policy, submit_with,
+    JobError, Language, OutputReader, State, Stream, Submission, WaitReporter, find, poll,
+    set_checkpoint_policy, submit_with,
 };
 
 use inputs::Inputs;
+use native::Native;
+pub(crate) use options::{Options, StartOptions, search_path};
 
 pub(crate) const NAME: &str = "program";
 /// The heap root of the [`OutputReader::position`] up to which `plurix run` has printed the output.
 const PRINTED: &str = "program/printed";
-const DEFAULT_MEMORY: ByteSize = ByteSize::gib(2);
-const EXAMPLES: &str = "\
-Examples:
-  plurix run --stations 4 ./fft -m20 -p4
-  plurix run --stations 2 --kill 2@1s ./barnes < input
-  plurix run --model weak ./ocean -n258 -p2
-  plurix run --stations 3 target/release/life 1024 2000
-      (a Rust program that calls plurix::team::launch)
-
-Plurix's options come before the program. All arguments after the program are passed to it.";
-
-/// Options for running an executable.
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Options {
-    /// The job's configuration.
-    #[command(flatten)]
-    pub(crate) start: StartOptions,
-    /// The executable and its arguments
-    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
-    pub(crate) command: Vec<OsString>,
-    /// Captures the job's output in the report, and prints only its standard error.
-    #[arg(skip)]
-    pub(crate) keeps_output: bool,
-}
-
-/// The configuration of a job, apart from its command line.
-#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
-pub(crate) struct StartOptions {
-    /// Consistency model: weak, tso, sequential, or for Rust also transactional. For a Rust
-    /// program it applies to all regions [default: as the program chooses]. For a C program it
-    /// applies to G_MALLOC memory: tso orders stores as x86 does, weak is faster, and sequential
-    /// suits programs with their own fences or locks [default: tso]
-    #[arg(long, value_name = "MODEL")]
-    pub(crate) model: Option<Consistency>,
-    /// C only: consistency model for global variables and malloc memory [default: weak]
-    #[arg(long, value_name = "MODEL")]
-    pub(crate) variables: Option<Consistency>,
-    /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
-    /// separate host. Implied by --model and --variables
-    #[arg(long)]
-    pub(crate) no_shared_memory: bool,
-    /// Number of worker processes [default: one per station, or more if the program creates more]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub(crate) workers: Option<u16>,
-    /// C only: maximum size of the malloc arena, and separately of the G_MALLOC arena [default:
-    /// 2GiB]
-    #[arg(long, value_name = "SIZE")]
-    pub(crate) memory: Option<ByteSize>,
-}
-
-impl StartOptions {
-    /// Rejects options that are not supported for programs in `language`.
-    fn check(&self, language: Language) -> Result<(), AppError> {
-        let is_transactional =
-            [self.model, self.variables].contains(&Some(Consistency::Transactional));
-        let text = match language {
-            Language::C if is_transactional => {
-                "--model and --variables of a C program must be tso, weak or sequential"
-            }
-            Language::Rust if self.variables.is_some() || self.memory.is_some() => {
-                "--variables and --memory apply only to C programs; a Rust program allocates its \
-                 regions in setup"
-            }
-            _ => return Ok(()),
-        };
-        Err(AppError::Usage(text))
-    }
-
-    /// Builds the job submission for `command`, capturing this process's environment, working
-    /// directory and standard input.
-    pub(crate) fn submission(
-        &self,
-        command: &[OsString],
-        stations: u16,
-        checkpoints: Option<CheckpointPolicy>,
-    ) -> Result<Submission, AppError> {
-        let (path, arguments) = command
-            .split_first()
-            .ok_or_else(|| AppError::Input("no program given; specify an executable".to_owned()))?;
-        let bytes = std::fs::read(path).map_err(AppError::file(path))?;
-        let language = check_executable(path.as_ref(), &bytes).map_err(to_app_error)?;
-        self.check(language)?;
-        let directory = std::env::current_dir().map_err(AppError::file("."))?;
-        Ok(Submission {
-            path: PathBuf::from(path),
-            arguments: arguments.to_vec(),
-            environment: std::env::vars_os().collect(),
-            directory,
-            input: stdin::read_all().map_err(AppError::file("standard input"))?,
-            workers: self.workers.unwrap_or(stations),
-            memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY).as_u64(),
-            models: [
-                self.variables.unwrap_or(DEFAULT_MODELS[0]),
-                self.model.unwrap_or(DEFAULT_MODELS[1]),
-            ],
-            rust_model: self.model.filter(|_| language == Language::Rust),
-            // An explicit consistency model disables intra-host shared memory, in which the CPU's
-            // memory model would apply instead.
-            no_shared_memory: self.no_shared_memory || self.model.or(self.variables).is_some(),
-            checkpoints,
-        })
-    }
-}
+/// The exit code of a process that SIGPIPE has terminated.
+const EXIT_BROKEN_PIPE: i32 = 141;
 
 /// The heap record that identifies the job of this run.
 #[plain]
@@ -188,15 +87,23 @@ pub(crate) struct JobApp {
     waits: WaitReporter,
     /// The output so far, if it is captured.
     captured: Option<String>,
+    /// Set if the executable is not linked with Plurix.
+    native: Option<Native>,
+    is_quiet: bool,
+    is_temporary: bool,
+    /// Whether the reader of this process's output has exited.
+    is_output_closed: bool,
 }
 
 impl JobApp {
     pub(crate) fn new(options: &Options, placement: Placement) -> Result<Self, AppError> {
         let stations = placement.stations.min(64) as u16;
         let start = &options.start;
-        let submission = start.submission(&options.command, stations, placement.checkpoints)?;
-        let bytes = std::fs::read(&submission.path).map_err(AppError::file(&submission.path))?;
-        let inputs = Inputs::collect(&submission, &bytes);
+        let (checkpoints, is_attached) = (placement.checkpoints, !options.keeps_output);
+        let (submission, native) =
+            start.submission(&options.command, stations, checkpoints, is_attached)?;
+        let bytes = std::fs::read(&submission.path).unwrap_or_default();
+        let inputs = Inputs::collect(&submission, &bytes, !start.is_temporary);
         Ok(Self {
             stored: inputs.clone(),
             inputs,
@@ -207,6 +114,10 @@ impl JobApp {
             output: OutputReader::new(0),
             waits: WaitReporter::default(),
             captured: options.keeps_output.then(String::new),
+            native,
+            is_quiet: options.is_quiet,
+            is_temporary: start.is_temporary,
+            is_output_closed: false,
         })
     }
 
@@ -216,10 +127,21 @@ impl JobApp {
                 *captured += &String::from_utf8_lossy(&entry.bytes);
             }
             if self.captured.is_none() || matches!(entry.stream, Stream::Stderr) {
-                print(entry.stream, &entry.bytes).map_err(AppError::file("standard output"))?;
+                match print(entry.stream, &entry.bytes) {
+                    Err(error)
+                        if error.kind() == io::ErrorKind::BrokenPipe && self.native.is_some() =>
+                    {
+                        self.is_output_closed = true;
+                        return Ok(());
+                    }
+                    printed => printed.map_err(AppError::file("standard output"))?,
+                }
             }
             // Captured output reaches the user only in the final report.
             self.has_unrecorded_output = self.captured.is_none();
+        }
+        if self.native.is_some() {
+            native::acknowledge(station, &self.output)?;
         }
         if self.has_unrecorded_output {
             store_position(station, &self.output.position())?;
@@ -271,11 +193,23 @@ impl App for JobApp {
                 if self.workers.is_none_or(|it| usize::from(it) == job.workers) {
                     self.inputs.adopt_workers(&original);
                 }
+                let is_resumable = job.language == Language::Native && job.state == State::Running;
+                if is_resumable && self.inputs.adopt_executable(&original) {
+                    let path = self.submission.path.display();
+                    let _ = writeln!(
+                        io::stderr().lock(),
+                        "warning: {path} has changed since the job started; the job continues with \
+                         its stored copy, so use a new --dir to run the new one"
+                    );
+                }
                 if let Some(input) = self.inputs.difference(&original, ended) {
                     return Err(AppError::Input(format!(
                         "the heap holds a job that differs from this command in {input}; repeat \
                          the original command to resume it, or use a new --dir"
                     )));
+                }
+                if let Some(native) = &mut self.native {
+                    native.resume(station, number, &self.submission.directory)?;
                 }
                 self.stored = original;
                 number
@@ -283,6 +217,9 @@ impl App for JobApp {
             None => {
                 self.stored = self.inputs.clone();
                 let save_record = |tx: &mut Transaction<'_>, number| {
+                    self.native
+                        .iter()
+                        .try_for_each(|it| it.on_create(tx, number))?;
                     let inputs = store_inputs(tx, &self.stored)?;
                     let record = tx.alloc(JobRecord { number, inputs })?;
                     tx.set_root(NAME, record)
@@ -299,6 +236,12 @@ impl App for JobApp {
                 None => station.transaction(load_position)?,
             };
             self.output = OutputReader::at(self.number, &position);
+            if self.native.is_some() && !position.is_empty() {
+                native::warn_if_truncated(station, self.number)?;
+            }
+            if self.is_quiet {
+                self.output.omit_recoveries();
+            }
         }
         Ok(())
     }
@@ -313,6 +256,9 @@ impl App for JobApp {
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
         self.print(station)?;
         let job = poll(station, self.number).map_err(to_app_error)?;
+        if let Some(native) = &mut self.native {
+            native.forward(station, self.number, job.state == State::Running)?;
+        }
         if self.inputs.forget_outputs(&mut self.stored) {
             station.transaction(|tx| {
                 let (record, inputs) =
@@ -325,20 +271,34 @@ impl App for JobApp {
             let _ = writeln!(io::stderr().lock(), "{report}");
         }
         let (state, checkpoints) = (job.state, job.progress_count);
-        let done = checkpoints + u64::from(state != State::Running);
+        let done = checkpoints + u64::from(state != State::Running || self.is_output_closed);
         Ok(Progress {
             done,
             total: checkpoints + 1,
             unit: match job.language {
-                Language::C => "checkpoints plus exit",
+                Language::C | Language::Native => "checkpoints plus exit",
                 Language::Rust => "phases plus exit",
             },
         })
     }
 
+    fn interrupt(&mut self, station: &mut Station) -> Result<(), AppError> {
+        if self.is_temporary && self.native.is_some() {
+            plurix_jobs::cancel(station, self.number)?;
+            native::clean_up(station, self.number)?;
+        }
+        Ok(())
+    }
+
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         station.latest()?;
         self.print(station)?;
+        if self.is_output_closed {
+            self.interrupt(station)?;
+            let mut report = Report::default().with("exit_code", EXIT_BROKEN_PIPE);
+            report.exit_code = Some(EXIT_BROKEN_PIPE);
+            return Ok(report);
+        }
         // Repeating the command from now on prints the job's whole output as its stored result.
         store_position(station, &[])?;
         let job = find(station, self.number).map_err(to_app_error)?;
@@ -350,9 +310,9 @@ impl App for JobApp {
             .with("state", job.state.name())
             .with("workers", job.workers)
             .with("program_seconds", job.elapsed.as_secs_f64());
-        // Report a checkpoint count only for C jobs. For a Rust job, `progress_count` is a phase
+        // Report a checkpoint count except for a Rust job, whose `progress_count` is a phase
         // number.
-        if job.language == Language::C {
+        if job.language != Language::Rust {
             report = report.with("checkpoints", job.progress_count);
         }
         report.exit_code = Some(job.exit_code);

@@ -27,5 +27,6 @@ pub(crate) fn cancel(options: &CancelOptions) -> anyhow::Result<Exit> {
     if !plurix_jobs::cancel(&mut station, number)? {
         bail!("job {number} has already finished: {}", state.name());
     }
+    crate::executable::native::clean_up(&mut station, number)?;
     Ok(Exit::Done)
 }

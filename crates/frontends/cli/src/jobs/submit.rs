@@ -15,6 +15,7 @@ const EXAMPLES: &str = "\
 Examples:
   plurix submit --join node-1:7700 --workers 4 ./fft -m20 -p4
       Print the job number and return; the cluster's stations run the job
+  plurix submit --join node-1:7700 pigz -k data.tar
   plurix logs 1 --join node-1:7700 --follow
   plurix submit --join node-1:7700 ./barnes < input";
 
@@ -50,11 +51,18 @@ pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
     team.validate().map_err(UsageError::new)?;
     let mut station = join_observer(&options.server)?;
     let stations = station.members().clamp(1, 64) as u16;
-    let submission = (options.start).submission(&options.command, stations, team.checkpoints)?;
-    let number = plurix_jobs::submit(&mut station, &submission)?;
+    let (submission, mut native) =
+        (options.start).submission(&options.command, stations, team.checkpoints, false)?;
+    let on_create = |tx: &mut plurix::Transaction<'_>, number| {
+        native.iter().try_for_each(|it| it.on_create(tx, number))
+    };
+    let number = plurix_jobs::submit_with(&mut station, &submission, on_create)?;
     match options.json {
         true => output::print_line(serde_json::json!({ "number": number })),
         false => output::print_line(number),
     }
+    native
+        .iter_mut()
+        .try_for_each(|it| it.upload_all(&mut station, number))?;
     Ok(Exit::Done)
 }

@@ -36,6 +36,11 @@ pub(super) fn resolve(
     options: &mut Options,
     matches: &ArgMatches,
 ) -> anyhow::Result<Config> {
+    let has_dir = options.dir.is_some();
+    let is_native = matches!(&app, Workload::Program(program) if program.is_native(has_dir));
+    if is_native && !options.forwarded.has_stations {
+        options.stations = 1;
+    }
     let hosts = Hosts::resolve(options)?;
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
@@ -61,12 +66,18 @@ pub(super) fn resolve(
     let mut team_size = options.stations as u16;
     if let Workload::Program(program) = &mut app {
         program.keeps_output = options.json;
+        program.is_quiet = options.quiet;
+        let dir = hosts
+            .as_ref()
+            .map_or(options.dir.as_deref(), |it| it.dir.as_deref());
+        program.start.is_temporary = dir.is_none();
+        program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
         // `--snoop` disables intra-host shared memory, because workers that use it send no pages
         // over the network.
         program.start.no_shared_memory |= snoops;
         // Validate the job's own size rather than the default station count. That default is one
         // station per host, which may be more than a job can use.
-        if program.start.workers.is_some() || !options.forwarded.has_stations {
+        if is_native || program.start.workers.is_some() || !options.forwarded.has_stations {
             team_size = program.start.workers.unwrap_or(1);
         }
     }
@@ -87,7 +98,7 @@ pub(super) fn resolve(
     } else if server.checkpoint.is_none() && (is_given("keep_checkpoints") || is_given("compress"))
     {
         "--keep-checkpoints and --compress cannot be combined with --checkpoint none"
-    } else if snoops && !exchanges_pages {
+    } else if snoops && (is_native || !exchanges_pages) {
         "--snoop requires a team with --model weak, tso or sequential, because other stations \
          exchange no pages"
     } else if snoops && placement.checkpoints.is_none() {

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use plurix::net::Address;
 use plurix::{ErrorKind, Station};
@@ -17,7 +17,7 @@ use crate::output;
 use crate::resume_gate::{self, Resumption};
 use crate::threads::{lock, spawn};
 
-/// Interval between two polls of the program's progress.
+/// Maximum interval between two polls of the program's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
 const MAX_SESSIONS: u32 = 100;
@@ -83,6 +83,7 @@ impl Coordinator {
             ));
         }
         self.send(CoordinatorEvent::SetUp(station.snapshot().0));
+        let start = Instant::now();
         loop {
             let is_last = self.should_stop.load(Ordering::Acquire);
             if is_last {
@@ -90,6 +91,7 @@ impl Coordinator {
             }
             let progress = self.app.progress(&mut station)?;
             if is_last {
+                self.app.interrupt(&mut station)?;
                 return Err(plurix::Error::from(ErrorKind::Interrupted).into());
             }
             let commit = station.snapshot().0;
@@ -101,7 +103,8 @@ impl Coordinator {
                 break;
             }
             // Poll instead of subscribing: a wake-up for every commit would slow down the workers.
-            std::thread::sleep(POLL_INTERVAL);
+            // A short run is polled more often, so that its end is noticed soon.
+            std::thread::sleep((start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL));
         }
         self.send(CoordinatorEvent::WorkDone);
         self.report_status();

@@ -49,8 +49,10 @@ pub(crate) const EXAMPLES: &str = "\
 An executable takes further options, such as --model and --workers: see 'plurix run program --help'.
 
 Examples:
+  plurix run --kill 1@2s fasttreeMP -nt alignment.fa > tree
+      Run an unmodified executable, and kill its station; all arguments after it belong to it
   plurix run --stations 4 ./fft -m20 -p4
-      Run an executable; all arguments after it belong to it
+      Spread an executable that is linked with Plurix over four stations
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
       Render on three stations; station 2 is killed after one second and restarted
   plurix run --hosts a,b,c --dir job ./program

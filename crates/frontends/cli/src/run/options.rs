@@ -37,7 +37,8 @@ pub(crate) struct Options {
     pub(super) exchanges_pages: bool,
     #[arg(skip)]
     pub(super) forwarded: ForwardedArgs,
-    /// Number of stations. With several hosts, the default is one per host.
+    /// Number of stations. With several hosts, the default is one per host. An unmodified
+    /// executable uses only one, which is also the default on a single host.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 2,
         value_parser = clap::value_parser!(u32).range(1..=1000)
@@ -96,7 +97,7 @@ pub(crate) struct Options {
     pub(super) json: bool,
     /// Print neither progress nor recoveries, only warnings and the result.
     #[arg(long, short, global = true)]
-    quiet: bool,
+    pub(super) quiet: bool,
     /// Print progress and a summary also for an executable. Without this option, Plurix adds to an
     /// executable's output only when something fails.
     #[arg(long, short, global = true, conflicts_with = "quiet")]

@@ -9,7 +9,7 @@ use crate::executable::{self, JobApp};
 pub(crate) enum Workload {
     #[command(flatten)]
     BuiltIn(AppCommand),
-    /// Run an executable linked with Plurix (giving just its path also works)
+    /// Run an executable (giving just its name or path also works)
     Program(executable::Options),
 }
 

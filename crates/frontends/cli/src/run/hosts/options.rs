@@ -21,7 +21,7 @@ pub(crate) struct Hosts {
     pub(super) slots: Vec<usize>,
     pub(super) shell: Shell,
     /// Absolute path of the data directory on every host.
-    pub(super) dir: Option<PathBuf>,
+    pub(crate) dir: Option<PathBuf>,
 }
 
 impl Hosts {

@@ -112,7 +112,11 @@ impl Supervisor {
 
     /// Handles a line of a member's output.
     pub(super) fn handle_line(&mut self, member: MemberId, at: Instant, line: String) {
-        if let Some(start) = line.find(TeamError::CHECKPOINT_UNAVAILABLE) {
+        let fatal = [
+            plurix_jobs::native::NO_HOST,
+            TeamError::CHECKPOINT_UNAVAILABLE,
+        ];
+        if let Some(start) = fatal.iter().find_map(|it| line.find(it)) {
             // In a JSON line, the message ends at the closing quote.
             self.fatal_error = line[start..].split('"').next().map(str::to_owned);
             return;

@@ -150,9 +150,11 @@ impl Supervisor {
         }
         let (events, inbox) = channel();
         let stop = events.clone();
-        // The supervisor may already have exited.
-        signals::on_signal(move |signal| {
+        // A temporary run cleans up after a hangup. Any other run can be resumed or reattached.
+        let is_temporary = hosts.is_none() && !run_dir.is_persistent;
+        signals::on_signal(is_temporary, move |signal| {
             let is_preemption = signal == signal_hook::consts::SIGTERM;
+            // The supervisor may already have exited.
             drop(stop.send(Event::Stop { is_preemption }));
         })?;
         let timeout = options.settings.failure_timeout;

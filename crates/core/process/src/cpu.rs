@@ -1,0 +1,46 @@
+//! The instruction set extensions of a host.
+
+use std::collections::BTreeSet;
+use std::io::BufRead as _;
+use std::sync::OnceLock;
+
+use serde::{Deserialize, Serialize};
+
+/// Prefixes of the flags in `/proc/cpuinfo` that name instructions for user programs.
+const EXTENSIONS: &str = "abm adx aes amx apx avx bmi clflushopt clwb cx16 f16c fma gfni movbe \
+    movdir pclmul pni popcnt rdrand rdseed rdtscp rtm sha sse4_ ssse3 vaes vpclmul xop xsavec";
+
+/// The instruction set extensions that a CPU supports.
+///
+/// The C library and many programs select their code once, at startup. A process must therefore be
+/// restored on a CPU that has all extensions of the one that it started on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CpuFeatures(BTreeSet<String>);
+
+impl CpuFeatures {
+    /// Returns the extensions of this host.
+    #[must_use]
+    pub fn of_host() -> Self {
+        static FEATURES: OnceLock<CpuFeatures> = OnceLock::new();
+        FEATURES.get_or_init(Self::read).clone()
+    }
+
+    fn read() -> Self {
+        // Read only the first CPU's entry. The whole file takes milliseconds on a large machine.
+        let file = std::fs::File::open("/proc/cpuinfo").map(std::io::BufReader::new);
+        let mut lines = file
+            .into_iter()
+            .flat_map(|it| it.lines().map_while(Result::ok));
+        let flags = lines.find(|line| line.starts_with("flags"));
+        let is_extension = |flag: &&str| EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
+        let flags = flags.iter().flat_map(|line| line.split(' '));
+        Self(flags.filter(is_extension).map(str::to_owned).collect())
+    }
+
+    /// Returns a comma-separated list of the extensions that this host lacks, if there are any.
+    #[must_use]
+    pub fn missing_on_host(&self) -> Option<String> {
+        let missing: Vec<_> = self.0.difference(&Self::of_host().0).cloned().collect();
+        (!missing.is_empty()).then(|| missing.join(", "))
+    }
+}

@@ -1,0 +1,52 @@
+//! Errors of starting, checkpointing and restoring a process.
+
+use std::fmt::Display;
+use std::io;
+
+/// The result of an operation on a traced process.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The reason why a process cannot be started, checkpointed or restored.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The process holds a resource that cannot be restored. A later checkpoint may succeed. The
+    /// text is phrased to follow "the program".
+    #[error("the program {0}")]
+    Unsupported(String),
+    /// This host cannot run the process, but another host may. The text names the remedy.
+    #[error("{0}")]
+    Incompatible(String),
+    /// The process has exited or was killed during the operation.
+    #[error("the program has exited")]
+    Gone,
+    /// A system call failed.
+    #[error("cannot {action}: {source}")]
+    System {
+        /// What was attempted.
+        action: String,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// An operation of the [`Host`](crate::Host) or [`PageSource`](crate::PageSource) failed.
+    #[error(transparent)]
+    Host(Box<dyn std::error::Error + Send + Sync>),
+}
+
+/// Converts the error of a system call to an [`Error`].
+pub(crate) trait Context<T> {
+    /// `action` is phrased to follow "cannot".
+    fn context(self, action: impl Display) -> Result<T>;
+}
+
+impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+    fn context(self, action: impl Display) -> Result<T> {
+        self.map_err(|error| match error.into() {
+            error if error.raw_os_error() == Some(libc::ESRCH) => Error::Gone,
+            source => Error::System {
+                action: action.to_string(),
+                source,
+            },
+        })
+    }
+}

@@ -1,0 +1,445 @@
+//! Logs the changes to the contents of regular files.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use libc::*;
+use rustix::fs::{OFlags, fcntl_getfl};
+
+use super::{
+    Change, Changed, FileId, Files, Location, Outcome, Request, is_unlinked, with_owner_access,
+};
+use crate::error::{Context as _, Error, Result};
+use crate::sys::ptrace::Syscall;
+use crate::tracer::{Host, Tracee};
+use crate::{RangeSet, procfs, sys};
+
+/// The companion performs a write in parts of this size.
+const PART_BYTES: u64 = 16 << 20;
+/// A larger write is not worth copying in order to save one stop of the program.
+const EMULATED_BYTES_MAX: u64 = 64 << 10;
+/// Old contents of at least this size are saved in a backup instead of the log.
+const BACKUP_BYTES_MIN: u64 = 1 << 20;
+/// After this many extensions in an epoch, each record claims more than the program has written.
+const EXACT_CLAIMS: u32 = 64;
+/// Number of bytes by which an append is searched for.
+const HEAD_BYTES: usize = 32;
+
+/// A decoded system call of the `write` family.
+#[derive(Debug)]
+pub(crate) struct Write {
+    file: File,
+    pub(crate) metadata: Metadata,
+    /// The address and length of each buffer.
+    buffers: Vec<[u64; 2]>,
+    /// The explicit file offset, if there is one.
+    pub(crate) offset: Option<u64>,
+    is_append: bool,
+}
+
+impl Write {
+    /// Returns `None` for any other call, and for one that fails because of its arguments.
+    pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Result<Option<Self>> {
+        let [number, address, count, offset, _, flags] = call.arguments;
+        let buffers = match call.number {
+            SYS_write | SYS_pwrite64 => vec![[address, count]],
+            SYS_writev | SYS_pwritev | SYS_pwritev2 if count <= UIO_MAXIOV as u64 => {
+                let mut buffers = vec![[0; 2]; count as usize];
+                if tracee
+                    .read_bytes(address, zerocopy::IntoBytes::as_mut_bytes(&mut buffers[..]))
+                    .is_err()
+                {
+                    return Ok(None);
+                }
+                buffers
+            }
+            _ => return Ok(None),
+        };
+        let Some((file, metadata)) = open_descriptor(tracee, number)? else {
+            return Ok(None);
+        };
+        let has_offset = !matches!(call.number, SYS_write | SYS_writev) && offset as i64 >= 0;
+        Ok(Some(Self {
+            file,
+            metadata,
+            buffers,
+            offset: has_offset.then_some(offset),
+            is_append: call.number == SYS_pwritev2 && flags & RWF_APPEND as u64 != 0,
+        }))
+    }
+
+    fn length(&self) -> u64 {
+        self.buffers
+            .iter()
+            .fold(0, |sum, it| it[1].saturating_add(sum))
+            .min(i32::MAX as u64)
+    }
+
+    /// Passes the bytes to `write`, which returns how many it has accepted or the error for the
+    /// program.
+    pub(crate) fn emulate(
+        &self,
+        tracee: Tracee,
+        mut write: impl FnMut(&[u8]) -> Result<io::Result<usize>>,
+    ) -> Result<Outcome> {
+        let (mut buffers, mut done) = (self.buffers.clone(), 0);
+        while done < self.length() {
+            let mut part = vec![0; PART_BYTES.min(self.length() - done) as usize];
+            let (mut rest, mut read) = (&mut part[..], Ok(()));
+            for [address, length] in &mut buffers {
+                let (next, tail) = rest.split_at_mut(rest.len().min(*length as usize));
+                read = read.and_then(|()| tracee.read_bytes(*address, next));
+                (*address, *length) = (
+                    address.wrapping_add(next.len() as u64),
+                    *length - next.len() as u64,
+                );
+                rest = tail;
+            }
+            match read.map_or_else(|error| Ok(Err(error)), |()| write(&part))? {
+                Ok(count) if count == part.len() => done += count as u64,
+                Ok(count) => return Ok(Outcome::Return(done as i64 + count as i64)),
+                Err(_) if done > 0 => break,
+                Err(error) => {
+                    return Ok(Outcome::Return(-i64::from(
+                        error.raw_os_error().unwrap_or(EIO),
+                    )));
+                }
+            }
+        }
+        Ok(Outcome::Return(done as i64))
+    }
+}
+
+/// Duplicates a descriptor of the program. Returns `None` if it is not open.
+pub(super) fn open_descriptor(tracee: Tracee, number: u64) -> Result<Option<(File, Metadata)>> {
+    const ACTION: &str = "access a file descriptor of the program";
+    match tracee.descriptor(number as i32) {
+        Err(error) if error.raw_os_error() == Some(EBADF) => Ok(None),
+        file => {
+            let file = file.context(ACTION)?;
+            Ok(Some((file.metadata().context(ACTION)?, file))
+                .map(|(metadata, file)| (file, metadata)))
+        }
+    }
+}
+
+/// A regular file that the program is about to change.
+#[derive(Debug)]
+pub(super) struct Target<'a> {
+    /// A link in `/proc` to an open descriptor of the file.
+    link: PathBuf,
+    metadata: &'a Metadata,
+    id: FileId,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn new(file: &File, metadata: &'a Metadata) -> Option<Self> {
+        metadata.is_file().then(|| Self {
+            link: procfs::path_of(file),
+            metadata,
+            id: FileId::of(metadata),
+        })
+    }
+}
+
+impl Files {
+    /// Logs a write, and performs it if its position could change before the program does.
+    pub(crate) fn on_write(&mut self, request: &mut Request<'_>, write: &Write) -> Result<Outcome> {
+        const ACTION: &str = "inspect a file of the program";
+        let (mut file, length) = (&write.file, write.length());
+        let Some(target) = Target::new(file, &write.metadata) else {
+            return Ok(Outcome::Proceed);
+        };
+        let flags = fcntl_getfl(file).context(ACTION)?;
+        if flags & OFlags::RWMODE == OFlags::RDONLY || length == 0 {
+            return Ok(Outcome::Proceed);
+        }
+        let is_append = write.is_append || flags.contains(OFlags::APPEND);
+        let limit = sys::prlimit(request.tracee.pid, RLIMIT_FSIZE, None).context(ACTION)?;
+        // The companion has neither the alignment for direct I/O nor the program's size limit.
+        let can_emulate =
+            !flags.contains(OFlags::DIRECT) && write.metadata.len() + length <= limit.soft;
+        if flags.contains(OFlags::APPEND) && can_emulate {
+            return write.emulate(request.tracee, |bytes| self.append(request, file, bytes));
+        }
+        let offset = match write.offset {
+            _ if is_append => write.metadata.len(),
+            Some(offset) => offset,
+            None => file.stream_position().context(ACTION)?,
+        };
+        self.before_write(request.host, &target, offset..offset.saturating_add(length))?;
+        // Another thread could move the file offset before this one continues.
+        if !request.is_alone && write.offset.is_none() {
+            if length <= EMULATED_BYTES_MAX && can_emulate && !is_append {
+                return write.emulate(request.tracee, |bytes| Ok(file.write(bytes)));
+            }
+            request.events.complete_syscall(request.tracee.tid)?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Appends `bytes`, except for those that the file still has from before a rollback.
+    fn append(
+        &mut self,
+        request: &mut Request<'_>,
+        mut file: &File,
+        bytes: &[u8],
+    ) -> Result<io::Result<usize>> {
+        let metadata = file.metadata().context("inspect a file of the program")?;
+        let (id, offset, mut filtered) = (FileId::of(&metadata), metadata.len(), Vec::new());
+        let mut new = bytes;
+        if let Some((location, mut replay)) = self.replays.remove(&id) {
+            let is_usable = replay
+                .filter(bytes, request.is_alone, &mut filtered)
+                .is_ok();
+            if !is_usable || replay.take_difference() {
+                self.warn_different_appends(request.host, &location);
+            }
+            new = if is_usable { &filtered } else { bytes };
+            if is_usable && !replay.is_idle() {
+                self.replays.insert(id, (location, replay));
+            }
+        }
+        let length = new.len() as u64;
+        if let Some(target) = Target::new(file, &metadata).filter(|_| length > 0)
+            && let Some(changed) = self.touch(request.host, &target, offset..offset + length)?
+        {
+            // The record identifies these bytes, so they must be restored if they are overwritten.
+            (changed.floor, changed.claimed) = (offset + length, offset + length);
+            let (location, crc) = (changed.location.clone(), crc32fast::hash(new));
+            let head = Bytes::copy_from_slice(&new[..new.len().min(HEAD_BYTES)]);
+            self.log(
+                request.host,
+                &location,
+                Some(id),
+                Change::Appended {
+                    offset,
+                    length,
+                    head,
+                    crc,
+                },
+            )?;
+            self.forget_saved(id, offset);
+        }
+        Ok(match new.len() == bytes.len() {
+            true => file.write(new),
+            false => file.write_all(new).map(|()| bytes.len()),
+        })
+    }
+
+    /// Makes the bytes from `offset` on be saved again before they change.
+    fn forget_saved(&mut self, id: FileId, offset: u64) {
+        if let Some(changed) = self.changed.get_mut(&id) {
+            changed.saved.remove(offset..u64::MAX);
+        }
+    }
+
+    /// Records that the bytes in `range` are about to change. Returns the state of the file, unless
+    /// it has no name.
+    fn touch(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        range: Range<u64>,
+    ) -> Result<Option<&mut Changed>> {
+        let (id, size) = (target.id, target.metadata.len());
+        if let Some((_, written)) = self.unnamed.get_mut(&id) {
+            // A write beyond the end also changes the bytes in between.
+            written.insert(range.start.min(size)..range.end);
+        }
+        if target.metadata.nlink() == 0 {
+            return Ok(None);
+        }
+        host.check_lease()?;
+        if !self.changed.contains_key(&id) {
+            let path = fs::read_link(&target.link).context("find a file of the program")?;
+            let location = match is_unlinked(&path) {
+                _ if path.starts_with("/proc") || path.starts_with("/sys") => None,
+                true => self.other_name(id.inode).or(self.backup_of(id)).cloned(),
+                false => Some(self.root.locate(&path)),
+            };
+            let Some(location) = location else {
+                return Ok(None);
+            };
+            let time = target
+                .metadata
+                .modified()
+                .context("inspect a file of the program")?;
+            self.log(host, &location, Some(id), Change::Modified { size, time })?;
+            self.changed.insert(id, Changed::new(location, size, false));
+        }
+        Ok(self.changed.get_mut(&id))
+    }
+
+    /// Logs that the bytes in `range` are about to be overwritten or added.
+    pub(super) fn before_write(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        range: Range<u64>,
+    ) -> Result<()> {
+        let size = target.metadata.len();
+        let Some(changed) = self.touch(host, target, range.clone())? else {
+            return Ok(());
+        };
+        if size > changed.claimed {
+            // Another process has extended the file.
+            (changed.floor, changed.claimed) = (size, size);
+        }
+        let old = RangeSet::from(range.start..range.end.min(changed.floor).min(size));
+        let unsaved = old.difference(&changed.saved.within(range.clone()).collect());
+        changed.saved.extend(unsaved.iter());
+        let (location, from) = (changed.location.clone(), changed.floor);
+        if range.end > changed.claimed {
+            changed.claims += 1;
+            let slack = if changed.claims > EXACT_CLAIMS {
+                (range.end - from) / 4
+            } else {
+                0
+            };
+            changed.claimed = range.end.saturating_add(slack);
+            let to = changed.claimed;
+            self.log(
+                host,
+                &location,
+                Some(target.id),
+                Change::Extended { from, to },
+            )?;
+        }
+        unsaved
+            .iter()
+            .try_for_each(|it| self.save(host, target, &location, it))?;
+        // Saving a large range can take longer than the lease lasts.
+        host.check_lease()
+    }
+
+    /// Logs that the file is about to get `new_size`.
+    pub(super) fn before_truncate(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        new_size: u64,
+    ) -> Result<()> {
+        let (id, size) = (target.id, target.metadata.len());
+        if new_size < size
+            && let Ok(path) = fs::read_link(&target.link)
+        {
+            self.protect_foreign_data(host, &self.root.locate(&path), id)?;
+            // The bytes that an earlier execution has appended disappear.
+            self.replays.remove(&id);
+        }
+        self.before_write(host, target, new_size.min(size)..new_size.max(size))?;
+        if let Some(changed) = self
+            .changed
+            .get(&id)
+            .filter(|it| new_size < size.min(it.floor))
+        {
+            let change = Change::Truncated {
+                from: size,
+                to: new_size,
+            };
+            self.log(host, &changed.location.clone(), Some(id), change)?;
+            // The program's next writes extend the file again, and are undone before this record.
+            if let Some(changed) = self.changed.get_mut(&id) {
+                (changed.floor, changed.claimed) = (new_size, new_size);
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves the whole contents of files that the program can change through a mapping.
+    pub(crate) fn save_mapped<'a>(
+        &mut self,
+        host: &mut dyn Host,
+        files: impl Iterator<Item = &'a Location>,
+    ) -> Result<()> {
+        for location in files {
+            let action = format!("save the contents of {}", self.root.describe(location));
+            let file = File::open(self.root.resolve(location)).context(&action)?;
+            let metadata = file.metadata().context(&action)?;
+            if let Some(target) = Target::new(&file, &metadata) {
+                self.before_write(host, &target, 0..metadata.len())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves the current bytes in `range`.
+    fn save(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        file: &Location,
+        range: Range<u64>,
+    ) -> Result<()> {
+        let failed = |root: &super::Root, source| Error::System {
+            action: format!("save the old contents of {}", root.describe(file)),
+            source,
+        };
+        let open = || File::open(&target.link);
+        let mut source = open()
+            .or_else(|_| with_owner_access(&target.link, open))
+            .map_err(|error| failed(&self.root, error))?;
+        let (offset, length) = (range.start, range.end - range.start);
+        if length >= BACKUP_BYTES_MIN {
+            let backup = Self::backup_name(file);
+            let path = self.root.resolve(&backup);
+            let mut copy = || {
+                let mut copy = File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o600)
+                    .open(&path)?;
+                source.seek(SeekFrom::Start(offset))?;
+                io::copy(&mut (&source).take(length), &mut copy)?;
+                copy.sync_data()
+            };
+            // A partial copy restores only unchanged bytes, so the record can precede it.
+            self.log(
+                host,
+                file,
+                Some(target.id),
+                Change::Copied { offset, backup },
+            )?;
+            if copy().is_ok() {
+                return Ok(());
+            }
+            // The disk is full or the directory is read-only, so use the log instead.
+            let _ = fs::remove_file(&path);
+        }
+        for offset in range.clone().step_by(BACKUP_BYTES_MIN as usize) {
+            let mut bytes = vec![0; BACKUP_BYTES_MIN.min(range.end - offset) as usize];
+            let count = source
+                .read_at(&mut bytes, offset)
+                .map_err(|error| failed(&self.root, error))?;
+            bytes.truncate(count);
+            self.log(
+                host,
+                file,
+                Some(target.id),
+                Change::Overwritten {
+                    offset,
+                    bytes: bytes.into(),
+                },
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl Changed {
+    pub(super) fn new(location: Location, size: u64, is_new: bool) -> Self {
+        Self {
+            location,
+            is_new,
+            floor: size,
+            claimed: size,
+            claims: 0,
+            saved: RangeSet::default(),
+        }
+    }
+}

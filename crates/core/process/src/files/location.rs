@@ -1,0 +1,242 @@
+//! Names and identities of files, in a form that is valid on other hosts and after the job's
+//! directory has been moved.
+
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context as _, Error, Result};
+use crate::procfs;
+
+/// Prefix of the names of backups: deleted or overwritten files that a rollback may need.
+pub(super) const BACKUP_PREFIX: &str = ".plurix-undo-";
+
+/// A path that is relative to the [`Root`] if it is below it, and absolute otherwise.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Location(OsString);
+
+impl Location {
+    pub(super) fn path(&self) -> &Path {
+        Path::new(&self.0)
+    }
+
+    /// Returns the entry `name` in the same directory.
+    pub(super) fn sibling(&self, name: &str) -> Self {
+        Self(self.path().with_file_name(name).into())
+    }
+
+    pub(crate) fn is_root(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn is_backup(&self) -> bool {
+        has_name_prefix(self.path(), BACKUP_PREFIX)
+    }
+
+    /// Updates the location after `from` has been renamed to `to`.
+    pub(super) fn on_rename(&mut self, from: &Self, to: &Self) {
+        if let Ok(rest) = self.path().strip_prefix(from.path()) {
+            self.0 = to.path().iter().chain(rest).collect::<PathBuf>().into();
+        }
+    }
+}
+
+fn has_name_prefix(path: &Path, prefix: &str) -> bool {
+    path.file_name()
+        .is_some_and(|it| it.as_bytes().starts_with(prefix.as_bytes()))
+}
+
+/// Returns whether a path from `/proc` belongs to a file that the program considers deleted. NFS
+/// renames a file that is deleted while it is open.
+pub(crate) fn is_unlinked(path: &Path) -> bool {
+    procfs::strip_deleted(path).is_some()
+        || has_name_prefix(path, BACKUP_PREFIX)
+        || has_name_prefix(path, ".nfs")
+}
+
+/// Identifies a file on this host. The time of creation distinguishes files that reuse an inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileId {
+    device: u64,
+    pub(super) inode: u64,
+    pub(super) created: Option<SystemTime>,
+}
+
+impl FileId {
+    pub(crate) fn of(metadata: &Metadata) -> Self {
+        Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            created: metadata.created().ok(),
+        }
+    }
+}
+
+/// The directory in which a job was started.
+#[derive(Debug)]
+pub struct Root {
+    directory: File,
+    /// Whether the files have the inode numbers that they had when the job started.
+    pub(super) has_original_inodes: bool,
+    /// Whether this is another directory with the same path, for example on a host's own disk.
+    pub(super) is_unrelated: bool,
+}
+
+impl Root {
+    /// Opens the directory at `path`. `inodes` are its inode numbers when the job started, and when
+    /// the user last resumed the job. They differ if the user has copied the directory.
+    pub fn open(path: &Path, inodes: [u64; 2]) -> std::io::Result<Self> {
+        let directory = open_directory(path)?;
+        let inode = directory.metadata()?.ino();
+        Ok(Self {
+            directory,
+            has_original_inodes: inode == inodes[0] || !inodes.contains(&inode),
+            is_unrelated: !inodes.contains(&inode),
+        })
+    }
+
+    /// Returns a directory that has been deleted, in which every relative path fails.
+    pub fn deleted() -> Result<Self> {
+        let name = format!("{BACKUP_PREFIX}{:x}", super::random());
+        let path = std::env::temp_dir().join(name);
+        let directory = fs::create_dir(&path).and_then(|()| open_directory(&path));
+        let directory = fs::remove_dir(&path).and(directory);
+        Ok(Self {
+            directory: directory.context(format_args!("create {}", path.display()))?,
+            has_original_inodes: true,
+            is_unrelated: true,
+        })
+    }
+
+    /// Returns the current path of the directory, unless it has been deleted.
+    #[must_use]
+    pub fn path(&self) -> Option<PathBuf> {
+        let path = fs::read_link(procfs::path_of(&self.directory)).ok();
+        path.filter(|it| procfs::strip_deleted(it).is_none())
+    }
+
+    pub(crate) fn duplicate(&self) -> Result<File> {
+        self.directory
+            .try_clone()
+            .context("open the working directory")
+    }
+
+    /// Converts a canonical path.
+    pub(crate) fn locate(&self, path: &Path) -> Location {
+        let relative = self.path().and_then(|root| path.strip_prefix(root).ok());
+        Location(relative.unwrap_or(path).into())
+    }
+
+    /// Like [`locate`](Self::locate), for an entry that may be renamed. The root's own entry has an
+    /// absolute location, because it is not inside the root.
+    pub(super) fn locate_entry(&self, path: &Path) -> Location {
+        Some(self.locate(path))
+            .filter(|it| !it.is_root())
+            .unwrap_or_else(|| Location(path.into()))
+    }
+
+    /// Returns a path through which the companion can access `location`.
+    pub(crate) fn resolve(&self, location: &Location) -> PathBuf {
+        procfs::path_of(&self.directory).join(location.path())
+    }
+
+    /// Returns the path of `location` for messages.
+    pub(super) fn describe(&self, location: &Location) -> String {
+        self.path()
+            .unwrap_or_default()
+            .join(location.path())
+            .display()
+            .to_string()
+    }
+
+    /// Opens the directory at `location`, or a deleted one.
+    pub(crate) fn open_directory(&self, location: Option<&Location>) -> Result<File> {
+        match location {
+            Some(it) => {
+                open_directory(&self.resolve(it)).map_err(|error| self.unavailable(it, error))
+            }
+            None => Ok(Self::deleted()?.directory),
+        }
+    }
+
+    pub(super) fn unavailable(&self, location: &Location, reason: impl std::fmt::Display) -> Error {
+        Error::Incompatible(format!(
+            "cannot reopen {}, which the program had open at its checkpoint: {reason}; put it \
+             back, and keep the job's files on a file system that all hosts share",
+            self.describe(location)
+        ))
+    }
+}
+
+fn open_directory(path: &Path) -> std::io::Result<File> {
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_PATH | libc::O_DIRECTORY)
+        .open(path)
+}
+
+/// A file that the process has open or mapped at a checkpoint.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct NamedFile {
+    pub(crate) location: Location,
+    size: u64,
+    inode: u64,
+    /// The time of the last modification, in seconds.
+    modified: i64,
+}
+
+impl NamedFile {
+    pub(crate) fn new(location: Location, metadata: &Metadata) -> Self {
+        Self {
+            location,
+            size: if metadata.is_file() {
+                metadata.len()
+            } else {
+                0
+            },
+            inode: metadata.ino(),
+            modified: metadata.mtime(),
+        }
+    }
+
+    /// Returns whether this is a regular file with another time of modification by now.
+    pub(super) fn is_modified(&self, root: &Root) -> bool {
+        let now = fs::metadata(root.resolve(&self.location));
+        self.size > 0
+            && !self.location.path().starts_with("/sys")
+            && root.has_original_inodes
+            && now.is_ok_and(|it| it.is_file() && it.mtime() != self.modified)
+    }
+
+    /// Opens the file with the `flags` of `open(2)`, and checks that it is still the same.
+    pub(crate) fn open(&self, root: &Root, flags: i32) -> Result<File> {
+        let unavailable = |reason: &dyn std::fmt::Display| root.unavailable(&self.location, reason);
+        let flags = OFlags::from_bits_retain(flags as u32) | OFlags::CLOEXEC;
+        let file = rustix::fs::open(root.resolve(&self.location), flags, 0.into());
+        let file = File::from(file.map_err(|error| unavailable(&error))?);
+        let now = file.metadata().map_err(|error| unavailable(&error))?;
+        let is_pseudo = ["/proc", "/sys"]
+            .iter()
+            .any(|it| self.location.path().starts_with(it));
+        if is_pseudo || !now.is_file() {
+            return Ok(file);
+        }
+        if now.len() < self.size {
+            return Err(unavailable(&format!(
+                "it has shrunk from {} to {} bytes",
+                self.size,
+                now.len()
+            )));
+        }
+        if now.ino() != self.inode && root.has_original_inodes && now.mtime() != self.modified {
+            return Err(unavailable(&"it has been replaced"));
+        }
+        Ok(file)
+    }
+}

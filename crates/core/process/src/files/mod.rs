@@ -1,0 +1,442 @@
+//! Keeps files consistent with the checkpoints, by logging how to undo each change before it takes
+//! effect (Wang et al., "Checkpointing and its applications", FTCS 1995).
+//!
+//! The changes themselves happen immediately, so other processes see them as usual. An *epoch* is
+//! the time since the last checkpoint was captured.
+//!
+//! | change | undo information |
+//! |---|---|
+//! | extending a file | its old size, and a bound for its new size |
+//! | appending (`O_APPEND`) | the position and checksum of each write, as others may append too |
+//! | overwriting, truncating | the old bytes, once per epoch |
+//! | deleting, replacing | the file itself, under a hidden name in its directory |
+//! | creating, renaming, `chmod` | the names or the old mode |
+
+mod contents;
+mod location;
+mod names;
+mod rollback;
+mod sync;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context as _, Result};
+use crate::sys::ptrace::Syscall;
+use crate::tracer::{Events, Host, Tracee};
+use crate::{RangeSet, Replay};
+pub(crate) use contents::Write;
+use location::BACKUP_PREFIX;
+pub use location::Root;
+pub(crate) use location::{FileId, Location, NamedFile, is_unlinked};
+pub(crate) use names::without_backups;
+pub use sync::Unsynced;
+
+/// Maximum number of written files that a checkpoint remembers to detect a missing file system.
+const WITNESSES_MAX: usize = 16;
+
+/// A record of the undo log. The change that it describes may not have happened, so undoing it
+/// checks the file first.
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    file: Location,
+    /// The file's inode number, if it already exists.
+    inode: Option<u64>,
+    /// When the program created the file, if it may delete it without a backup.
+    created: Option<SystemTime>,
+    change: Change,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Change {
+    /// The entry is created. A regular file or a directory is empty at first.
+    Created,
+    /// The file gets this additional name, or a symbolic link or special file is created.
+    Linked,
+    /// The file is moved here from `from`. A backup may be linked instead.
+    Renamed {
+        from: Location,
+        is_exchange: bool,
+    },
+    /// The first change to the contents in an epoch.
+    Modified {
+        size: u64,
+        time: SystemTime,
+    },
+    /// The file grows from `from` to at most `to` bytes.
+    Extended {
+        from: u64,
+        to: u64,
+    },
+    /// Bytes that start with `head` are appended, at `offset` unless another process is faster.
+    Appended {
+        offset: u64,
+        length: u64,
+        head: Bytes,
+        crc: u32,
+    },
+    Truncated {
+        from: u64,
+        to: u64,
+    },
+    Overwritten {
+        offset: u64,
+        bytes: Bytes,
+    },
+    /// The old bytes at `offset` are in a backup, because they are large.
+    Copied {
+        offset: u64,
+        backup: Location,
+    },
+    Mode(u32),
+    /// The file is deleted, although no backup could be made.
+    Lost,
+}
+
+/// A system call of the program that has not taken effect yet.
+pub(crate) struct Request<'a> {
+    pub(crate) tracee: Tracee,
+    pub(crate) call: Syscall,
+    /// Whether the program has no other threads and no child processes.
+    pub(crate) is_alone: bool,
+    pub(crate) events: &'a mut Events,
+    pub(crate) host: &'a mut dyn Host,
+}
+
+/// What happens to a system call that the companion has handled.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Outcome {
+    /// The kernel executes the call, unless it already has.
+    Proceed,
+    /// The call is skipped, and has this result.
+    Return(i64),
+}
+
+/// What the undo log of the current epoch records about one regular file.
+#[derive(Debug)]
+struct Changed {
+    location: Location,
+    /// Whether the program has created the file in this epoch.
+    is_new: bool,
+    /// A rollback cuts the file at this size or less, so only earlier bytes must be saved.
+    floor: u64,
+    /// The size up to which the log attributes the file's growth to the program.
+    claimed: u64,
+    /// Number of times that `claimed` was raised.
+    claims: u32,
+    /// The bytes whose old contents are in the log.
+    saved: RangeSet,
+}
+
+#[derive(Debug)]
+struct Backup {
+    /// The position of the record that refers to the backup.
+    position: u64,
+    location: Location,
+    id: Option<FileId>,
+}
+
+/// The part of a checkpoint that describes the program's changes to files.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub(crate) log_position: u64,
+    replays: Vec<(Location, Replay)>,
+    foreign: Vec<Location>,
+    retained_directories: BTreeSet<Location>,
+    witnesses: BTreeMap<Location, Location>,
+}
+
+/// The program's changes to files.
+#[derive(Debug)]
+pub struct Files {
+    root: Root,
+    /// The path of `root` that the [`Host`] knows.
+    root_path: Option<PathBuf>,
+    /// The position that follows the last record.
+    log_position: u64,
+    changed: BTreeMap<FileId, Changed>,
+    /// Files and directories to sync for the next checkpoint, in addition to those in `changed`.
+    unsynced: BTreeSet<Location>,
+    backups: Vec<Backup>,
+    /// The latest hard link that the program has made to each inode.
+    links: BTreeMap<u64, Location>,
+    /// For each file whose appended bytes the rollback could not remove, a filter that drops them.
+    replays: BTreeMap<FileId, (Location, Replay)>,
+    /// Files in which the rollback has found data of other processes.
+    foreign: BTreeMap<FileId, Location>,
+    /// Directories that the rollback could not remove, because other processes use them.
+    retained_directories: BTreeSet<Location>,
+    /// The last file that the program has written in each of some directories.
+    witnesses: BTreeMap<Location, Location>,
+    /// The index of each unnamed file, and the bytes written since the last checkpoint.
+    unnamed: BTreeMap<FileId, (usize, RangeSet)>,
+    /// The inodes that the program has mapped shared from a writable descriptor.
+    mapped: BTreeSet<u64>,
+    pub(crate) uses_direct_io: bool,
+    has_warned_unlogged: bool,
+}
+
+impl Files {
+    fn new(root: Root) -> Self {
+        Self {
+            root_path: root.path(),
+            root,
+            log_position: 0,
+            changed: BTreeMap::new(),
+            unsynced: BTreeSet::new(),
+            backups: Vec::new(),
+            links: BTreeMap::new(),
+            replays: BTreeMap::new(),
+            foreign: BTreeMap::new(),
+            retained_directories: BTreeSet::new(),
+            witnesses: BTreeMap::new(),
+            unnamed: BTreeMap::new(),
+            mapped: BTreeSet::new(),
+            uses_direct_io: false,
+            has_warned_unlogged: false,
+        }
+    }
+
+    /// Returns the directory in which the job was started.
+    #[must_use]
+    pub fn root(&self) -> &Root {
+        &self.root
+    }
+
+    /// Appends a record about the file `id` at `file` to the undo log.
+    fn log(
+        &mut self,
+        host: &mut dyn Host,
+        file: &Location,
+        id: Option<FileId>,
+        change: Change,
+    ) -> Result<u64> {
+        let is_new = |id: &FileId| self.changed.get(id).is_some_and(|it| it.is_new);
+        let record = Record {
+            file: file.clone(),
+            inode: id.map(|it| it.inode),
+            created: id.filter(is_new).and_then(|it| it.created),
+            change,
+        };
+        let bytes = postcard::to_allocvec(&record).map_err(io::Error::other);
+        let position = host.log(&bytes.context("encode an undo record")?)?;
+        self.log_position = position + 1;
+        self.on_record(position, &record, id);
+        Ok(position)
+    }
+
+    /// Updates the list of backups for a record in the log.
+    fn on_record(&mut self, position: u64, record: &Record, id: Option<FileId>) {
+        let (location, id) = match &record.change {
+            Change::Copied { backup, .. } => (backup.clone(), None),
+            Change::Renamed { .. } if record.file.is_backup() => (record.file.clone(), id),
+            _ => return,
+        };
+        self.backups.push(Backup {
+            position,
+            location,
+            id,
+        });
+    }
+
+    /// Returns an unused name for a backup in the directory of `file`.
+    fn backup_name(file: &Location) -> Location {
+        file.sibling(&format!("{BACKUP_PREFIX}{:016x}", random()))
+    }
+
+    pub(crate) fn has_backups(&self) -> bool {
+        !self.backups.is_empty()
+    }
+
+    /// Returns a remaining name of a file that was opened under a name which has been deleted.
+    pub(crate) fn other_name(&self, inode: u64) -> Option<&Location> {
+        let is_current = |it: &&Location| {
+            fs::symlink_metadata(self.root.resolve(it)).is_ok_and(|it| it.ino() == inode)
+        };
+        self.links
+            .get(&inode)
+            .filter(|it| !it.is_backup())
+            .filter(is_current)
+    }
+
+    /// Returns whether a file has a name other than those of backups.
+    pub(crate) fn has_name(&self, metadata: &fs::Metadata) -> bool {
+        let id = Some(FileId::of(metadata));
+        metadata.nlink() > self.backups.iter().filter(|it| it.id == id).count() as u64
+    }
+
+    fn backup_of(&self, id: FileId) -> Option<&Location> {
+        let backup = self.backups.iter().rfind(|it| it.id == Some(id));
+        backup.map(|it| &it.location)
+    }
+
+    pub(crate) fn is_mapped_for_writing(&self, inode: u64) -> bool {
+        self.mapped.contains(&inode)
+    }
+
+    pub(crate) fn on_mapped_for_writing(&mut self, inode: u64) {
+        self.mapped.insert(inode);
+    }
+
+    /// Warns once that some changes bypass the log. `reason` is phrased to follow "the program".
+    pub(crate) fn warn_unlogged(&mut self, host: &mut dyn Host, reason: &str) {
+        if !std::mem::replace(&mut self.has_warned_unlogged, true) {
+            host.warn(format!(
+                "the program {reason}, whose output is lost and whose changes to files cannot be \
+                 rolled back"
+            ));
+        }
+    }
+
+    /// Returns the index under which the contents of an unnamed file are stored.
+    pub(crate) fn unnamed_index(&mut self, id: FileId) -> usize {
+        let used: BTreeSet<_> = self.unnamed.values().map(|it| it.0).collect();
+        let free = (0..used.len())
+            .find(|it| !used.contains(it))
+            .unwrap_or(used.len());
+        self.unnamed
+            .entry(id)
+            .or_insert((free, (0..u64::MAX).into()))
+            .0
+    }
+
+    /// Returns the `open` unnamed files with the bytes that have changed since the last call, and
+    /// forgets all others.
+    pub(crate) fn take_unnamed(
+        &mut self,
+        open: Vec<(usize, File)>,
+        is_mapped: impl Fn(usize) -> bool,
+    ) -> Vec<(usize, File, RangeSet)> {
+        self.unnamed
+            .retain(|_, (index, _)| open.iter().any(|it| it.0 == *index));
+        let mut written: BTreeMap<_, _> = self
+            .unnamed
+            .values_mut()
+            .map(|(index, written)| {
+                // Stores to a mapping are not observed, so assume that they change everything.
+                let next = if is_mapped(*index) { 0..u64::MAX } else { 0..0 };
+                (*index, std::mem::replace(written, next.into()))
+            })
+            .collect();
+        let with_changes =
+            |(index, file)| (index, file, written.remove(&index).unwrap_or_default());
+        open.into_iter().map(with_changes).collect()
+    }
+
+    /// Starts a new epoch while the program is paused. It has the `mapped` files mapped for
+    /// writing.
+    pub(crate) fn checkpoint<'a>(
+        &mut self,
+        host: &mut dyn Host,
+        mapped: impl Iterator<Item = &'a Location>,
+    ) -> Result<(Snapshot, Unsynced)> {
+        let changed = std::mem::take(&mut self.changed)
+            .into_values()
+            .map(|it| it.location);
+        for file in changed.filter(|it| !it.is_backup()) {
+            self.witnesses.insert(file.sibling(""), file.clone());
+            self.unsynced.insert(file);
+        }
+        while self.witnesses.len() > WITNESSES_MAX {
+            self.witnesses.pop_first();
+        }
+        let snapshot = Snapshot {
+            log_position: self.log_position,
+            replays: self.replays.values().cloned().collect(),
+            foreign: self.foreign.values().cloned().collect(),
+            retained_directories: self.retained_directories.clone(),
+            witnesses: self.witnesses.clone(),
+        };
+        self.save_mapped(host, mapped)?;
+        self.publish_root(host)?;
+        Ok((snapshot, self.take_unsynced()))
+    }
+
+    fn take_unsynced(&mut self) -> Unsynced {
+        let locations = std::mem::take(&mut self.unsynced);
+        Unsynced::new(locations.iter().map(|it| self.root.resolve(it)))
+    }
+
+    /// Tells the host if the job's directory has moved.
+    fn publish_root(&mut self, host: &mut dyn Host) -> Result<()> {
+        match self
+            .root
+            .path()
+            .filter(|it| Some(it) != self.root_path.as_ref())
+        {
+            Some(path) => host.set_directory(self.root_path.insert(path)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the backups that only records before `position` refer to. Pass them to
+    /// [`delete_backups`](Self::delete_backups) before those records are removed.
+    pub fn take_backups(&mut self, position: u64) -> Vec<PathBuf> {
+        let old = self.backups.extract_if(.., |it| it.position < position);
+        old.map(|it| self.root.resolve(&it.location)).collect()
+    }
+
+    /// Deletes backups. Failures are ignored, because they only waste space.
+    pub fn delete_backups(paths: Vec<PathBuf>) {
+        for path in paths {
+            let delete = || fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+            // The program may have made the directory read-only since.
+            if delete()
+                .is_err_and(|it| it.kind() == io::ErrorKind::PermissionDenied || path.is_file())
+                && let Some(directory) = path.parent()
+            {
+                let _ = with_owner_access(directory, delete);
+            }
+        }
+    }
+
+    /// Writes the last appended bytes of a program that has ended.
+    pub fn finish(&mut self, host: &mut dyn Host) -> Result<Unsynced> {
+        for (location, mut replay) in std::mem::take(&mut self.replays).into_values() {
+            let mut rest = Vec::new();
+            if replay.finish(&mut rest).is_err() || replay.take_difference() {
+                self.warn_different_appends(host, &location);
+            }
+            let file = File::options()
+                .append(true)
+                .open(self.root.resolve(&location));
+            if !rest.is_empty() {
+                let written = file.and_then(|mut it| it.write_all(&rest));
+                written.context(format_args!("append to {}", self.root.describe(&location)))?;
+            }
+        }
+        Ok(self.checkpoint(host, std::iter::empty())?.1)
+    }
+
+    fn warn_different_appends(&self, host: &mut dyn Host, file: &Location) {
+        host.warn(format!(
+            "after the rollback, the program appended different data to {} than before; the \
+             earlier data remains, because other processes also write to the file",
+            self.root.describe(file)
+        ));
+    }
+}
+
+/// Runs `action` while the owner of `path` has all permissions for it.
+fn with_owner_access<T>(
+    path: &std::path::Path,
+    action: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    let original = fs::metadata(path)?.permissions();
+    fs::set_permissions(path, PermissionsExt::from_mode(original.mode() | 0o700))?;
+    let result = action();
+    fs::set_permissions(path, original).and(result)
+}
+
+/// Returns a random number that is not suitable for secrets.
+fn random() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(())
+}

@@ -1,0 +1,450 @@
+//! Logs the system calls that create, rename or delete directory entries, or that name a file by
+//! its path.
+//!
+//! Each such call completes before the next event is handled, so the order of the log is the order
+//! of the changes. A call that is bound to fail is not logged.
+
+use std::fs::{self, File, Metadata};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use libc::*;
+use rustix::fs::{OFlags, fcntl_getfl};
+
+use super::contents::{Target, open_descriptor};
+use super::{BACKUP_PREFIX, Change, Changed, FileId, Files, Location, Outcome, Request};
+use crate::error::Result;
+use crate::tracer::{Host, Tracee};
+
+/// Offsets of the length and of the name in `struct linux_dirent64`.
+const ENTRY_LENGTH: usize = 16;
+const ENTRY_NAME: usize = 19;
+/// Maximum number of dangling symbolic links that are followed.
+const LINKS_MAX: usize = 40;
+
+/// Removes the backups from the output of `getdents64`, so that the program never sees them.
+pub(crate) fn without_backups(mut entries: &[u8]) -> Vec<u8> {
+    let mut visible = Vec::new();
+    while let Some(length) = entries.get(ENTRY_LENGTH..).and_then(<[u8]>::first_chunk)
+        && let Some((entry, rest)) = entries.split_at_checked(u16::from_ne_bytes(*length).into())
+        && let Some(name) = entry.get(ENTRY_NAME..)
+    {
+        if !name.starts_with(BACKUP_PREFIX.as_bytes()) {
+            visible.extend_from_slice(entry);
+        }
+        entries = rest;
+    }
+    visible
+}
+
+/// Converts a path argument of the program to one that has the same meaning in the companion.
+fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
+    let (path, own) = (
+        tracee.read_path(address).ok()?,
+        PathBuf::from(format!("/proc/{}", tracee.tid)),
+    );
+    let aliases = [
+        ("/proc/self", ""),
+        ("/proc/thread-self", ""),
+        ("/dev/fd", "fd"),
+    ];
+    let streams = [
+        ("/dev/stdin", "fd/0"),
+        ("/dev/stdout", "fd/1"),
+        ("/dev/stderr", "fd/2"),
+    ];
+    for (alias, target) in aliases.into_iter().chain(streams) {
+        if let Ok(rest) = path.strip_prefix(alias) {
+            return Some(own.join(target).iter().chain(rest).collect());
+        }
+    }
+    Some(match directory as c_int {
+        AT_FDCWD => own.join("cwd").join(path),
+        number => own.join(format!("fd/{number}")).join(path),
+    })
+}
+
+/// A directory entry that may or may not exist.
+#[derive(Debug)]
+struct Entry {
+    path: PathBuf,
+    location: Location,
+    metadata: Option<Metadata>,
+}
+
+impl Entry {
+    fn id(&self) -> Option<FileId> {
+        self.metadata.as_ref().map(FileId::of)
+    }
+
+    fn is_directory(&self) -> bool {
+        self.metadata.as_ref().is_some_and(Metadata::is_dir)
+    }
+
+    /// Returns whether this is a directory that the program sees as empty.
+    fn is_empty_directory(&self) -> bool {
+        let is_backup = |it: fs::DirEntry| {
+            it.file_name()
+                .as_bytes()
+                .starts_with(BACKUP_PREFIX.as_bytes())
+        };
+        self.is_directory()
+            && fs::read_dir(&self.path).is_ok_and(|mut all| all.all(|it| it.is_ok_and(is_backup)))
+    }
+}
+
+impl Files {
+    /// Logs a system call that changes files, other than a write.
+    pub(crate) fn on_syscall(&mut self, request: &mut Request<'_>) -> Result<Outcome> {
+        const CWD: u64 = AT_FDCWD as u64;
+        let [a, b, c, d, e, _] = request.call.arguments;
+        let tracee = request.tracee;
+        let path = |directory, address| translate(tracee, directory, address);
+        let entry = |directory, address| self.entry(&path(directory, address)?);
+        match request.call.number {
+            SYS_creat => self.open(request, path(CWD, a), O_CREAT | O_TRUNC),
+            SYS_open => self.open(request, path(CWD, a), b as c_int),
+            SYS_openat => self.open(request, path(a, b), c as c_int),
+            SYS_truncate => self.truncate(request, path(CWD, a), b),
+            SYS_ftruncate | SYS_fallocate => self.change_descriptor(request, a),
+            SYS_mmap if d as c_int & MAP_ANONYMOUS == 0 => self.change_descriptor(request, e),
+            SYS_chmod => self.change_mode(request, path(CWD, a)),
+            SYS_fchmodat => self.change_mode(request, path(a, b)),
+            SYS_fchmod => self.change_mode(
+                request,
+                Some(format!("/proc/{}/fd/{}", tracee.tid, a as c_int).into()),
+            ),
+            SYS_mkdir => self.create(request, entry(CWD, a), Change::Created),
+            SYS_mkdirat => self.create(request, entry(a, b), Change::Created),
+            SYS_mknod => self.create(request, entry(CWD, a), Change::Linked),
+            SYS_mknodat => self.create(request, entry(a, b), Change::Linked),
+            SYS_link | SYS_symlink => self.create(request, entry(CWD, b), Change::Linked),
+            SYS_symlinkat => self.create(request, entry(b, c), Change::Linked),
+            SYS_linkat => self.create(request, entry(c, d), Change::Linked),
+            // A Unix socket's address is its family, followed by a path unless it is abstract.
+            SYS_bind if matches!(tracee.read::<[u8; 3]>(b), Ok([1, 0, 1..=255])) => {
+                self.create(request, entry(CWD, b + 2), Change::Linked)
+            }
+            SYS_unlink => self.delete(request, entry(CWD, a), false),
+            SYS_rmdir => self.delete(request, entry(CWD, a), true),
+            SYS_unlinkat => self.delete(request, entry(a, b), c as c_int & AT_REMOVEDIR != 0),
+            SYS_rename => self.rename(request, entry(CWD, a).zip(entry(CWD, b)), 0),
+            SYS_renameat => self.rename(request, entry(a, b).zip(entry(c, d)), 0),
+            SYS_renameat2 => self.rename(request, entry(a, b).zip(entry(c, d)), e as c_uint),
+            _ => Ok(Outcome::Proceed),
+        }
+    }
+
+    /// Looks up `path` without following a final symbolic link.
+    fn entry(&self, path: &Path) -> Option<Entry> {
+        let has_slash = path.as_os_str().as_bytes().ends_with(b"/");
+        let has_dot = path.as_os_str().as_bytes().ends_with(b"/.");
+        let path = path
+            .parent()?
+            .canonicalize()
+            .ok()?
+            .join(path.file_name().filter(|_| !has_dot)?);
+        let metadata = fs::symlink_metadata(&path).ok();
+        if has_slash && metadata.as_ref().is_some_and(|it| !it.is_dir()) {
+            return None;
+        }
+        let location = self.root.locate_entry(&path);
+        Some(Entry {
+            path,
+            location,
+            metadata,
+        })
+    }
+
+    /// Lets the program make its call, and returns whether it succeeded.
+    fn complete(&mut self, request: &mut Request<'_>, entry: &Entry) -> Result<bool> {
+        self.unsynced.insert(entry.location.sibling(""));
+        Ok(request.events.complete_syscall(request.tracee.tid)? >= 0)
+    }
+
+    fn open(
+        &mut self,
+        request: &mut Request<'_>,
+        path: Option<PathBuf>,
+        flags: c_int,
+    ) -> Result<Outcome> {
+        let Some(mut path) = path else {
+            return Ok(Outcome::Proceed);
+        };
+        if path.exists() {
+            let truncates = flags & O_TRUNC != 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL;
+            return self.truncate(request, truncates.then_some(path), 0);
+        }
+        for _ in 0..LINKS_MAX {
+            match fs::read_link(&path) {
+                Ok(target) => path.set_file_name(target),
+                Err(_) => break,
+            }
+        }
+        let entry = self.entry(&path).filter(|_| flags & O_CREAT != 0);
+        self.create(request, entry, Change::Created)
+    }
+
+    fn create(
+        &mut self,
+        request: &mut Request<'_>,
+        entry: Option<Entry>,
+        change: Change,
+    ) -> Result<Outcome> {
+        let Some(entry) = entry else {
+            return Ok(Outcome::Proceed);
+        };
+        let is_mkdir = matches!(request.call.number, SYS_mkdir | SYS_mkdirat);
+        if is_mkdir && self.retained_directories.remove(&entry.location) && entry.is_directory() {
+            self.log(request.host, &entry.location, None, change)?;
+            return Ok(Outcome::Return(0));
+        }
+        if entry.metadata.is_some() {
+            return Ok(Outcome::Proceed);
+        }
+        let is_created = matches!(change, Change::Created);
+        let position = self.log(request.host, &entry.location, None, change)?;
+        if !self.complete(request, &entry)? {
+            // Another process may have created the entry, which a rollback must not delete.
+            request.host.remove_record(position)?;
+        } else if let Ok(metadata) = fs::symlink_metadata(&entry.path)
+            && metadata.is_file()
+        {
+            if !is_created {
+                self.links.insert(metadata.ino(), entry.location);
+            } else if metadata.len() == 0 {
+                self.changed
+                    .insert(FileId::of(&metadata), Changed::new(entry.location, 0, true));
+            }
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    fn truncate(
+        &mut self,
+        request: &mut Request<'_>,
+        path: Option<PathBuf>,
+        size: u64,
+    ) -> Result<Outcome> {
+        // Opening the file for writing checks the permission, and lets an overlay copy it up.
+        let open = |path: PathBuf| {
+            File::options()
+                .write(true)
+                .custom_flags(O_NONBLOCK)
+                .open(path)
+                .ok()
+        };
+        if let Some(file) = path.filter(|it| it.is_file()).and_then(open)
+            && let Ok(metadata) = file.metadata()
+            && let Some(target) = Target::new(&file, &metadata).filter(|_| metadata.len() != size)
+        {
+            self.before_truncate(request.host, &target, size)?;
+            request.events.complete_syscall(request.tracee.tid)?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Handles `ftruncate`, `fallocate` and a shared `mmap` of descriptor `number`.
+    fn change_descriptor(&mut self, request: &mut Request<'_>, number: u64) -> Result<Outcome> {
+        let Some((file, metadata)) = open_descriptor(request.tracee, number)? else {
+            return Ok(Outcome::Proceed);
+        };
+        let is_writable = fcntl_getfl(&file).is_ok_and(|it| it & OFlags::RWMODE != OFlags::RDONLY);
+        let Some(target) = Target::new(&file, &metadata).filter(|_| is_writable) else {
+            return Ok(Outcome::Proceed);
+        };
+        let ([_, b, offset, length, ..], size) = (request.call.arguments, metadata.len());
+        let end = offset.saturating_add(length);
+        match (request.call.number, b as c_int) {
+            (SYS_ftruncate, _) if b as i64 >= 0 => {
+                self.before_truncate(request.host, &target, b)?
+            }
+            (SYS_ftruncate, _) | (SYS_fallocate, FALLOC_FL_KEEP_SIZE) => {}
+            (SYS_fallocate, 0) => self.before_write(request.host, &target, size..end.max(size))?,
+            (SYS_fallocate, mode)
+                if mode & (FALLOC_FL_COLLAPSE_RANGE | FALLOC_FL_INSERT_RANGE) != 0 =>
+            {
+                return Ok(Outcome::Return(-i64::from(EOPNOTSUPP)));
+            }
+            (SYS_fallocate, _) => self.before_write(request.host, &target, offset..end)?,
+            _ => {
+                self.on_mapped_for_writing(metadata.ino());
+                self.before_write(request.host, &target, 0..size)?;
+            }
+        }
+        request.events.complete_syscall(request.tracee.tid)?;
+        Ok(Outcome::Proceed)
+    }
+
+    fn change_mode(&mut self, request: &mut Request<'_>, path: Option<PathBuf>) -> Result<Outcome> {
+        if let Some(entry) = path.and_then(|it| self.entry(&it.canonicalize().ok()?))
+            && let Some(metadata) = &entry.metadata
+        {
+            self.log(
+                request.host,
+                &entry.location,
+                entry.id(),
+                Change::Mode(metadata.mode()),
+            )?;
+            self.complete(request, &entry)?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Returns whether a rollback does not need the file, because it was created in this epoch.
+    fn is_disposable(&self, entry: &Entry) -> bool {
+        let changed = entry.id().and_then(|id| self.changed.get(&id));
+        changed.is_some_and(|it| it.is_new)
+            && entry.metadata.as_ref().is_some_and(|it| it.nlink() == 1)
+    }
+
+    /// Moves an entry to a backup, or links it there if it `must_remain`. Returns the location of
+    /// the backup, or `None` if that fails.
+    fn back_up(
+        &mut self,
+        host: &mut dyn Host,
+        entry: &Entry,
+        must_remain: bool,
+    ) -> Result<Option<Location>> {
+        if let Some(id) = entry.id() {
+            self.protect_foreign_data(host, &entry.location, id)?;
+            self.replays.remove(&id);
+        }
+        let (backup, from) = (Self::backup_name(&entry.location), entry.location.clone());
+        self.log(
+            host,
+            &backup,
+            entry.id(),
+            Change::Renamed {
+                from,
+                is_exchange: false,
+            },
+        )?;
+        let path = self.root.resolve(&backup);
+        let is_linked = must_remain && fs::hard_link(&entry.path, &path).is_ok();
+        if !is_linked && fs::rename(&entry.path, &path).is_err() {
+            self.log(host, &entry.location, None, Change::Lost)?;
+            return Ok(None);
+        }
+        self.unsynced.insert(backup.sibling(""));
+        self.on_renamed(entry, &entry.location, &backup);
+        self.publish_root(host)?;
+        Ok(Some(backup))
+    }
+
+    fn delete(
+        &mut self,
+        request: &mut Request<'_>,
+        entry: Option<Entry>,
+        is_directory: bool,
+    ) -> Result<Outcome> {
+        let is_valid = |it: &Entry| match is_directory {
+            true => it.is_empty_directory(),
+            false => it.metadata.is_some() && !it.is_directory(),
+        };
+        let Some(entry) = entry.filter(is_valid) else {
+            return Ok(Outcome::Proceed);
+        };
+        request.host.check_lease()?;
+        if !self.is_disposable(&entry) && self.back_up(request.host, &entry, false)?.is_some() {
+            return Ok(Outcome::Return(0));
+        }
+        if self.complete(request, &entry)? {
+            self.forget(&entry);
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Forgets a file that no longer exists.
+    fn forget(&mut self, entry: &Entry) {
+        self.witnesses.retain(|_, it| *it != entry.location);
+        entry.id().and_then(|id| self.changed.remove(&id));
+    }
+
+    fn rename(
+        &mut self,
+        request: &mut Request<'_>,
+        entries: Option<(Entry, Entry)>,
+        flags: c_uint,
+    ) -> Result<Outcome> {
+        let Some((from, to)) =
+            entries.filter(|(from, to)| from.metadata.is_some() && from.id() != to.id())
+        else {
+            return Ok(Outcome::Proceed);
+        };
+        let is_exchange = flags & RENAME_EXCHANGE != 0;
+        let mut backup = None;
+        if to.metadata.is_some() && !is_exchange {
+            let is_replaceable = if from.is_directory() {
+                to.is_empty_directory()
+            } else {
+                !to.is_directory()
+            };
+            if flags & RENAME_NOREPLACE != 0 || !is_replaceable {
+                return Ok(Outcome::Proceed);
+            }
+            if !self.is_disposable(&to) {
+                // A link lets the program's call replace the entry atomically.
+                backup = self.back_up(request.host, &to, true)?;
+            }
+        }
+        let change = Change::Renamed {
+            from: from.location.clone(),
+            is_exchange,
+        };
+        let position = self.log(request.host, &to.location, from.id(), change)?;
+        self.unsynced.insert(from.location.sibling(""));
+        if !self.complete(request, &to)? {
+            request.host.remove_record(position)?;
+            if let Some(backup) = backup {
+                // Renaming a link onto another link of the same file does nothing.
+                let path = self.root.resolve(&backup);
+                let _ = fs::rename(&path, &to.path).and_then(|()| fs::remove_file(&path));
+                self.on_renamed(&to, &backup, &to.location);
+            }
+        } else if is_exchange {
+            let spare = Self::backup_name(&to.location);
+            self.on_renamed(&to, &to.location, &spare);
+            self.on_renamed(&from, &from.location, &to.location);
+            self.on_renamed(&to, &spare, &from.location);
+            // Undoing the exchange needs both files.
+            for id in [from.id(), to.id()].iter().flatten() {
+                self.changed.entry(*id).and_modify(|it| it.is_new = false);
+            }
+        } else {
+            if backup.is_none() {
+                self.forget(&to);
+            }
+            self.on_renamed(&from, &from.location, &to.location);
+        }
+        self.publish_root(request.host)?;
+        Ok(Outcome::Proceed)
+    }
+
+    /// Updates the locations of the file or directory `entry`, which has moved.
+    fn on_renamed(&mut self, entry: &Entry, from: &Location, to: &Location) {
+        self.witnesses
+            .retain(|_, it| !it.path().starts_with(from.path()));
+        let replays = self
+            .replays
+            .values_mut()
+            .map(|it| &mut it.0)
+            .chain(self.foreign.values_mut());
+        if entry.is_directory() {
+            let changed = self.changed.values_mut().map(|it| &mut it.location);
+            let backups = self.backups.iter_mut().map(|it| &mut it.location);
+            replays
+                .chain(self.links.values_mut())
+                .chain(changed)
+                .chain(backups)
+                .for_each(|it| it.on_rename(from, to));
+        } else {
+            let changed = entry.id().and_then(|id| self.changed.get_mut(&id));
+            replays
+                .chain(entry.id().and_then(|id| self.links.get_mut(&id.inode)))
+                .chain(changed.map(|it| &mut it.location))
+                .for_each(|it| it.on_rename(from, to));
+        }
+    }
+}

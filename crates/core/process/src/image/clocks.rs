@@ -1,0 +1,140 @@
+//! The clocks of a process, which must not run backwards when it is restored.
+//!
+//! The monotonic clocks start at each host's boot. A time namespace shifts them, so that they show
+//! the failure as a period in which the process did not run. The CPU-time clocks restart at zero,
+//! so the companion adds the saved times to the results of the system calls that read them.
+
+use std::io;
+use std::ops::Add;
+
+use libc::*;
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+
+use crate::error::Result;
+use crate::sys::Pid;
+use crate::sys::ptrace::Syscall;
+use crate::tracer::{Batch, Process, Tracee};
+
+const SECOND: i64 = 1_000_000_000;
+const MICROSECOND: i64 = 1000;
+/// The unit of `times(2)`, in nanoseconds.
+const TICK: i64 = SECOND / 100;
+
+/// CPU time in user mode and in the kernel, in nanoseconds.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct CpuTime([i64; 2]);
+
+impl CpuTime {
+    /// Adds a call that reads the CPU time of `who`. The returned function extracts the result.
+    pub(super) fn query(batch: &mut Batch, who: c_int) -> impl Fn(&Batch) -> Self + use<> {
+        let address = batch.query::<rusage>(SYS_getrusage, &[who as u64], 1);
+        move |batch| {
+            let times: [[i64; 2]; 2] = batch.get(address);
+            Self(times.map(|[seconds, fraction]| seconds * SECOND + fraction * MICROSECOND))
+        }
+    }
+}
+
+impl Add for CpuTime {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self([0, 1].map(|it| self.0[it] + other.0[it]))
+    }
+}
+
+/// The values of a process's clocks at a checkpoint, in nanoseconds.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Clocks {
+    realtime: i64,
+    /// The monotonic clock and the boot clock.
+    monotonic: [i64; 2],
+    /// The CPU time of the process and of its children.
+    cpu_time: [CpuTime; 2],
+}
+
+fn now(clock: ClockId) -> i64 {
+    let time = clock_gettime(clock);
+    time.tv_sec * SECOND + time.tv_nsec
+}
+
+impl Clocks {
+    pub(super) fn capture(process: &mut Process) -> Result<Self> {
+        let mut batch = Batch::default();
+        let clocks = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME];
+        let clocks = clocks.map(|it| batch.query::<timespec>(SYS_clock_gettime, &[it as u64], 1));
+        let usage = [RUSAGE_SELF, RUSAGE_CHILDREN].map(|who| CpuTime::query(&mut batch, who));
+        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        let clocks = clocks.map(|it| batch.get::<[i64; 2]>(it));
+        let [realtime, monotonic @ ..] =
+            clocks.map(|[seconds, fraction]| seconds * SECOND + fraction);
+        Ok(Self {
+            realtime,
+            monotonic,
+            cpu_time: [0, 1].map(|it| usage[it](&batch) + process.cpu_time[it]),
+        })
+    }
+
+    /// Returns by how much the restored process's monotonic clocks are ahead of the companion's.
+    pub(super) fn shifts(&self) -> [i64; 2] {
+        let elapsed = (now(ClockId::Realtime) - self.realtime).max(0);
+        let own = [ClockId::Monotonic, ClockId::Boottime].map(now);
+        [0, 1].map(|it| self.monotonic[it] + elapsed - own[it])
+    }
+
+    pub(super) fn restore(&self, process: &mut Process) {
+        process.cpu_time = self.cpu_time;
+    }
+}
+
+impl Process {
+    /// Adds the CPU time before the restore to the output of a successful system `call`.
+    pub(crate) fn add_cpu_time(&self, tracee: Tracee, call: &Syscall) -> io::Result<()> {
+        let [which, address, ..] = call.arguments;
+        let [own, children] = self.cpu_time;
+        let of_thread = |tid: Pid| {
+            self.tasks
+                .get(&tid)
+                .map(|it| it.cpu_time)
+                .unwrap_or_default()
+        };
+        let advance = |address: u64, unit: i64, nanoseconds: i64| {
+            let [seconds, fraction]: [i64; 2] = tracee.read(address)?;
+            let total = seconds * SECOND + fraction * unit + nanoseconds;
+            tracee.write(address, &[total / SECOND, total % SECOND / unit])
+        };
+        match (call.number, which as c_int) {
+            (SYS_times, _) if which == 0 => Ok(()),
+            (SYS_times, _) => {
+                let mut ticks: [i64; 4] = tracee.read(which)?;
+                let earlier = own.0.into_iter().chain(children.0);
+                ticks
+                    .iter_mut()
+                    .zip(earlier)
+                    .for_each(|(it, time)| *it += (time + TICK - 1) / TICK);
+                tracee.write(which, &ticks)
+            }
+            (SYS_getrusage, who) => {
+                let CpuTime([user, system]) = match who {
+                    RUSAGE_SELF => own,
+                    RUSAGE_CHILDREN => children,
+                    _ => of_thread(tracee.tid),
+                };
+                advance(address, MICROSECOND, user)?;
+                advance(address + 16, MICROSECOND, system)
+            }
+            (_, clock) => {
+                // A negative id has the complement of a process or thread id, and a thread flag.
+                let CpuTime([user, system]) = match (clock, !(clock >> 3), clock & 4 != 0) {
+                    (CLOCK_PROCESS_CPUTIME_ID, ..) | (_, 0, false) => own,
+                    (CLOCK_THREAD_CPUTIME_ID, ..) | (_, 0, true) => of_thread(tracee.tid),
+                    (_, tid, true) => of_thread(tid),
+                    (_, pid, false) if pid == self.pid => own,
+                    _ => CpuTime::default(),
+                };
+                advance(address, 1, user + system)
+            }
+        }
+    }
+}

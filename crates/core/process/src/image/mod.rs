@@ -1,0 +1,299 @@
+//! The state of a process apart from the contents of its memory.
+//!
+//! A restore executes the program again, stops it before its first instruction, and replaces its
+//! whole address space. Each submodule captures and restores one kind of state.
+
+mod clocks;
+mod descriptors;
+mod mappings;
+mod signals;
+mod threads;
+mod vdso;
+
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context as _, Error, Result};
+use crate::files::{self, Files, Location, NamedFile, Unsynced};
+use crate::memory::{self, Loader, PAGE_BYTES, PageSource, Tracker, file_position, whole_pages};
+use crate::sys::namespaces::Namespaces;
+use crate::sys::{self, Limit, Pid};
+use crate::tracer::{Batch, Executable, Host, Launch, Process, Skeleton, Tracee, set_limits};
+use crate::{RangeSet, procfs};
+use clocks::Clocks;
+pub(crate) use clocks::CpuTime;
+use descriptors::Descriptors;
+use mappings::Layout;
+pub(crate) use mappings::{Contents, Mapping};
+use signals::Signals;
+use threads::Thread;
+pub(crate) use threads::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
+pub(crate) use vdso::Vdso;
+
+/// A mapping with at least this many stored bytes is loaded while the program runs.
+const LAZY_BYTES_MIN: u64 = 4 << 20;
+
+/// Everything that is needed to restore a process, except for the contents of its pages.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Image {
+    executable: Executable,
+    /// The main thread is first.
+    threads: Vec<Thread>,
+    /// The most recently assigned process or thread id.
+    last_pid: Pid,
+    mappings: Vec<Mapping>,
+    layout: Layout,
+    signals: Signals,
+    clocks: Clocks,
+    descriptors: Descriptors,
+    /// The working directory, unless it has been deleted.
+    directory: Option<Location>,
+    umask: u32,
+    limits: Vec<Limit>,
+    files: files::Snapshot,
+}
+
+impl Image {
+    /// Returns the position of the first undo record that follows this image.
+    #[must_use]
+    pub fn log_position(&self) -> u64 {
+        self.files.log_position
+    }
+
+    pub(crate) fn has_locks(&self) -> bool {
+        self.descriptors.has_locks()
+    }
+
+    pub(crate) fn files(&self) -> &files::Snapshot {
+        &self.files
+    }
+
+    /// Iterates over the named files that the process has open or mapped, and its directory.
+    pub(crate) fn open_files(&self) -> impl Iterator<Item = &Location> {
+        let mapped = self.mappings.iter().filter_map(Mapping::named_file);
+        let directory = self.directory.iter().filter(|it| !it.is_root());
+        self.descriptors
+            .named_files()
+            .chain(mapped)
+            .chain(directory)
+    }
+
+    /// Iterates over the named files that the process only reads.
+    pub(crate) fn input_files(&self) -> impl Iterator<Item = &NamedFile> {
+        self.descriptors
+            .input_files()
+            .chain(self.mappings.iter().filter_map(Mapping::input_file))
+    }
+
+    /// Iterates over the named files that the process can change through a mapping.
+    pub(crate) fn writable_files(&self) -> impl Iterator<Item = &Location> {
+        self.mappings.iter().filter_map(Mapping::writable_file)
+    }
+
+    /// Checks that this host's CPU can run the process.
+    ///
+    /// # Errors
+    /// [`Error::Incompatible`] if it cannot.
+    pub fn check_cpu(&self) -> Result<()> {
+        self.executable.cpu.missing_on_host().map_or(Ok(()), |missing| {
+            Err(Error::Incompatible(format!(
+                "the CPU lacks features of the one that the program started on ({missing}); use a \
+                 host with the same or a newer CPU"
+            )))
+        })
+    }
+
+    /// Splits the stored `pages` into those that are loaded before the program continues, and the
+    /// mappings that are loaded afterwards.
+    fn split(&self, pages: &RangeSet) -> (RangeSet, Vec<std::ops::Range<u64>>) {
+        let stored = |it: &Mapping| pages.within(it.range.clone()).collect::<RangeSet>().len();
+        let lazy = self
+            .mappings
+            .iter()
+            .filter(|it| it.is_private_memory() && stored(it) >= LAZY_BYTES_MIN);
+        let lazy: Vec<_> = lazy.map(|it| it.range.clone()).collect();
+        // The kernel writes to these addresses on its own.
+        let pinned = self.threads.iter().flat_map(Thread::kernel_addresses);
+        let pinned: RangeSet = pinned.map(|it| whole_pages(it..it + PAGE_BYTES)).collect();
+        let deferred = lazy
+            .iter()
+            .cloned()
+            .collect::<RangeSet>()
+            .difference(&pinned);
+        (pages.difference(&deferred), lazy)
+    }
+}
+
+impl Process {
+    /// Captures the [paused](Self::pause) program. `tracker` is updated, or created if it is
+    /// `None`, and must then be [scanned](Tracker::scan) before the program resumes. The returned
+    /// files must be synced before the checkpoint commits.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if the program holds a resource that cannot be restored.
+    pub fn capture(
+        &mut self,
+        host: &mut dyn Host,
+        tracker: &mut Option<Tracker>,
+    ) -> Result<(Image, Unsynced)> {
+        let (descriptors, unnamed) = Descriptors::capture(self)?;
+        let mappings = self.mappings(&unnamed)?;
+        let threads = self
+            .threads()
+            .into_iter()
+            .map(|tid| Thread::capture(self, tid));
+        let threads = threads.collect::<Result<_>>()?;
+        let (layout, signals) = (Layout::capture(self)?, Signals::capture(self)?);
+        let clocks = Clocks::capture(self)?;
+        let directory = std::fs::read_link(format!("/proc/{}/cwd", self.pid));
+        let directory = directory.context("read the program's working directory")?;
+        let status = procfs::read_text(self.pid, "status")?;
+        let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
+        let limits = sys::limits_of(self.pid).context("read the program's resource limits")?;
+
+        let updated = self.track_mappings(tracker.take(), &mappings)?;
+        let tracker = tracker.insert(updated);
+        let is_mapped = |index| mappings.iter().any(|it| it.maps_unnamed(index));
+        let changed = self.files.take_unnamed(unnamed, is_mapped);
+        tracker
+            .set_files(changed)
+            .context("inspect an unnamed file")?;
+        let writable = mappings.iter().filter_map(Mapping::writable_file);
+        let (files, unsynced) = self.files.checkpoint(host, writable)?;
+        let image = Image {
+            executable: self.executable.clone(),
+            threads,
+            last_pid: last_pid.trim().parse().unwrap_or(self.pid),
+            mappings,
+            layout,
+            signals,
+            clocks,
+            descriptors,
+            directory: procfs::strip_deleted(&directory)
+                .is_none()
+                .then(|| self.files.root().locate(&directory)),
+            umask: procfs::field(&status, "Umask", 8).unwrap_or(0o22) as u32,
+            limits,
+            files,
+        };
+        Ok((image, unsynced))
+    }
+
+    /// Restores a process from `image` and the stored `pages`. `files` must have been
+    /// [rolled back](Files::roll_back) to the image. If a loader is returned, the program cannot
+    /// continue without it.
+    ///
+    /// # Errors
+    /// [`Error::Incompatible`] if this host lacks a file or a feature that the program needs.
+    pub fn restore(
+        namespaces: Namespaces,
+        launch: &Launch,
+        mut files: Files,
+        (image, pages): (&Image, &RangeSet),
+        source: &mut dyn PageSource,
+    ) -> Result<(Self, Option<Loader>)> {
+        let pid = image.threads[0].tid;
+        let opened = image.descriptors.open(files.root(), &launch.streams)?;
+        let mut descriptors = opened.numbered();
+        let first_spare = descriptors.iter().map(|it| it.0 + 1).max().unwrap_or(0);
+        let mapped = mappings::open(&image.mappings, &mut files, &opened.unnamed)?;
+        descriptors.extend((first_spare..).zip(mapped.iter().map(AsFd::as_fd)));
+        let directory = files.root().open_directory(image.directory.as_ref())?;
+        let skeleton = Skeleton {
+            pid,
+            descriptors,
+            directory: directory.as_fd(),
+            umask: image.umask,
+            limits: &limits_while_restoring(&image.limits),
+            clock_shifts: Some(image.clocks.shifts()),
+        };
+        let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
+        let vdso = std::mem::replace(&mut process.executable, image.executable.clone()).vdso;
+        let vdso = mappings::replace(&mut process, &image.mappings, first_spare, vdso)?;
+        let loader = process.load_pages((image, pages), &opened.unnamed, source)?;
+        let main = Tracee::main(pid);
+        image.executable.vdso.redirect(main, &vdso)?;
+
+        let mut batch = Batch::default();
+        image.layout.restore(&mut batch);
+        image.descriptors.restore(&mut batch, first_spare);
+        image.threads[1..]
+            .iter()
+            .for_each(|it| it.create(&mut batch));
+        process.events.run(main, &mut batch)?;
+        image.descriptors.restore_locks(&mut process)?;
+        image.threads[1..]
+            .iter()
+            .try_for_each(|it| process.events.wait_for(it.tid).map(drop))?;
+        image.signals.restore(&mut process)?;
+        image.clocks.restore(&mut process);
+        image
+            .threads
+            .iter()
+            .try_for_each(|it| it.restore(&mut process))?;
+        process.confine(true, image.last_pid)?;
+        set_limits(pid, &image.limits)?;
+        let loader = loader.map(|start| start()).transpose()?;
+        process.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
+        image
+            .threads
+            .iter()
+            .try_for_each(|it| process.resume_task(it.tid, 0))?;
+        Ok((process, loader))
+    }
+
+    /// Loads the pages that the program needs first. Returns a function that creates the loader of
+    /// the others, after which system calls can no longer access those.
+    fn load_pages(
+        &mut self,
+        (image, pages): (&Image, &RangeSet),
+        unnamed: &[(usize, File)],
+        source: &mut dyn PageSource,
+    ) -> Result<Option<impl FnOnce() -> Result<Loader> + use<>>> {
+        let (eager, lazy) = image.split(pages);
+        let userfault = if lazy.is_empty() {
+            None
+        } else {
+            self.userfault(0)?
+        };
+        let eager = if userfault.is_some() { &eager } else { pages };
+        let main = Tracee::main(self.pid);
+        let of_files = image
+            .mappings
+            .iter()
+            .filter(|it| it.is_restored_from_file());
+        let of_files: RangeSet = of_files.map(|it| it.range.clone()).collect();
+        memory::load(source, eager, |range, bytes| {
+            match file_position(range.start) {
+                // Other memory is zero already.
+                None if bytes.is_empty() => of_files.within(range).try_for_each(|it| {
+                    main.write(it.start, &vec![0_u8; (it.end - it.start) as usize][..])
+                }),
+                None => main.write(range.start, bytes),
+                Some((index, offset)) => {
+                    let mut files = unnamed.iter().filter(|it| it.0 == index);
+                    files.try_for_each(|(_, file)| {
+                        let count = file.metadata()?.len().saturating_sub(offset);
+                        file.write_all_at(&bytes[..bytes.len().min(count as usize)], offset)
+                    })
+                }
+            }
+        })?;
+        let (rest, loaded) = (pages.difference(eager), eager.clone());
+        Ok(userfault.map(|it| move || Loader::new(it, lazy, rest, &loaded)))
+    }
+}
+
+/// Returns `limits` without those that could prevent the restore itself.
+fn limits_while_restoring(limits: &[Limit]) -> Vec<Limit> {
+    let unlimited = Limit { soft: !0, hard: !0 };
+    let relax = |(resource, limit): (u32, &Limit)| match resource {
+        libc::RLIMIT_STACK => *limit,
+        _ => unlimited,
+    };
+    (0..).zip(limits).map(relax).collect()
+}

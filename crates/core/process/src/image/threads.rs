@@ -1,0 +1,232 @@
+//! The registers of a thread, and what the kernel stores about it.
+
+use std::ops::Range;
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
+
+use super::CpuTime;
+use crate::error::{Context as _, Error, Result};
+use crate::sys::ptrace::{self, Registers, SignalInfo};
+use crate::sys::{self, Pid};
+use crate::tracer::{Batch, Process, Tracee};
+
+/// Kernel-internal results of an interrupted system call. With the first, the call is repeated
+/// unless a signal handler runs. With the second, it continues from state that the kernel has kept.
+pub(crate) const ERESTARTNOHAND: i64 = 514;
+pub(crate) const ERESTART_RESTARTBLOCK: i64 = 516;
+/// The parts of the XSAVE area that are the same on all CPUs: the x87 and SSE registers, and the
+/// bitmap of the components that are in use.
+const XSAVE_LEGACY: Range<usize> = 0..464;
+const XSAVE_BITMAP: Range<usize> = 512..520;
+/// The XSAVE components of the protection keys and of the AMX tile data.
+const XSAVE_PKRU: u32 = 9;
+const XSAVE_TILE_DATA: u32 = 18;
+const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
+const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
+/// The header of `capset(2)` for the calling thread.
+const CAPABILITY_HEADER: [u32; 2] = [0x2008_0522, 0];
+const ACTION: &str = "restore a thread";
+
+/// The state of one thread.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Thread {
+    pub(super) tid: Pid,
+    name: [u8; 16],
+    registers: Registers,
+    legacy_registers: Vec<u8>,
+    /// The XSAVE components in use, by index. Their offsets differ between CPU vendors.
+    components: Vec<(u32, Vec<u8>)>,
+    may_use_tiles: bool,
+    signal_mask: u64,
+    pending_signals: Vec<SignalInfo>,
+    /// A `stack_t`.
+    signal_stack: [u64; 3],
+    /// The word that the kernel clears when the thread exits.
+    clear_tid: u64,
+    /// The address and size of the head of the list of robust mutexes.
+    robust_list: [u64; 2],
+    /// The address, size and signature of the restartable-sequence area.
+    rseq: [u64; 3],
+    /// The CPU mask, if it differs from that of the companion.
+    affinity: Option<Vec<usize>>,
+    /// The result of `getpriority(2)`, which is 20 minus the nice value.
+    priority: u64,
+    cpu_time: CpuTime,
+}
+
+fn affinity(tid: Pid) -> Option<Vec<usize>> {
+    let set = rustix::thread::sched_getaffinity(rustix::thread::Pid::from_raw(tid)).ok()?;
+    Some(
+        (0..rustix::thread::CpuSet::MAX_CPU)
+            .filter(|it| set.is_set(*it))
+            .collect(),
+    )
+}
+
+impl Thread {
+    pub(super) fn capture(process: &mut Process, tid: Pid) -> Result<Self> {
+        const ACTION: &str = "read the state of a thread";
+        let tracee = Tracee {
+            tid,
+            pid: process.pid,
+        };
+        let rseq = ptrace::rseq(tid).context(ACTION)?;
+        let mut registers = ptrace::registers(tid).context(ACTION)?;
+        if let Some(abort) = rseq_abort(tracee, rseq[0], registers.rip) {
+            registers.rip = abort;
+            ptrace::set_registers(tid, registers).context(ACTION)?;
+        }
+        // The kernel's state for continuing a call is lost, so the call starts again.
+        if registers.orig_rax >= 0 && registers.rax == -ERESTART_RESTARTBLOCK {
+            (registers.orig_rax, registers.rax) =
+                (process.task(tid).interrupted_call, -ERESTARTNOHAND);
+        }
+        let area = ptrace::xsave(tid).context(ACTION)?;
+        let bitmap = area[XSAVE_BITMAP]
+            .iter()
+            .rfold(0, |all, it| all << 8 | u64::from(*it));
+        if bitmap >> XSAVE_TILE_DATA & 1 == 1 {
+            return Err(Error::Unsupported(
+                "is using the AMX tile registers".to_owned(),
+            ));
+        }
+        let used = (2..64).filter(|index| bitmap >> index & 1 == 1);
+        let components = used.map(|index| (index, area[xsave_component(index)].to_vec()));
+
+        let mut batch = Batch::default();
+        let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
+        let clear_tid = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
+        let signal_stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
+        let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
+        let (robust_list, permitted) = (batch.put(&[0_u64; 2]), batch.put(&0_u64));
+        batch.call(
+            ACTION,
+            SYS_get_robust_list,
+            &[0, robust_list, robust_list + 8],
+        );
+        batch.try_call(SYS_arch_prctl, &[ARCH_GET_XCOMP_PERM, permitted]);
+        let priority = batch.call(ACTION, SYS_getpriority, &[]);
+        process.events.run(tracee, &mut batch)?;
+        Ok(Self {
+            priority: batch.result(priority).context(ACTION)?,
+            tid,
+            name: batch.get(name),
+            registers,
+            legacy_registers: area[XSAVE_LEGACY].to_vec(),
+            components: components.collect(),
+            may_use_tiles: batch.get::<u64>(permitted) >> XSAVE_TILE_DATA & 1 == 1,
+            signal_mask: ptrace::signal_mask(tid).context(ACTION)?,
+            pending_signals: ptrace::pending_signals(tid, false).context(ACTION)?,
+            signal_stack: batch.get(signal_stack),
+            clear_tid: batch.get(clear_tid),
+            robust_list: batch.get(robust_list),
+            rseq,
+            affinity: affinity(tid).filter(|it| Some(it) != affinity(0).as_ref()),
+            cpu_time: cpu_time(&batch) + process.task(tid).cpu_time,
+        })
+    }
+
+    /// Returns the addresses that the kernel accesses without a system call.
+    pub(super) fn kernel_addresses(&self) -> [u64; 2] {
+        [self.rseq[0], self.clear_tid]
+    }
+
+    /// Adds the call that creates this thread. The thread starts stopped.
+    pub(super) fn create(&self, batch: &mut Batch) {
+        let flags =
+            CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
+        // In `struct clone_args`, these are the flags and an array of one thread id.
+        let mut options = [0_u64; 10];
+        (options[0], options[8], options[9]) = (flags as u64, batch.put(&self.tid), 1);
+        let arguments = [batch.put(&options), size_of_val(&options) as u64];
+        batch.call("create a thread", SYS_clone3, &arguments);
+    }
+
+    /// Gives the stopped thread its saved state.
+    pub(super) fn restore(&self, process: &mut Process) -> Result<()> {
+        let (tid, pid, mut batch) = (self.tid, process.pid, Batch::default());
+        let mut signal_stack = self.signal_stack;
+        signal_stack[1] &= !(SS_ONSTACK as u64);
+        let (name, signal_stack) = (batch.put(&self.name), batch.put(&signal_stack));
+        batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
+        batch.call(ACTION, SYS_sigaltstack, &[signal_stack]);
+        batch.call(ACTION, SYS_set_tid_address, &[self.clear_tid]);
+        batch.call(ACTION, SYS_set_robust_list, &self.robust_list);
+        let [address, size, signature] = self.rseq;
+        if address != 0 {
+            batch.call(ACTION, SYS_rseq, &[address, size, 0, signature]);
+        }
+        // This fails if the station runs with a lower priority.
+        batch.try_call(SYS_setpriority, &[0, 0, 20_u64.wrapping_sub(self.priority)]);
+        if self.may_use_tiles {
+            batch.call(
+                ACTION,
+                SYS_arch_prctl,
+                &[ARCH_REQ_XCOMP_PERM, XSAVE_TILE_DATA.into()],
+            );
+        }
+        for info in &self.pending_signals {
+            let arguments = [pid as u64, tid as u64, info[0] as u64, batch.put(info)];
+            batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
+        }
+        if process.namespaces.is_unprivileged {
+            let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&[0_u32; 6])];
+            batch.call(ACTION, SYS_capset, &arguments);
+        }
+        process.task(tid).cpu_time = self.cpu_time;
+        process.events.run(Tracee { tid, pid }, &mut batch)?;
+        if let Some(cpus) = &self.affinity {
+            let mut set = rustix::thread::CpuSet::new();
+            cpus.iter().for_each(|cpu| set.set(*cpu));
+            // This host may not have those CPUs, in which case the thread may run on any.
+            let _ = rustix::thread::sched_setaffinity(rustix::thread::Pid::from_raw(tid), &set);
+        }
+        ptrace::set_xsave(tid, &self.xsave()?).context(ACTION)?;
+        ptrace::set_registers(tid, self.registers).context(ACTION)?;
+        ptrace::set_signal_mask(tid, self.signal_mask).context(ACTION)
+    }
+
+    /// Builds the XSAVE area in the layout of this CPU.
+    fn xsave(&self) -> Result<Vec<u8>> {
+        let mut area = ptrace::xsave(self.tid).context(ACTION)?;
+        area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
+        let mut bitmap = 0b11_u64;
+        for (index, bytes) in &self.components {
+            match area
+                .get_mut(xsave_component(*index))
+                .filter(|it| it.len() == bytes.len())
+            {
+                Some(component) => component.copy_from_slice(bytes),
+                None if *index == XSAVE_PKRU => continue,
+                None => {
+                    return Err(Error::Incompatible(format!(
+                        "the CPU lacks registers that the program uses (XSAVE component {index}); \
+                         use a host with the same or a newer CPU"
+                    )));
+                }
+            }
+            bitmap |= 1 << index;
+        }
+        area[XSAVE_BITMAP].copy_from_slice(bitmap.as_bytes());
+        Ok(area)
+    }
+}
+
+/// Returns where this CPU stores an XSAVE component. The answers are cached, because the query is
+/// slow in a virtual machine.
+fn xsave_component(index: u32) -> Range<usize> {
+    use std::sync::OnceLock;
+    static RANGES: [OnceLock<Range<usize>>; 64] = [const { OnceLock::new() }; 64];
+    RANGES[index as usize]
+        .get_or_init(|| sys::xsave_component(index))
+        .clone()
+}
+
+/// If the thread is inside a restartable sequence, returns the address of its abort handler.
+fn rseq_abort(tracee: Tracee, area: u64, instruction: u64) -> Option<u64> {
+    let [_, section]: [u64; 2] = tracee.read(area).ok()?;
+    let [_, start, length, abort]: [u64; 4] = tracee.read(section).ok()?;
+    (instruction.wrapping_sub(start) < length).then_some(abort)
+}

@@ -1,0 +1,100 @@
+//! The vDSO, a library that the kernel maps into every process for fast access to the clocks.
+//!
+//! The program has cached the addresses of its functions, but the code works only with the kernel
+//! that provided it. A restored process therefore gets a copy of the old vDSO, in which every
+//! function jumps to the new one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use object::{Object as _, ObjectSymbol as _};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context as _, Result};
+use crate::procfs;
+use crate::tracer::Tracee;
+
+/// The functions of the vDSO, each with the system call that can replace it.
+const FUNCTIONS: [(&str, i64); 6] = [
+    ("__vdso_clock_gettime", libc::SYS_clock_gettime),
+    ("__vdso_clock_getres", libc::SYS_clock_getres),
+    ("__vdso_gettimeofday", libc::SYS_gettimeofday),
+    ("__vdso_time", libc::SYS_time),
+    ("__vdso_getcpu", libc::SYS_getcpu),
+    ("__vdso_getrandom", libc::SYS_getrandom),
+];
+/// Space for the replacement of one function.
+const TRAMPOLINE_BYTES: u64 = 16;
+
+/// The location of a vDSO and of its functions.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Vdso {
+    pub(crate) range: Range<u64>,
+    /// The offset of each function, by its system call number.
+    offsets: BTreeMap<i64, u64>,
+}
+
+impl Vdso {
+    /// Finds the vDSO of a new process. The range is empty if the kernel provides none.
+    pub(crate) fn find(tracee: Tracee) -> Result<Self> {
+        const ACTION: &str = "read the vDSO";
+        let maps = procfs::maps(tracee.pid)?;
+        let Some(range) = maps
+            .into_iter()
+            .find(|it| it.is_named("[vdso]"))
+            .map(|it| it.range)
+        else {
+            return Ok(Self::default());
+        };
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        tracee.read_bytes(range.start, &mut bytes).context(ACTION)?;
+        let file = object::File::parse(&bytes[..])
+            .map_err(io::Error::other)
+            .context(ACTION)?;
+        let offsets = file.dynamic_symbols().filter_map(|symbol| {
+            let (_, call) = FUNCTIONS.iter().find(|it| symbol.name() == Ok(it.0))?;
+            Some((*call, symbol.address()))
+        });
+        let offsets = offsets.collect();
+        Ok(Self { range, offsets })
+    }
+
+    /// Makes the functions in the restored copy of this vDSO call those of `new`.
+    pub(super) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
+        for (index, (call, offset)) in (1..).zip(&self.offsets) {
+            // `getrandom` keeps a state whose layout depends on the kernel.
+            let target = new
+                .offsets
+                .get(call)
+                .filter(|_| *call != libc::SYS_getrandom);
+            let code = match target.map(|offset| new.range.start + offset) {
+                // jmp [rip]; .quad target
+                Some(target) => [&[0xff, 0x25, 0, 0, 0, 0][..], &target.to_le_bytes()].concat(),
+                // mov eax, call; syscall; ret
+                None => [
+                    &[0xb8][..],
+                    &(*call as u32).to_le_bytes(),
+                    &[0x0f, 0x05, 0xc3],
+                ]
+                .concat(),
+            };
+            // A function may be as short as one relative jump, so the code goes to the end.
+            let (entry, trampoline) = (
+                self.range.start + offset,
+                self.range.end - index * TRAMPOLINE_BYTES,
+            );
+            let jump = [
+                &[0xe9][..],
+                &((trampoline - (entry + 5)) as u32).to_le_bytes(),
+            ]
+            .concat();
+            for (address, code) in [(trampoline, code), (entry, jump)] {
+                tracee
+                    .write(address, &code[..])
+                    .context("redirect the vDSO")?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! Checkpoint and restore of an unmodified Linux process, and of the files that it changes.
+//!
+//! A *companion* process runs the program as its child and controls it with `ptrace`. No library is
+//! loaded into the program, and no privileges are needed. The companion is the first process of a
+//! [private PID namespace](enter_namespaces), so a restored program keeps its process and thread
+//! ids.
+//!
+//! ```text
+//!   program ── writes, renames, … (selected by seccomp) ──► Process ──► Host: undo log, output
+//!      ├────── registers, signals, descriptors, mappings ──► Image
+//!      └────── modified pages (userfaultfd, PAGEMAP_SCAN) ─► Tracker
+//! ```
+//!
+//! This crate does not store anything. Its user implements [`Host`] and [`PageSource`], and decides
+//! when to take a checkpoint.
+//!
+//! **Invariants**
+//! 1. An [`Image`] and its pages describe the process at one instant, at which all threads are
+//!    stopped. State that cannot be restored prevents the checkpoint; see [`Error::Unsupported`].
+//! 2. A change to a file is in the undo log before it takes effect.
+//! 3. A rollback removes only bytes that the program has written.
+
+#![cfg(all(target_os = "linux", target_arch = "x86_64"))]
+// The system call numbers have the names that `libc` gives them.
+#![allow(non_upper_case_globals)]
+
+mod cpu;
+mod error;
+mod files;
+mod image;
+mod memory;
+mod procfs;
+mod ranges;
+mod replay;
+#[allow(unsafe_code)]
+mod sys;
+mod tracer;
+
+pub use cpu::CpuFeatures;
+pub use error::{Error, Result};
+pub use files::{Files, Root, Unsynced};
+pub use image::Image;
+pub use memory::{Loader, PAGE_BYTES, PageSource, Tracker};
+pub use ranges::RangeSet;
+pub use replay::{Diverged, Replay};
+pub use sys::namespaces::{Namespaces, enter_namespaces};
+pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};
+pub use tracer::{Exit, Host, Launch, Library, Process, Writer};

@@ -1,0 +1,91 @@
+//! Parsers for the files in `/proc` that describe a process.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Context as _, Result};
+use crate::sys::Pid;
+
+/// Reads `/proc/PID/NAME`.
+pub(crate) fn read(pid: Pid, name: &str) -> Result<Vec<u8>> {
+    let path = format!("/proc/{pid}/{name}");
+    fs::read(&path).context(format_args!("read {path}"))
+}
+
+/// Reads `/proc/PID/NAME` as text.
+pub(crate) fn read_text(pid: Pid, name: &str) -> Result<String> {
+    Ok(String::from_utf8_lossy(&read(pid, name)?).into_owned())
+}
+
+/// Parses the number in the first line of the form `name: number`.
+pub(crate) fn field(text: &str, name: &str, radix: u32) -> Option<u64> {
+    let mut values = text
+        .lines()
+        .filter_map(|it| it.strip_prefix(name)?.strip_prefix(':'));
+    u64::from_str_radix(values.next()?.split_whitespace().next()?, radix).ok()
+}
+
+/// Returns the path through which the companion and the program can open a file of the companion.
+pub(crate) fn path_of(file: impl AsFd) -> PathBuf {
+    format!(
+        "/proc/{}/fd/{}",
+        std::process::id(),
+        file.as_fd().as_raw_fd()
+    )
+    .into()
+}
+
+/// Returns the path that a file had before it was unlinked, if `/proc` marks it as deleted.
+pub(crate) fn strip_deleted(path: &Path) -> Option<&Path> {
+    let bytes = path.as_os_str().as_bytes().strip_suffix(b" (deleted)")?;
+    Some(Path::new(OsStr::from_bytes(bytes)))
+}
+
+/// One line of `/proc/PID/maps`.
+#[derive(Debug, Clone)]
+pub(crate) struct Vma {
+    pub(crate) range: Range<u64>,
+    /// A combination of `PROT_READ`, `PROT_WRITE` and `PROT_EXEC`.
+    pub(crate) protection: i32,
+    pub(crate) is_shared: bool,
+    pub(crate) offset: u64,
+    pub(crate) inode: u64,
+    /// The mapped file, a label such as `[stack]`, or nothing.
+    pub(crate) name: PathBuf,
+}
+
+impl Vma {
+    fn parse(line: &[u8]) -> Option<Self> {
+        let mut fields = line.splitn(6, |byte| *byte == b' ');
+        let mut next = || std::str::from_utf8(fields.next()?).ok();
+        let hex = |text| u64::from_str_radix(text, 16).ok();
+        let ((start, end), access) = (next()?.split_once('-')?, next()?);
+        let (offset, _, inode) = (hex(next()?)?, next()?, next()?.parse().ok()?);
+        let flags = access.bytes().take(3).enumerate();
+        Some(Self {
+            range: hex(start)?..hex(end)?,
+            protection: flags.map(|(bit, it)| i32::from(it != b'-') << bit).sum(),
+            is_shared: access.ends_with('s'),
+            offset,
+            inode,
+            name: OsStr::from_bytes(fields.next().unwrap_or_default().trim_ascii_start()).into(),
+        })
+    }
+
+    /// Returns whether the name starts with `prefix`.
+    pub(crate) fn is_named(&self, prefix: &str) -> bool {
+        let name = self.name.as_os_str().as_bytes();
+        name.starts_with(prefix.as_bytes())
+    }
+}
+
+/// Returns the memory mappings of a process in ascending order.
+pub(crate) fn maps(pid: Pid) -> Result<Vec<Vma>> {
+    let text = read(pid, "maps")?;
+    let lines = text.split(|byte| *byte == b'\n');
+    Ok(lines.filter_map(Vma::parse).collect())
+}

@@ -1,0 +1,260 @@
+//! Suppression of output that a program repeats after a rollback.
+//!
+//! Output that has left the process cannot be withdrawn (the *output commit problem*; Elnozahy et
+//! al., "A survey of rollback-recovery protocols in message-passing systems", ACM CSUR 34(3),
+//! 2002). A deterministic program writes the same bytes again, and they are dropped. Other programs
+//! print timings, or print from several threads in a varying order, so text that differs is
+//! compared line by line instead.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Number of new lines, beyond the number of old lines, after which the old lines are forgotten.
+const EXPIRY_SLACK_LINES: usize = 16;
+
+/// A filter that drops the output which an earlier execution has already written.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Replay {
+    /// The earlier output, while the new output equals it.
+    expected: Vec<u8>,
+    /// Number of bytes of `expected` that the program has repeated.
+    matched: usize,
+    /// Replaces `expected` after the first difference.
+    lines: Option<Lines>,
+    has_differed: bool,
+}
+
+/// The new output differs from the earlier output, and is not text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("after a rollback, the program wrote different binary data than before the failure")]
+pub struct Diverged;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Lines {
+    /// The number of earlier lines with each [`key`] that the program has not repeated yet.
+    remaining: BTreeMap<Vec<u8>, usize>,
+    /// The start of a line with which the earlier output ends.
+    unfinished: Vec<u8>,
+    /// The start of the line that the program is writing.
+    current: Vec<u8>,
+    is_ordered: bool,
+    /// Number of new lines after which `remaining` is cleared.
+    expiry: usize,
+}
+
+fn is_line_end(byte: &u8) -> bool {
+    matches!(byte, b'\n' | b'\r')
+}
+
+/// Returns a line without the numbers that may differ between two executions.
+///
+/// If one thread writes all lines, their order identifies them, so every number is ignored.
+/// Otherwise a line is identified by its integers, and only the fractions beside them are ignored.
+fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
+    let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
+    let is_fraction = |token: &[u8]| token.windows(2).any(|it| it[0] == b'.' && it[1] != b'.');
+    let tokens = || line.chunk_by(|one, next| is_numeric(one) && is_numeric(next));
+    let is_number = |token: &[u8]| token.iter().any(u8::is_ascii_digit);
+    if !is_ordered && !tokens().any(|it| is_number(it) && !is_fraction(it)) {
+        return line.to_vec();
+    }
+    let mask = |token| match is_number(token) && (is_ordered || is_fraction(token)) {
+        true => &b"0.0"[..],
+        false => token,
+    };
+    // Padding and signs vary with the numbers.
+    let significant = tokens().filter(|it| *it != b" " && !(is_ordered && *it == b"-"));
+    significant.flat_map(mask).copied().collect()
+}
+
+impl Replay {
+    /// Returns whether `bytes` look like a part of a text.
+    #[must_use]
+    pub fn is_text(bytes: &[u8]) -> bool {
+        bytes.iter().all(|it| matches!(it, 7..=13 | 27 | 32..))
+    }
+
+    /// Adds `bytes` to the output that an earlier execution has written.
+    pub fn expect(&mut self, bytes: &[u8]) {
+        match &mut self.lines {
+            Some(lines) => lines.expect(bytes),
+            None => self.expected.extend_from_slice(bytes),
+        }
+    }
+
+    /// Returns whether the program has caught up with the earlier output.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.expected.is_empty() && self.lines.is_none()
+    }
+
+    /// Returns whether the output has differed from the earlier output since the last call.
+    pub fn take_difference(&mut self) -> bool {
+        std::mem::take(&mut self.has_differed)
+    }
+
+    /// Appends the part of `bytes` that is new to `output`. `is_ordered` is `true` if a single
+    /// thread has written all output.
+    pub fn filter(
+        &mut self,
+        mut bytes: &[u8],
+        is_ordered: bool,
+        output: &mut Vec<u8>,
+    ) -> Result<(), Diverged> {
+        if !self.expected.is_empty() {
+            let expected = &self.expected[self.matched..];
+            let count = expected.len().min(bytes.len());
+            if expected[..count] == bytes[..count] {
+                (self.matched, bytes) = (self.matched + count, &bytes[count..]);
+                if self.matched == self.expected.len() {
+                    (self.expected, self.matched) = (Vec::new(), 0);
+                }
+            } else if Self::is_text(&self.expected) && Self::is_text(bytes) {
+                self.compare_lines(is_ordered);
+            } else {
+                return Err(Diverged);
+            }
+        }
+        while let Some(lines) = &mut self.lines
+            && !bytes.is_empty()
+        {
+            let end = bytes.iter().position(is_line_end);
+            let (part, rest) = bytes.split_at(end.map_or(bytes.len(), |it| it + 1));
+            lines.push(part, output);
+            self.lines.take_if(|it| it.is_finished());
+            bytes = rest;
+        }
+        output.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    /// Appends a last, unterminated line to `output` when the program has exited.
+    pub fn finish(&mut self, output: &mut Vec<u8>) -> Result<(), Diverged> {
+        self.has_differed |= !self.expected.is_empty();
+        if let Some(mut lines) = self.lines.take()
+            && !lines.current.is_empty()
+            && key(&lines.current, lines.is_ordered) != key(&lines.unfinished, lines.is_ordered)
+        {
+            lines.emit(output);
+        }
+        Self::is_text(&self.expected).then_some(()).ok_or(Diverged)
+    }
+
+    fn compare_lines(&mut self, is_ordered: bool) {
+        let (expected, matched) = (std::mem::take(&mut self.expected), self.matched);
+        let start = expected[..matched].iter().rposition(is_line_end);
+        let start = start.map_or(0, |it| it + 1);
+        let mut lines = Lines {
+            current: expected[start..matched].to_vec(),
+            is_ordered,
+            expiry: EXPIRY_SLACK_LINES,
+            ..Lines::default()
+        };
+        lines.expect(&expected[start..]);
+        (self.lines, self.matched, self.has_differed) = (Some(lines), 0, true);
+    }
+}
+
+impl Lines {
+    fn expect(&mut self, bytes: &[u8]) {
+        for part in bytes.split_inclusive(is_line_end) {
+            self.unfinished.extend_from_slice(part);
+            if part.last().is_some_and(is_line_end) {
+                let key = key(&std::mem::take(&mut self.unfinished), self.is_ordered);
+                *self.remaining.entry(key).or_default() += 1;
+                self.expiry += 1;
+            }
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.remaining.is_empty() && self.unfinished.is_empty() && self.current.is_empty()
+    }
+
+    /// Handles the next bytes of the current line.
+    fn push(&mut self, part: &[u8], output: &mut Vec<u8>) {
+        self.current.extend_from_slice(part);
+        if !part.last().is_some_and(is_line_end) {
+            if self.remaining.is_empty() && self.current.starts_with(&self.unfinished) {
+                self.emit(output);
+            }
+            return;
+        }
+        let key = key(&self.current, self.is_ordered);
+        match self.remaining.remove(&key) {
+            Some(count) => {
+                self.remaining
+                    .extend((count > 1).then_some((key, count - 1)));
+                self.current.clear();
+            }
+            None => {
+                self.emit(output);
+                self.expiry = self.expiry.saturating_sub(1);
+                if self.expiry == 0 {
+                    self.remaining.clear();
+                }
+            }
+        }
+    }
+
+    /// Writes the current line. It completes the unfinished one, or else starts a new line.
+    fn emit(&mut self, output: &mut Vec<u8>) {
+        let (line, unfinished) = (&mut self.current, std::mem::take(&mut self.unfinished));
+        match line.starts_with(&unfinished) {
+            true => drop(line.drain(..unfinished.len())),
+            false => output.push(b'\n'),
+        }
+        output.append(line);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_output_is_dropped_however_it_is_split() {
+        for (earlier, is_ordered, replayed, new) in [
+            ("a\0b", true, "a\0bcd", "cd"),
+            ("1\n2\n3", true, "1\n2\n34\n", "4\n"),
+            (
+                "1: 9 ms\n2: 8 ms\n",
+                true,
+                "1: 11 ms\n2: 7 ms\n3: 7 ms\n",
+                "3: 7 ms\n",
+            ),
+            ("a 1\nend\n", true, "a 2\nnew\nend\nend\n", "new\nend\n"),
+            ("1\n3\n5\n", false, "1\n2\n3\n4\n5\n6", "2\n4\n6"),
+            (
+                "t1 0.5 s\nt3 0.5 s\n",
+                false,
+                "t2 0.4 s\nt3 0.4 s\nt1 0.6 s\n",
+                "t2 0.4 s\n",
+            ),
+            ("0.5\n0.7\n", false, "0.6\n0.7\n0.5\n", "0.6\n"),
+            ("t 1\nsum: ", true, "t 2\nsum: 42\n", "42\n"),
+            ("(a,b", true, "(b,a);", "\n(b,a);"),
+        ] {
+            for size in [1, 3, 100] {
+                let (mut replay, mut output) = (Replay::default(), Vec::new());
+                replay.expect(earlier.as_bytes());
+                for part in replayed.as_bytes().chunks(size) {
+                    replay.filter(part, is_ordered, &mut output).unwrap();
+                }
+                replay.finish(&mut output).unwrap();
+                assert_eq!(String::from_utf8(output).unwrap(), new, "{replayed:?}");
+                assert_eq!(replay.take_difference(), !replayed.starts_with(earlier));
+            }
+        }
+    }
+
+    #[test]
+    fn different_or_missing_binary_data_is_an_error() {
+        let mut replay = Replay::default();
+        replay.expect(b"\x01\x02\x03");
+        assert_eq!(replay.filter(b"\x01", true, &mut Vec::new()), Ok(()));
+        assert_eq!(replay.filter(b"\x04", true, &mut Vec::new()), Err(Diverged));
+        assert_eq!(replay.finish(&mut Vec::new()), Err(Diverged));
+    }
+}

@@ -1,0 +1,178 @@
+//! Safe wrappers for the system calls that `rustix` does not provide. All unsafe code of this crate
+//! is in this module.
+
+pub(crate) mod namespaces;
+pub(crate) mod ptrace;
+pub(crate) mod stub;
+pub(crate) mod userfault;
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
+
+use libc::{c_int, c_long};
+use serde::{Deserialize, Serialize};
+
+/// A process or thread id in the companion's PID namespace.
+pub(crate) type Pid = i32;
+
+/// Number of resource limits that Linux defines.
+const LIMITS: u32 = 16;
+const F_SETSIG: c_int = 10;
+
+fn check(result: impl Into<c_long>) -> io::Result<c_long> {
+    match result.into() {
+        -1 => Err(io::Error::last_os_error()),
+        result => Ok(result),
+    }
+}
+
+/// Takes ownership of the descriptor that a system call has returned.
+///
+/// # Safety
+/// `result` is -1, or a descriptor that nothing else owns.
+unsafe fn adopt(result: c_int) -> io::Result<OwnedFd> {
+    check(result)?;
+    // SAFETY: guaranteed by the caller.
+    Ok(unsafe { OwnedFd::from_raw_fd(result) })
+}
+
+/// A resource limit, as in `getrlimit(2)`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[repr(C)]
+pub struct Limit {
+    pub(crate) soft: u64,
+    pub(crate) hard: u64,
+}
+
+/// Returns all resource limits of this process, indexed by resource number.
+pub fn limits() -> io::Result<Vec<Limit>> {
+    limits_of(0)
+}
+
+pub(crate) fn limits_of(pid: Pid) -> io::Result<Vec<Limit>> {
+    (0..LIMITS).map(|it| prlimit(pid, it, None)).collect()
+}
+
+/// Returns a resource limit of a process, and optionally replaces it.
+pub(crate) fn prlimit(pid: Pid, resource: u32, new: Option<&Limit>) -> io::Result<Limit> {
+    let (mut old, new) = (Limit::default(), new.map_or(std::ptr::null(), |it| it));
+    // SAFETY: `Limit` has the layout of `struct rlimit64`, and `new` may be null.
+    check(unsafe { libc::syscall(libc::SYS_prlimit64, pid, resource, new, &raw mut old) })?;
+    Ok(old)
+}
+
+/// Opens a pseudoterminal. Returns its master and its slave side.
+pub fn open_terminal() -> io::Result<(OwnedFd, OwnedFd)> {
+    let mut options = File::options();
+    options.read(true).write(true).custom_flags(libc::O_NOCTTY);
+    let master = options.open("/dev/ptmx")?;
+    // SAFETY: the call takes no pointers.
+    check(unsafe { libc::unlockpt(master.as_raw_fd()) })?;
+    let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
+    // SAFETY: the request takes an integer.
+    let slave = unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) };
+    // SAFETY: the request returns a new descriptor.
+    Ok((master.into(), unsafe { adopt(slave) }?))
+}
+
+/// Copies `ranges` of another process's memory to `buffer`. Returns the number of bytes that were
+/// copied before the first inaccessible page. At most 1024 ranges are allowed.
+pub(crate) fn read_memory(pid: Pid, ranges: &[Range<u64>], buffer: &mut [u8]) -> io::Result<usize> {
+    let local = iovec(buffer.as_mut_ptr() as u64, buffer.len() as u64);
+    let remote = ranges.iter().map(|it| iovec(it.start, it.end - it.start));
+    let remote: Vec<_> = remote.collect();
+    let count = remote.len() as u64;
+    // SAFETY: the kernel writes only to `buffer`.
+    let copied = unsafe { libc::process_vm_readv(pid, &local, 1, remote.as_ptr(), count, 0) };
+    check(copied as c_long).map(|it| it as usize)
+}
+
+/// Copies `bytes` to the memory of another process. Returns the number of bytes that were copied.
+pub(crate) fn write_memory(pid: Pid, address: u64, bytes: &[u8]) -> io::Result<usize> {
+    assert_ne!(pid as u32, std::process::id());
+    let length = bytes.len() as u64;
+    let (local, remote) = (iovec(bytes.as_ptr() as u64, length), iovec(address, length));
+    // SAFETY: the kernel only reads `bytes`, and writes to another address space.
+    let copied = unsafe { libc::process_vm_writev(pid, &local, 1, &remote, 1, 0) };
+    check(copied as c_long).map(|it| it as usize)
+}
+
+fn iovec(address: u64, length: u64) -> libc::iovec {
+    libc::iovec {
+        iov_base: address as *mut _,
+        iov_len: length as usize,
+    }
+}
+
+/// Allocates a buffer for copying pages. It is resident, and uses huge pages if possible, so that
+/// filling it causes neither page faults nor many TLB misses.
+#[must_use]
+pub fn resident_buffer(bytes: usize) -> Vec<u8> {
+    let mut buffer = Vec::<u8>::with_capacity(bytes);
+    let offset = buffer
+        .as_ptr()
+        .align_offset(crate::PAGE_BYTES as usize)
+        .min(bytes);
+    let (start, length) = (buffer.as_mut_ptr().wrapping_add(offset), bytes - offset);
+    // SAFETY: the advice does not change the contents of any memory.
+    unsafe { libc::madvise(start.cast(), length, libc::MADV_HUGEPAGE) };
+    buffer.resize(bytes, 1);
+    buffer
+}
+
+/// Returns whether two descriptors of a process share one open file description.
+pub(crate) fn is_same_description(pid: Pid, one: i32, other: i32) -> io::Result<bool> {
+    const KCMP_FILE: c_int = 0;
+    let [one, other] = [one, other].map(c_long::from);
+    // SAFETY: the call takes no pointers.
+    let order = unsafe { libc::syscall(libc::SYS_kcmp, pid, pid, KCMP_FILE, one, other) };
+    check(order).map(|order| order == 0)
+}
+
+/// Takes a lease on `file`, which lasts until it is closed. Fails with `WouldBlock` if another
+/// process has the file open: in any mode for an exclusive lease, and otherwise for writing.
+pub(crate) fn lease(file: &File, is_exclusive: bool) -> io::Result<()> {
+    // A process that opens the file triggers a signal. Choose one that is ignored by default.
+    fcntl(file.as_fd(), F_SETSIG, libc::SIGURG)?;
+    let kind = [libc::F_RDLCK, libc::F_WRLCK][usize::from(is_exclusive)];
+    fcntl(file.as_fd(), libc::F_SETLEASE, kind)
+}
+
+fn fcntl(file: BorrowedFd<'_>, command: c_int, argument: c_int) -> io::Result<()> {
+    // SAFETY: the commands that this module uses take an integer.
+    check(unsafe { libc::fcntl(file.as_raw_fd(), command, argument) }).map(drop)
+}
+
+/// Starts to write the modified pages of `file` to disk, without waiting.
+pub(crate) fn start_writeback(file: &File) {
+    // SAFETY: the call takes no pointers. A failure is reported by a later `fsync`.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
+/// Sends a signal to a process.
+pub(crate) fn kill(pid: Pid, signal: i32) -> io::Result<()> {
+    // SAFETY: the call takes no pointers.
+    check(unsafe { libc::kill(pid, signal) }).map(drop)
+}
+
+/// Returns the description of a signal, such as "Segmentation fault".
+#[must_use]
+pub fn signal_name(signal: i32) -> String {
+    // SAFETY: the call accepts any number.
+    let name = unsafe { libc::strsignal(signal) };
+    // SAFETY: the result is a string that is valid until this thread's next call.
+    unsafe { std::ffi::CStr::from_ptr(name) }
+        .to_string_lossy()
+        .into_owned()
+}
+
+/// Returns where this CPU stores an XSAVE state component. The range is empty if it has none.
+pub(crate) fn xsave_component(index: u32) -> Range<usize> {
+    // SAFETY: every x86-64 CPU has the instruction. Newer compilers consider it safe.
+    #[allow(unused_unsafe)]
+    let leaf = unsafe { std::arch::x86_64::__cpuid_count(0xd, index) };
+    leaf.ebx as usize..(leaf.ebx + leaf.eax) as usize
+}

@@ -1,0 +1,262 @@
+//! The companion's namespaces, and the creation of the program's process in them.
+//!
+//! ```text
+//!   caller ── fork ──► companion (PID 1) ── clone3 ──► program (a fixed PID)
+//!   waits, and exits       new PID and mount               new time namespace
+//!   with its status        namespaces, own /proc           when it is restored
+//! ```
+
+use std::ffi::{CStr, CString};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::ptr::null;
+
+use libc::{c_char, c_int};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{self, PidfdFlags, Signal, WaitOptions};
+use rustix::thread::{self, CapabilitySet, CapabilitySets};
+
+use super::{Pid, adopt, check};
+use crate::error::{Context as _, Error, Result};
+
+/// Proof that this process is a companion. See [`enter_namespaces`].
+#[derive(Debug)]
+pub struct Namespaces {
+    /// The id of the process that called [`enter_namespaces`], outside the PID namespace.
+    pub outer_pid: u32,
+    /// Whether this process has capabilities only because it has created a user namespace.
+    pub(crate) is_unprivileged: bool,
+    /// Becomes readable when a child or a traced thread has changed its state.
+    pub(crate) child_events: File,
+}
+
+impl Namespaces {
+    /// The exit code with which the companion makes the original process die of SIGKILL. The first
+    /// process of a namespace cannot send that signal to itself.
+    pub const EXIT_KILLED: i32 = 137;
+}
+
+/// Makes a copy of this process the first process of new PID and mount namespaces. Without
+/// privileges, a user namespace that maps only the current user and group is created as well.
+///
+/// Returns only in the copy. The original process waits for it, and exits with the same status.
+/// If either is killed, or `parent`, the process that started the original, has exited, all
+/// processes in the namespace die.
+///
+/// # Errors
+/// [`Error::Incompatible`] if the system forbids the namespaces, and [`Error::Gone`] if `parent`
+/// has already exited.
+///
+/// # Panics
+/// If the process has several threads.
+pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
+    let threads = fs::read_dir("/proc/self/task").context("read /proc")?;
+    assert_eq!(threads.count(), 1, "the process must be single-threaded");
+    let forbidden = |action: &'static str| {
+        move |error: io::Error| {
+            Error::Incompatible(format!(
+                "cannot {action}: {error}; running an unmodified executable requires user \
+                 namespaces. Check the sysctl settings user.max_user_namespaces (above 0) and \
+                 kernel.apparmor_restrict_unprivileged_userns (0), or start the container with \
+                 --security-opt seccomp=unconfined --security-opt systempaths=unconfined"
+            ))
+        }
+    };
+    // The result is cached. A container may provide its own `/proc/cpuinfo`, which is hidden below.
+    let _ = crate::CpuFeatures::of_host();
+    let outer_pid = std::process::id();
+    let kinds = libc::CLONE_NEWPID | libc::CLONE_NEWNS;
+    let is_unprivileged = unshare(kinds).is_err();
+    if is_unprivileged {
+        enter_user_namespace(kinds).map_err(forbidden("create a user namespace"))?;
+    }
+    let die_with_parent = || process::set_parent_process_death_signal(Some(Signal::KILL));
+    die_with_parent().context("watch the parent process")?;
+    if process::Pid::as_raw(process::getppid()) != parent {
+        return Err(Error::Gone);
+    }
+    let outer = process::pidfd_open(process::getpid(), PidfdFlags::empty());
+    let outer = outer.context("watch the parent process")?;
+    // SAFETY: the process has one thread.
+    let child = check(unsafe { libc::fork() }).context("create a process")?;
+    if child != 0 {
+        exit_like_child();
+    }
+    die_with_parent().context("watch the parent process")?;
+    let has_exited = &mut [PollFd::new(&outer, PollFlags::IN)];
+    if poll(has_exited, Some(&Timespec::default())) != Ok(0) {
+        std::process::exit(1);
+    }
+    mount(c"/", libc::MS_REC | libc::MS_SLAVE).map_err(forbidden("isolate the mounts"))?;
+    let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
+    mount(c"/proc", flags).map_err(forbidden("mount /proc"))?;
+    Ok(Namespaces {
+        outer_pid,
+        is_unprivileged,
+        child_events: watch_children().context("create a signalfd")?.into(),
+    })
+}
+
+fn unshare(kinds: c_int) -> io::Result<()> {
+    // SAFETY: the callers do not unshare the descriptor table.
+    check(unsafe { libc::unshare(kinds) }).map(drop)
+}
+
+fn enter_user_namespace(kinds: c_int) -> io::Result<()> {
+    let (user, group) = (process::geteuid().as_raw(), process::getegid().as_raw());
+    unshare(libc::CLONE_NEWUSER | kinds)?;
+    fs::write("/proc/self/setgroups", "deny")?;
+    fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+    fs::write("/proc/self/gid_map", format!("{group} {group} 1"))
+}
+
+/// Mounts `proc` at `target`, or changes the propagation type if `flags` has one.
+fn mount(target: &CStr, flags: u64) -> io::Result<()> {
+    let kind = c"proc".as_ptr();
+    // SAFETY: the strings are NUL-terminated, and the data may be null.
+    check(unsafe { libc::mount(kind, target.as_ptr(), kind, flags, null()) }).map(drop)
+}
+
+fn exit_like_child() -> ! {
+    if let Ok(Some((_, status))) = process::wait(WaitOptions::empty())
+        && let Some(code) = status
+            .exit_status()
+            .filter(|it| *it != Namespaces::EXIT_KILLED)
+    {
+        std::process::exit(code);
+    }
+    let _ = process::kill_process(process::getpid(), Signal::KILL);
+    std::process::abort()
+}
+
+/// Blocks SIGCHLD in this thread and its future threads, and returns a signalfd for it.
+fn watch_children() -> io::Result<OwnedFd> {
+    let mask = 1_u64 << (libc::SIGCHLD - 1);
+    set_signal_mask(mask)?;
+    let flags = libc::SFD_CLOEXEC | libc::SFD_NONBLOCK;
+    // SAFETY: `mask` is a kernel signal set of 8 bytes.
+    let file = unsafe { libc::syscall(libc::SYS_signalfd4, -1, &raw const mask, 8_usize, flags) };
+    // SAFETY: the call returns a new descriptor.
+    unsafe { adopt(file as c_int) }
+}
+
+fn set_signal_mask(mask: u64) -> io::Result<()> {
+    let (call, how) = (libc::SYS_rt_sigprocmask, libc::SIG_SETMASK);
+    // SAFETY: `mask` is a kernel signal set of 8 bytes.
+    check(unsafe { libc::syscall(call, how, &raw const mask, 0_usize, 8_usize) }).map(drop)
+}
+
+/// Drops all capabilities of the calling thread.
+pub(crate) fn drop_capabilities() -> io::Result<()> {
+    let [effective, permitted, inheritable] = [CapabilitySet::empty(); 3];
+    let sets = CapabilitySets {
+        effective,
+        permitted,
+        inheritable,
+    };
+    Ok(thread::set_capabilities(None, sets)?)
+}
+
+/// Creates a time namespace for the future children of this thread, in which the monotonic clock
+/// and the boot clock are ahead of this thread's by the given numbers of nanoseconds.
+pub(crate) fn shift_clocks(shifts: [i64; 2]) -> io::Result<()> {
+    const SECOND: i64 = 1_000_000_000;
+    unshare(libc::CLONE_NEWTIME)?;
+    let path = format!("/proc/{}/timens_offsets", thread::gettid().as_raw_nonzero());
+    let mut offsets = String::new();
+    // The new namespace has inherited the offsets of the current one.
+    for (line, shift) in fs::read_to_string(&path)?.lines().zip(shifts) {
+        let mut words = line.split_whitespace();
+        let clock = words.next().unwrap_or_default();
+        let mut number = || words.next().and_then(|it| it.parse().ok()).unwrap_or(0_i64);
+        let total = number() * SECOND + number() + shift;
+        offsets += &format!(
+            "{clock} {} {}\n",
+            total.div_euclid(SECOND),
+            total.rem_euclid(SECOND)
+        );
+    }
+    fs::write(path, offsets)
+}
+
+/// The description of a process to create.
+#[derive(Debug)]
+pub(crate) struct Spawn<'a> {
+    pub(crate) pid: Pid,
+    pub(crate) path: CString,
+    pub(crate) arguments: Vec<CString>,
+    pub(crate) environment: Vec<CString>,
+    /// The process's descriptors, each with its number. All sources have higher numbers.
+    pub(crate) descriptors: Vec<(c_int, OwnedFd)>,
+    pub(crate) directory: BorrowedFd<'a>,
+    pub(crate) umask: u32,
+    /// Whether the program gets the capability to create threads with given ids.
+    pub(crate) grants_capability: bool,
+}
+
+impl Spawn<'_> {
+    /// Creates the process. It executes the program once the returned pipe is closed, and exits
+    /// with the error number if that fails.
+    pub(crate) fn start(&self) -> io::Result<io::PipeWriter> {
+        let pointers = |texts: &[CString]| -> Vec<_> {
+            texts.iter().map(|it| it.as_ptr()).chain([null()]).collect()
+        };
+        let (arguments, environment) = (pointers(&self.arguments), pointers(&self.environment));
+        let (gate, opener) = io::pipe()?;
+        // In `struct clone_args`, these are the exit signal and an array of one PID.
+        let mut options = [0_u64; 10];
+        (options[4], options[8], options[9]) =
+            (libc::SIGCHLD as u64, &raw const self.pid as u64, 1);
+        // SAFETY: the child gets a copy of the address space, and only makes system calls.
+        if check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, 80_usize) })? != 0 {
+            return Ok(opener);
+        }
+        drop(opener);
+        let _ = rustix::io::read(&gate, &mut [0]);
+        let Err(error) = self.execute(&arguments, &environment);
+        // SAFETY: the child must not run the parent's exit handlers.
+        unsafe { libc::_exit(error.raw_os_error().unwrap_or(libc::EINVAL)) }
+    }
+
+    /// Runs in the child of a multi-threaded process, and therefore must not allocate.
+    fn execute(
+        &self,
+        arguments: &[*const c_char],
+        environment: &[*const c_char],
+    ) -> io::Result<std::convert::Infallible> {
+        process::setsid()?;
+        process::fchdir(self.directory)?;
+        process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
+        // SAFETY: the call only sets the close-on-exec flags.
+        unsafe {
+            libc::syscall(
+                libc::SYS_close_range,
+                0,
+                u32::MAX,
+                libc::CLOSE_RANGE_CLOEXEC,
+            )
+        };
+        for (number, source) in &self.descriptors {
+            // SAFETY: the child does not use the descriptor that this replaces.
+            check(unsafe { libc::dup2(source.as_raw_fd(), *number) })?;
+        }
+        for signal in 1..libc::SIGRTMIN() {
+            // SAFETY: the default action needs no handler.
+            unsafe { libc::signal(signal, libc::SIG_DFL) };
+        }
+        set_signal_mask(0)?;
+        // With a random layout, a restored process could map new memory in the way of its stack.
+        // SAFETY: the call takes no pointers.
+        check(unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as u64) })?;
+        if self.grants_capability {
+            let mut sets = thread::capabilities(None)?;
+            sets.inheritable = CapabilitySet::CHECKPOINT_RESTORE;
+            thread::set_capabilities(None, sets)?;
+            thread::configure_capability_in_ambient_set(sets.inheritable, true)?;
+        }
+        // SAFETY: both arrays are null-terminated, and point to NUL-terminated strings.
+        unsafe { libc::execve(self.path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
+        Err(io::Error::last_os_error())
+    }
+}

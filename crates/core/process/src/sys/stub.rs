@@ -1,0 +1,55 @@
+//! The only code that the companion runs inside the program: a loop that makes system calls.
+//!
+//! On entry, `rbx` points to a table of `rbp` entries. Each has eight words: the number of the
+//! call, six arguments, and the result. The stub needs no stack. It ends by sending SIGSTOP to its
+//! own thread, because a breakpoint would reset the program's SIGTRAP disposition.
+
+/// Size of the stub's code in bytes.
+pub(crate) const BYTES: usize = 128;
+/// Offset at which a thread stops after the last call. If it continues there, it sleeps forever.
+pub(crate) const END: u64 = 112;
+
+std::arch::global_asm!(
+    ".pushsection .rodata",
+    ".globl plurix_process_stub",
+    ".hidden plurix_process_stub",
+    "plurix_process_stub:",
+    "2:  test rbp, rbp",
+    "    jz 3f",
+    "    mov rax, [rbx]",
+    "    mov rdi, [rbx + 8]",
+    "    mov rsi, [rbx + 16]",
+    "    mov rdx, [rbx + 24]",
+    "    mov r10, [rbx + 32]",
+    "    mov r8, [rbx + 40]",
+    "    mov r9, [rbx + 48]",
+    "    syscall",
+    "    mov [rbx + 56], rax",
+    "    add rbx, 64",
+    "    dec rbp",
+    "    jmp 2b",
+    "3:  mov eax, {gettid}",
+    "    syscall",
+    "    mov edi, eax",
+    "    mov esi, {sigstop}",
+    "    mov eax, {tkill}",
+    "    .org plurix_process_stub + {end} - 2, 0x90",
+    "    syscall",
+    "4:  mov eax, {pause}",
+    "    syscall",
+    "    jmp 4b",
+    "    .org plurix_process_stub + {bytes}, 0xcc",
+    ".popsection",
+    gettid = const libc::SYS_gettid,
+    tkill = const libc::SYS_tkill,
+    pause = const libc::SYS_pause,
+    sigstop = const libc::SIGSTOP,
+    end = const END,
+    bytes = const BYTES,
+);
+
+unsafe extern "C" {
+    /// The stub's position-independent machine code.
+    #[link_name = "plurix_process_stub"]
+    pub(crate) safe static CODE: [u8; BYTES];
+}

@@ -1,0 +1,144 @@
+//! `userfaultfd(2)` and `PAGEMAP_SCAN` on the memory of another process.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+
+use super::check;
+
+/// Flags for `userfaultfd(2)`. `UFFD_USER_MODE_ONLY` makes it available without privileges.
+pub(crate) const FLAGS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK | 1) as u64;
+/// The features with which the kernel resolves write-protection faults by itself (Linux 6.7).
+pub(crate) const ASYNC_WRITE_PROTECTION: u64 = 1 << 15 | 1 << 13;
+pub(crate) const MODE_MISSING: u64 = 1;
+pub(crate) const MODE_WRITE_PROTECT: u64 = 2;
+
+/// Page categories of `PAGEMAP_SCAN`.
+pub(crate) mod category {
+    pub(crate) const TRACKED: u64 = 1;
+    pub(crate) const WRITTEN: u64 = 2;
+    pub(crate) const FILE: u64 = 4;
+    pub(crate) const PRESENT: u64 = 8;
+    pub(crate) const SWAPPED: u64 = 16;
+    pub(crate) const ZERO: u64 = 32;
+}
+
+/// Makes an `ioctl` request whose argument is a structure of `N` words.
+///
+/// # Safety
+/// Every word that the request uses as an address in this process is valid for that use.
+unsafe fn ioctl<const N: usize>(
+    file: &File,
+    request: u64,
+    words: &mut [u64; N],
+) -> io::Result<usize> {
+    let request = request | (N as u64 * 8) << 16;
+    // SAFETY: the request encodes the size of `words`. The caller guarantees the rest.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), request as _, words.as_mut_ptr()) };
+    check(result).map(|it| it as usize)
+}
+
+/// A userfaultfd that another process has created.
+#[derive(Debug)]
+pub(crate) struct Userfault(File);
+
+impl Userfault {
+    pub(crate) fn new(file: File, features: u64) -> io::Result<Self> {
+        let userfault = Self(file);
+        userfault.request(0xc000_aa3f, [0xaa, features, 0])?;
+        Ok(userfault)
+    }
+
+    fn request<const N: usize>(&self, request: u64, mut words: [u64; N]) -> io::Result<()> {
+        // SAFETY: the callers pass addresses in the other process, and `copy` a readable slice.
+        unsafe { ioctl(&self.0, request, &mut words) }.map(drop)
+    }
+
+    pub(crate) fn register(&self, range: &Range<u64>, mode: u64) -> io::Result<()> {
+        self.request(0xc000_aa00, [range.start, range.end - range.start, mode, 0])
+    }
+
+    pub(crate) fn unregister(&self, range: &Range<u64>) -> io::Result<()> {
+        self.request(0x8000_aa01, [range.start, range.end - range.start])
+    }
+
+    /// Fills missing pages with `bytes`, and wakes the threads that wait for them.
+    pub(crate) fn copy(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
+        let (source, length) = (bytes.as_ptr() as u64, bytes.len() as u64);
+        self.request(0xc000_aa03, [address, source, length, 0, 0])
+    }
+
+    /// Fills missing pages with zeros, and wakes the threads that wait for them.
+    pub(crate) fn zero(&self, range: &Range<u64>) -> io::Result<()> {
+        self.request(0xc000_aa04, [range.start, range.end - range.start, 0, 0])
+    }
+
+    /// Returns the address of the next page that a thread waits for, if there is one.
+    pub(crate) fn next_fault(&self) -> io::Result<Option<u64>> {
+        let mut message = [0; 32];
+        match (&self.0).read(&mut message) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            read => read.map(|_| Some(u64::from_ne_bytes(message.as_chunks().0[2]))),
+        }
+    }
+}
+
+impl AsFd for Userfault {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+/// The pages that [`scan`] selects.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Query {
+    /// Categories that a page must have.
+    pub(crate) all_of: u64,
+    /// Categories that a page must not have.
+    pub(crate) none_of: u64,
+    /// Categories of which a page must have one, unless this is zero.
+    pub(crate) any_of: u64,
+    /// Categories whose pages are reported as written, even if they are not.
+    pub(crate) suspect: u64,
+    /// Whether to write-protect the selected pages. Mappings that are not tracked are then skipped.
+    pub(crate) protects: bool,
+    /// Maximum number of pages, or zero for no limit.
+    pub(crate) pages_max: u64,
+}
+
+/// Calls `visit` for each selected range of pages, with whether it has been written since it was
+/// last protected. `pagemap` is the process's `/proc/PID/pagemap`.
+pub(crate) fn scan(
+    pagemap: &File,
+    mut range: Range<u64>,
+    query: Query,
+    mut visit: impl FnMut(Range<u64>, bool),
+) -> io::Result<()> {
+    let mut found = [[0_u64; 3]; 1024];
+    loop {
+        let mut words = [
+            96,
+            query.protects.into(),
+            range.start,
+            range.end,
+            0,
+            found.as_mut_ptr() as u64,
+            found.len() as u64,
+            query.pages_max,
+            query.none_of,
+            query.none_of | query.all_of,
+            query.any_of,
+            category::WRITTEN | query.suspect,
+        ];
+        // SAFETY: the kernel writes at most `found.len()` regions of three words.
+        let count = unsafe { ioctl(pagemap, 0xc000_6610, &mut words) }?;
+        for [start, end, categories] in &found[..count] {
+            visit(*start..*end, *categories != 0);
+        }
+        if count < found.len() {
+            return Ok(());
+        }
+        range.start = words[4];
+    }
+}

@@ -1,0 +1,230 @@
+//! Runs system calls in a stopped thread, for state that only the process itself can access.
+//!
+//! The calls of a [`Batch`] run in the [`stub`] without stopping in between. The
+//! stub lives in a reserved part of the address space, which is not part of a checkpoint.
+//!
+//! ```text
+//!   RESERVED.start     DATA                    VDSO                       RESERVED.end
+//!   │ the stub's code  │ arguments, call table │ the vDSO after a restore │
+//! ```
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+
+use libc::c_long;
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use super::Tracee;
+use crate::error::{Context as _, Error, Result};
+use crate::memory::PAGE_BYTES;
+use crate::sys::ptrace::{self, Stop};
+use crate::sys::{self, Pid, stub};
+
+/// Far from the places where the kernel maps memory by itself, and within the range that the
+/// sanitizers leave to the application.
+pub(crate) const RESERVED: Range<u64> = 0x7ec0_0000_0000..0x7ec0_0100_0000;
+pub(crate) const DATA: u64 = RESERVED.start + PAGE_BYTES;
+pub(crate) const VDSO: u64 = RESERVED.end - (1 << 20);
+
+/// A list of system calls, with the memory that their arguments point to.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    /// The stub's table. After [`Events::run`], the last word of each entry is its result.
+    calls: Vec<[u64; 8]>,
+    /// For each call, what it does, or `None` if it may fail.
+    actions: Vec<Option<&'static str>>,
+    data: Vec<u8>,
+}
+
+impl Batch {
+    /// Adds a call that must succeed, and returns its index. `action` is phrased to follow
+    /// "cannot".
+    pub(crate) fn call(
+        &mut self,
+        action: &'static str,
+        number: c_long,
+        arguments: &[u64],
+    ) -> usize {
+        let index = self.try_call(number, arguments);
+        self.actions[index] = Some(action);
+        index
+    }
+
+    /// Adds a call that may fail, and returns its index.
+    pub(crate) fn try_call(&mut self, number: c_long, arguments: &[u64]) -> usize {
+        let mut call = [number as u64, 0, 0, 0, 0, 0, 0, 0];
+        call[1..=arguments.len()].copy_from_slice(arguments);
+        self.calls.push(call);
+        self.actions.push(None);
+        self.calls.len() - 1
+    }
+
+    /// Returns the address at which the calls find `value`.
+    pub(crate) fn put<T: IntoBytes + Immutable + ?Sized>(&mut self, value: &T) -> u64 {
+        let address = DATA + self.data.len() as u64;
+        self.data.extend_from_slice(value.as_bytes());
+        self.data.resize(self.data.len().next_multiple_of(8), 0);
+        address
+    }
+
+    /// Adds a call whose argument `position` points to a `T` that the call fills in. Returns the
+    /// address of the value, for [`get`](Self::get).
+    pub(crate) fn query<T>(&mut self, number: c_long, arguments: &[u64], position: usize) -> u64 {
+        let address = self.put(&vec![0_u8; size_of::<T>()][..]);
+        let index = self.call("read the program's state", number, arguments);
+        self.calls[index][1 + position] = address;
+        address
+    }
+
+    /// Returns the value at `address` after the batch has run.
+    pub(crate) fn get<T: FromBytes>(&self, address: u64) -> T {
+        let value = T::read_from_prefix(&self.data[(address - DATA) as usize..]);
+        value.map_or_else(|_| T::new_zeroed(), |(value, _)| value)
+    }
+
+    /// Returns the result of a call after the batch has run.
+    pub(crate) fn result(&self, index: usize) -> io::Result<u64> {
+        match self.calls[index][7] as i64 {
+            error @ -4095..0 => Err(io::Error::from_raw_os_error(-error as i32)),
+            value => Ok(value as u64),
+        }
+    }
+}
+
+/// The source of all events of traced threads.
+#[derive(Debug, Default)]
+pub(crate) struct Events {
+    /// Events that arrived while the companion waited for another thread.
+    deferred: VecDeque<(Pid, Stop)>,
+}
+
+impl Events {
+    /// Returns the next event of any thread.
+    pub(crate) fn next(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
+        match self.deferred.pop_front() {
+            Some(event) => Ok(Some(event)),
+            None => ptrace::wait(should_block).context("wait for the program"),
+        }
+    }
+
+    /// Waits until thread `tid` stops. Events of other threads, and its exit, remain queued.
+    pub(crate) fn wait_for(&mut self, tid: Pid) -> Result<Stop> {
+        let mut checked = 0;
+        loop {
+            match self.deferred.get(checked) {
+                Some((id, Stop::Exited(_) | Stop::Killed(_) | Stop::Executed)) if *id == tid => {
+                    return Err(Error::Gone);
+                }
+                Some(&(id, stop)) if id == tid => {
+                    self.deferred.remove(checked);
+                    return Ok(stop);
+                }
+                Some(_) => checked += 1,
+                // Waiting only for `tid` could deadlock, because the exit of a main thread is
+                // reported after all other threads have been reaped.
+                None => (self.deferred).extend(ptrace::wait(true).context("wait for the program")?),
+            }
+        }
+    }
+
+    /// Lets a thread execute the system call at which it has stopped, and returns the result. The
+    /// call must not wait for another thread.
+    pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
+        ptrace::resume(tid, 0, true).context("resume the program")?;
+        self.wait_for(tid)?;
+        Ok(ptrace::syscall(tid).context("read a system call")?.number)
+    }
+
+    /// Maps the stub into a process that has just executed a program.
+    pub(crate) fn install_stub(&mut self, tracee: Tracee) -> Result<()> {
+        const ACTION: &str = "map the stub into the program";
+        let mut batch = Batch::default();
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+        let flags = (flags | libc::MAP_FIXED_NOREPLACE) as u64;
+        for (range, access) in [
+            (RESERVED.start..DATA, libc::PROT_EXEC),
+            (DATA..VDSO, libc::PROT_WRITE),
+        ] {
+            let (length, access) = (range.end - range.start, (access | libc::PROT_READ) as u64);
+            batch.call(
+                ACTION,
+                libc::SYS_mmap,
+                &[range.start, length, access, flags, !0],
+            );
+        }
+        // Borrow the page of the entry point for the code, and unused stack for the table.
+        self.complete_syscall(tracee.tid)?;
+        let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        let (code, table) = (
+            registers.rip & !(PAGE_BYTES - 1),
+            registers.rsp - PAGE_BYTES,
+        );
+        let original: [u8; stub::BYTES] = tracee.read(code).context(ACTION)?;
+        tracee.write(code, &stub::CODE).context(ACTION)?;
+        self.run_at(tracee, &mut batch, code, table)?;
+        tracee.write(code, &original).context(ACTION)?;
+        tracee.write(RESERVED.start, &stub::CODE).context(ACTION)
+    }
+
+    /// Runs `batch` in a stopped thread, whose registers and signal mask are preserved.
+    pub(crate) fn run(&mut self, tracee: Tracee, batch: &mut Batch) -> Result<()> {
+        if DATA + (batch.data.len() + batch.calls.as_bytes().len()) as u64 > VDSO {
+            return Err(Error::Unsupported("has too many kernel objects".to_owned()));
+        }
+        self.run_at(tracee, batch, RESERVED.start, DATA)
+    }
+
+    fn run_at(&mut self, tracee: Tracee, batch: &mut Batch, code: u64, data: u64) -> Result<()> {
+        let mut memory = [&batch.data[..], batch.calls.as_bytes()].concat();
+        let (table, count) = (data + batch.data.len() as u64, batch.calls.len() as u64);
+        (tracee.write(data, &memory[..])).context("write to the program's memory")?;
+        self.run_stub(tracee, code, table, count)?;
+        (tracee.read_bytes(data, &mut memory)).context("read the program's memory")?;
+        let table = memory.split_off(batch.data.len());
+        batch.data = memory;
+        batch.calls.as_mut_bytes().copy_from_slice(&table);
+        for (index, action) in batch.actions.iter().enumerate() {
+            if let (Some(action), Err(source)) = (action, batch.result(index)) {
+                let action = (*action).to_owned();
+                return Err(Error::System { action, source });
+            }
+        }
+        Ok(())
+    }
+
+    fn run_stub(&mut self, tracee: Tracee, code: u64, table: u64, count: u64) -> Result<()> {
+        const ACTION: &str = "run system calls in the program";
+        let tid = tracee.tid;
+        let saved = ptrace::registers(tid).context(ACTION)?;
+        let mask = ptrace::signal_mask(tid).context(ACTION)?;
+        let mut registers = saved;
+        (registers.rip, registers.rbx, registers.rbp) = (code, table, count);
+        registers.orig_rax = -1;
+        ptrace::set_signal_mask(tid, !0).context(ACTION)?;
+        ptrace::set_registers(tid, registers).context(ACTION)?;
+        let mut was_suspended = false;
+        loop {
+            ptrace::resume(tid, 0, false).context(ACTION)?;
+            match self.wait_for(tid)? {
+                Stop::Signal(libc::SIGSTOP) => {
+                    if ptrace::registers(tid).context(ACTION)?.rip == code + stub::END {
+                        break;
+                    }
+                    was_suspended = true;
+                }
+                Stop::Signal(signal) => {
+                    return Err(io::Error::other(format!("signal {signal}"))).context(ACTION);
+                }
+                _ => {}
+            }
+        }
+        // The thread is in signal delivery, after which the kernel restarts an interrupted call.
+        ptrace::set_registers(tid, saved).context(ACTION)?;
+        ptrace::set_signal_mask(tid, mask).context(ACTION)?;
+        if was_suspended {
+            sys::kill(tracee.pid, libc::SIGSTOP).context(ACTION)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,293 @@
+//! Starts a program under the companion's control.
+
+use std::ffi::{CString, OsStr, OsString};
+use std::fs::File;
+use std::io::{self, IsTerminal as _};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use super::{Batch, Events, Executable, Process, Tracee, seccomp};
+use crate::error::{Context as _, Error, Result};
+use crate::files::{FileId, Files};
+use crate::image::Vdso;
+use crate::sys::namespaces::{self, Namespaces, Spawn};
+use crate::sys::ptrace::{self, Stop};
+use crate::sys::{self, Limit, Pid};
+use crate::{CpuFeatures, procfs};
+
+/// The range of process ids for a new program. The companion's threads use lower ids, and every
+/// host permits these.
+const FIRST_PID: u32 = 1000;
+const PID_COUNT: u32 = 30_000;
+const AT_BASE: u64 = 7;
+
+/// The command with which a program is started.
+#[derive(Debug)]
+pub struct Launch {
+    /// The file to execute.
+    pub executable: File,
+    /// The path that the program sees as the target of `/proc/self/exe`.
+    pub path: PathBuf,
+    /// The arguments, starting with the program's name.
+    pub arguments: Vec<OsString>,
+    /// The environment variables, as `NAME=value`.
+    pub environment: Vec<OsString>,
+    /// The resource limits. They are reduced to the hard limits of this process.
+    pub limits: Vec<Limit>,
+    /// The file mode creation mask.
+    pub umask: u32,
+    /// Standard input, output and error. Writes to the last two are passed to
+    /// [`Host::write_output`](crate::Host::write_output) instead of the files.
+    pub streams: [OwnedFd; 3],
+}
+
+/// The parts of a new process that depend on whether it is started or restored.
+#[derive(Debug)]
+pub(crate) struct Skeleton<'a> {
+    pub(crate) pid: Pid,
+    pub(crate) descriptors: Vec<(i32, BorrowedFd<'a>)>,
+    pub(crate) directory: BorrowedFd<'a>,
+    pub(crate) umask: u32,
+    pub(crate) limits: &'a [Limit],
+    /// For a restored process, the shifts of its monotonic clock and boot clock in nanoseconds.
+    pub(crate) clock_shifts: Option<[i64; 2]>,
+}
+
+fn c_string(text: impl AsRef<OsStr>) -> Result<CString> {
+    CString::new(text.as_ref().as_bytes()).context("pass a string to the program")
+}
+
+impl Process {
+    /// Starts a program in the root directory of `files`.
+    ///
+    /// # Errors
+    /// [`Error::Incompatible`] if this host forbids a required system call.
+    pub fn start(namespaces: Namespaces, launch: &Launch, files: Files) -> Result<Self> {
+        let directory = files.root().duplicate()?;
+        let skeleton = Skeleton {
+            // Programs put their id in the names of temporary files, so it differs between jobs.
+            pid: (FIRST_PID + namespaces.outer_pid % PID_COUNT) as Pid,
+            descriptors: (0..).zip(launch.streams.iter().map(AsFd::as_fd)).collect(),
+            directory: directory.as_fd(),
+            umask: launch.umask,
+            limits: &launch.limits,
+            clock_shifts: None,
+        };
+        let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
+        let auxv = procfs::read(process.pid, "auxv")?;
+        let words: Vec<_> = auxv
+            .as_chunks()
+            .0
+            .iter()
+            .map(|it| u64::from_ne_bytes(*it))
+            .collect();
+        let base = words.chunks_exact(2).find(|it| it[0] == AT_BASE);
+        let maps = procfs::maps(process.pid)?;
+        if let Some(first) = maps
+            .iter()
+            .find(|it| Some(it.range.start) == base.map(|it| it[1]))
+        {
+            let last = maps
+                .iter()
+                .rfind(|it| it.inode == first.inode)
+                .unwrap_or(first);
+            process.executable.loader = first.range.start..last.range.end;
+        }
+        process.executable.path = launch.path.clone().into();
+        let name = Path::new(launch.arguments.first().unwrap_or(&process.executable.path));
+        let mut batch = Batch::default();
+        let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
+        batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
+        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        process.confine(false, process.pid)?;
+        process.resume_task(process.pid, 0)?;
+        Ok(process)
+    }
+
+    /// Creates a process that is stopped before the first instruction of the executable.
+    pub(crate) fn spawn(
+        namespaces: Namespaces,
+        launch: &Launch,
+        files: Files,
+        skeleton: &Skeleton<'_>,
+    ) -> Result<Self> {
+        let pid = skeleton.pid;
+        let gate = create(&namespaces, launch, skeleton)?;
+        ptrace::seize(pid).map_err(|error| {
+            Error::Incompatible(format!(
+                "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 0 \
+                 or 1, allow ptrace in the container, and do not run Plurix under strace -f or a \
+                 debugger"
+            ))
+        })?;
+        set_limits(pid, skeleton.limits)?;
+        drop(gate);
+        let id = |stream: &OwnedFd| {
+            let metadata = std::fs::metadata(procfs::path_of(stream)).ok()?;
+            (metadata.file_type().is_fifo() || stream.is_terminal()).then(|| FileId::of(&metadata))
+        };
+        let mut process = Self {
+            pid,
+            namespaces,
+            events: Events::default(),
+            tasks: Default::default(),
+            files,
+            executable: Executable::default(),
+            executions: 0,
+            kernel_code: 0..0,
+            streams: launch.streams.each_ref().map(id),
+            cpu_time: Default::default(),
+            loading: None,
+            held: Vec::new(),
+            last_signal: (0, false),
+            exit: None,
+            report_orphans_at: None,
+            spin_after: Instant::now(),
+        };
+        loop {
+            match process.events.next(true)? {
+                Some((_, Stop::Executed)) => break,
+                Some((_, Stop::Exited(code))) => {
+                    let action = format!("execute {}", launch.path.display());
+                    return Err(io::Error::from_raw_os_error(code)).context(action);
+                }
+                Some((_, Stop::Killed(_))) => return Err(Error::Gone),
+                _ => process.resume_task(pid, 0)?,
+            }
+        }
+        process.task(pid);
+        process.on_executed()?;
+        Ok(process)
+    }
+
+    /// Prepares the new address space after the process has executed a program.
+    pub(super) fn on_executed(&mut self) -> Result<()> {
+        let main = Tracee::main(self.pid);
+        self.events.install_stub(main)?;
+        let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
+        let vdso = Vdso::find(main)?;
+        self.kernel_code = vdso.range.clone();
+        self.executable = Executable {
+            path: path.unwrap_or_default().into(),
+            vdso,
+            cpu: CpuFeatures::of_host(),
+            ..Executable::default()
+        };
+        self.executions += 1;
+        Ok(())
+    }
+
+    /// Installs the seccomp filter in all threads, and drops the companion's capabilities. New
+    /// threads and processes get ids above `last_pid`.
+    pub(crate) fn confine(&mut self, adjusts_cpu_time: bool, last_pid: Pid) -> Result<()> {
+        let filter = seccomp::filter(&self.executable.loader, adjusts_cpu_time);
+        let mut batch = Batch::default();
+        let program = [filter.len() as u64, batch.put(&filter[..])];
+        let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+        let arguments = [
+            libc::SECCOMP_SET_MODE_FILTER.into(),
+            flags,
+            batch.put(&program),
+        ];
+        const ACTION: &str = "install a seccomp filter";
+        batch.call(
+            ACTION,
+            libc::SYS_prctl,
+            &[libc::PR_SET_NO_NEW_PRIVS as u64, 1],
+        );
+        batch.call(ACTION, libc::SYS_seccomp, &arguments);
+        self.events.run(Tracee::main(self.pid), &mut batch)?;
+        let path = "/proc/sys/kernel/ns_last_pid";
+        std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;
+        // Find out now whether the system calls that a checkpoint needs are permitted.
+        let probe = Tracee::main(self.pid).descriptor(-1).map(drop);
+        for result in [probe, sys::is_same_description(self.pid, -1, -1).map(drop)] {
+            if let Err(error) = result
+                && error.raw_os_error() != Some(libc::EBADF)
+            {
+                return Err(Error::Incompatible(format!(
+                    "cannot access the program's descriptors: {error}; allow the system calls kcmp \
+                     and pidfd_getfd, for example with --cap-add SYS_PTRACE for a container"
+                )));
+            }
+        }
+        // The companion changes files on the program's behalf, so it must have the same rights.
+        if self.namespaces.is_unprivileged {
+            namespaces::drop_capabilities().context("drop capabilities")?;
+        }
+        Ok(())
+    }
+}
+
+/// Creates the child process, which waits until the returned pipe is closed.
+fn create(
+    namespaces: &Namespaces,
+    launch: &Launch,
+    skeleton: &Skeleton<'_>,
+) -> Result<io::PipeWriter> {
+    let numbers = skeleton.descriptors.iter().map(|(number, _)| number + 1);
+    let first_free = numbers.max().unwrap_or(0);
+    let duplicate = |&(number, file): &(i32, BorrowedFd<'_>)| {
+        let file = rustix::io::fcntl_dupfd_cloexec(file, first_free);
+        Ok((number, file.context("pass a descriptor to the program")?))
+    };
+    let spawn = Spawn {
+        pid: skeleton.pid,
+        path: c_string(procfs::path_of(&launch.executable))?,
+        arguments: launch
+            .arguments
+            .iter()
+            .map(c_string)
+            .collect::<Result<_>>()?,
+        environment: launch
+            .environment
+            .iter()
+            .map(c_string)
+            .collect::<Result<_>>()?,
+        descriptors: skeleton
+            .descriptors
+            .iter()
+            .map(duplicate)
+            .collect::<Result<_>>()?,
+        directory: skeleton.directory,
+        umask: skeleton.umask,
+        grants_capability: namespaces.is_unprivileged && skeleton.clock_shifts.is_some(),
+    };
+    // A separate thread creates the time namespace, because some kernels then forbid it to create
+    // threads. A new process gets one too, so that an unsuitable host is found before a failure.
+    let start = || {
+        namespaces::shift_clocks(skeleton.clock_shifts.unwrap_or_default())?;
+        spawn.start()
+    };
+    let started = std::thread::scope(|scope| scope.spawn(start).join());
+    let started = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    started.map_err(|error| {
+        Error::Incompatible(format!(
+            "cannot create the program's process: {error}; this requires Linux 5.14 or later with \
+             time namespaces, and a container that allows clone3"
+        ))
+    })
+}
+
+/// Applies `limits` to a process as far as this host permits.
+pub(crate) fn set_limits(pid: Pid, limits: &[Limit]) -> Result<()> {
+    const ACTION: &str = "set the program's resource limits";
+    for ((resource, wanted), own) in (0..).zip(limits).zip(sys::limits().context(ACTION)?) {
+        let limit = Limit {
+            soft: wanted.soft.min(own.hard),
+            hard: wanted.hard.min(own.hard),
+        };
+        if resource == libc::RLIMIT_STACK && limit.soft < wanted.soft {
+            return Err(Error::Incompatible(format!(
+                "the program was started with a larger stack than this host's hard limit of {} \
+                 KiB; raise it with 'ulimit -Hs'",
+                own.hard >> 10
+            )));
+        }
+        sys::prlimit(pid, resource, Some(&limit)).context(ACTION)?;
+    }
+    Ok(())
+}

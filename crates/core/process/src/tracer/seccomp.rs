@@ -1,0 +1,136 @@
+//! The seccomp filter that selects the system calls at which the program stops for the companion.
+//! All other calls run at their native speed.
+
+use std::ops::Range;
+
+use libc::*;
+
+use crate::sys::ptrace::AUDIT_ARCH_X86_64;
+
+/// Calls that always stop.
+const TRACED: &[c_long] = &[
+    SYS_write,
+    SYS_writev,
+    SYS_pwrite64,
+    SYS_pwritev,
+    SYS_pwritev2,
+    SYS_creat,
+    SYS_truncate,
+    SYS_ftruncate,
+    SYS_fallocate,
+    SYS_rename,
+    SYS_renameat,
+    SYS_renameat2,
+    SYS_mkdir,
+    SYS_mkdirat,
+    SYS_mknod,
+    SYS_mknodat,
+    SYS_link,
+    SYS_linkat,
+    SYS_symlink,
+    SYS_symlinkat,
+    SYS_unlink,
+    SYS_unlinkat,
+    SYS_rmdir,
+    SYS_chmod,
+    SYS_fchmod,
+    SYS_fchmodat,
+    SYS_getdents64,
+    SYS_readlink,
+    SYS_readlinkat,
+    SYS_bind,
+    SYS_semget,
+    SYS_msgget,
+    SYS_exit,
+];
+/// Calls that would change files without the companion's knowledge. They fail with `ENOSYS`, as on
+/// an older kernel, so that libraries fall back to `read` and `write`.
+const UNAVAILABLE: &[c_long] = &[
+    SYS_copy_file_range,
+    SYS_sendfile,
+    SYS_splice,
+    SYS_tee,
+    SYS_vmsplice,
+    SYS_io_setup,
+    SYS_io_uring_setup,
+    SYS_openat2,
+    SYS_fchmodat2,
+];
+
+/// Offsets in `struct seccomp_data`. Only the lower half of each 64-bit field is examined.
+const NUMBER: u32 = 0;
+const ARCHITECTURE: u32 = 4;
+const INSTRUCTION: u32 = 8;
+const fn argument(index: u32) -> u32 {
+    16 + 8 * index
+}
+
+/// A condition: the field at an offset, a BPF comparison, its operand, and the required outcome.
+type Condition = (u32, u32, u32, bool);
+
+/// A BPF program, with one `struct sock_filter` in each word.
+#[derive(Default)]
+struct Program(Vec<u64>);
+
+impl Program {
+    fn push(&mut self, code: u32, operand: u32, [if_true, if_false]: [u64; 2]) {
+        let word = u64::from(code) | if_true << 16 | if_false << 24 | u64::from(operand) << 32;
+        self.0.push(word);
+    }
+
+    /// Returns `action` if all `conditions` hold.
+    fn rule(&mut self, conditions: &[Condition], action: u32) {
+        for (index, &(offset, comparison, operand, outcome)) in conditions.iter().enumerate() {
+            let mut jumps = [0; 2];
+            jumps[usize::from(outcome)] = 2 * (conditions.len() - index) as u64 - 1;
+            self.push(BPF_LD | BPF_W | BPF_ABS, offset, [0; 2]);
+            self.push(BPF_JMP | comparison, operand, jumps);
+        }
+        self.push(BPF_RET, action, [0; 2]);
+    }
+
+    fn trace(&mut self, call: c_long, conditions: &[Condition]) {
+        self.rule(&[&[is_call(call)], conditions].concat(), SECCOMP_RET_TRACE);
+    }
+}
+
+fn is_call(call: c_long) -> Condition {
+    (NUMBER, BPF_JEQ, call as u32, true)
+}
+
+/// Builds the filter. `loader` is the code of the dynamic loader, whose files are redirected.
+/// `adjusts_cpu_time` also selects the calls that read a CPU-time clock.
+pub(super) fn filter(loader: &Range<u64>, adjusts_cpu_time: bool) -> Vec<u64> {
+    let has = |index, bits: c_int| (argument(index), BPF_JSET, bits as u32, true);
+    let equals = |index, value: c_int| (argument(index), BPF_JEQ, value as u32, true);
+    let mut program = Program::default();
+    let is_foreign = (ARCHITECTURE, BPF_JEQ, AUDIT_ARCH_X86_64, false);
+    program.rule(&[is_foreign], SECCOMP_RET_TRACE);
+    for call in [SYS_open, SYS_openat, SYS_stat, SYS_newfstatat] {
+        let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
+        program.trace(call, &[bound(loader.start, true), bound(loader.end, false)]);
+    }
+    program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC)]);
+    program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC)]);
+    program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
+    program.trace(SYS_kill, &[equals(1, SIGKILL)]);
+    program.trace(SYS_tkill, &[equals(1, SIGKILL)]);
+    program.trace(SYS_tgkill, &[equals(2, SIGKILL)]);
+    // The companion could not inspect an undumpable process, so the call succeeds without effect.
+    let undumpable = [is_call(SYS_prctl), equals(0, PR_SET_DUMPABLE), equals(1, 0)];
+    program.rule(&undumpable, SECCOMP_RET_ERRNO);
+    if adjusts_cpu_time {
+        program.trace(SYS_getrusage, &[]);
+        program.trace(SYS_times, &[]);
+        program.trace(SYS_clock_gettime, &[equals(0, CLOCK_PROCESS_CPUTIME_ID)]);
+        program.trace(SYS_clock_gettime, &[equals(0, CLOCK_THREAD_CPUTIME_ID)]);
+        // The CPU-time clock of a given process or thread has a negative id.
+        program.trace(SYS_clock_gettime, &[has(0, c_int::MIN)]);
+    }
+    TRACED.iter().for_each(|call| program.trace(*call, &[]));
+    for call in UNAVAILABLE {
+        program.rule(&[is_call(*call)], SECCOMP_RET_ERRNO | ENOSYS as u32);
+    }
+    program.rule(&[], SECCOMP_RET_ALLOW);
+    program.0
+}

@@ -1,0 +1,206 @@
+//! The system calls that the seccomp filter selects, apart from changes to [files](crate::files).
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+use super::inject::DATA;
+use super::{Batch, Host, Library, Process, RESERVED, Tracee, Writer};
+use crate::error::{Context as _, Result};
+use crate::files::{FileId, Outcome, Request, Write, without_backups};
+use crate::procfs;
+use crate::sys::ptrace::{self, Syscall};
+use crate::sys::stub;
+
+/// Pause before a write is retried while the output is congested.
+const CONGESTION_PAUSE: Duration = Duration::from_millis(1);
+/// Length of the `syscall` instruction.
+const SYSCALL_BYTES: u64 = 2;
+const ACTION: &str = "handle a system call of the program";
+
+impl Process {
+    /// Handles a system call before it takes effect.
+    pub(super) fn on_selected_syscall(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+    ) -> Result<()> {
+        let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+        let is_program = tracee.pid == self.pid;
+        let outcome = match call.number {
+            _ if !call.is_64_bit() => {
+                self.files.warn_unlogged(host, "runs 32-bit code");
+                Outcome::Proceed
+            }
+            libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
+                if is_program && self.executable.loader.contains(&call.instruction) =>
+            {
+                self.find_library(host, tracee, call)?
+            }
+            libc::SYS_readlink | libc::SYS_readlinkat if is_program => {
+                self.read_link(tracee, &call)
+            }
+            libc::SYS_exit if is_program => self.exit_thread(tracee)?,
+            libc::SYS_kill | libc::SYS_tkill | libc::SYS_tgkill => {
+                if [0, self.pid, -self.pid].contains(&(call.arguments[0] as i32)) {
+                    self.last_signal = (libc::SIGKILL, false);
+                }
+                Outcome::Proceed
+            }
+            libc::SYS_getrusage | libc::SYS_times | libc::SYS_clock_gettime => {
+                self.task(tracee.tid).pending = is_program.then_some(call);
+                Outcome::Proceed
+            }
+            libc::SYS_semget | libc::SYS_msgget => {
+                self.executable.uses_system_v |= is_program;
+                Outcome::Proceed
+            }
+            libc::SYS_getdents64 => {
+                self.task(tracee.tid).pending = self.files.has_backups().then_some(call);
+                Outcome::Proceed
+            }
+            _ => self.change_file(host, tracee, call)?,
+        };
+        match outcome {
+            Outcome::Proceed => Ok(()),
+            Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
+        }
+    }
+
+    fn change_file(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: Syscall,
+    ) -> Result<Outcome> {
+        let is_alone = self.tasks.len() == 1;
+        let mut request = Request {
+            tracee,
+            call,
+            is_alone,
+            events: &mut self.events,
+            host,
+        };
+        let Some(write) = Write::decode(tracee, &call)? else {
+            return self.files.on_syscall(&mut request);
+        };
+        let id = Some(FileId::of(&write.metadata));
+        let Some(stream) = self.streams[1..].iter().position(|it| *it == id) else {
+            return self.files.on_write(&mut request, &write);
+        };
+        // The kernel rejects a write at an offset, because the stream is a pipe or a terminal.
+        if write.offset.is_some() {
+            return Ok(Outcome::Proceed);
+        }
+        if host.is_congested() {
+            // Retry instead of blocking, so that checkpoints and other threads can continue.
+            std::thread::sleep(CONGESTION_PAUSE);
+            repeat_syscall(tracee, call.number)?;
+            return Ok(Outcome::Proceed);
+        }
+        let thread = tracee.tid;
+        write.emulate(tracee, |bytes| {
+            host.write_output(stream, bytes, Writer { thread, is_alone })?;
+            Ok(Ok(bytes.len()))
+        })
+    }
+
+    /// Lets the [`Host`] decide what the dynamic loader finds at a path.
+    fn find_library(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: Syscall,
+    ) -> Result<Outcome> {
+        let is_relative = matches!(call.number, libc::SYS_openat | libc::SYS_newfstatat);
+        let path = tracee.read_path(call.arguments[usize::from(is_relative)]);
+        let library = host.library(&path.unwrap_or_default())?;
+        let target = match &library {
+            // With some C libraries, the loader is also the library through which files are opened.
+            Library::OnHost => return self.change_file(host, tracee, call),
+            Library::Absent => return Ok(Outcome::Return(-i64::from(libc::ENOENT))),
+            Library::Directory => "/".into(),
+            Library::Stored(file) => procfs::path_of(file),
+        };
+        let target = [target.as_os_str().as_bytes(), &[0]].concat();
+        tracee.write(DATA, &target[..]).context(ACTION)?;
+        let mut original = ptrace::registers(tracee.tid).context(ACTION)?;
+        let mut redirected = original;
+        *[&mut redirected.rdi, &mut redirected.rsi][usize::from(is_relative)] = DATA;
+        ptrace::set_registers(tracee.tid, redirected).context(ACTION)?;
+        original.rax = self.events.complete_syscall(tracee.tid)?;
+        ptrace::set_registers(tracee.tid, original).context(ACTION)?;
+        Ok(Outcome::Proceed)
+    }
+
+    /// Reports the executable's original path, although the process runs a copy.
+    fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
+        let arguments = &call.arguments[usize::from(call.number == libc::SYS_readlinkat)..];
+        let path = tracee.read_path(arguments[0]).unwrap_or_default();
+        let own = format!("/proc/{}/exe", self.pid);
+        let target = self.executable.path.as_bytes();
+        let target = &target[..target.len().min(arguments[2] as u32 as usize)];
+        let is_own = path == Path::new("/proc/self/exe") || path == Path::new(&own);
+        match is_own && tracee.write(arguments[1], target).is_ok() {
+            true => Outcome::Return(target.len() as i64),
+            false => Outcome::Proceed,
+        }
+    }
+
+    /// Keeps the main thread asleep if it exits before the other threads. The kernel would
+    /// otherwise deny access to the memory and the descriptors of the process.
+    fn exit_thread(&mut self, tracee: Tracee) -> Result<Outcome> {
+        let status = procfs::read_text(self.pid, "status")?;
+        let threads = procfs::field(&status, "Threads", 10).unwrap_or(1);
+        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        if tracee.tid == self.pid && threads > 1 {
+            let mut batch = Batch::default();
+            let get = libc::PR_GET_TID_ADDRESS as u64;
+            let address = batch.query::<u64>(libc::SYS_prctl, &[get], 1);
+            self.events.run(tracee, &mut batch)?;
+            // Wake a thread that joins the main thread, as the kernel does on exit.
+            let (address, mut batch) = (batch.get(address), Batch::default());
+            if tracee.write(address, &0_u32).is_ok() {
+                batch.try_call(libc::SYS_futex, &[address, libc::FUTEX_WAKE as u64, 1]);
+                self.events.run(tracee, &mut batch)?;
+            }
+            ptrace::set_signal_mask(tracee.tid, !0).context(ACTION)?;
+            (registers.rip, registers.orig_rax) = (RESERVED.start + stub::END, -1);
+            self.executable.has_main_exited = true;
+        } else if self.executable.has_main_exited && threads == 2 {
+            registers.orig_rax = libc::SYS_exit_group;
+        }
+        ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+        Ok(Outcome::Proceed)
+    }
+
+    /// Adjusts the outcome of a system call that has returned `result`.
+    pub(super) fn on_syscall_return(&mut self, tracee: Tracee, result: i64) -> Result<()> {
+        let Some(call) = self.task(tracee.tid).pending.take().filter(|_| result >= 0) else {
+            return Ok(());
+        };
+        if call.number != libc::SYS_getdents64 {
+            return self.add_cpu_time(tracee, &call).context(ACTION);
+        }
+        let mut entries = vec![0; result as usize];
+        (tracee.read_bytes(call.arguments[1], &mut entries)).context(ACTION)?;
+        let visible = without_backups(&entries);
+        if visible.len() == entries.len() {
+            return Ok(());
+        }
+        // An empty result would mean that the directory has no more entries.
+        if visible.is_empty() {
+            return repeat_syscall(tracee, call.number);
+        }
+        (tracee.write(call.arguments[1], &visible[..])).context(ACTION)?;
+        ptrace::skip_syscall(tracee.tid, visible.len() as i64).context(ACTION)
+    }
+}
+
+/// Makes a thread execute its current system call instruction again.
+fn repeat_syscall(tracee: Tracee, number: i64) -> Result<()> {
+    let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    (registers.orig_rax, registers.rax) = (-1, number);
+    registers.rip -= SYSCALL_BYTES;
+    ptrace::set_registers(tracee.tid, registers).context(ACTION)
+}

@@ -1,0 +1,84 @@
+//! Access to the memory and descriptors of a traced thread.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use crate::memory::PAGE_BYTES;
+use crate::sys::{self, Pid};
+
+/// A traced thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Tracee {
+    pub(crate) tid: Pid,
+    /// The process that the thread belongs to.
+    pub(crate) pid: Pid,
+}
+
+impl Tracee {
+    /// Returns the main thread of process `pid`.
+    pub(crate) fn main(pid: Pid) -> Self {
+        Self { tid: pid, pid }
+    }
+
+    /// Reads memory that is readable for the program.
+    pub(crate) fn read_bytes(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let range = address..address.saturating_add(buffer.len() as u64);
+        match sys::read_memory(self.tid, &[range], buffer)? == buffer.len() {
+            true => Ok(()),
+            false => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+        }
+    }
+
+    pub(crate) fn read<T: FromBytes + IntoBytes>(self, address: u64) -> io::Result<T> {
+        let mut value = T::new_zeroed();
+        self.read_bytes(address, value.as_mut_bytes())?;
+        Ok(value)
+    }
+
+    /// Reads a NUL-terminated path.
+    pub(crate) fn read_path(self, mut address: u64) -> io::Result<PathBuf> {
+        let mut bytes = Vec::new();
+        while bytes.len() < libc::PATH_MAX as usize {
+            let (start, count) = (bytes.len(), PAGE_BYTES - address % PAGE_BYTES);
+            bytes.resize(start + count as usize, 0);
+            self.read_bytes(address, &mut bytes[start..])?;
+            if let Some(end) = memchr::memchr(0, &bytes) {
+                bytes.truncate(end);
+                return Ok(OsString::from_vec(bytes).into());
+            }
+            address += count;
+        }
+        Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG))
+    }
+
+    /// Writes to private memory, even if it is read-only for the program.
+    pub(crate) fn write<T>(self, address: u64, value: &T) -> io::Result<()>
+    where
+        T: IntoBytes + Immutable + ?Sized,
+    {
+        let bytes = value.as_bytes();
+        if sys::write_memory(self.tid, address, bytes).is_ok_and(|it| it == bytes.len()) {
+            return Ok(());
+        }
+        let memory = File::options()
+            .write(true)
+            .open(format!("/proc/{}/mem", self.tid));
+        memory?.write_all_at(bytes, address)
+    }
+
+    /// Duplicates a descriptor of the program. The copy shares its offset and flags.
+    pub(crate) fn descriptor(self, number: i32) -> io::Result<File> {
+        let pid = rustix::process::Pid::from_raw(self.pid).ok_or(rustix::io::Errno::SRCH)?;
+        // No process has the largest number open, and `rustix` rejects negative ones.
+        let number = if number < 0 { i32::MAX } else { number };
+        let process = pidfd_open(pid, PidfdFlags::empty())?;
+        Ok(pidfd_getfd(process, number, PidfdGetfdFlags::empty())?.into())
+    }
+}

@@ -1,0 +1,177 @@
+//! The client of a job that runs an unmodified executable. It forwards standard input and signals.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use plurix::{Station, Transaction};
+use plurix_apps::AppError;
+use plurix_jobs::native::NativeState;
+use plurix_jobs::{OutputReader, Submission};
+pub(crate) use plurix_native::run_worker;
+use plurix_native::{BundleOptions, ClientError, Input};
+use signal_hook::consts::{SIGUSR1, SIGUSR2};
+
+use super::StartOptions;
+use crate::output;
+
+/// Time after which `plurix submit` explains that it waits for its input.
+const INPUT_NOTICE_AFTER: Duration = Duration::from_secs(2);
+
+/// What this process passes on to a native job.
+#[derive(Debug)]
+pub(crate) struct Native {
+    input: Input,
+    /// Set when this process has received SIGUSR1 and SIGUSR2.
+    signals: [Arc<AtomicBool>; 2],
+}
+
+impl Native {
+    /// Completes the `submission` of a native job. `executable` is `None` if the file is missing.
+    pub(super) fn prepare(
+        submission: &mut Submission,
+        executable: Option<&[u8]>,
+        is_attached: bool,
+        start: &StartOptions,
+    ) -> Result<Self, AppError> {
+        let is_descriptor = |it: &&std::ffi::OsString| {
+            let number = it
+                .to_str()
+                .and_then(|it| it.rsplit_once("/dev/fd/")?.1.parse::<u32>().ok());
+            number.is_some_and(|it| it > 2)
+        };
+        if let Some(argument) = submission.arguments.iter().find(is_descriptor) {
+            return Err(AppError::Input(format!(
+                "{} names a file descriptor, but a job inherits only the standard streams; use a \
+                 file or standard input instead of process substitution",
+                argument.display()
+            )));
+        }
+        let (input, stored) = Input::open().map_err(AppError::file("standard input"))?;
+        let options = BundleOptions {
+            is_attached,
+            holds_output: start.hold_output,
+            is_temporary: start.is_temporary,
+        };
+        let bundle =
+            executable.map(|it| plurix_native::bundle(&submission.path, it, &input, options));
+        submission.bundle = bundle
+            .transpose()
+            .map_err(|it| AppError::Input(it.to_string()))?;
+        (submission.input, submission.workers) = (stored, 1);
+        let signals = [SIGUSR1, SIGUSR2].map(|signal| {
+            let flag = Arc::default();
+            // Registration fails only for signals that cannot be caught.
+            let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
+            flag
+        });
+        Ok(Self { input, signals })
+    }
+
+    /// Call this in the transaction that creates job `number`.
+    pub(crate) fn on_create(&self, tx: &mut Transaction<'_>, number: u64) -> plurix::Result<()> {
+        self.input.on_create(tx, number)
+    }
+
+    /// Attaches to the existing job `number` from the working `directory`.
+    pub(super) fn resume(
+        &mut self,
+        station: &mut Station,
+        number: u64,
+        directory: &Path,
+    ) -> Result<(), AppError> {
+        plurix_native::adopt_directory(station, number, directory).map_err(to_app_error)?;
+        self.input.resume(station, number).map_err(to_app_error)
+    }
+
+    /// Passes the available input and the received signals to a job that `is_running`.
+    pub(super) fn forward(
+        &mut self,
+        station: &mut Station,
+        number: u64,
+        is_running: bool,
+    ) -> Result<(), AppError> {
+        if !is_running {
+            return Ok(());
+        }
+        for (index, flag) in self.signals.iter().enumerate() {
+            if flag.swap(false, Ordering::Relaxed) {
+                station.transaction(|tx| {
+                    NativeState::update(tx, number, |_, it| {
+                        let _: () = it.signals[index] += 1;
+                        Ok(())
+                    })
+                })?;
+            }
+        }
+        self.input
+            .forward(station, number, Duration::ZERO, true)
+            .map_err(to_app_error)
+    }
+
+    /// Uploads the whole input of a job that outlives this process, or until that job has ended.
+    pub(crate) fn upload_all(&mut self, station: &mut Station, number: u64) -> anyhow::Result<()> {
+        self.input.close_terminal(station, number)?;
+        let mut start = Some(Instant::now());
+        while self.input.is_open()
+            && plurix_jobs::poll(station, number)?.state == plurix_jobs::State::Running
+        {
+            if start
+                .take_if(|it| it.elapsed() >= INPUT_NOTICE_AFTER)
+                .is_some()
+            {
+                output::eprint_line(
+                    "passing standard input to the job until it ends; use </dev/null if there is \
+                     none",
+                );
+            }
+            self.input
+                .forward(station, number, Duration::from_millis(100), false)?;
+        }
+        Ok(())
+    }
+}
+
+/// Tells the job's worker that the output up to the position of `reader` has been printed.
+pub(super) fn acknowledge(station: &mut Station, reader: &OutputReader) -> plurix::Result<()> {
+    let (number, position) = (reader.number(), reader.native_position());
+    station.transaction(|tx| {
+        if NativeState::get(tx, number)?.output_printed == position {
+            return Ok(());
+        }
+        NativeState::update(tx, number, |_, state| {
+            state.output_printed = position;
+            Ok(())
+        })
+    })
+}
+
+/// Warns if a resumed job has printed output, but standard output is an empty file. The shell has
+/// then probably truncated that file.
+pub(super) fn warn_if_truncated(station: &mut Station, number: u64) -> plurix::Result<()> {
+    let printed = station
+        .transaction(|tx| NativeState::get(tx, number))?
+        .output_bytes[0];
+    let file = std::fs::metadata("/proc/self/fd/1");
+    if printed > 0 && file.is_ok_and(|it| it.is_file() && it.len() == 0) {
+        output::eprint_line(
+            "warning: standard output is an empty file, and gets only the rest of the job's \
+             output; resume with >> to append, or repeat the command after the job has finished to \
+             get all of it",
+        );
+    }
+    Ok(())
+}
+
+/// Deletes the hidden backups of the files of a job that will not be resumed.
+pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppError> {
+    plurix_native::clean_up(station, number).map_err(to_app_error)
+}
+
+fn to_app_error(error: ClientError) -> AppError {
+    match error {
+        ClientError::Heap(error) => error.into(),
+        error => AppError::Input(error.to_string()),
+    }
+}

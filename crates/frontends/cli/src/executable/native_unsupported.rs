@@ -1,0 +1,58 @@
+//! Replaces `native.rs` on architectures that cannot run unmodified executables.
+
+use std::path::Path;
+
+use plurix::{Station, Transaction};
+use plurix_apps::AppError;
+use plurix_jobs::{OutputReader, Submission};
+
+use super::StartOptions;
+
+const UNSUPPORTED: &str = "unmodified executables run only on x86-64";
+
+#[derive(Debug)]
+pub(crate) enum Native {}
+
+impl Native {
+    pub(super) fn prepare(
+        _: &mut Submission,
+        _: Option<&[u8]>,
+        _: bool,
+        _: &StartOptions,
+    ) -> Result<Self, AppError> {
+        Err(AppError::Input(UNSUPPORTED.to_owned()))
+    }
+
+    pub(crate) fn on_create(&self, _: &mut Transaction<'_>, _: u64) -> plurix::Result<()> {
+        match *self {}
+    }
+
+    pub(super) fn resume(&mut self, _: &mut Station, _: u64, _: &Path) -> Result<(), AppError> {
+        match *self {}
+    }
+
+    pub(super) fn forward(&mut self, _: &mut Station, _: u64, _: bool) -> Result<(), AppError> {
+        match *self {}
+    }
+
+    pub(crate) fn upload_all(&mut self, _: &mut Station, _: u64) -> anyhow::Result<()> {
+        match *self {}
+    }
+}
+
+pub(crate) fn run_worker() -> ! {
+    crate::output::eprint_line(UNSUPPORTED);
+    std::process::exit(plurix_jobs::EXIT_EXCLUDED)
+}
+
+pub(super) fn acknowledge(_: &mut Station, _: &OutputReader) -> plurix::Result<()> {
+    Ok(())
+}
+
+pub(super) fn warn_if_truncated(_: &mut Station, _: u64) -> plurix::Result<()> {
+    Ok(())
+}
+
+pub(crate) fn clean_up(_: &mut Station, _: u64) -> Result<(), AppError> {
+    Ok(())
+}

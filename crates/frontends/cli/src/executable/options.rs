@@ -1,0 +1,186 @@
+//! The options for running an executable, and the job submission that results from them.
+
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+
+use bytesize::ByteSize;
+use plurix::team::{CheckpointPolicy, Consistency};
+use plurix_apps::AppError;
+use plurix_jobs::{DEFAULT_MODELS, Language, Submission, check_executable};
+use rustix::fs::{Access, access};
+
+use super::native::Native;
+use super::{stdin, to_app_error};
+
+const DEFAULT_MEMORY: ByteSize = ByteSize::gib(2);
+const EXAMPLES: &str = "\
+Examples:
+  plurix run --dir job pigz -k data.tar
+      (any executable runs unmodified, as one process)
+  plurix run --stations 4 ./fft -m20 -p4
+  plurix run --stations 2 --kill 2@1s ./barnes < input
+  plurix run --model weak ./ocean -n258 -p2
+  plurix run --stations 3 target/release/life 1024 2000
+      (a Rust program that calls plurix::team::launch)
+
+Plurix's options come before the program. All arguments after the program are passed to it.";
+
+/// Options for running an executable.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Options {
+    /// The job's configuration.
+    #[command(flatten)]
+    pub(crate) start: StartOptions,
+    /// The executable and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
+    pub(crate) command: Vec<OsString>,
+    /// Captures the job's output in the report, and prints only its standard error.
+    #[arg(skip)]
+    pub(crate) keeps_output: bool,
+    /// Omits the reports of recoveries from the job's output.
+    #[arg(skip)]
+    pub(crate) is_quiet: bool,
+}
+
+/// The configuration of a job, apart from its command line.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub(crate) struct StartOptions {
+    /// Consistency model: weak, tso, sequential, or for Rust also transactional. For a Rust
+    /// program it applies to all regions [default: as the program chooses]. For a C program it
+    /// applies to G_MALLOC memory: tso orders stores as x86 does, weak is faster, and sequential
+    /// suits programs with their own fences or locks [default: tso]
+    #[arg(long, value_name = "MODEL")]
+    pub(crate) model: Option<Consistency>,
+    /// C only: consistency model for global variables and malloc memory [default: weak]
+    #[arg(long, value_name = "MODEL")]
+    pub(crate) variables: Option<Consistency>,
+    /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
+    /// separate host. Implied by --model and --variables
+    #[arg(long)]
+    pub(crate) no_shared_memory: bool,
+    /// Number of worker processes [default: one per station, or more if the program creates more]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub(crate) workers: Option<u16>,
+    /// C only: maximum size of the malloc arena, and separately of the G_MALLOC arena [default:
+    /// 2GiB]
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) memory: Option<ByteSize>,
+    /// Unmodified executables only: print output only once a checkpoint contains it. This makes the
+    /// output exact for a program that prints something else when it repeats work after a failure
+    #[arg(long)]
+    pub(crate) hold_output: bool,
+    /// Whether the heap is deleted after the run, so that the job cannot be resumed.
+    #[arg(skip)]
+    pub(crate) is_temporary: bool,
+    /// Whether the heap may already hold the job.
+    #[arg(skip)]
+    pub(crate) may_resume: bool,
+}
+
+impl StartOptions {
+    /// Rejects options that are not supported for programs in `language`.
+    fn check(&self, language: Language) -> Result<(), AppError> {
+        let is_transactional =
+            [self.model, self.variables].contains(&Some(Consistency::Transactional));
+        let text = match language {
+            Language::C if is_transactional => {
+                "--model and --variables of a C program must be tso, weak or sequential"
+            }
+            Language::Rust if self.variables.is_some() || self.memory.is_some() => {
+                "--variables and --memory apply only to C programs; a Rust program allocates its \
+                 regions in setup"
+            }
+            Language::Native
+                if self.model.or(self.variables).is_some()
+                    || self.memory.is_some()
+                    || self.workers.is_some_and(|it| it > 1)
+                    || self.no_shared_memory =>
+            {
+                "--model, --variables, --memory, --workers and --no-shared-memory require an \
+                 executable that is linked with Plurix; an unmodified one runs as a single process"
+            }
+            Language::C | Language::Rust if self.hold_output => {
+                "--hold-output applies only to executables that are not linked with Plurix"
+            }
+            _ => return Ok(()),
+        };
+        Err(AppError::Usage(text))
+    }
+
+    /// Builds the job submission for `command`, capturing this process's environment, working
+    /// directory and standard input. `is_attached` is `true` if this process will print the output.
+    pub(crate) fn submission(
+        &self,
+        command: &[OsString],
+        stations: u16,
+        checkpoints: Option<CheckpointPolicy>,
+        is_attached: bool,
+    ) -> Result<(Submission, Option<Native>), AppError> {
+        let (name, arguments) = command
+            .split_first()
+            .ok_or_else(|| AppError::Input("no program given; specify an executable".to_owned()))?;
+        let path = find_program(name);
+        let bytes = std::fs::read(&path).map_err(AppError::file(&path));
+        // A job that is resumed has its own copy of the executable.
+        let (bytes, language) = match bytes {
+            Err(_) if self.may_resume && !path.exists() => (None, Language::Native),
+            bytes => {
+                let bytes = bytes?;
+                let language = check_executable(&path, &bytes).map_err(to_app_error)?;
+                (Some(bytes), language)
+            }
+        };
+        self.check(language)?;
+        let directory = std::env::current_dir().map_err(AppError::file("."))?;
+        let mut submission = Submission {
+            path,
+            name: name.clone(),
+            bundle: None,
+            arguments: arguments.to_vec(),
+            environment: std::env::vars_os().collect(),
+            directory,
+            input: Vec::new(),
+            workers: self.workers.unwrap_or(stations),
+            memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY).as_u64(),
+            models: [
+                self.variables.unwrap_or(DEFAULT_MODELS[0]),
+                self.model.unwrap_or(DEFAULT_MODELS[1]),
+            ],
+            rust_model: self.model.filter(|_| language == Language::Rust),
+            // An explicit consistency model disables intra-host shared memory, in which the CPU's
+            // memory model would apply instead.
+            no_shared_memory: self.no_shared_memory || self.model.or(self.variables).is_some(),
+            checkpoints,
+        };
+        if language != Language::Native {
+            submission.input = stdin::read_all().map_err(AppError::file("standard input"))?;
+            return Ok((submission, None));
+        }
+        let native = Native::prepare(&mut submission, bytes.as_deref(), is_attached, self)?;
+        Ok((submission, Some(native)))
+    }
+}
+
+/// Looks for the program `name` in `PATH`, as a shell does.
+pub(crate) fn search_path(name: &OsStr) -> Option<PathBuf> {
+    let directories =
+        std::env::var_os("PATH").filter(|_| !name.as_encoded_bytes().contains(&b'/'))?;
+    let mut candidates = std::env::split_paths(&directories).map(|it| it.join(name));
+    candidates.find(|it| it.is_file() && access(it, Access::EXEC_OK).is_ok())
+}
+
+fn find_program(name: &OsStr) -> PathBuf {
+    search_path(name).unwrap_or_else(|| name.into())
+}
+
+impl Options {
+    /// Returns whether the program is not linked with Plurix. Only such a job can be resumed
+    /// after its executable was deleted, so a missing file counts if the run `has_dir`.
+    pub(crate) fn is_native(&self, has_dir: bool) -> bool {
+        let path = find_program(&self.command[0]);
+        let is_native =
+            |bytes: Vec<u8>| matches!(check_executable(&path, &bytes), Ok(Language::Native));
+        std::fs::read(&path).map_or(has_dir, is_native)
+    }
+}

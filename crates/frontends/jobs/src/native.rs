@@ -1,0 +1,315 @@
+//! The heap state of a *native* job, which runs an unmodified executable.
+//!
+//! The job has one worker process, `plurix native-worker`, which runs the executable as its child.
+//! Everything that crosses the boundary of that process goes through a [`Journal`], so that it
+//! survives the loss of the host.
+
+use std::ffi::{OsStr, OsString};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use plurix::collections::HeapBTreeMap;
+use plurix::team::job::CheckpointStore;
+use plurix::zerocopy::FromZeros;
+use plurix::{Ptr, Result, Station, Transaction, plain};
+
+use crate::record::{record, root};
+use crate::submit::Invocation;
+use crate::{Entry, JobError, Stream};
+
+/// The subcommand of the station's own executable that runs the worker process.
+pub const WORKER_COMMAND: &str = "native-worker";
+/// The start of the message with which a station reports that no host can run a job.
+pub const NO_HOST: &str = "no host can run the job";
+/// Maximum number of entries that one transaction removes.
+const TRIM_ENTRIES: usize = 256;
+
+/// The first byte of an entry of the output journal.
+pub mod tag {
+    /// Standard output.
+    pub const STDOUT: u8 = 0;
+    /// Standard error.
+    pub const STDERR: u8 = 1;
+    /// A warning from Plurix.
+    pub const WARNING: u8 = 2;
+    /// A report of a recovery.
+    pub const RECOVERY: u8 = 3;
+}
+
+/// A sequence of byte strings. The position of an entry is the total length of its predecessors.
+#[plain]
+pub struct Journal {
+    entries: HeapBTreeMap<u64, Ptr<[u8]>>,
+    /// Entries that end at or before this position have been removed.
+    pub start: u64,
+    /// The position of the next entry.
+    pub end: u64,
+}
+
+impl Journal {
+    fn create(tx: &mut Transaction<'_>) -> Result<Self> {
+        let entries = HeapBTreeMap::create(tx)?;
+        Ok(Self {
+            entries,
+            start: 0,
+            end: 0,
+        })
+    }
+
+    /// Appends an entry, which must not be empty. Returns its position.
+    pub fn push(&mut self, tx: &mut Transaction<'_>, bytes: &[u8]) -> Result<u64> {
+        let (position, entry) = (self.end, tx.alloc_slice_from(bytes)?);
+        self.entries.insert(tx, position, entry)?;
+        self.end += bytes.len() as u64;
+        Ok(position)
+    }
+
+    /// Returns the last entry whose position is in `range`, with that position.
+    pub fn last(&self, tx: &Transaction<'_>, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
+        let found = self.entries.range(tx, range)?.next_back().transpose()?;
+        found
+            .map(|(position, entry)| Ok((*position, tx.get(*entry)?.to_vec())))
+            .transpose()
+    }
+
+    /// Removes the entry at `position`, if there is one.
+    pub fn remove(&self, tx: &mut Transaction<'_>, position: u64) -> Result<()> {
+        self.entries
+            .remove(tx, position)?
+            .map_or(Ok(()), |entry| tx.free(entry))
+    }
+
+    /// Removes some entries that end at or before `position`. Returns whether all are removed.
+    fn trim(&mut self, tx: &mut Transaction<'_>, position: u64) -> Result<bool> {
+        for _ in 0..TRIM_ENTRIES {
+            match self
+                .entries
+                .first(tx)?
+                .map(|(start, it)| (*start, start + it.len() as u64))
+            {
+                Some((start, end)) if end <= position => {
+                    self.remove(tx, start)?;
+                    self.start = end;
+                }
+                _ => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// The state of a native job, in addition to its record.
+#[plain]
+pub struct NativeState {
+    /// Identifies the job's checkpoints at the page servers.
+    pub team: u64,
+    /// Number of times that a worker has started the program.
+    pub starts: u64,
+    /// How to undo the program's changes to files.
+    pub undo: Journal,
+    /// Standard input, if it is a stream.
+    pub input: Journal,
+    /// The CRC-32 of all input so far.
+    pub input_crc: u64,
+    /// Nonzero if the input is a pipe or a socket.
+    pub is_input_piped: u64,
+    /// Nonzero once all input is in the journal.
+    pub is_input_complete: u64,
+    /// The position up to which the worker has fetched the input.
+    pub input_fetched: u64,
+    /// The output. Each entry starts with a [`tag`].
+    pub output: Journal,
+    /// Number of bytes of standard output and of standard error so far.
+    pub output_bytes: [u64; 2],
+    /// For each of the two streams, nonzero if several threads have written to it.
+    pub is_concurrent: [u64; 2],
+    /// The position up to which `plurix run` has printed the output.
+    pub output_printed: u64,
+    /// Number of times that SIGUSR1 and SIGUSR2 were sent to the job and are not yet delivered.
+    pub signals: [u64; 2],
+    /// Zero while the program runs. Afterwards, 256 plus its exit code, or the fatal signal.
+    pub exit: u64,
+    /// The inode number of the job's directory when the user last resumed the job, or zero.
+    pub directory_inode: u64,
+    /// The current path of the directory in which the job was started.
+    directory: Ptr<[u8]>,
+}
+
+/// What a worker needs to start the program of a native job.
+#[derive(Debug)]
+pub struct Program {
+    /// The [`Submission::bundle`](crate::Submission::bundle).
+    pub bundle: Ptr<[u8]>,
+    /// The contents of standard input, or null.
+    pub input: Ptr<[u8]>,
+    /// The canonical path of the executable on the submitting host.
+    pub path: PathBuf,
+    /// The arguments, starting with the program's name.
+    pub arguments: Vec<OsString>,
+    /// The environment variables, as `NAME=value`.
+    pub environment: Vec<OsString>,
+}
+
+fn state_root(number: u64) -> String {
+    format!("{}/native", root(number))
+}
+
+impl NativeState {
+    pub(crate) fn create(tx: &mut Transaction<'_>, number: u64, directory: &Path) -> Result<()> {
+        let mut state = Self::new_zeroed();
+        // Random, because job numbers repeat after the heap was restored from a checkpoint.
+        state.team = RandomState::new().hash_one(number) >> 2 | 1 << 63;
+        for journal in [&mut state.undo, &mut state.input, &mut state.output] {
+            *journal = Journal::create(tx)?;
+        }
+        state.set_directory(tx, directory)?;
+        let state = tx.alloc(state)?;
+        tx.set_root(&state_root(number), state)
+    }
+
+    /// Returns whether job `number` is a native job.
+    pub fn exists(tx: &Transaction<'_>, number: u64) -> Result<bool> {
+        Ok(tx.find_root::<Self>(&state_root(number))?.is_some())
+    }
+
+    /// Returns the state of job `number`, which must be a native job.
+    pub fn get(tx: &Transaction<'_>, number: u64) -> Result<Self> {
+        Ok(*tx.get(tx.root::<Self>(&state_root(number))?)?)
+    }
+
+    /// Applies `change` to the state of job `number`.
+    pub fn update<T>(
+        tx: &mut Transaction<'_>,
+        number: u64,
+        change: impl FnOnce(&mut Transaction<'_>, &mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let mut state = Self::get(tx, number)?;
+        let result = change(tx, &mut state)?;
+        tx.set(tx.root::<Self>(&state_root(number))?, state)?;
+        Ok(result)
+    }
+
+    /// Removes the entries that end at or before `position` from one journal of job `number`.
+    pub fn trim(
+        station: &mut Station,
+        number: u64,
+        journal: fn(&mut Self) -> &mut Journal,
+        position: u64,
+    ) -> Result<()> {
+        let trim = |tx: &mut Transaction<'_>| {
+            let is_current = |it: &mut Journal| it.start >= position.min(it.end);
+            if !Self::exists(tx, number)? || is_current(journal(&mut Self::get(tx, number)?)) {
+                return Ok(true);
+            }
+            Self::update(tx, number, |tx, state| journal(state).trim(tx, position))
+        };
+        while !station.transaction(trim)? {}
+        Ok(())
+    }
+
+    /// Returns the current path of the directory in which the job was started.
+    pub fn directory(&self, tx: &Transaction<'_>) -> Result<PathBuf> {
+        Ok(OsStr::from_bytes(tx.get(self.directory)?).into())
+    }
+
+    /// Records that the job's directory has moved.
+    pub fn set_directory(&mut self, tx: &mut Transaction<'_>, path: &Path) -> Result<()> {
+        tx.free(self.directory)?;
+        self.directory = tx.alloc_slice_from(path.as_os_str().as_bytes())?;
+        Ok(())
+    }
+
+    /// Returns the program of job `number`, unless the job's memory has been freed.
+    pub fn program(station: &mut Station, number: u64) -> Result<Option<Program>> {
+        station.transaction(|tx| {
+            let record = record(tx, number)?
+                .map(|at| tx.get(at).copied())
+                .transpose()?;
+            let Some(record) = record.filter(|it| !it.executable.is_null()) else {
+                return Ok(None);
+            };
+            let invocation = Invocation::decode(tx.get(record.invocation)?);
+            Ok(Some(Program {
+                bundle: record.executable,
+                input: record.input,
+                path: invocation.path.into(),
+                arguments: [vec![invocation.name], invocation.arguments].concat(),
+                environment: invocation.environment,
+            }))
+        })
+    }
+}
+
+/// Frees everything but the output of a finished job. Does nothing for other kinds of job.
+pub(crate) fn retire(station: &mut Station, number: u64) -> Result<()> {
+    let Some(state) = find(station, number)? else {
+        return Ok(());
+    };
+    CheckpointStore::discard(station, state.team)?;
+    NativeState::trim(station, number, |it| &mut it.undo, u64::MAX)?;
+    NativeState::trim(station, number, |it| &mut it.input, u64::MAX)
+}
+
+fn find(station: &mut Station, number: u64) -> Result<Option<NativeState>> {
+    station.transaction(|tx| find_in(tx, number))
+}
+
+fn find_in(tx: &Transaction<'_>, number: u64) -> Result<Option<NativeState>> {
+    NativeState::exists(tx, number)?
+        .then(|| NativeState::get(tx, number))
+        .transpose()
+}
+
+/// Returns the size of a job's stored output in bytes, which is zero for other kinds of job.
+pub(crate) fn output_bytes(tx: &Transaction<'_>, number: u64) -> Result<u64> {
+    Ok(find_in(tx, number)?.map_or(0, |it| it.output.end - it.output.start))
+}
+
+/// Frees the state and the output of a job, if it is a native job.
+pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
+    let Some(state) = find_in(tx, number)? else {
+        return Ok(());
+    };
+    for mut journal in [state.undo, state.input, state.output] {
+        while !journal.trim(tx, u64::MAX)? {}
+        journal.entries.destroy(tx)?;
+    }
+    tx.free(state.directory)?;
+    tx.free(tx.root::<NativeState>(&state_root(number))?)?;
+    tx.remove_root(&state_root(number))
+}
+
+/// Appends the output of job `number` from position `next` on to `entries`, and advances `next`.
+/// Does nothing for other kinds of job.
+pub(crate) fn read_output(
+    station: &mut Station,
+    number: u64,
+    next: &mut u64,
+    has_recoveries: bool,
+    entries: &mut Vec<Entry>,
+) -> Result<()> {
+    let end = find(station, number)?.map_or(0, |it| it.output.end);
+    while *next < end {
+        let sequence = *next;
+        let mut bytes = station.transaction(|tx| {
+            let found = NativeState::get(tx, number)?
+                .output
+                .last(tx, sequence..sequence + 1)?;
+            let (_, bytes) = found.ok_or_else(|| tx.abort(JobError::OutputDiscarded(number)))?;
+            Ok(bytes)
+        })?;
+        *next += bytes.len() as u64;
+        let tag = bytes.remove(0);
+        let stream = [Stream::Stdout, Stream::Stderr][usize::from(tag != tag::STDOUT)];
+        if has_recoveries || tag != tag::RECOVERY {
+            entries.push(Entry {
+                sequence,
+                stream,
+                bytes,
+            });
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,293 @@
+//! The executable of a job, its shared libraries, and the settings that it inherits from the
+//! client.
+//!
+//! ```text
+//!   length of the manifest (u64) │ manifest │ executable │ dynamic loader │ libraries …
+//! ```
+//!
+//! The program runs from in-memory copies of these files, so it does not matter whether a host has
+//! the originals, or whether they change.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::ops::Range;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use object::read::elf::{ElfFile64, ProgramHeader as _};
+use plurix::{Ptr, Station};
+use plurix_process::{CpuFeatures, Library, Limit, Result};
+use rustix::fs::{MemfdFlags, Mode, memfd_create};
+use serde::{Deserialize, Serialize};
+
+use crate::host_error;
+
+/// The index that the dynamic loader uses to find libraries.
+const LOADER_CACHE: &str = "/etc/ld.so.cache";
+
+/// An error while collecting the files of a program.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BundleError {
+    /// A file cannot be read.
+    #[error("{0}: {1}")]
+    File(PathBuf, #[source] io::Error),
+    /// The executable cannot be run.
+    #[error("{0} {1}")]
+    Unsupported(PathBuf, String),
+}
+
+/// How a job is connected to its client.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct BundleOptions {
+    /// Whether this process prints the output while the job runs. The program then sees a terminal
+    /// where this process has one, and waits if the output is not consumed.
+    pub is_attached: bool,
+    /// Whether output is released only once a checkpoint contains it.
+    pub holds_output: bool,
+    /// Whether the heap is deleted when the job ends.
+    pub is_temporary: bool,
+}
+
+/// Where a program's standard input comes from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum InputKind {
+    /// `/dev/null`.
+    Empty,
+    /// A file whose contents are stored with the job.
+    Stored,
+    /// A file that is too large to be stored, with the offset to start at.
+    Path(OsString, u64),
+    /// A pipe or a socket.
+    Stream,
+    Terminal,
+}
+
+/// The start of a bundle. File ranges are relative to its end.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    executable: Range<usize>,
+    /// The dynamic loader, and where the executable has its path.
+    loader: Option<(Range<usize>, Range<usize>)>,
+    /// The libraries by the path at which the loader has found them.
+    libraries: Vec<(OsString, Range<usize>)>,
+    pub(crate) options: BundleOptions,
+    pub(crate) input: InputKind,
+    /// The rows and columns of standard output and of standard error, if they are terminals.
+    pub(crate) terminals: [Option<(u16, u16)>; 2],
+    pub(crate) limits: Vec<Limit>,
+    pub(crate) umask: u32,
+    pub(crate) cpu: CpuFeatures,
+    pub(crate) directory_inode: u64,
+}
+
+/// Builds the bundle for `executable`, the contents of the file at `path`.
+///
+/// # Errors
+/// [`BundleError::Unsupported`] for a setuid executable, or if a library is missing.
+pub fn bundle(
+    path: &Path,
+    executable: &[u8],
+    input: &crate::Input,
+    options: BundleOptions,
+) -> Result<Vec<u8>, BundleError> {
+    let unsupported = |reason: String| BundleError::Unsupported(path.to_owned(), reason);
+    let failed = |path: &Path| {
+        let path = path.to_owned();
+        |error| BundleError::File(path, error)
+    };
+    if fs::metadata(path).map_err(failed(path))?.mode() & 0o6000 != 0 {
+        let reason = "is setuid or setgid, which has no effect under Plurix; run a copy without \
+                      those bits";
+        return Err(unsupported(reason.to_owned()));
+    }
+    let elf = ElfFile64::<object::Endianness>::parse(executable);
+    let elf = elf.map_err(|error| unsupported(format!("is not a valid executable: {error}")))?;
+    let mut headers = elf.elf_program_headers().iter();
+    let loader = headers.find_map(|it| Some((it.interpreter(elf.endian(), executable).ok()??, it)));
+    let mut files = executable.to_vec();
+    let mut add = |path: &Path| {
+        let start = files.len();
+        File::open(path)
+            .and_then(|mut it| io::copy(&mut it, &mut files))
+            .map_err(failed(path))?;
+        Ok(start..files.len())
+    };
+    let mut manifest = Manifest {
+        executable: 0..executable.len(),
+        loader: None,
+        libraries: Vec::new(),
+        options,
+        input: input.kind.clone(),
+        terminals: [rustix::stdio::stdout(), rustix::stdio::stderr()]
+            .map(|it| terminal_size(it).filter(|_| options.is_attached)),
+        limits: plurix_process::limits().map_err(failed(path))?,
+        umask: umask(),
+        cpu: CpuFeatures::of_host(),
+        directory_inode: fs::metadata(".").map_err(failed(Path::new(".")))?.ino(),
+    };
+    if let Some((name, header)) = loader {
+        let (loader, start) = (
+            Path::new(OsStr::from_bytes(name)),
+            header.p_offset(elf.endian()) as usize,
+        );
+        manifest.loader = Some((add(loader)?, start..start + name.len()));
+        let found = list_libraries(loader, path)
+            .map_err(|it| unsupported(format!("cannot be loaded: {it}")))?;
+        let cache = Some(PathBuf::from(LOADER_CACHE)).filter(|it| it.exists());
+        for library in found.into_iter().filter(|it| it != loader).chain(cache) {
+            manifest
+                .libraries
+                .push((library.clone().into(), add(&library)?));
+        }
+    }
+    let manifest = postcard::to_allocvec(&manifest).map_err(|it| unsupported(it.to_string()))?;
+    Ok([
+        &(manifest.len() as u64).to_le_bytes()[..],
+        &manifest,
+        &files,
+    ]
+    .concat())
+}
+
+fn terminal_size(stream: BorrowedFd<'_>) -> Option<(u16, u16)> {
+    rustix::termios::tcgetwinsize(stream)
+        .ok()
+        .map(|it| (it.ws_row, it.ws_col))
+}
+
+fn umask() -> u32 {
+    let mask = rustix::process::umask(Mode::RWXO);
+    rustix::process::umask(mask);
+    mask.as_raw_mode()
+}
+
+/// Asks the dynamic loader which libraries it loads for the executable at `path`.
+fn list_libraries(loader: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
+    let output = Command::new(loader)
+        .arg("--list")
+        .arg(path.canonicalize()?)
+        .output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        ));
+    }
+    // The lines are `NAME => PATH (ADDRESS)` or `PATH (ADDRESS)`.
+    let parse = |line: &[u8]| {
+        let line = &line[..line.iter().rposition(|it| *it == b'(')?];
+        let arrow = line.windows(4).position(|it| it == b" => ");
+        let path = line[arrow.map_or(0, |it| it + 4)..].trim_ascii();
+        Some(PathBuf::from(OsStr::from_bytes(path))).filter(|it| it.is_file())
+    };
+    Ok(output
+        .stdout
+        .split(|it| *it == b'\n')
+        .filter_map(parse)
+        .collect())
+}
+
+/// A bundle in the heap, from which files are fetched when they are needed.
+#[derive(Debug)]
+pub(crate) struct Bundle {
+    pub(crate) manifest: Manifest,
+    files: Ptr<[u8]>,
+    /// The indexes of the libraries that the program has yet to load.
+    unloaded: BTreeSet<usize>,
+    /// The copy of the dynamic loader, which the copy of the executable refers to.
+    loader: Option<File>,
+}
+
+impl Bundle {
+    pub(crate) fn open(station: &mut Station, bundle: Ptr<[u8]>) -> Result<Self> {
+        let damaged = || host_error("the job was submitted by another version of Plurix");
+        let mut read = |range| {
+            let bytes = bundle.range(range).ok_or_else(damaged)?;
+            station
+                .transaction(|tx| Ok(tx.get(bytes)?.to_vec()))
+                .map_err(host_error)
+        };
+        let end = u64::from_le_bytes(read(0..8)?.as_chunks().0[0]).saturating_add(8) as usize;
+        let manifest: Manifest = postcard::from_bytes(&read(8..end)?).map_err(|_| damaged())?;
+        let libraries = manifest.libraries.iter().enumerate();
+        Ok(Self {
+            unloaded: libraries
+                .filter(|(_, it)| it.0 != LOADER_CACHE)
+                .map(|it| it.0)
+                .collect(),
+            manifest,
+            files: bundle.range(end..bundle.len()).ok_or_else(damaged)?,
+            loader: None,
+        })
+    }
+
+    /// Records that the program is past its startup, because it is being restored.
+    pub(crate) fn skip_startup(&mut self) {
+        self.unloaded.clear();
+    }
+
+    fn fetch(&self, station: &mut Station, name: &Path, range: Range<usize>) -> Result<File> {
+        let bytes = self
+            .files
+            .range(range)
+            .ok_or_else(|| host_error("the job's bundle is truncated"))?;
+        memory_file(station, name.file_name().unwrap_or_default(), bytes)
+    }
+
+    /// Returns a copy of the executable that uses a copy of the dynamic loader.
+    pub(crate) fn executable(&mut self, station: &mut Station, path: &Path) -> Result<File> {
+        let executable = self.fetch(station, path, self.manifest.executable.clone())?;
+        if let Some((loader, name)) = self.manifest.loader.clone() {
+            let loader = self.fetch(station, Path::new("ld.so"), loader)?;
+            let mut path = format!("/proc/1/fd/{}", loader.as_raw_fd()).into_bytes();
+            // A loader with a very short path must exist on this host.
+            if path.len() <= name.len() {
+                path.resize(name.len(), 0);
+                executable
+                    .write_all_at(&path, name.start as u64)
+                    .map_err(host_error)?;
+            }
+            self.loader = Some(loader);
+        }
+        Ok(executable)
+    }
+
+    /// Makes the dynamic loader find each library where it did on the submitting host.
+    pub(crate) fn library(&mut self, station: &mut Station, path: &Path) -> Result<Library> {
+        let libraries = &self.manifest.libraries;
+        if let Some(index) = libraries.iter().position(|it| it.0 == path)
+            && (path != Path::new(LOADER_CACHE) || !self.unloaded.is_empty())
+        {
+            self.unloaded.remove(&index);
+            return Ok(Library::Stored(
+                self.fetch(station, path, libraries[index].1.clone())?
+                    .into(),
+            ));
+        }
+        let unloaded = || self.unloaded.iter().map(|it| Path::new(&libraries[*it].0));
+        Ok(if unloaded().any(|it| it.file_name() == path.file_name()) {
+            Library::Absent
+        } else if unloaded().any(|it| it.parent() == Some(path)) {
+            Library::Directory
+        } else {
+            Library::OnHost
+        })
+    }
+}
+
+/// Copies `bytes` from the heap to an in-memory file.
+pub(crate) fn memory_file(station: &mut Station, name: &OsStr, bytes: Ptr<[u8]>) -> Result<File> {
+    // The kernel limits the length of the name.
+    let name = &name.as_bytes()[..name.len().min(200)];
+    let mut file = File::from(memfd_create(name, MemfdFlags::CLOEXEC).map_err(host_error)?);
+    for chunk in station.read_chunks(bytes) {
+        file.write_all(&chunk.map_err(host_error)?)
+            .map_err(host_error)?;
+    }
+    Ok(file)
+}

@@ -1,0 +1,494 @@
+//! The worker's checkpoint thread.
+//!
+//! ```text
+//!   program   ─────╴ ╶──────────────────────────╴     ╶──────────────────────────
+//!   thread      register   copy the pages that are   capture,   upload the buffer, sync
+//!               mappings   not being written         copy rest  the program's files, commit
+//! ```
+//!
+//! During the second pause, the remaining pages are copied to a bounded buffer. Pages that do not
+//! fit are uploaded before the program continues.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use plurix::Ptr;
+use plurix::team::CheckpointPolicy;
+use plurix::team::job::CheckpointStore;
+use plurix_jobs::native::tag;
+use plurix_process::{
+    Error, Files, Image, Loader, PAGE_BYTES, RangeSet, Result, Tracker, Unsynced,
+};
+use serde::{Deserialize, Serialize};
+use tracing::debug;
+
+use crate::output::Output;
+use crate::page_map::{PageMap, STATE, Source, TABLE, encode};
+use crate::worker::{MainThread, Shared};
+use crate::{host_error, lock};
+
+/// Interval between two checks whether a checkpoint is due.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// Time after which the user is first told that a due checkpoint is not possible.
+const WARN_AFTER: Duration = Duration::from_secs(1);
+/// Number of bytes that are read and sent together.
+const BATCH_BYTES: u64 = 256 << 10;
+/// Fewer dirty bytes than this are copied during the pause without trying to reduce them.
+const PRECOPY_BYTES_MIN: u64 = 4 << 20;
+const PRECOPY_ROUNDS_MAX: usize = 5;
+/// Time that the program gets to reveal the pages that it writes constantly.
+const PRECOPY_DELAY: Duration = Duration::from_millis(20);
+/// The default buffer is at most this large, plus a tenth of the program's memory.
+const BUFFER_BYTES_BASE: u64 = 24 << 20;
+/// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
+/// program's memory.
+const JOURNAL_BYTES_BASE: u64 = 32 << 20;
+/// Printed output is freed once the job has produced this much.
+const RETAINED_OUTPUT_BYTES: u64 = 64 << 20;
+
+/// What a checkpoint contains in addition to the program's pages.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct State {
+    pub(crate) image: Image,
+    /// The addresses of the stored pages. All other pages are zero, or come from a mapped file.
+    pub(crate) pages: RangeSet,
+    pub(crate) output: Output,
+    pub(crate) positions: Positions,
+}
+
+/// The positions in the job's journals before which a checkpoint needs no entries.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Positions {
+    pub(crate) undo: u64,
+    pub(crate) input: u64,
+    output: u64,
+}
+
+/// The state of the checkpoint thread.
+pub(crate) struct Checkpointer {
+    shared: Arc<Shared>,
+    main: MainThread,
+    store: CheckpointStore,
+    policy: CheckpointPolicy,
+    /// The job's counter of checkpoints.
+    progress: Ptr<u64>,
+    map: PageMap,
+    tracker: Option<Tracker>,
+    unsynced: Unsynced,
+    /// The pages and positions of the latest checkpoint.
+    stored: RangeSet,
+    positions: Positions,
+    /// Page numbers that the page servers want rewritten, and that the program does not use.
+    obsolete: Vec<Range<u32>>,
+    /// The total length of the journals when the last checkpoint was captured.
+    journal_bytes: u64,
+    /// The program's resident pages at the last checkpoint, and the pages that it uploaded.
+    previous_pages: (u64, u64),
+    /// How long the next obstacle must last to be reported.
+    warn_after: Duration,
+}
+
+/// Why no checkpoint has been possible since some time.
+struct Obstacle {
+    reason: String,
+    since: Instant,
+    is_reported: bool,
+}
+
+/// Marks a checkpoint that the page servers could not store.
+fn not_stored() -> Error {
+    let reason = "cannot be stored; check the page servers' disk space and their connections";
+    Error::Unsupported(reason.to_owned())
+}
+
+impl Checkpointer {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        main: MainThread,
+        store: CheckpointStore,
+        job: &plurix_jobs::Job,
+        latest: Option<(PageMap, State)>,
+    ) -> Self {
+        let (map, stored, positions) =
+            latest.map_or_else(Default::default, |(map, it)| (map, it.pages, it.positions));
+        Self {
+            shared,
+            main,
+            store,
+            policy: job.checkpoint_policy.unwrap_or_default(),
+            progress: job.progress,
+            map,
+            tracker: None,
+            unsynced: Unsynced::default(),
+            stored,
+            positions,
+            obsolete: Vec::new(),
+            journal_bytes: positions.undo + positions.input + positions.output,
+            previous_pages: (0, 0),
+            warn_after: WARN_AFTER,
+        }
+    }
+
+    /// Loads the remaining pages of a restored program.
+    pub(crate) fn load(&mut self, loader: &mut Loader) -> Result<()> {
+        let (store, map, start) = (&mut self.store, &self.map, Instant::now());
+        loader.run(&mut Source { store, map })?;
+        debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "all pages are loaded");
+        self.main.call(|_, _| Ok(()))
+    }
+
+    /// Takes checkpoints of process `pid` until it ends or the cluster fails.
+    pub(crate) fn run(&mut self, pid: i32, is_enabled: bool) -> Result<()> {
+        let mut obstacle = None::<Obstacle>;
+        loop {
+            self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
+            let state = self
+                .shared
+                .heap
+                .read(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
+            let resident = resident_pages(pid);
+            let expected = resident.saturating_sub(self.previous_pages.0) + self.previous_pages.1;
+            let is_overdue = obstacle.as_ref().is_some_and(|it| it.is_reported);
+            let journal_bytes = state.undo.end
+                + state.input_fetched
+                + state.output.end
+                + lock(&self.shared.output).queued();
+            let is_full = journal_bytes
+                > self.journal_bytes + JOURNAL_BYTES_BASE + resident * PAGE_BYTES / 10;
+            let is_urgent = is_enabled && (is_full || self.shared.has_much_held_output());
+            let is_retry = obstacle
+                .as_ref()
+                .is_some_and(|it| it.reason != not_stored().to_string());
+            if !self.store.is_due(expected.min(resident), is_overdue) && !is_retry && !is_urgent {
+                continue;
+            }
+            self.journal_bytes = journal_bytes;
+            let result = self.checkpoint(resident);
+            self.main.call(|process, _| process.resume())?;
+            match result {
+                Ok(()) => {
+                    if obstacle.take().is_some_and(|it| it.is_reported) {
+                        self.shared
+                            .heap
+                            .notify(tag::WARNING, "checkpoints have resumed")?;
+                    }
+                }
+                Err(Error::Gone) => {}
+                Err(error @ Error::Host(_)) => return Err(error),
+                Err(error) => self.on_obstacle(&mut obstacle, error.to_string())?,
+            }
+        }
+    }
+
+    fn on_obstacle(&mut self, obstacle: &mut Option<Obstacle>, reason: String) -> Result<()> {
+        let since = Instant::now();
+        let obstacle = obstacle.get_or_insert(Obstacle {
+            reason: String::new(),
+            since,
+            is_reported: false,
+        });
+        obstacle.reason = reason;
+        if !obstacle.is_reported && obstacle.since.elapsed() >= self.warn_after {
+            // A program that starts long child processes in a loop must not flood its output.
+            self.warn_after *= 4;
+            obstacle.is_reported = true;
+            let text = format!("warning: checkpoints are paused: {}", obstacle.reason);
+            self.shared.heap.notify(tag::WARNING, &text)?;
+        }
+        if self.shared.has_much_held_output() && obstacle.since.elapsed() >= WARN_AFTER {
+            let text =
+                "warning: releasing held output without a checkpoint, because there is too much";
+            self.shared.heap.notify(tag::WARNING, text)?;
+            let mut output = lock(&self.shared.output);
+            let accepted = output.accepted();
+            output.release(accepted);
+        }
+        // Retry less often the longer the obstacle lasts.
+        let pause = (obstacle.since.elapsed() / 16).min(WARN_AFTER / 4);
+        self.store.idle(pause, &[]).map_err(host_error)
+    }
+
+    /// Takes one checkpoint. The program may still be paused afterwards.
+    fn checkpoint(&mut self, resident: u64) -> Result<()> {
+        let tracker = self.tracker.take();
+        let (tracker, registered) = self.main.call(|process, host| {
+            if let Err(error) = process.pause(host) {
+                return Ok((tracker, Err(error)));
+            }
+            let tracker = process.track(tracker)?;
+            Ok((Some(tracker), process.resume()))
+        })?;
+        self.tracker = tracker;
+        registered?;
+        // Abandoned checkpoints must not accumulate descriptors.
+        if self.unsynced.is_full() {
+            self.unsynced.sync()?;
+        }
+        self.store.begin();
+        let uploaded = self.upload();
+        if uploaded.is_err() {
+            self.store.abandon();
+            self.tracker
+                .iter_mut()
+                .for_each(|it| it.mark_dirty(&(0..u64::MAX).into()));
+        }
+        self.previous_pages = (resident, uploaded? / PAGE_BYTES);
+        Ok(())
+    }
+
+    /// Uploads and commits a checkpoint. Returns the number of bytes that changed.
+    fn upload(&mut self) -> Result<u64> {
+        let start = Instant::now();
+        let (precopied, buffer_bytes) = match self.policy.is_blocking() {
+            true => (0, 0),
+            false => self.precopy()?,
+        };
+        let mut buffer = plurix_process::resident_buffer(buffer_bytes as usize);
+        let paused = Instant::now();
+        let (mut state, mut tracker) = self.capture()?;
+        let (needed, dirty) = tracker.scan(false)?;
+        let buffered = (buffer_bytes > 0).then(|| dirty.chunks(buffer_bytes).into_iter().next());
+        let buffered = buffered.flatten().unwrap_or_default();
+        buffer.truncate(buffered.len() as usize);
+        read_in_parallel(&tracker, &buffered, &mut buffer)?;
+        tracker.mark_clean(&dirty);
+        let tracker = self.tracker.insert(tracker);
+        for pages in dirty.difference(&buffered).chunks(BATCH_BYTES) {
+            let mut bytes = vec![0; pages.len() as usize];
+            tracker.read(&pages, &mut bytes)?;
+            send(&mut self.store, &mut self.map, &pages, bytes.into())?;
+        }
+        let is_blocking = self.policy.is_blocking();
+        self.main.call(move |process, _| {
+            process.check_paused()?;
+            if is_blocking {
+                Ok(())
+            } else {
+                process.resume()
+            }
+        })?;
+        let pause = paused.elapsed();
+        let mut buffer = Bytes::from(buffer);
+        for pages in buffered.chunks(BATCH_BYTES) {
+            send(
+                &mut self.store,
+                &mut self.map,
+                &pages,
+                buffer.split_to(pages.len() as usize),
+            )?;
+        }
+        drop(buffer);
+        state.pages = needed;
+        self.commit(state)?;
+        let (number, elapsed) = (self.store.count(), start.elapsed());
+        let dirty = dirty.len();
+        debug!(target: "plurix::jobs", number, precopied, dirty, ?pause, ?elapsed, "checkpoint");
+        Ok(precopied + dirty)
+    }
+
+    /// Uploads dirty pages while the program runs. Returns their size, and a suitable size of the
+    /// buffer for the rest.
+    fn precopy(&mut self) -> Result<(u64, u64)> {
+        let tracker = self.tracker.as_mut().ok_or(Error::Gone)?;
+        let mut total = 0;
+        let (mut needed, mut dirty) = tracker.scan(true)?;
+        for _ in 0..PRECOPY_ROUNDS_MAX {
+            if dirty.len() < PRECOPY_BYTES_MIN {
+                break;
+            }
+            std::thread::sleep(PRECOPY_DELAY);
+            let mut copied = RangeSet::default();
+            for pages in dirty.chunks(BATCH_BYTES) {
+                let pages = tracker.without_written(&pages)?;
+                let mut bytes = vec![0; pages.len() as usize];
+                let unreadable = tracker.read(&pages, &mut bytes)?;
+                send(&mut self.store, &mut self.map, &pages, bytes.into())?;
+                copied.extend(pages.difference(&unreadable).iter());
+            }
+            tracker.mark_clean(&copied);
+            total += copied.len();
+            let previous = dirty;
+            (needed, dirty) = tracker.scan(true)?;
+            // Stop if the program writes to the same pages faster than they are copied.
+            if dirty.intersection(&previous).len() > previous.len() / 2 {
+                break;
+            }
+        }
+        let mut limit = u64::from(self.policy.buffer_kib) << 10;
+        if self.policy.buffer_kib == CheckpointPolicy::default().buffer_kib {
+            limit = limit.min(BUFFER_BYTES_BASE + needed.len() / 10);
+        }
+        let expected = if tracker.can_precopy() {
+            dirty.len() * 5 / 4 + PRECOPY_BYTES_MIN / 2
+        } else {
+            limit
+        };
+        Ok((total, expected.min(limit) / PAGE_BYTES * PAGE_BYTES))
+    }
+
+    /// Pauses the program, and captures everything but its pages.
+    fn capture(&mut self) -> Result<(State, Tracker)> {
+        let (mut tracker, shared) = (self.tracker.take(), Arc::clone(&self.shared));
+        // Only output that is published before the pause is certain to precede the checkpoint.
+        let output_position = shared.heap.read(|_, state| Ok(state.output.end))?;
+        let (tracker, captured) = self.main.call(move |process, host| {
+            let captured = process
+                .pause(host)
+                .and_then(|()| process.capture(host, &mut tracker));
+            Ok((tracker, captured))
+        })?;
+        self.tracker = tracker;
+        let (image, unsynced) = captured?;
+        self.unsynced.append(unsynced);
+        let positions = Positions {
+            undo: image.log_position(),
+            input: lock(&shared.input)
+                .as_ref()
+                .map_or(Ok(0), |it| it.consumed())?,
+            output: output_position,
+        };
+        let (pages, output) = (RangeSet::default(), lock(&shared.output).clone());
+        Ok((
+            State {
+                image,
+                pages,
+                output,
+                positions,
+            },
+            self.tracker.take().ok_or(Error::Gone)?,
+        ))
+    }
+
+    /// Uploads `state`, commits the checkpoint, and frees what only older checkpoints need.
+    fn commit(&mut self, state: State) -> Result<()> {
+        // Zero pages take no space, and let the page servers delete old shards.
+        for pages in self
+            .stored
+            .difference(&state.pages)
+            .chunks(64 * BATCH_BYTES)
+        {
+            send(&mut self.store, &mut self.map, &pages, Bytes::new())?;
+        }
+        let is_unused = |(_, addresses): &(_, Option<Range<u64>>)| addresses.is_none();
+        for numbers in std::mem::take(&mut self.obsolete) {
+            let unused = self
+                .map
+                .addresses(numbers)
+                .filter(is_unused)
+                .map(|it| (it.0, Bytes::new()));
+            self.store.send(unused.collect()).map_err(host_error)?;
+        }
+        self.map.retain(&state.pages);
+        for address in [STATE, TABLE] {
+            let (pages, mut bytes) = if address == STATE {
+                encode(&state, STATE)?
+            } else {
+                encode(&self.map, TABLE)?
+            };
+            for pages in pages.chunks(BATCH_BYTES) {
+                send(
+                    &mut self.store,
+                    &mut self.map,
+                    &pages,
+                    bytes.split_to(pages.len() as usize),
+                )?;
+            }
+        }
+        self.unsynced.sync()?;
+        let rewrite = self
+            .store
+            .commit()
+            .map_err(host_error)?
+            .ok_or_else(not_stored)?;
+        self.main.call(|process, _| process.resume())?;
+        lock(&self.shared.output).release(state.output.accepted());
+        self.stored = state.pages;
+        self.schedule_rewrite(rewrite);
+        // The page servers fall back to the previous checkpoint if the latest one is damaged.
+        let previous = std::mem::replace(&mut self.positions, state.positions);
+        self.retire(previous)
+    }
+
+    /// Makes the next checkpoint include the given page numbers.
+    fn schedule_rewrite(&mut self, mut numbers: Vec<Range<u32>>) {
+        numbers.sort_by_key(|it| it.start);
+        let mut addresses = Vec::new();
+        for (numbers, found) in numbers.into_iter().flat_map(|it| self.map.addresses(it)) {
+            match found {
+                Some(range) => addresses.push(range),
+                None => self.obsolete.push(numbers),
+            }
+        }
+        addresses.sort_by_key(|it| it.start);
+        let pages: RangeSet = addresses.into_iter().collect();
+        self.tracker.iter_mut().for_each(|it| it.mark_dirty(&pages));
+        // Those that the program no longer has are then overwritten with zeros.
+        self.stored = self.stored.union(&pages);
+    }
+
+    /// Publishes the progress, and frees the journal entries and backups before `positions`.
+    fn retire(&mut self, positions: Positions) -> Result<()> {
+        let backups = self
+            .main
+            .call(move |process, _| Ok(process.files().take_backups(positions.undo)));
+        Files::delete_backups(backups?);
+        let heap = &self.shared.heap;
+        let state =
+            heap.read(|tx, state| tx.set(self.progress, self.store.count()).map(|()| *state))?;
+        heap.trim(|it| &mut it.undo, positions.undo)?;
+        heap.trim(|it| &mut it.input, positions.input)?;
+        if state.output.end > RETAINED_OUTPUT_BYTES {
+            heap.trim(
+                |it| &mut it.output,
+                positions.output.min(state.output_printed),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn send(
+    store: &mut CheckpointStore,
+    map: &mut PageMap,
+    pages: &RangeSet,
+    bytes: Bytes,
+) -> Result<()> {
+    let extents = map.extents(pages, bytes, store.capacity())?;
+    let is_sent = extents.is_empty() || store.send(extents).map_err(host_error)?;
+    is_sent.then_some(()).ok_or_else(not_stored)
+}
+
+/// Copies `pages` of the paused program, using the cores that it has vacated.
+fn read_in_parallel(tracker: &Tracker, pages: &RangeSet, buffer: &mut [u8]) -> Result<()> {
+    let cores = std::thread::available_parallelism().map_or(1, |it| it.get().min(4) as u64);
+    let share = pages
+        .len()
+        .div_ceil(cores)
+        .max(PRECOPY_BYTES_MIN)
+        .next_multiple_of(PAGE_BYTES);
+    let mut parts = pages
+        .chunks(share)
+        .into_iter()
+        .zip(buffer.chunks_mut(share as usize));
+    let read = |(pages, buffer): (RangeSet, &mut [u8])| tracker.read(&pages, buffer).map(drop);
+    std::thread::scope(|scope| {
+        let own = parts.next();
+        let helpers: Vec<_> = parts.map(|part| scope.spawn(move || read(part))).collect();
+        own.map_or(Ok(()), read)?;
+        helpers.into_iter().try_for_each(|it| {
+            it.join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    })
+}
+
+/// Returns the number of resident pages of a process.
+fn resident_pages(pid: i32) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
+    text.split(' ')
+        .nth(1)
+        .and_then(|it| it.parse().ok())
+        .unwrap_or(0)
+}

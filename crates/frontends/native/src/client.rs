@@ -1,0 +1,286 @@
+//! The part of a native job that runs in `plurix run` or `plurix submit`.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Read as _, Seek as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use plurix::Station;
+use plurix_jobs::native::NativeState;
+use plurix_process::{Files, Root};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::bundle::InputKind;
+
+/// A larger file on standard input is opened by its path instead of being stored in the heap.
+const STORED_BYTES_MAX: u64 = 64 << 20;
+/// Maximum number of bytes of a stream that are uploaded before the worker has fetched them.
+const WINDOW_BYTES: u64 = 8 << 20;
+/// Time after which a silent pipe is accepted in place of an input that was not a pipe.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const ENTRY_BYTES: usize = 1 << 20;
+
+/// An error of a native job's client.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// An operation on the heap failed.
+    #[error(transparent)]
+    Heap(#[from] plurix::Error),
+    /// Standard input cannot be read.
+    #[error("cannot read standard input: {0}")]
+    Input(#[from] io::Error),
+    /// The command does not match the job that it would resume. The text names the difference.
+    #[error(
+        "the heap holds a job that differs from this command in {0}; repeat the original command \
+         to resume it, or use a new --dir"
+    )]
+    Mismatch(String),
+    /// The job's files cannot be accessed.
+    #[error(transparent)]
+    Process(#[from] plurix_process::Error),
+}
+
+/// The standard input of this process, as the input of a job.
+#[derive(Debug)]
+pub struct Input {
+    pub(crate) kind: InputKind,
+    /// `None` if the input is not a stream, or has ended.
+    stream: Option<File>,
+    /// The number of bytes of the stream that the heap has, and their checksum.
+    position: u64,
+    crc: crc32fast::Hasher,
+    /// Bytes that have been read, but may not be in the heap yet.
+    unsent: Vec<u8>,
+}
+
+impl Input {
+    /// Inspects standard input. Also returns the bytes to store with the job: the contents of a
+    /// small file, or a description of a large one.
+    pub fn open() -> io::Result<(Self, Vec<u8>)> {
+        let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+        let (metadata, mut stored) = (file.metadata()?, Vec::new());
+        let path = fs::read_link("/proc/self/fd/0")?;
+        let kind = if file.is_terminal() {
+            InputKind::Terminal
+        } else if metadata.file_type().is_char_device() && path == Path::new("/dev/null") {
+            InputKind::Empty
+        } else if !metadata.is_file() {
+            InputKind::Stream
+        } else if metadata.len() > STORED_BYTES_MAX && path.is_file() {
+            let offset = file.stream_position()?;
+            stored = format!("{offset} {} {}", metadata.len(), metadata.mtime()).into_bytes();
+            InputKind::Path(path.into(), offset)
+        } else {
+            // Leave the offset unchanged, in case the file is also the input of a shell loop.
+            let offset = file.stream_position()?;
+            stored = vec![0; metadata.len().saturating_sub(offset) as usize];
+            file.read_exact_at(&mut stored, offset)?;
+            InputKind::Stored
+        };
+        let input = Self {
+            stream: matches!(kind, InputKind::Stream | InputKind::Terminal).then_some(file),
+            kind,
+            position: 0,
+            crc: crc32fast::Hasher::new(),
+            unsent: Vec::new(),
+        };
+        Ok((input, stored))
+    }
+
+    /// Ends a terminal's input immediately, for a job that outlives this process.
+    pub fn close_terminal(&mut self, station: &mut Station, number: u64) -> plurix::Result<()> {
+        self.stream.take_if(|_| self.kind == InputKind::Terminal);
+        station.transaction(|tx| self.on_create(tx, number))
+    }
+
+    /// Returns whether the input is a stream that has not ended.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.stream.is_some()
+    }
+
+    /// Records the kind of input in the transaction that creates job `number`.
+    pub fn on_create(&self, tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {
+        NativeState::update(tx, number, |_, state| {
+            state.is_input_piped = (self.kind == InputKind::Stream).into();
+            state.is_input_complete = (!self.is_open()).into();
+            Ok(())
+        })
+    }
+
+    /// Continues the input of an existing job. The part of a stream that the job already has is
+    /// read again and compared, so this blocks until the stream has delivered it.
+    ///
+    /// # Errors
+    /// [`ClientError::Mismatch`] if the input differs.
+    pub fn resume(&mut self, station: &mut Station, number: u64) -> Result<(), ClientError> {
+        let state = station.transaction(|tx| NativeState::get(tx, number))?;
+        let (end, is_complete) = (state.input.end, state.is_input_complete != 0);
+        let mismatch = || ClientError::Mismatch("standard input".to_owned());
+        let was_stream = state.is_input_piped != 0;
+        let Some(stream) = self
+            .stream
+            .as_mut()
+            .filter(|_| self.kind == InputKind::Stream)
+        else {
+            self.position = end;
+            self.stream.take_if(|_| is_complete);
+            if was_stream && end > 0 {
+                return Err(mismatch());
+            }
+            let close = !self.is_open() && !is_complete;
+            return Ok(station.transaction(|tx| {
+                NativeState::update(tx, number, |_, state| {
+                    let _: () = state.is_input_complete |= u64::from(close);
+                    Ok(())
+                })
+            })?);
+        };
+        // A pipe that is merely inherited delivers nothing, and matches any other empty input.
+        if !was_stream {
+            let has_data = is_readable(stream, IDLE_TIMEOUT)? && stream.read(&mut [0])? > 0;
+            self.stream = None;
+            return if has_data {
+                Err(mismatch())
+            } else {
+                self.resume(station, number)
+            };
+        }
+        while self.position < end {
+            if self.unsent.is_empty() {
+                stream
+                    .take((end - self.position).min(ENTRY_BYTES as u64))
+                    .read_to_end(&mut self.unsent)?;
+            }
+            let count = self.unsent.len().min((end - self.position) as usize);
+            if count == 0 {
+                return Err(mismatch());
+            }
+            self.crc.update(self.unsent.drain(..count).as_slice());
+            self.position += count as u64;
+        }
+        let is_longer = is_complete
+            && self
+                .stream
+                .take()
+                .map_or(Ok(0), |mut it| it.read(&mut [0]))?
+                > 0;
+        match is_longer || u64::from(self.crc.clone().finalize()) != state.input_crc {
+            true => Err(mismatch()),
+            false => Ok(()),
+        }
+    }
+
+    /// Uploads the input that arrives within `timeout`. If the job `is_attached`, this stops once
+    /// the upload is well ahead of the program.
+    pub fn forward(
+        &mut self,
+        station: &mut Station,
+        number: u64,
+        timeout: Duration,
+        is_attached: bool,
+    ) -> Result<(), ClientError> {
+        while let Some(stream) = &mut self.stream {
+            let state = station.transaction(|tx| NativeState::get(tx, number))?;
+            if is_attached && state.input.end >= state.input_fetched + WINDOW_BYTES {
+                return Ok(());
+            }
+            let mut has_ended = false;
+            while self.unsent.len() < ENTRY_BYTES && !has_ended {
+                let timeout = if self.unsent.is_empty() {
+                    timeout
+                } else {
+                    Duration::from_millis(1)
+                };
+                if !is_readable(stream, timeout)? {
+                    break;
+                }
+                let mut part = [0; 1 << 16];
+                let count = stream.read(&mut part)?;
+                self.unsent.extend_from_slice(&part[..count]);
+                has_ended = count == 0;
+            }
+            if self.unsent.is_empty() && !has_ended {
+                return Ok(());
+            }
+            let mut crc = self.crc.clone();
+            crc.update(&self.unsent);
+            station.transaction(|tx| {
+                NativeState::update(tx, number, |tx, state| {
+                    if !self.unsent.is_empty() {
+                        state.input.push(tx, &self.unsent)?;
+                    }
+                    state.input_crc = crc.clone().finalize().into();
+                    state.is_input_complete = has_ended.into();
+                    Ok(())
+                })
+            })?;
+            let count = std::mem::take(&mut self.unsent).len();
+            (self.position, self.crc) = (self.position + count as u64, crc);
+            self.stream.take_if(|_| has_ended);
+            // Return to the caller, which has other work, unless the stream is fast.
+            if count < ENTRY_BYTES {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits until `stream` can be read without blocking.
+fn is_readable(stream: &File, timeout: Duration) -> io::Result<bool> {
+    // Reading a terminal from the background would stop this process.
+    if rustix::termios::tcgetpgrp(stream).is_ok_and(|it| it != rustix::process::getpgrp()) {
+        return Ok(false);
+    }
+    let timeout = Timespec::try_from(timeout).ok();
+    let mut fds = [PollFd::new(stream, PollFlags::IN)];
+    Ok(rustix::io::retry_on_intr(|| poll(&mut fds, timeout.as_ref()))? > 0)
+}
+
+/// Lets a job continue in `current` if its directory has been moved there.
+///
+/// # Errors
+/// [`ClientError::Mismatch`] if the job's directory is elsewhere.
+pub fn adopt_directory(
+    station: &mut Station,
+    number: u64,
+    current: &Path,
+) -> Result<(), ClientError> {
+    let stored: PathBuf = station.transaction(|tx| NativeState::get(tx, number)?.directory(tx))?;
+    if stored != current && stored.exists() {
+        return Err(ClientError::Mismatch(format!(
+            "the working directory, {}",
+            stored.display()
+        )));
+    }
+    let inode = fs::metadata(current).map_or(0, |it| it.ino());
+    Ok(station.transaction(|tx| {
+        NativeState::update(tx, number, |tx, state| {
+            state.directory_inode = inode;
+            state.set_directory(tx, current)
+        })
+    })?)
+}
+
+/// Deletes the backups of files that job `number` has deleted or overwritten. Call this for a job
+/// that will not be resumed. It does nothing for other kinds of job, or if this host lacks the
+/// job's directory.
+pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
+    if !station.transaction(|tx| NativeState::exists(tx, number))? {
+        return Ok(());
+    }
+    let directory = station.transaction(|tx| NativeState::get(tx, number)?.directory(tx))?;
+    let Ok(root) = Root::open(&directory, [0; 2]) else {
+        return Ok(());
+    };
+    let mut previous = |end| {
+        station
+            .transaction(|tx| NativeState::get(tx, number)?.undo.last(tx, 0..end))
+            .map_err(crate::host_error)
+    };
+    Ok(Files::clean_up(root, &mut previous)?)
+}

@@ -1,0 +1,90 @@
+//! The worker's session with the cluster.
+
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use plurix::team::TeamError;
+use plurix::{Station, Transaction};
+use plurix_jobs::is_registered;
+use plurix_jobs::native::{Journal, NativeState};
+use plurix_process::Result;
+
+use crate::{host_error, lock};
+
+/// Access to the state of one job, which all threads of its worker share.
+///
+/// **Invariant**: every transaction fails once another worker has registered for the job, or the
+/// cluster has declared this one failed.
+#[derive(Debug)]
+pub(crate) struct Heap {
+    pub(crate) number: u64,
+    station: Mutex<Station>,
+    /// For this long after a round trip to the leader, the worker cannot be declared failed.
+    lease: Duration,
+    lease_start: Mutex<Instant>,
+}
+
+impl Heap {
+    pub(crate) fn new(station: Station, number: u64, failure_timeout: Duration) -> Self {
+        Self {
+            number,
+            station: Mutex::new(station),
+            lease: failure_timeout / 2,
+            lease_start: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(crate) fn station(&self) -> MutexGuard<'_, Station> {
+        lock(&self.station)
+    }
+
+    /// Runs a transaction that gets the job's state, and may change other parts of the heap.
+    pub(crate) fn read<T>(
+        &self,
+        mut body: impl FnMut(&mut Transaction<'_>, &NativeState) -> plurix::Result<T>,
+    ) -> Result<T> {
+        let result = self.station().transaction(|tx| {
+            if !is_registered(tx, self.number, 0)? {
+                return Err(TeamError::Fenced.into());
+            }
+            let state = NativeState::get(tx, self.number)?;
+            body(tx, &state)
+        });
+        result.map_err(host_error)
+    }
+
+    /// Runs a transaction that changes the job's state.
+    pub(crate) fn update<T>(
+        &self,
+        mut body: impl FnMut(&mut Transaction<'_>, &mut NativeState) -> plurix::Result<T>,
+    ) -> Result<T> {
+        self.read(|tx, _| NativeState::update(tx, self.number, &mut body))
+    }
+
+    /// Removes the entries of a journal that end at or before `position`.
+    pub(crate) fn trim(
+        &self,
+        journal: fn(&mut NativeState) -> &mut Journal,
+        position: u64,
+    ) -> Result<()> {
+        NativeState::trim(&mut self.station(), self.number, journal, position).map_err(host_error)
+    }
+
+    /// Fails if the job may have moved to another host. Blocks while the leader is unreachable.
+    pub(crate) fn check_lease(&self) -> Result<()> {
+        let mut start = lock(&self.lease_start);
+        if start.elapsed() >= self.lease {
+            let now = Instant::now();
+            self.station().latest().map_err(host_error)?;
+            self.read(|_, _| Ok(()))?;
+            *start = now;
+        }
+        Ok(())
+    }
+
+    /// Adds a message from Plurix with the given [tag](plurix_jobs::native::tag) to the output.
+    pub(crate) fn notify(&self, tag: u8, text: &str) -> Result<()> {
+        let entry = [&[tag], format!("plurix: {text}\n").as_bytes()].concat();
+        self.update(|tx, state| state.output.push(tx, &entry).map(drop))
+    }
+}

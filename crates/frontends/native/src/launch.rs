@@ -1,0 +1,91 @@
+//! Prepares the executable and the standard streams of a program that is started or restored.
+
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use plurix_jobs::native::Program;
+use plurix_process::{Error, Launch, Result};
+use rustix::termios::{Winsize, tcsetwinsize};
+
+use crate::bundle::{Bundle, InputKind, Manifest, memory_file};
+use crate::checkpoint::State;
+use crate::input::Feeder;
+use crate::worker::Shared;
+use crate::{host_error, lock};
+
+/// Fetches the executable and creates the standard streams. Also returns the other ends of the
+/// output streams, which must stay open.
+pub(crate) fn prepare(
+    shared: &Shared,
+    bundle: &mut Bundle,
+    program: Program,
+    saved: Option<&State>,
+) -> Result<(Launch, [OwnedFd; 2])> {
+    if saved.is_some() {
+        bundle.skip_startup();
+    }
+    let executable = bundle.executable(&mut shared.heap.station(), &program.path)?;
+    let Manifest {
+        input,
+        terminals,
+        limits,
+        umask,
+        ..
+    } = &bundle.manifest;
+    let input = match input {
+        InputKind::Stream | InputKind::Terminal => {
+            Feeder::new(saved.map_or(0, |it| it.positions.input)).map(|(feeder, stream)| {
+                *lock(&shared.input) = Some(feeder);
+                stream
+            })
+        }
+        InputKind::Stored if saved.is_none() => {
+            let file = memory_file(&mut shared.heap.station(), "stdin".as_ref(), program.input)?;
+            File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).map(Into::into)
+        }
+        InputKind::Path(path, offset) if saved.is_none() => {
+            let file =
+                File::open(path).and_then(|mut it| it.seek(SeekFrom::Start(*offset)).map(|_| it));
+            Ok(OwnedFd::from(file.map_err(|error| {
+                Error::Incompatible(format!(
+                    "cannot open the job's standard input {}: {error}; put it on a file system \
+                     that all hosts share, or pass it through a pipe",
+                    path.display()
+                ))
+            })?))
+        }
+        // A checkpoint has the files that the program has open.
+        _ => File::open("/dev/null").map(Into::into),
+    };
+    let [stdout, stderr] = terminals.map(output_stream);
+    let (stdout, stderr) = (stdout.map_err(host_error)?, stderr.map_err(host_error)?);
+    let launch = Launch {
+        executable,
+        path: program.path,
+        arguments: program.arguments,
+        environment: program.environment,
+        limits: limits.clone(),
+        umask: *umask,
+        streams: [input.map_err(host_error)?, stdout.1, stderr.1],
+    };
+    Ok((launch, [stdout.0, stderr.0]))
+}
+
+/// Creates a terminal of the given size, or else a pipe. Returns the program's end last.
+fn output_stream(terminal: Option<(u16, u16)>) -> io::Result<(OwnedFd, OwnedFd)> {
+    let Some((ws_row, ws_col)) = terminal else {
+        return io::pipe().map(|(reader, writer)| (reader.into(), writer.into()));
+    };
+    let (master, slave) = plurix_process::open_terminal()?;
+    tcsetwinsize(
+        &master,
+        Winsize {
+            ws_row,
+            ws_col,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        },
+    )?;
+    Ok((master, slave))
+}

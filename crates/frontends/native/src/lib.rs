@@ -1,0 +1,41 @@
+//! Runs an unmodified executable as a job that survives the loss of its host.
+//!
+//! The client stores the executable and its libraries in the heap as a [bundle](bundle()). A
+//! station starts a *worker* process, which is the companion of [`plurix_process`] and connects it
+//! to the cluster:
+//!
+//! ```text
+//!   program ◄─ ptrace ─► main thread ─────── undo records ──────────► heap
+//!      │                 stream thread ◄──── input, output, signals ─► heap ◄──► plurix run
+//!      └──── pages ────► checkpoint thread ◄─ checkpoints ───────────► shard stores
+//! ```
+//!
+//! After a failure, a new worker loads the latest checkpoint, undoes the later changes to files,
+//! restores the process, and drops the output that the program repeats.
+
+#![cfg(all(target_os = "linux", target_arch = "x86_64"))]
+
+mod bundle;
+mod checkpoint;
+mod client;
+mod heap;
+mod input;
+mod launch;
+mod output;
+mod page_map;
+mod worker;
+
+pub use bundle::{BundleError, BundleOptions, bundle};
+pub use client::{ClientError, Input, adopt_directory, clean_up};
+pub use worker::run_worker;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Converts an error of the cluster to one that [`plurix_process`] can pass on.
+fn host_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> plurix_process::Error {
+    plurix_process::Error::Host(error.into())
+}

@@ -1,0 +1,256 @@
+//! Publishes the program's standard output and standard error in the heap, exactly once.
+//!
+//! A checkpoint records how many bytes of each stream the program has written, and contains those
+//! that are not published yet. After a rollback, the published bytes beyond that point are passed
+//! to a [`Replay`] filter.
+
+use std::collections::VecDeque;
+
+use plurix_jobs::native::tag;
+use plurix_process::{Replay, Result, Writer};
+use serde::{Deserialize, Serialize};
+
+use crate::heap::Heap;
+use crate::{host_error, lock};
+
+/// Maximum size of an entry in the heap.
+pub(crate) const ENTRY_BYTES: usize = 1 << 20;
+/// A write of a multiple of this size is assumed to flush a full stdio buffer.
+const BUFFER_BYTES: usize = 1024;
+const REMEDY: &str = "use --hold-output for a program whose output is not reproducible";
+
+/// The output of a job, as far as it is not in the heap yet. It is part of each checkpoint.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Output {
+    streams: [Stream; 2],
+    /// The unpublished entries, each starting with its tag.
+    queue: VecDeque<Vec<u8>>,
+    /// Number of bytes of the two streams that may be published, if the rest is held back.
+    released: Option<[u64; 2]>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Stream {
+    /// Number of bytes that are published or queued.
+    accepted: u64,
+    /// Number of bytes that have left the queue.
+    dequeued: u64,
+    replay: Replay,
+    /// The end of a full stdio buffer. It waits for the rest of its line, so that a [`Replay`] can
+    /// compare whole lines.
+    partial_line: Vec<u8>,
+    writer: Option<i32>,
+    is_concurrent: bool,
+}
+
+impl Output {
+    /// Continues after the output that is in the heap, for a program that is at this state.
+    pub(crate) fn resume(mut self, heap: &Heap, holds_output: bool) -> Result<Self> {
+        let state = heap.read(|_, state| Ok(*state))?;
+        // Drop the queued bytes that were published after the checkpoint.
+        for entry in &mut self.queue {
+            if let Some(stream) = self.streams.get_mut(usize::from(entry[0])) {
+                let published =
+                    state.output_bytes[usize::from(entry[0])].saturating_sub(stream.dequeued);
+                stream.dequeued += entry
+                    .drain(1..entry.len().min(published as usize + 1))
+                    .len() as u64;
+            }
+        }
+        self.queue
+            .retain(|entry| entry.len() > 1 && entry[0] <= tag::STDERR);
+        let mut missing = [0, 1]
+            .map(|it| state.output_bytes[it].saturating_sub(self.streams[it].accepted) as usize);
+        let (mut end, mut repeated) = (state.output.end, Vec::new());
+        while missing != [0, 0] {
+            let entry = heap.read(|tx, state| state.output.last(tx, 0..end))?;
+            let (position, mut bytes) =
+                entry.ok_or_else(|| host_error("the job's output is no longer stored"))?;
+            let index = usize::from(bytes[0]);
+            if let Some(missing) = missing.get_mut(index) {
+                let part = bytes.split_off(bytes.len().saturating_sub(*missing).max(1));
+                *missing -= part.len();
+                repeated.push((index, part));
+            }
+            end = position;
+        }
+        for (index, bytes) in repeated.into_iter().rev() {
+            self.streams[index].replay.expect(&bytes);
+        }
+        for (index, stream) in self.streams.iter_mut().enumerate() {
+            stream.accepted = stream.accepted.max(state.output_bytes[index]);
+            stream.dequeued = state.output_bytes[index];
+            stream.is_concurrent |= state.is_concurrent[index] != 0;
+        }
+        self.released = holds_output.then(|| self.accepted());
+        Ok(self)
+    }
+
+    /// Returns the number of bytes of each stream so far.
+    pub(crate) fn accepted(&self) -> [u64; 2] {
+        self.streams.each_ref().map(|it| it.accepted)
+    }
+
+    /// Returns the number of unpublished bytes.
+    pub(crate) fn queued(&self) -> u64 {
+        self.streams
+            .iter()
+            .map(|it| it.accepted - it.dequeued)
+            .sum()
+    }
+
+    /// Returns whether all output is in the heap.
+    pub(crate) fn is_published(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Returns whether output is held back until a checkpoint contains it.
+    pub(crate) fn is_held(&self) -> bool {
+        self.released.is_some()
+    }
+
+    /// Allows the held output up to the given [`accepted`](Self::accepted) counts to be published.
+    pub(crate) fn release(&mut self, accepted: [u64; 2]) {
+        self.released = self
+            .released
+            .map(|old| [0, 1].map(|it| old[it].max(accepted[it])));
+    }
+
+    /// Queues what the program has written to a stream, unless it has written it before.
+    pub(crate) fn write(&mut self, index: usize, bytes: &[u8], writer: Writer) -> Result<()> {
+        let stream = &mut self.streams[index];
+        let is_buffer = bytes.len().is_multiple_of(BUFFER_BYTES) && Replay::is_text(bytes);
+        // Any thread may have put a line into the buffer that this thread flushes.
+        stream.is_concurrent |= *stream.writer.get_or_insert(writer.thread) != writer.thread
+            || (is_buffer && !writer.is_alone);
+        let last_newline = bytes
+            .iter()
+            .rposition(|it| *it == b'\n')
+            .filter(|_| is_buffer);
+        let (lines, partial) = bytes.split_at(last_newline.map_or(bytes.len(), |it| it + 1));
+        let earlier = std::mem::replace(&mut stream.partial_line, partial.to_vec());
+        self.filter(index, |replay, is_ordered, output| {
+            replay.filter(&earlier, is_ordered, output)?;
+            replay.filter(lines, is_ordered, output)
+        })
+    }
+
+    /// Queues the remaining output of a program that has ended, and releases everything.
+    pub(crate) fn finish(&mut self) -> Result<()> {
+        self.released = None;
+        (0..2).try_for_each(|index| {
+            let rest = std::mem::take(&mut self.streams[index].partial_line);
+            self.filter(index, |replay, is_ordered, output| {
+                replay.filter(&rest, is_ordered, output)?;
+                replay.finish(output)
+            })
+        })
+    }
+
+    fn filter(
+        &mut self,
+        index: usize,
+        apply: impl FnOnce(&mut Replay, bool, &mut Vec<u8>) -> Result<(), plurix_process::Diverged>,
+    ) -> Result<()> {
+        let (stream, mut new) = (&mut self.streams[index], Vec::new());
+        if let Err(error) = apply(&mut stream.replay, !stream.is_concurrent, &mut new) {
+            return Err(host_error(Irreproducible(error)));
+        }
+        stream.accepted += new.len() as u64;
+        // Standard error usually has timings, which always differ.
+        if stream.replay.take_difference() && index == usize::from(tag::STDOUT) {
+            let text = format!(
+                "plurix: warning: after the rollback, the program printed different text than \
+                 before the failure; the earlier text stands, and lines that differ only in \
+                 numbers or in their order are not printed again; {REMEDY}\n"
+            );
+            self.queue
+                .push_back([&[tag::WARNING], text.as_bytes()].concat());
+        }
+        for part in new.chunks(ENTRY_BYTES) {
+            let has_room = |it: &&mut Vec<u8>| {
+                usize::from(it[0]) == index && it.len() + part.len() <= ENTRY_BYTES
+            };
+            match self.queue.back_mut().filter(has_room) {
+                Some(entry) => entry.extend_from_slice(part),
+                None => self.queue.push_back([&[index as u8], part].concat()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns copies of the next entries that may be published.
+    fn peek(&self) -> Vec<Vec<u8>> {
+        let released = self.released.unwrap_or([u64::MAX; 2]);
+        let mut allowed = [0, 1].map(|it| released[it].saturating_sub(self.streams[it].dequeued));
+        let (mut batch, mut size) = (Vec::new(), 0);
+        for entry in &self.queue {
+            let mut length = entry.len() as u64 - 1;
+            if let Some(allowed) = allowed.get_mut(usize::from(entry[0])) {
+                length = length.min(*allowed);
+                *allowed -= length;
+            }
+            if length > 0 {
+                batch.push(entry[..=length as usize].to_vec());
+            }
+            size += entry.len() + 64;
+            if length + 1 < entry.len() as u64 || size >= ENTRY_BYTES {
+                break;
+            }
+        }
+        batch
+    }
+
+    /// Removes the entries that [`peek`](Self::peek) has returned. The last one may have grown.
+    fn consume(&mut self, batch: &[Vec<u8>]) {
+        for published in batch {
+            if let Some(stream) = self.streams.get_mut(usize::from(published[0])) {
+                stream.dequeued += published.len() as u64 - 1;
+            }
+            if let Some(mut entry) = self
+                .queue
+                .pop_front()
+                .filter(|it| it.len() > published.len())
+            {
+                entry.drain(1..published.len());
+                self.queue.push_front(entry);
+            }
+        }
+    }
+}
+
+/// Moves the released part of `output` to the heap. Only one thread may call this at a time.
+pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<()> {
+    loop {
+        let (batch, is_concurrent) = {
+            let output = lock(output);
+            (
+                output.peek(),
+                output.streams.each_ref().map(|it| it.is_concurrent.into()),
+            )
+        };
+        if batch.is_empty() {
+            return Ok(());
+        }
+        heap.update(|tx, state| {
+            state.is_concurrent = is_concurrent;
+            for entry in &batch {
+                state.output.push(tx, entry)?;
+                if let Some(bytes) = state.output_bytes.get_mut(usize::from(entry[0])) {
+                    *bytes += entry.len() as u64 - 1;
+                }
+            }
+            Ok(())
+        })?;
+        lock(output).consume(&batch);
+        // Let small writes accumulate until the next call.
+        if batch.iter().map(|it| it.len() + 64).sum::<usize>() < ENTRY_BYTES / 2 {
+            return Ok(());
+        }
+    }
+}
+
+/// The program's output cannot be continued after a rollback.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}, so its output is unusable; {REMEDY}")]
+pub(crate) struct Irreproducible(plurix_process::Diverged);

@@ -1,0 +1,244 @@
+//! Maps the addresses of a process to the page numbers of its checkpoints.
+//!
+//! Page numbers have 32 bits, so they are assigned to aligned *chunks* of 2 MiB when those are
+//! first used. The first chunks hold the table itself.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+
+use bytes::Bytes;
+use plurix::team::job::{CheckpointStore, Extent};
+use plurix_process::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::host_error;
+
+const CHUNK_PAGES: u32 = 512;
+const CHUNK_BYTES: u64 = CHUNK_PAGES as u64 * PAGE_BYTES;
+/// Number of chunks for the table, which suffices for 2 TiB of memory.
+const TABLE_CHUNKS: u32 = 4;
+/// The address of the table. It is above the addresses of a process and of its unnamed files.
+pub(crate) const TABLE: u64 = 1 << 63;
+/// The address of the encoded state that a checkpoint has in addition to the program's pages.
+pub(crate) const STATE: u64 = TABLE + TABLE_CHUNKS as u64 * CHUNK_BYTES;
+
+/// The address of each chunk of page numbers.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(from = "Vec<Option<u64>>", into = "Vec<Option<u64>>")]
+#[derive(Clone)]
+pub(crate) struct PageMap {
+    /// Addresses in units of chunks, or `None` for a free chunk.
+    addresses: Vec<Option<u64>>,
+    chunks: BTreeMap<u64, u32>,
+    free: Vec<u32>,
+}
+
+impl From<Vec<Option<u64>>> for PageMap {
+    fn from(addresses: Vec<Option<u64>>) -> Self {
+        let entries = || addresses.iter().zip(0..);
+        Self {
+            chunks: entries()
+                .filter_map(|(address, chunk)| Some(((*address)?, chunk)))
+                .collect(),
+            free: entries()
+                .filter(|it| it.0.is_none())
+                .map(|it| it.1)
+                .collect(),
+            addresses,
+        }
+    }
+}
+
+impl From<PageMap> for Vec<Option<u64>> {
+    fn from(map: PageMap) -> Self {
+        map.addresses
+    }
+}
+
+impl Default for PageMap {
+    fn default() -> Self {
+        let table = (TABLE / CHUNK_BYTES..STATE / CHUNK_BYTES).map(Some);
+        table.collect::<Vec<_>>().into()
+    }
+}
+
+/// Splits `range` at multiples of `size`.
+fn split(range: Range<u64>, size: u64) -> impl Iterator<Item = Range<u64>> {
+    let chunks = range.start / size..range.end.div_ceil(size);
+    chunks.map(move |it| range.start.max(it * size)..range.end.min((it + 1) * size))
+}
+
+impl PageMap {
+    /// Converts `pages` and their concatenated `bytes`, which are empty for zeros. Assigns page
+    /// numbers below `capacity` where necessary.
+    pub(crate) fn extents(
+        &mut self,
+        pages: &RangeSet,
+        mut bytes: Bytes,
+        capacity: u32,
+    ) -> Result<Vec<Extent>> {
+        let mut extents = Vec::new();
+        for part in pages.iter().flat_map(|it| split(it, CHUNK_BYTES)) {
+            let address = part.start / CHUNK_BYTES;
+            if !self.chunks.contains_key(&address) {
+                let chunk = self.free.pop().unwrap_or(self.addresses.len() as u32);
+                if chunk >= capacity / CHUNK_PAGES {
+                    let text = "uses more memory than the heap has; raise --heap-bytes";
+                    return Err(Error::Unsupported(text.to_owned()));
+                }
+                self.addresses
+                    .resize(self.addresses.len().max(chunk as usize + 1), None);
+                self.addresses[chunk as usize] = Some(address);
+                self.chunks.insert(address, chunk);
+            }
+            let contents = bytes.split_to(bytes.len().min((part.end - part.start) as usize));
+            extents.extend(self.numbers(part).map(|numbers| (numbers, contents)));
+        }
+        Ok(extents)
+    }
+
+    /// Returns the page numbers of addresses within one chunk.
+    fn numbers(&self, part: Range<u64>) -> Option<Range<u32>> {
+        let chunk = self.chunks.get(&(part.start / CHUNK_BYTES))?;
+        let first = chunk * CHUNK_PAGES + (part.start % CHUNK_BYTES / PAGE_BYTES) as u32;
+        Some(first..first + ((part.end - part.start) / PAGE_BYTES) as u32)
+    }
+
+    /// Splits `numbers` by chunk. Each part comes with its addresses, unless its chunk is free.
+    pub(crate) fn addresses(
+        &self,
+        numbers: Range<u32>,
+    ) -> impl Iterator<Item = (Range<u32>, Option<Range<u64>>)> {
+        split(numbers.start.into()..numbers.end.into(), CHUNK_PAGES.into()).map(|part| {
+            let part = part.start as u32..part.end as u32;
+            let chunk = self
+                .addresses
+                .get((part.start / CHUNK_PAGES) as usize)
+                .copied()
+                .flatten();
+            let start =
+                chunk.map(|it| it * CHUNK_BYTES + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES);
+            let length = part.len() as u64 * PAGE_BYTES;
+            (part, start.map(|it| it..it + length))
+        })
+    }
+
+    /// Frees the chunks that have none of the `needed` pages of the program.
+    pub(crate) fn retain(&mut self, needed: &RangeSet) {
+        self.chunks.retain(|address, chunk| {
+            let start = address * CHUNK_BYTES;
+            let is_used =
+                start >= TABLE || needed.within(start..start + CHUNK_BYTES).next().is_some();
+            if !is_used {
+                self.addresses[*chunk as usize] = None;
+                self.free.push(*chunk);
+            }
+            is_used
+        });
+    }
+}
+
+/// The pages of the latest checkpoint, by address.
+pub(crate) struct Source<'a> {
+    pub(crate) store: &'a mut CheckpointStore,
+    pub(crate) map: &'a PageMap,
+}
+
+impl Source<'_> {
+    /// Reads a value that [`encode`] has produced.
+    pub(crate) fn decode<T: serde::de::DeserializeOwned>(&mut self, address: u64) -> Result<T> {
+        let mut bytes = self.read(address..address + PAGE_BYTES)?;
+        let [length, version] = [0, 1].map(|it| u64::from_le_bytes(bytes.as_chunks().0[it]));
+        let incompatible = || {
+            let text = "the checkpoint was written by another version of Plurix; finish the job \
+                        with that version";
+            Error::Incompatible(text.to_owned())
+        };
+        if version != VERSION {
+            return Err(incompatible());
+        }
+        bytes.extend(self.read(address + PAGE_BYTES..address + length)?);
+        postcard::from_bytes(&bytes[HEADER_BYTES..]).map_err(|_| incompatible())
+    }
+
+    fn read(&mut self, range: Range<u64>) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let mut missing = bytes.len() as u64;
+        if missing > 0 {
+            self.request(range.clone())?;
+        }
+        while missing > 0 {
+            for (part, contents) in self.receive(&[])? {
+                bytes[(part.start - range.start) as usize..][..contents.len()]
+                    .copy_from_slice(&contents);
+                missing -= part.end - part.start;
+            }
+        }
+        Ok(bytes)
+    }
+}
+
+impl PageSource for Source<'_> {
+    fn request(&mut self, range: Range<u64>) -> Result<()> {
+        for part in split(range, CHUNK_BYTES) {
+            let numbers = self
+                .map
+                .numbers(part)
+                .ok_or_else(|| host_error("the checkpoint lacks a page"))?;
+            self.store.request(&numbers);
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+        let extents = self.store.receive(wake).map_err(host_error)?;
+        // Each request lies within one chunk, and so does each reply.
+        let locate = |(numbers, bytes)| Some((self.map.addresses(numbers).next()?.1?, bytes));
+        Ok(extents.into_iter().filter_map(locate).collect())
+    }
+}
+
+/// Version of the encoding of a checkpoint. Raise it when any type in a checkpoint or in the undo
+/// log changes.
+const VERSION: u64 = 1;
+/// An encoded value starts with its padded length and the version.
+const HEADER_BYTES: usize = 16;
+
+/// Encodes `value` as whole pages at `address`.
+pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
+    let mut bytes = postcard::to_extend(value, vec![0; HEADER_BYTES]).map_err(host_error)?;
+    let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
+    if address == TABLE && length > STATE - TABLE {
+        return Err(Error::Unsupported(
+            "uses more than 2 TiB of memory".to_owned(),
+        ));
+    }
+    bytes.resize(length as usize, 0);
+    bytes[..HEADER_BYTES].copy_from_slice([length, VERSION].map(u64::to_le_bytes).as_flattened());
+    Ok(((address..address + length).into(), bytes.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_are_assigned_on_demand_and_reused() {
+        let (mut map, capacity) = (PageMap::default(), (TABLE_CHUNKS + 2) * CHUNK_PAGES);
+        let pages = |chunk: u64| {
+            RangeSet::from(chunk * CHUNK_BYTES - PAGE_BYTES..chunk * CHUNK_BYTES + PAGE_BYTES)
+        };
+        let extents = map
+            .extents(&pages(1 << 20), Bytes::new(), capacity)
+            .unwrap();
+        let addresses = extents.into_iter().flat_map(|it| map.addresses(it.0));
+        assert_eq!(
+            addresses.filter_map(|it| it.1).collect::<RangeSet>(),
+            pages(1 << 20)
+        );
+        assert!(map.extents(&pages(7), Bytes::new(), capacity).is_err());
+        map.retain(&pages(7));
+        assert!(map.extents(&pages(7), Bytes::new(), capacity).is_ok());
+    }
+}

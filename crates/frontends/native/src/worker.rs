@@ -1,0 +1,510 @@
+//! The worker process of a native job. It starts or restores the program, and ends the job when the
+//! program exits.
+//!
+//! The worker never recovers by itself. After any failure it exits, which kills the program, and a
+//! station starts a new worker.
+
+use std::io::Write as _;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use plurix::team::job::{CheckpointStore, EXIT_EXCLUDED, EXIT_RETRY, WorkerEnvironment};
+use plurix::{Options, Station};
+use plurix_jobs::native::{NativeState, tag};
+use plurix_jobs::{JobExit, RETAINED_BYTES};
+use plurix_process::{
+    Error, Exit, Files, Host, Library, Namespaces, Process, Result, Root, Writer,
+};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::process::{Resource, Signal, getrlimit, setrlimit};
+use tracing::debug;
+
+use crate::bundle::Bundle;
+use crate::checkpoint::{Checkpointer, State};
+use crate::heap::Heap;
+use crate::input::Feeder;
+use crate::output::{self, ENTRY_BYTES, Irreproducible, Output};
+use crate::page_map::{PageMap, STATE, Source, TABLE};
+use crate::{host_error, launch, lock};
+
+/// Maximum delay of output, input and signals.
+const STREAM_PERIOD: Duration = Duration::from_millis(20);
+/// The program's writes wait while this many bytes are not published, or not printed.
+const BACKLOG_BYTES: u64 = 16 << 20;
+/// Size of the worker's cache of heap pages.
+const CACHE_BYTES: u64 = 4 << 20;
+/// Added to an exit code in [`NativeState::exit`].
+const EXITED: u64 = 256;
+
+/// The state that the worker's threads share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) heap: Heap,
+    pub(crate) output: Mutex<Output>,
+    pub(crate) input: Mutex<Option<Feeder>>,
+    /// Held while output is being published.
+    publisher: Mutex<()>,
+    /// Set while `plurix run` is far behind with printing.
+    is_backlogged: AtomicBool,
+    /// Wakes the stream thread.
+    wake_streams: Waker,
+}
+
+impl Shared {
+    /// Returns whether a checkpoint should be taken early, in order to release output.
+    pub(crate) fn has_much_held_output(&self) -> bool {
+        let output = lock(&self.output);
+        output.is_held() && output.queued() >= BACKLOG_BYTES / 2
+    }
+
+    fn publish(&self) -> Result<()> {
+        let _publisher = lock(&self.publisher);
+        output::publish(&self.output, &self.heap)
+    }
+}
+
+#[derive(Debug)]
+struct Waker(OwnedFd);
+
+impl Waker {
+    fn new() -> Result<Self> {
+        eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
+            .map(Self)
+            .map_err(host_error)
+    }
+
+    fn wake(&self) {
+        // The write fails only if a wake-up is already pending.
+        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
+    }
+
+    fn reset(&self) {
+        // The read fails if no wake-up is pending.
+        let _ = rustix::io::read(&self.0, &mut [0; 8]);
+    }
+}
+
+type Call = Box<dyn FnOnce(&mut Process, &mut dyn Host) + Send>;
+
+/// Runs functions on the main thread, which alone can control the program.
+#[derive(Debug, Clone)]
+pub(crate) struct MainThread(Sender<Call>, Arc<Waker>);
+
+impl MainThread {
+    /// Runs `function` and returns its result, or [`Error::Gone`] once the program has ended.
+    pub(crate) fn call<T: Send + 'static>(
+        &self,
+        function: impl FnOnce(&mut Process, &mut dyn Host) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (sender, result) = channel();
+        let call: Call = Box::new(move |process, host| drop(sender.send(function(process, host))));
+        self.0.send(call).map_err(|_| Error::Gone)?;
+        self.1.wake();
+        result.recv().unwrap_or(Err(Error::Gone))
+    }
+}
+
+/// Connects the program to the heap.
+struct JobHost {
+    shared: Arc<Shared>,
+    bundle: Bundle,
+}
+
+impl Host for JobHost {
+    fn log(&mut self, record: &[u8]) -> Result<u64> {
+        self.shared
+            .heap
+            .update(|tx, state| state.undo.push(tx, record))
+    }
+
+    fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
+        self.shared
+            .heap
+            .read(|tx, state| state.undo.last(tx, range.clone()))
+    }
+
+    fn remove_record(&mut self, position: u64) -> Result<()> {
+        self.shared
+            .heap
+            .read(|tx, state| state.undo.remove(tx, position))
+    }
+
+    fn check_lease(&mut self) -> Result<()> {
+        self.shared.heap.check_lease()
+    }
+
+    fn is_congested(&mut self) -> bool {
+        self.shared.is_backlogged.load(Ordering::Relaxed)
+            || lock(&self.shared.output).queued() >= BACKLOG_BYTES
+    }
+
+    fn write_output(&mut self, stream: usize, bytes: &[u8], writer: Writer) -> Result<()> {
+        let mut output = lock(&self.shared.output);
+        output.write(stream, bytes, writer)?;
+        if output.queued() >= ENTRY_BYTES as u64 && !output.is_held() {
+            self.shared.wake_streams.wake();
+        }
+        Ok(())
+    }
+
+    fn library(&mut self, path: &Path) -> Result<Library> {
+        self.bundle.library(&mut self.shared.heap.station(), path)
+    }
+
+    fn set_directory(&mut self, path: &Path) -> Result<()> {
+        self.shared
+            .heap
+            .update(|tx, state| state.set_directory(tx, path))
+    }
+
+    fn warn(&mut self, text: String) {
+        // If the session has failed, the next operation ends the worker.
+        let _ = self
+            .shared
+            .heap
+            .notify(tag::WARNING, &format!("warning: {text}"));
+    }
+}
+
+/// Runs the worker of the job that the [environment](plurix::team::job::environment) names, and
+/// exits. The process must have only one thread.
+pub fn run_worker() -> ! {
+    let mut is_running = false;
+    // The keys may be links into `/proc`, which the namespaces replace.
+    let environment = WorkerEnvironment::read()
+        .map_err(|error| host_error(format!("invalid environment of a worker: {error}")));
+    let result = environment.and_then(|it| {
+        let namespaces = plurix_process::enter_namespaces(it.parent)?;
+        run(it, namespaces, &mut is_running)
+    });
+    match result {
+        Ok(()) => std::process::exit(0),
+        Err(error) => fail(&error, is_running),
+    }
+}
+
+/// Reports `error` to the station, and exits with the code that selects the station's reaction.
+fn fail(error: &Error, is_running: bool) -> ! {
+    let code = match error {
+        Error::Gone => Namespaces::EXIT_KILLED,
+        Error::Host(error) if error.is::<Irreproducible>() || error.is::<TooMuchOutput>() => 1,
+        Error::Host(error) => error
+            .downcast_ref()
+            .and_then(WorkerEnvironment::restart_code)
+            .unwrap_or(EXIT_RETRY),
+        Error::System { .. } if is_running => EXIT_RETRY,
+        // The job remains resumable, on another host or after the user has removed the cause.
+        _ => EXIT_EXCLUDED,
+    };
+    // `eprintln!` would panic, and end only this thread, if the station has closed the pipe.
+    let _ = writeln!(std::io::stderr(), "{error}");
+    std::process::exit(code)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the program printed more than 1 GiB; write large results to a file")]
+struct TooMuchOutput;
+
+/// Joins the cluster as the job's worker. Returns `None` if the job has ended.
+fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Option<(Station, u64)>> {
+    let mut options = Options::default();
+    (options.observer, options.cache_bytes) = (true, CACHE_BYTES);
+    // The program occupies the cores, and a thread that sleeps gets one sooner than one that
+    // yields.
+    options.spin = Duration::ZERO;
+    options.credentials = environment.credentials;
+    // A full log must not cost the work since the checkpoint.
+    options.log_full_timeout = Duration::MAX;
+    let register = || {
+        let mut station = Station::join(&environment.address, options)?;
+        let Some(previous) =
+            plurix_jobs::register_process(&mut station, environment.job, 0, namespaces.outer_pid)?
+        else {
+            return Ok(None);
+        };
+        // The previous worker may change files until it has noticed its replacement.
+        while previous.0 != 0 && station.transaction(|tx| Ok(tx.is_alive(previous)))? {
+            station.wait_for_update(STREAM_PERIOD)?;
+        }
+        Ok::<_, plurix::Error>(Some((station, environment.job)))
+    };
+    register().map_err(host_error)
+}
+
+fn run(
+    environment: WorkerEnvironment,
+    namespaces: Namespaces,
+    is_running: &mut bool,
+) -> Result<()> {
+    let start = Instant::now();
+    // The worker opens every file that a restored program has open.
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit).map_err(host_error)?;
+    let Some((mut station, number)) = join(environment, &namespaces)? else {
+        return Ok(());
+    };
+    let job = plurix_jobs::poll(&mut station, number).map_err(host_error)?;
+    let state = station
+        .transaction(|tx| NativeState::get(tx, number))
+        .map_err(host_error)?;
+    if state.exit != 0 {
+        return end_job(&mut station, number, state.exit);
+    }
+    let program = NativeState::program(&mut station, number)
+        .map_err(host_error)?
+        .ok_or(Error::Gone)?;
+    let mut store = CheckpointStore::open(&mut station, state.team, job.checkpoint_policy)
+        .map_err(host_error)?;
+    let bundle = Bundle::open(&mut station, program.bundle)?;
+    let heap = Heap::new(station, number, store.failure_timeout());
+    let latest = load_latest(&mut store, &state)?;
+    let saved = latest.as_ref().map(|(_, state)| state);
+    let output = saved.map_or_else(Output::default, |it| it.output.clone());
+    let shared = Arc::new(Shared {
+        output: Mutex::new(output.resume(
+            &heap,
+            bundle.manifest.options.holds_output && job.checkpoint_policy.is_some(),
+        )?),
+        heap,
+        input: Mutex::default(),
+        publisher: Mutex::default(),
+        is_backlogged: AtomicBool::new(false),
+        wake_streams: Waker::new()?,
+    });
+    let mut host = JobHost {
+        shared: Arc::clone(&shared),
+        bundle,
+    };
+    let (launch, _other_ends) = launch::prepare(&shared, &mut host.bundle, program, saved)?;
+    let root = open_root(&mut host)?;
+    let files = Files::roll_back(root, &mut host, saved.map(|it| &it.image))?;
+    let (mut process, loader) = match &latest {
+        None => (Process::start(namespaces, &launch, files)?, None),
+        Some((map, state)) => {
+            let source = &mut Source {
+                store: &mut store,
+                map,
+            };
+            Process::restore(
+                namespaces,
+                &launch,
+                files,
+                (&state.image, &state.pages),
+                source,
+            )?
+        }
+    };
+    *is_running = true;
+    debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "the program is running");
+    shared.heap.update(|_, state| {
+        let _: () = state.starts += 1;
+        Ok(())
+    })?;
+    if state.starts > 0 {
+        store.on_restart();
+        let text = match store.count() {
+            0 => "restarted the program, which had no checkpoint yet".to_owned(),
+            count => format!("restored the program from checkpoint {count}"),
+        };
+        shared.heap.notify(tag::RECOVERY, &text)?;
+    }
+
+    let (sender, calls) = channel();
+    let main = MainThread(sender, Arc::new(Waker::new()?));
+    let mut checkpointer =
+        Checkpointer::new(Arc::clone(&shared), main.clone(), store, &job, latest);
+    let (pid, is_enabled) = (process.id(), job.checkpoint_policy.is_some());
+    spawn("plurix-checkpoint", move || {
+        // A failure must end the process while the loader exists, or missing pages become zero.
+        if let Some(mut loader) = loader
+            && let Err(error) = checkpointer.load(&mut loader)
+            && !matches!(error, Error::Gone)
+        {
+            fail(&error, true);
+        }
+        checkpointer.run(pid, is_enabled)
+    })?;
+    let (streams, signals, is_attached) = (
+        Arc::clone(&shared),
+        main.clone(),
+        host.bundle.manifest.options.is_attached,
+    );
+    spawn("plurix-streams", move || {
+        run_streams(&streams, &signals, is_attached)
+    })?;
+    let exit = follow(&mut process, &mut host, &main.1, calls)?;
+    finish(&mut process, &mut host, exit)
+}
+
+/// Loads everything but the program's pages from the latest checkpoint, if there is one.
+fn load_latest(store: &mut CheckpointStore, job: &NativeState) -> Result<Option<(PageMap, State)>> {
+    let mut latest = None;
+    if store.count() > 0 {
+        let map = Source {
+            store,
+            map: &PageMap::default(),
+        }
+        .decode(TABLE)?;
+        let state: State = Source { store, map: &map }.decode(STATE)?;
+        state.image.check_cpu()?;
+        latest = Some((map, state));
+    }
+    let positions = latest
+        .as_ref()
+        .map(|(_, it)| it.positions)
+        .unwrap_or_default();
+    if job.undo.start > positions.undo || job.input.start > positions.input {
+        let text = "the job's latest checkpoints are lost, and its files and input cannot be \
+                    rolled back to an earlier one; start over with a new --dir";
+        return Err(Error::Incompatible(text.to_owned()));
+    }
+    Ok(latest)
+}
+
+fn open_root(host: &mut JobHost) -> Result<Root> {
+    let heap = &host.shared.heap;
+    let (path, inode) = heap.read(|tx, state| Ok((state.directory(tx)?, state.directory_inode)))?;
+    Root::open(&path, [host.bundle.manifest.directory_inode, inode]).or_else(|error| {
+        host.warn(format!(
+            "cannot open the working directory {} on this host, so relative paths will fail: \
+             {error}",
+            path.display()
+        ));
+        Root::deleted()
+    })
+}
+
+/// Starts a thread whose failure ends the worker.
+fn spawn(name: &str, body: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+    let run = || match std::panic::catch_unwind(std::panic::AssertUnwindSafe(body)) {
+        // The main thread handles the end of the program.
+        Ok(Ok(()) | Err(Error::Gone)) => {}
+        Ok(Err(error)) => fail(&error, true),
+        Err(_) => std::process::exit(EXIT_RETRY),
+    };
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(run)
+        .map(drop)
+        .map_err(host_error)
+}
+
+/// Handles the program's events and the calls of other threads until the program ends.
+fn follow(
+    process: &mut Process,
+    host: &mut JobHost,
+    waker: &Waker,
+    calls: Receiver<Call>,
+) -> Result<Exit> {
+    loop {
+        if let Some(exit) = process.run(host, waker.0.as_fd())? {
+            return Ok(exit);
+        }
+        waker.reset();
+        calls.try_iter().for_each(|call| call(process, host));
+    }
+}
+
+/// Moves output, input and signals between the program and the heap.
+fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<()> {
+    let timeout = Timespec::try_from(STREAM_PERIOD).map_err(host_error)?;
+    loop {
+        shared.wake_streams.reset();
+        shared.publish()?;
+        let full_pipe = lock(&shared.input)
+            .as_mut()
+            .map_or(Ok(None), |it| it.feed(&shared.heap))?;
+        let state = shared.heap.read(|_, state| Ok(*state))?;
+        let unprinted = state.output.end - state.output_printed;
+        shared
+            .is_backlogged
+            .store(is_attached && unprinted >= BACKLOG_BYTES, Ordering::Relaxed);
+        if !is_attached && unprinted > RETAINED_BYTES {
+            return Err(host_error(TooMuchOutput));
+        }
+        if state.signals != [0, 0] {
+            let counts = shared
+                .heap
+                .update(|_, state| Ok(std::mem::take(&mut state.signals)))?;
+            let signals = [Signal::USR1, Signal::USR2]
+                .into_iter()
+                .zip(counts)
+                .filter(|it| it.1 > 0);
+            main.call(|process, _| {
+                let _: () = signals.for_each(|it| process.signal(it.0.as_raw()));
+                Ok(())
+            })?;
+        }
+        let mut fds = vec![PollFd::new(&shared.wake_streams.0, PollFlags::IN)];
+        fds.extend(full_pipe.iter().map(|it| PollFd::new(it, PollFlags::OUT)));
+        // The result is irrelevant, because the loop checks all conditions again.
+        let _ = poll(&mut fds, Some(&timeout));
+    }
+}
+
+/// Stores the remaining output and the result of a program that has ended.
+fn finish(process: &mut Process, host: &mut JobHost, exit: Exit) -> Result<()> {
+    let exit = match exit {
+        Exit::Code(code) => EXITED + code as u64,
+        Exit::Signal(signal) => match host.bundle.manifest.cpu.missing_on_host() {
+            Some(missing) if signal == Signal::ILL.as_raw() => {
+                return Err(Error::Incompatible(format!(
+                    "the program uses an instruction that this CPU lacks ({missing}); use a host \
+                     with the CPU of the submitting host, or compile it without -march=native"
+                )));
+            }
+            _ => signal as u64,
+        },
+        Exit::Killed(_) => return Err(Error::Gone),
+    };
+    let shared = Arc::clone(&host.shared);
+    let mut unsynced = process.files().finish(host)?;
+    // A job that is recorded as finished does not run again after a power failure.
+    if !host.bundle.manifest.options.is_temporary {
+        unsynced.sync()?;
+    }
+    let _publisher = lock(&shared.publisher);
+    lock(&shared.output).finish()?;
+    while !lock(&shared.output).is_published() {
+        output::publish(&shared.output, &shared.heap)?;
+    }
+    shared.heap.update(|_, state| {
+        let _: () = state.exit = exit;
+        Ok(())
+    })?;
+    // The other threads stop at this lock, so that they do not mistake the end for a failure.
+    let mut station = shared.heap.station();
+    let result = end_job(&mut station, shared.heap.number, exit);
+    if result.is_ok() {
+        station.leave_handle().leave();
+        std::process::exit(0);
+    }
+    result
+}
+
+/// Ends the job of a program whose `exit` is recorded in the heap.
+fn end_job(station: &mut Station, number: u64, exit: u64) -> Result<()> {
+    crate::clean_up(station, number).map_err(host_error)?;
+    let signal = (exit < EXITED).then_some(exit as i32);
+    let failure = signal.map(|it| {
+        format!(
+            "the program was terminated by signal {it} ({})",
+            plurix_process::signal_name(it)
+        )
+    });
+    let exit = JobExit {
+        observer: station.incarnation(),
+        exit_code: signal.map_or(exit as i32 - EXITED as i32, |it| 128 + it),
+        failure: failure.as_deref(),
+        output_tail: &[],
+    };
+    plurix_jobs::finish(station, number, &exit)
+        .map(drop)
+        .map_err(host_error)
+}
