@@ -154,6 +154,7 @@ fn first_program_builds_and_survives_kills() {
 fn other_chapters_match_their_output() {
     for name in [
         "tutorial/tasks.md",
+        "how-to/executables.md",
         "how-to/cluster.md",
         "how-to/inject-faults.md",
         "how-to/replicate.md",
