@@ -27,6 +27,8 @@ mod launcher;
 mod limits;
 mod members;
 mod multi_host;
+#[cfg(target_arch = "x86_64")]
+mod native;
 mod option_compatibility;
 mod outbox;
 mod raytrace_scenes;

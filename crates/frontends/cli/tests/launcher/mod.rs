@@ -6,7 +6,7 @@ mod load;
 mod resize;
 mod shell;
 mod slurm;
-mod sshd;
+pub(crate) mod sshd;
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;

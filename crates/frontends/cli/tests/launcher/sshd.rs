@@ -13,15 +13,15 @@ pub(super) const HOSTS: usize = 4;
 const SSHD: &str = "/usr/sbin/sshd";
 
 /// Hosts that `ssh` knows as `node0` to `node3`. These names do not resolve.
-pub(super) struct Cluster {
-    pub(super) network: Network,
+pub(crate) struct Cluster {
+    pub(crate) network: Network,
     daemons: Vec<KillOnDrop>,
 }
 
 impl Cluster {
     /// Starts the hosts. On host `bare`, the `plurix` executable is hidden. Returns `None` after
     /// reporting a skip.
-    pub(super) fn start(bare: Option<usize>) -> Option<Self> {
+    pub(crate) fn start(bare: Option<usize>) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             skip("root", "sshd needs root for privilege separation");
             return None;
@@ -84,7 +84,7 @@ impl Cluster {
     }
 
     /// Returns a `plurix` command for the machine `from` that can reach the hosts with `ssh`.
-    pub(super) fn command(&self, from: &Host, arguments: &str) -> Command {
+    pub(crate) fn command(&self, from: &Host, arguments: &str) -> Command {
         let mut command = from.plurix(arguments);
         let dir = self.network.dir();
         command.current_dir(dir).env("PATH", path_with(dir));

@@ -1,0 +1,173 @@
+//! Files after a rollback.
+
+use std::fs;
+
+use rustix::process::Signal;
+
+use super::{RESTORED, RUN, Sandbox};
+use crate::common::modify_file;
+use crate::launcher::sshd::Cluster;
+
+#[test]
+fn all_changes_since_the_checkpoint_are_undone() {
+    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
+        return;
+    };
+    let mut run = sandbox.start(&format!("{RUN} ../files"));
+    run.advance();
+    // An idle writer prevents the removal of appended bytes.
+    let open = |name| {
+        fs::File::options()
+            .append(true)
+            .open(sandbox.0.join("job").join(name))
+    };
+    let _writers = ["log", "recent"].map(|it| open(it).unwrap());
+    run.kill_and_finish()
+        .assert_equals(&sandbox.native("../files"));
+}
+
+#[test]
+fn all_changes_are_undone_without_a_checkpoint() {
+    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
+        return;
+    };
+    let setup = "echo 5 >total; echo old >log; echo old >out.txt;";
+    sandbox.release(1);
+    let mut run = sandbox.start(&format!("{setup} $PLURIX run --checkpoint none ../files"));
+    run.wait_for_log("point 2");
+    assert!(run.kill_program());
+    sandbox.release(2);
+    (run.finish()).assert_equals(&sandbox.native(&format!("{setup} ../files")));
+}
+
+#[test]
+fn files_survive_kills_at_arbitrary_moments() {
+    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
+        return;
+    };
+    let kills: String = (1..=12)
+        .map(|it| format!(" --kill 1@{}ms", it * 130))
+        .collect();
+    let script = format!("STEPS_DELAY=3000 {RUN}{kills} ../files");
+    let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+    outcome.assert_equals(&sandbox.native("../files"));
+}
+
+#[test]
+fn data_of_other_processes_survives_a_rollback() {
+    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
+        return;
+    };
+    let mut run = sandbox.start(&format!("{RUN} ../files append rotate rewrite"));
+    run.advance();
+    let job = sandbox.0.join("job");
+    for name in ["log", "total", "out.txt"] {
+        modify_file(&job.join(name), |it| it.extend(b"foreign\n"));
+    }
+    let outcome = run.kill_and_finish();
+    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
+    let lines = |range: std::ops::Range<u32>| range.map(|it| format!("{it}\n")).collect::<String>();
+    let log = fs::read_to_string(job.join("log")).unwrap();
+    assert_eq!(log, lines(0..140) + "foreign\n" + &lines(140..200));
+    // The program replaces these two files, so the foreign data is preserved in copies.
+    let copies = outcome
+        .files
+        .iter()
+        .filter(|it| it.0.to_str().unwrap().contains(".conflict-"));
+    assert_eq!(
+        copies
+            .filter(|(_, it)| it.1.ends_with(b"foreign\n"))
+            .count(),
+        2,
+        "{}",
+        outcome.log
+    );
+    let native = sandbox.native("../files rotate rewrite");
+    assert!(
+        native
+            .files
+            .iter()
+            .all(|(path, file)| outcome.files.get(path) == Some(file))
+    );
+}
+
+#[test]
+fn two_jobs_append_to_one_file_while_one_is_killed() {
+    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
+        return;
+    };
+    let script = format!(
+        "export STEPS_DELAY=4000; $PLURIX run ../streams log log a & {RUN} --kill 1@300ms --kill \
+         1@600ms ../streams log log b; wait; sort log | uniq -u | wc -l; wc -l <log"
+    );
+    let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+    assert!(
+        outcome.text().ends_with("\n400\n400\n"),
+        "{}{}",
+        outcome.text(),
+        outcome.log
+    );
+}
+
+#[test]
+fn job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
+    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
+        return;
+    };
+    let native = sandbox.native("../files");
+    let mut run = sandbox.start(&format!("exec {RUN} ../files"));
+    run.advance();
+    run.signal(Signal::INT);
+    let first = run.finish();
+    first.assert_fails(130, "");
+    sandbox.release(2);
+    let resume = |name| {
+        let mut command = sandbox.shell(name, &format!("{RUN} ../files"));
+        command.env("STEPS_CONTROL", &*sandbox.0);
+        sandbox.spawn(command).finish()
+    };
+    resume("elsewhere").assert_fails(1, "working directory");
+    fs::rename(sandbox.0.join("job"), sandbox.0.join("moved")).unwrap();
+    fs::remove_file(sandbox.0.join("files")).unwrap();
+
+    // A missing file does not end the job.
+    fs::rename(sandbox.0.join("moved/counter"), sandbox.0.join("counter")).unwrap();
+    resume("moved").assert_fails(1, "cannot reopen");
+    fs::rename(sandbox.0.join("counter"), sandbox.0.join("moved/counter")).unwrap();
+    let mut second = resume("moved");
+    second.output.splice(..0, first.output);
+    second.assert_equals(&native);
+}
+
+#[test]
+fn interrupted_job_without_a_directory_leaves_no_backups() {
+    let Some(sandbox) = Sandbox::with_program("files.c", "") else {
+        return;
+    };
+    let mut run = sandbox.start("exec $PLURIX run --checkpoint none ../files directories");
+    run.wait_for_log("point 1");
+    run.signal(Signal::INT);
+    let outcome = run.finish();
+    assert!(!format!("{:?}", outcome.files.keys()).contains(".plurix"));
+}
+
+#[test]
+fn program_and_files_survive_the_silent_loss_of_the_host() {
+    let (Some(sandbox), Some(cluster)) =
+        (Sandbox::with_program("files.c", ""), Cluster::start(None))
+    else {
+        return;
+    };
+    let native = sandbox.native("../files");
+    let mut run = sandbox.start_on(&cluster, "../files");
+    run.wait_for_log("point 1");
+    // The socket that the program opens next would prevent the checkpoint, if there is none yet.
+    run.wait_for_remote_checkpoint(&cluster);
+    sandbox.release(1);
+    run.wait_for_log("point 2");
+    fs::remove_file(sandbox.0.join("files")).unwrap();
+    run.crash_host(&cluster);
+    run.wait_for_log(RESTORED);
+    sandbox.release(2);
+    run.finish().assert_equals(&native);
+}

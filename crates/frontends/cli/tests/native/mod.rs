@@ -1,0 +1,344 @@
+//! Unmodified executables. Each test compares a run that fails with a native run.
+//!
+//! All programs run as an unprivileged user, unless they need several hosts.
+
+mod files;
+mod packages;
+mod process;
+mod streams;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use serde_json::Value;
+
+use crate::common::{
+    KillOnDrop, PLURIX, Scratch, TestPath, all_processes, assert_succeeds, poll_every, proc_file,
+    proc_status, wait_for, wait_until,
+};
+use crate::launcher::sshd::Cluster;
+
+/// The id of the user `nobody`.
+const NOBODY: u32 = 65534;
+const HOSTS: &str = "node0,node1,node2";
+/// The options for a job that can be resumed, and takes checkpoints often.
+const RUN: &str = "$PLURIX run --dir ../heap --checkpoint-interval 50ms";
+/// Part of the message that reports a recovery from a checkpoint.
+const RESTORED: &str = "restored the program from checkpoint";
+
+/// A directory that an unprivileged user can use, with a copy of `plurix`.
+struct Sandbox(Scratch);
+
+impl Sandbox {
+    fn new() -> Self {
+        let sandbox = Self(Scratch::new());
+        fs::set_permissions(&*sandbox.0, PermissionsExt::from_mode(0o777)).unwrap();
+        // The build directory may not be accessible to other users.
+        let plurix = sandbox.0.join("plurix");
+        if fs::hard_link(PLURIX, &plurix).is_err() {
+            assert_succeeds(Command::new("cp").arg(PLURIX).arg(&*plurix));
+        }
+        sandbox
+    }
+
+    /// Creates a sandbox with one of the test programs. Returns `None` after reporting a skip.
+    fn with_program(source: &str, flags: &str) -> Option<Self> {
+        let (name, extension) = source.split_once('.').unwrap();
+        let compiler = if extension == "c" { "cc" } else { "gfortran" };
+        plurix_skip::require_program(compiler, &["--version"]).then_some(())?;
+        let sandbox = Self::new();
+        let source = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("tests/native/programs")
+            .join(source);
+        let mut command = Command::new(compiler);
+        command
+            .arg(source)
+            .args(["-O1", "-pthread", "-lm", "-o", name]);
+        assert_succeeds(
+            command
+                .args(flags.split_whitespace())
+                .current_dir(&*sandbox.0),
+        );
+        Some(sandbox)
+    }
+
+    /// Returns a command that runs a shell script in the subdirectory `name`.
+    fn shell(&self, name: &str, script: &str) -> Command {
+        let directory = self.0.join(name);
+        if fs::create_dir(&directory).is_ok() {
+            fs::set_permissions(&directory, PermissionsExt::from_mode(0o777)).unwrap();
+        }
+        let mut command = Command::new("sh");
+        command
+            .args(["-c", script])
+            .current_dir(directory)
+            .stdin(Stdio::null());
+        command
+            .env("PLURIX", &*self.0.join("plurix"))
+            .env("TMPDIR", &*self.0);
+        command
+            .env("OMP_NUM_THREADS", "2")
+            .env("OMP_WAIT_POLICY", "passive");
+        if geteuid().is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    }
+
+    /// Runs a script without Plurix, in the subdirectory `native`.
+    fn native(&self, script: &str) -> Outcome {
+        self.spawn(self.shell("native", script)).finish()
+    }
+
+    /// Starts a script in the subdirectory `job`. The programs stop at their hold points.
+    fn start(&self, script: &str) -> Run<'_> {
+        let mut command = self.shell("job", script);
+        command.env("STEPS_CONTROL", &*self.0);
+        self.spawn(command)
+    }
+
+    /// Like [`start`](Self::start), for a program on three hosts that share the sandbox.
+    fn start_on(&self, cluster: &Cluster, program: &str) -> Run<'_> {
+        let (local, heap) = (self.shell("job", ""), self.0.join("heap"));
+        let line = format!("run --hosts {HOSTS} --dir {heap} --checkpoint-interval 50ms {program}");
+        let mut command = cluster.command(cluster.network.switch(), &line);
+        command
+            .current_dir(local.get_current_dir().unwrap())
+            .env("STEPS_CONTROL", &*self.0);
+        command.envs(
+            local
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        self.spawn(command)
+    }
+
+    fn spawn(&self, mut command: Command) -> Run<'_> {
+        let [output, log] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let append = |file| File::options().append(true).open(file).unwrap();
+        command.stdout(append(&output)).stderr(append(&log));
+        Run {
+            sandbox: self,
+            directory: command.get_current_dir().unwrap().to_owned(),
+            child: KillOnDrop(command.spawn().unwrap()),
+            output,
+            log,
+        }
+    }
+
+    /// Lets the programs pass hold point `number`.
+    fn release(&self, number: u32) {
+        fs::write(self.0.join(number.to_string()), "").unwrap();
+    }
+}
+
+/// A running script.
+struct Run<'a> {
+    sandbox: &'a Sandbox,
+    directory: PathBuf,
+    child: KillOnDrop,
+    output: tempfile::NamedTempFile,
+    log: tempfile::NamedTempFile,
+}
+
+impl Run<'_> {
+    fn log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
+    }
+
+    fn has_exited(&mut self) -> bool {
+        self.child.0.try_wait().unwrap().is_some()
+    }
+
+    #[track_caller]
+    fn wait_for_log(&mut self, text: &str) {
+        wait_until(text, || {
+            let (has_exited, log) = (self.has_exited(), self.log());
+            assert!(log.contains(text) || !has_exited, "no '{text}' in: {log}");
+            log.contains(text)
+        });
+    }
+
+    /// Returns the number of checkpoints of a job that was started with [`RUN`].
+    fn checkpoints(&self) -> u64 {
+        let script = "$PLURIX jobs --json --join unix:../heap/socket";
+        let output = self.sandbox.shell("native", script).output().unwrap();
+        let jobs: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        jobs[0]["checkpoints"].as_u64().unwrap_or(0)
+    }
+
+    /// Waits until a job on `cluster` has a checkpoint, or has ended.
+    fn wait_for_remote_checkpoint(&mut self, cluster: &Cluster) {
+        let line = format!(
+            "status --json --via node1 --dir {}",
+            self.sandbox.0.join("heap")
+        );
+        poll_every(Duration::from_millis(50), "a checkpoint", || {
+            let output = cluster
+                .command(cluster.network.switch(), &line)
+                .output()
+                .unwrap();
+            let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            (self.has_exited() || status["shards"]["count"].as_u64() > Some(0)).then_some(())
+        });
+    }
+
+    /// Makes the host on which the program runs vanish.
+    fn crash_host(&self, cluster: &Cluster) {
+        let (program, mut hosts) = (self.program(), cluster.network.hosts().iter());
+        let host = hosts.position(|it| program.is_some_and(|pid| it.processes().contains(&pid)));
+        host.into_iter().for_each(|it| cluster.network.crash(it));
+    }
+
+    /// Takes the program to its second hold point, with its last checkpoint at the first.
+    #[track_caller]
+    fn advance(&mut self) {
+        self.wait_for_log("point 1");
+        // One checkpoint may have been in progress, and another may not be counted yet.
+        let target = self.checkpoints() + 3;
+        wait_until("a checkpoint", || {
+            assert!(!self.has_exited(), "{}", self.log());
+            self.checkpoints() >= target
+        });
+        self.sandbox.release(1);
+        self.wait_for_log("point 2");
+    }
+
+    /// Returns the program's process, which is the child of its companion.
+    fn program(&self) -> Option<Pid> {
+        let is_worker = |pid: &Pid| proc_file(*pid, "cmdline").contains("native-worker");
+        let parent = |pid: &Pid| Pid::from_raw(proc_status(*pid, "PPid:")? as i32);
+        let directory = |pid: &Pid| fs::read_link(format!("/proc/{}/cwd", pid.as_raw_nonzero()));
+        all_processes().find(|pid| {
+            directory(pid).is_ok_and(|it| it == self.directory)
+                && parent(pid).is_some_and(|it| is_worker(&it))
+        })
+    }
+
+    /// Kills the program, and returns whether it was running.
+    fn kill_program(&self) -> bool {
+        self.program()
+            .is_some_and(|it| kill_process(it, Signal::KILL).is_ok())
+    }
+
+    /// Makes the program repeat steps 60 to 140, and waits for its end.
+    #[track_caller]
+    fn roll_back(mut self) -> Outcome {
+        self.advance();
+        self.kill_and_finish()
+    }
+
+    #[track_caller]
+    fn kill_and_finish(mut self) -> Outcome {
+        assert!(self.kill_program(), "{}", self.log());
+        self.wait_for_log(RESTORED);
+        self.sandbox.release(2);
+        self.finish()
+    }
+
+    /// Sends a signal to a script that has `exec`uted Plurix.
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
+    }
+
+    /// Waits for the end of the script. New output restarts the timeout, because a traced program
+    /// that makes many system calls is slow on an overloaded machine.
+    #[track_caller]
+    fn finish(mut self) -> Outcome {
+        let printed = || self.output.as_file().metadata().unwrap().len();
+        let status = loop {
+            let before = printed();
+            let status = wait_for("the script to print or exit", || {
+                let status = self.child.0.try_wait().unwrap();
+                (status.is_some() || printed() > before).then_some(status)
+            });
+            if let Some(status) = status {
+                break status;
+            }
+        };
+        Outcome {
+            code: status.code(),
+            output: fs::read(&self.output).unwrap(),
+            log: self.log(),
+            files: read_tree(&TestPath(self.directory)),
+        }
+    }
+}
+
+/// Everything that a script has produced.
+struct Outcome {
+    code: Option<i32>,
+    output: Vec<u8>,
+    log: String,
+    /// The mode and the contents of each file.
+    files: BTreeMap<PathBuf, (u32, Vec<u8>)>,
+}
+
+impl Outcome {
+    fn text(&self) -> &str {
+        std::str::from_utf8(&self.output).unwrap()
+    }
+
+    /// Asserts that the exit code, the standard output and the files equal those of `native`.
+    #[track_caller]
+    fn assert_equals(&self, native: &Self) {
+        let log = &self.log;
+        assert_eq!(self.code, native.code, "{log}{}", native.log);
+        assert!(
+            !native.output.is_empty() || !native.files.is_empty(),
+            "{}",
+            native.log
+        );
+        let show =
+            |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(4000)]).into_owned();
+        assert!(
+            self.output == native.output,
+            "{}\ninstead of\n{}\n{log}",
+            show(&self.output),
+            show(&native.output)
+        );
+        let paths = self.files.keys().chain(native.files.keys());
+        let different: Vec<_> = paths
+            .filter(|it| self.files.get(*it) != native.files.get(*it))
+            .collect();
+        assert!(different.is_empty(), "{different:?} differ: {log}");
+    }
+
+    #[track_caller]
+    fn assert_fails(&self, code: i32, text: &str) {
+        assert!(
+            self.code == Some(code) && self.log.contains(text),
+            "{:?}: {}",
+            self.code,
+            self.log
+        );
+    }
+}
+
+fn read_tree(root: &TestPath) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+    let (mut files, mut directories) = (BTreeMap::new(), vec![root.0.clone()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .map(Result::unwrap)
+        {
+            let (path, metadata) = (entry.path(), entry.metadata().unwrap());
+            let contents = if metadata.is_file() {
+                fs::read(&path).unwrap()
+            } else {
+                Vec::new()
+            };
+            let name = path.strip_prefix(root).unwrap().to_owned();
+            files.insert(name, (metadata.permissions().mode(), contents));
+            directories.extend(metadata.is_dir().then_some(path));
+        }
+    }
+    files
+}

@@ -1,0 +1,46 @@
+/* A loop of 200 steps, with two points at which a test can hold the program.
+ *
+ * If STEPS_CONTROL names a directory, the program waits at step 60 until the file `1` exists there,
+ * and at step 140 for the file `2`. In between it has a socket open, which prevents checkpoints. A
+ * failure at the second point therefore rolls back exactly 80 steps.
+ */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+enum { STEPS = 200 };
+
+#define CHECK(condition)                                                                           \
+    do {                                                                                           \
+        if (!(condition)) {                                                                        \
+            fprintf(stderr, "line %d: %s failed (%s)\n", __LINE__, #condition, strerror(errno));   \
+            exit(3);                                                                               \
+        }                                                                                          \
+    } while (0)
+
+static void hold(const char *control, int point) {
+    char path[4096];
+    snprintf(path, sizeof path, "%s/%d", control, point);
+    fprintf(stderr, "point %d\n", point);
+    while (access(path, F_OK) != 0) usleep(2000);
+}
+
+/* Call this at the start of each step. STEPS_DELAY makes a step take that many microseconds. */
+static void begin_step(int step) {
+    static int blocker = -1;
+    const char *control = getenv("STEPS_CONTROL"), *delay = getenv("STEPS_DELAY");
+    if (delay) usleep(atoi(delay));
+    if (control && step == 60) {
+        hold(control, 1);
+        CHECK((blocker = socket(AF_UNIX, SOCK_DGRAM, 0)) >= 0);
+    } else if (control && step == 140) {
+        hold(control, 2);
+        close(blocker);
+    }
+}

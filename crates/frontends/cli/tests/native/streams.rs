@@ -1,0 +1,115 @@
+//! Standard input, output and signals across a rollback.
+
+use rustix::process::Signal;
+
+use super::{RUN, Sandbox};
+use crate::common::{assert_contains, concurrently};
+
+const SUM: &str = "200000 items, sum 20000100000\n";
+
+#[test]
+fn input_is_read_exactly_once() {
+    concurrently(
+        ["(sleep 1; seq 200000) |", "seq 200000 >in; <in"],
+        |input| {
+            let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
+                return;
+            };
+            let outcome = sandbox
+                .start(&format!("{input} {RUN} ../streams read"))
+                .roll_back();
+            assert_eq!(outcome.text(), SUM, "{}", outcome.log);
+            let repeat = |input| {
+                sandbox
+                    .start(&format!("{input} {RUN} ../streams read"))
+                    .finish()
+            };
+            assert_eq!(repeat(input).text(), SUM);
+            for other in ["seq 200001 |", "seq 2 200001 |", "seq 9 >in; <in", ""] {
+                repeat(other).assert_fails(1, "standard input");
+            }
+        },
+    );
+}
+
+#[test]
+fn large_output_passes_through_and_a_closed_pipe_ends_the_job() {
+    let sandbox = Sandbox::new();
+    let outcome = sandbox.native("head -c 100M /dev/zero | $PLURIX run --kill 1@200ms cat | cksum");
+    outcome.assert_equals(&sandbox.native("head -c 100M /dev/zero | cksum"));
+    let outcome = sandbox.native("($PLURIX run yes; echo $? >&2) | head -2");
+    assert_eq!((outcome.text(), &*outcome.log), ("y\ny\n", "141\n"));
+}
+
+#[test]
+fn lines_with_timings_appear_once_and_held_output_is_exact() {
+    concurrently(["", "--hold-output"], |option| {
+        let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
+            return;
+        };
+        let mut run = sandbox.start(&format!("{RUN} {option} ../streams times"));
+        let outcome = if option.is_empty() {
+            run.roll_back()
+        } else {
+            // The second hold point is not announced, because its message is held too.
+            run.wait_for_log("point 1");
+            sandbox.release(1);
+            run.wait_for_log("socket");
+            run.kill_and_finish()
+        };
+        let words: Vec<Vec<_>> = outcome
+            .text()
+            .lines()
+            .map(|it| it.split(' ').collect())
+            .collect();
+        let numbers = |column: usize| {
+            words[..200]
+                .iter()
+                .map(move |it| it[column].parse::<u64>().unwrap())
+        };
+        assert!(
+            numbers(1).eq(0..200) && words.len() == 201,
+            "{}",
+            outcome.text()
+        );
+        let is_exact = numbers(3).sum::<u64>().to_string() == words[200][3];
+        assert_eq!(is_exact, !option.is_empty());
+        assert_eq!(
+            outcome.log.contains("--hold-output"),
+            !is_exact,
+            "{}",
+            outcome.log
+        );
+    });
+}
+
+#[test]
+fn different_binary_output_fails_the_job() {
+    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
+        return;
+    };
+    let mut run = sandbox.start(&format!("{RUN} ../streams binary"));
+    run.advance();
+    assert!(run.kill_program());
+    run.finish().assert_fails(1, "--hold-output");
+}
+
+#[test]
+fn job_waits_for_processes_that_outlive_the_program() {
+    let outcome = Sandbox::new().native("$PLURIX run sh -c '(sleep 0.3; echo late) & exit 4'");
+    assert_eq!((outcome.code, outcome.text()), (Some(4), "late\n"));
+}
+
+#[test]
+fn paused_checkpoints_are_reported_and_signals_are_forwarded() {
+    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
+        return;
+    };
+    sandbox.release(1);
+    let mut run = sandbox.start(&format!("exec {RUN} ../streams signal"));
+    run.wait_for_log("checkpoints are paused: the program has a socket open");
+    sandbox.release(2);
+    run.wait_for_log("checkpoints have resumed");
+    run.signal(Signal::USR1);
+    assert_contains(run.finish().text(), "0 items");
+}
