@@ -10,6 +10,7 @@ mod durable;
 pub(crate) mod heap_layout;
 mod latency_breakdown;
 mod miss;
+mod native;
 mod ordered_collections;
 mod page_fault;
 mod postgres;
@@ -44,7 +45,7 @@ pub(crate) struct Benchmark {
 impl Benchmark {
     /// Returns whether the benchmark takes so long that it runs only if it is named.
     pub(crate) fn is_long(&self) -> bool {
-        self.name.starts_with("team-checkpoint-slowdown")
+        self.name.starts_with("team-checkpoint-slowdown") || self.name == "native-speed"
     }
 }
 
@@ -124,6 +125,13 @@ benchmarks! {
             "checkpoint time on four hosts with 1 Gbit/s links vs. one central page server"
         "team-checkpoint-every-barrier" team_checkpoint::cost::every_barrier:
             "added run time with a checkpoint of 1% of the pages at every barrier"
+    }
+    "Unmodified executables" {
+        "native-speed" native::speed:
+            "run time with default checkpoints vs. a native run (3 minutes; runs only if named)"
+        "native-startup" native::startup: "added start-up and exit time"
+        "native-checkpoints" native::checkpoints: "longest pause and peak memory with 1 GiB"
+        "native-recovery" native::recovery: "time from a kill until the program computes again"
     }
     "Startup and recovery" {
         "station-startup" station_startup::run: "time from spawning a station to its first commit"
