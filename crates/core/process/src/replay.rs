@@ -50,7 +50,7 @@ fn is_line_end(byte: &u8) -> bool {
 /// Returns a line without the numbers that may differ between two executions.
 ///
 /// If one thread writes all lines, their order identifies them, so every number is ignored.
-/// Otherwise a line is identified by its integers, and only the fractions beside them are ignored.
+/// Otherwise a line is identified by its integers, and only the fractional numbers are ignored.
 fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
     let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
     let is_fraction = |token: &[u8]| token.windows(2).any(|it| it[0] == b'.' && it[1] != b'.');

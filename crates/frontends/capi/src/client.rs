@@ -3,11 +3,10 @@
 
 #![allow(unsafe_code)]
 
-use std::env::var_os;
 use std::ffi::{CStr, c_char, c_int, c_void};
-use std::path::Path;
 
-use plurix::net::{Address, Credentials, Secret};
+use plurix::net::Address;
+use plurix::team::job::WorkerEnvironment;
 use plurix::{Error, ErrorKind, Options, Ptr, Station, plain};
 use plurix_jobs::environment;
 
@@ -75,26 +74,13 @@ extern "C" fn plurix_error_text(code: c_int) -> *const c_char {
     text.unwrap_or(&c"unknown Plurix error code").as_ptr()
 }
 
-/// Loads the credentials that the environment variables name.
-pub(crate) fn credentials() -> Result<Credentials, Box<dyn std::error::Error>> {
-    let mut credentials = match var_os(environment::KEYS) {
-        Some(keys) => Credentials::from_dir(Path::new(&keys))?,
-        None => Credentials::default(),
-    };
-    if let Some(secret) = var_os(environment::SECRET) {
-        credentials.secret = Some(Secret::from_file(Path::new(&secret))?);
-    }
-    credentials.insecure_plain = var_os(environment::PLAIN).is_some();
-    Ok(credentials)
-}
-
 /// Joins the cluster at `address`, or at the address in the environment if there is none.
 fn join(address: Option<&str>) -> Result<Station, c_int> {
     let from_env = std::env::var(environment::JOIN).unwrap_or_default();
     let address = address.unwrap_or(&from_env).parse::<Address>();
     let address = address.map_err(|_| BAD_ARGUMENT)?;
     let mut options = Options::default();
-    options.credentials = credentials().map_err(|_| REFUSED)?;
+    options.credentials = WorkerEnvironment::credentials().map_err(|_| REFUSED)?;
     options.observer = true;
     Station::join(&address, options).map_err(|error| error_code(&error))
 }

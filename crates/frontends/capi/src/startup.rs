@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use plurix::error::SessionRejection;
 use plurix::net::{Address, Credentials};
+use plurix::team::job::WorkerEnvironment;
 use plurix::team::{FixedAddresses, TeamOptions};
 use plurix::{ErrorKind, Incarnation, LeaveHandle, Options, Result, Station};
 use plurix_jobs::{GLOBALS_BASE, JobError, MEMORY_BASE, environment, find, register};
@@ -18,7 +19,7 @@ use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 use rustix::thread::set_name;
 
 use crate::worker::{Arguments, CProgram};
-use crate::{client, crash, exit, memory, stdio};
+use crate::{crash, exit, memory, stdio};
 
 /// First station number of worker sessions. Each slot has a fixed number, so a restarted worker
 /// immediately replaces its predecessor's session.
@@ -102,7 +103,7 @@ fn disable_aslr(argv: *const *const c_char) {
 
 fn read_assignment() -> Option<&'static Assignment> {
     let join = var(environment::JOIN).ok()?;
-    let credentials = or_fatal(client::credentials());
+    let credentials = or_fatal(WorkerEnvironment::credentials());
     let assignment = Assignment {
         address: or_fatal(join.parse()),
         credentials,

@@ -364,7 +364,7 @@ impl Files {
         Unsynced::new(locations.iter().map(|it| self.root.resolve(it)))
     }
 
-    /// Tells the host if the job's directory has moved.
+    /// Reports the new path of the job's directory to `host` if the directory has moved.
     fn publish_root(&mut self, host: &mut dyn Host) -> Result<()> {
         match self
             .root

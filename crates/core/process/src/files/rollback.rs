@@ -349,7 +349,7 @@ impl Files {
         Ok(())
     }
 
-    /// Returns an unused name for the data of another process at `file`, and tells the user.
+    /// Returns an unused name for the data of another process at `file`, and warns the user.
     fn conflict_name(&self, host: &mut dyn Host, file: &Location) -> Location {
         let name = file
             .path()

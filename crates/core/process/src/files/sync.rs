@@ -44,7 +44,7 @@ impl Unsynced {
         self.others.append(&mut other.others);
     }
 
-    /// Returns whether so many files have accumulated that they should be synced soon.
+    /// Returns whether the limit on open handles is reached, and the files should be synced.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.handles.len() >= HANDLES_MAX

@@ -9,7 +9,7 @@ use super::check;
 
 /// Flags for `userfaultfd(2)`. `UFFD_USER_MODE_ONLY` makes it available without privileges.
 pub(crate) const FLAGS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK | 1) as u64;
-/// The features with which the kernel resolves write-protection faults by itself (Linux 6.7).
+/// The features with which the kernel resolves write-protection faults automatically (Linux 6.7).
 pub(crate) const ASYNC_WRITE_PROTECTION: u64 = 1 << 15 | 1 << 13;
 pub(crate) const MODE_MISSING: u64 = 1;
 pub(crate) const MODE_WRITE_PROTECT: u64 = 2;

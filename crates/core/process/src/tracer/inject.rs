@@ -21,7 +21,7 @@ use crate::memory::PAGE_BYTES;
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid, stub};
 
-/// Far from the places where the kernel maps memory by itself, and within the range that the
+/// Far from the places where the kernel maps memory by default, and within the range that the
 /// sanitizers leave to the application.
 pub(crate) const RESERVED: Range<u64> = 0x7ec0_0000_0000..0x7ec0_0100_0000;
 pub(crate) const DATA: u64 = RESERVED.start + PAGE_BYTES;

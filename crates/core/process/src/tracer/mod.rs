@@ -165,7 +165,7 @@ pub struct Process {
     /// The latest signal that the process has received, and whether it came from outside.
     last_signal: (i32, bool),
     exit: Option<Exit>,
-    /// When the user is told that the job waits for processes which outlive the program.
+    /// When to warn that the job waits for processes which outlive the program.
     report_orphans_at: Option<Instant>,
     /// The companion does not poll for events before this time, because all cores are busy.
     spin_after: Instant,

@@ -91,8 +91,8 @@ pub struct WorkerEnvironment {
 }
 
 impl WorkerEnvironment {
-    /// Reads the [`environment`] variables that the station has set.
-    pub fn read() -> Result<Self, Box<dyn std::error::Error>> {
+    /// Loads the credentials that the [`environment`] variables name.
+    pub fn credentials() -> Result<Credentials, Box<dyn std::error::Error>> {
         let mut credentials = match var_os(environment::KEYS) {
             Some(keys) => Credentials::from_dir(Path::new(&keys))?,
             None => Credentials::default(),
@@ -101,9 +101,14 @@ impl WorkerEnvironment {
             credentials.secret = Some(Secret::from_file(Path::new(&secret))?);
         }
         credentials.insecure_plain = var_os(environment::PLAIN).is_some();
+        Ok(credentials)
+    }
+
+    /// Reads the [`environment`] variables that the station has set.
+    pub fn read() -> Result<Self, Box<dyn std::error::Error>> {
         Ok(Self {
             address: var(environment::JOIN)?.parse()?,
-            credentials,
+            credentials: Self::credentials()?,
             job: var(environment::JOB)?.parse()?,
             slot: var(environment::SLOT)?.parse()?,
             parent: var(environment::PARENT)?.parse()?,
