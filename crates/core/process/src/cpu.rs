@@ -6,6 +6,8 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::{Error, Result};
+
 /// Prefixes of the flags in `/proc/cpuinfo` that name instructions for user programs.
 const EXTENSIONS: &str = "abm adx aes amx apx avx bmi clflushopt clwb cx16 f16c fma gfni movbe \
     movdir pclmul pni popcnt rdrand rdseed rdtscp rtm sha sse4_ ssse3 vaes vpclmul xop xsavec";
@@ -35,6 +37,16 @@ impl CpuFeatures {
         let is_extension = |flag: &&str| EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
         let flags = flags.iter().flat_map(|line| line.split(' '));
         Self(flags.filter(is_extension).map(str::to_owned).collect())
+    }
+
+    /// Checks that this host has all of these extensions.
+    pub(crate) fn check_host(&self) -> Result<()> {
+        self.missing_on_host().map_or(Ok(()), |missing| {
+            Err(Error::Incompatible(format!(
+                "the CPU lacks features of the one that the program started on ({missing}); use a \
+                 host with the same or a newer CPU"
+            )))
+        })
     }
 
     /// Returns a comma-separated list of the extensions that this host lacks, if there are any.

@@ -20,6 +20,9 @@ pub enum Error {
     /// The process has exited or was killed during the operation.
     #[error("the program has exited")]
     Gone,
+    /// A host that runs some of the program's threads has failed. The process must roll back.
+    #[error("lost a station that runs threads of the program: {0}")]
+    NodeLost(String),
     /// A system call failed.
     #[error("cannot {action}: {source}")]
     System {

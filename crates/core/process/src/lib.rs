@@ -25,6 +25,7 @@
 #![allow(non_upper_case_globals)]
 
 mod cpu;
+pub mod distributed;
 mod error;
 mod files;
 mod image;

@@ -140,6 +140,7 @@ impl Launcher {
             let mut is_stuck = text.contains(TeamError::CHECKPOINT_UNAVAILABLE);
             // A native job returns to an excluded host only if no other host has taken it.
             if (!is_new || station.members() == 1)
+                && slot_index == 0
                 && station.transaction(|tx| NativeState::exists(tx, number))?
             {
                 let reason = text.strip_prefix("worker 0: ").unwrap_or(text);
@@ -247,8 +248,12 @@ impl Launcher {
     /// Claims free slots of a job up to this station's quota, and starts their workers.
     fn claim_slots(&mut self, station: &mut Station, record: &Record) -> Result<()> {
         let number = record.number;
+        let is_native = station.transaction(|tx| NativeState::exists(tx, number))?;
         let free = station.transaction(|tx| Ok(record.free_slots(tx)))?;
-        let Some(first) = free.first() else {
+        // A native job needs only its first worker, and gains nothing from two on one station.
+        let takes_only_first = is_native && self.workers(number).next().is_some();
+        let is_suitable = |slot_index: &usize| *slot_index == 0 || !takes_only_first;
+        let Some(first) = free.first().filter(|it| is_suitable(it)) else {
             self.understaffed_since.remove(&number);
             return Ok(());
         };
@@ -263,7 +268,7 @@ impl Launcher {
         if self.excluded.contains(&number) && since.elapsed() < EXCLUDED_DELAY {
             return Ok(());
         }
-        if station.transaction(|tx| NativeState::exists(tx, number))? {
+        if is_native && *first == 0 {
             let rank = 2 * self.running.len() as u32 + u32::from(station.number() > 1);
             if station.members() > 1 && since.elapsed() < NATIVE_STAGGER * rank.min(NATIVE_RANK_MAX)
             {
@@ -276,13 +281,22 @@ impl Launcher {
             since.elapsed(),
             delays,
         );
-        let wanted = quota.saturating_sub(self.workers(number).count());
+        let wanted = match is_native {
+            true => 1,
+            false => quota.saturating_sub(self.workers(number).count()),
+        };
         let claimed = station.transaction(|tx| {
             let Some(at) = crate::record::record(tx, number)? else {
                 return Ok(Vec::new());
             };
             let mut claimed = Vec::new();
-            for slot_index in tx.get(at)?.free_slots(tx).into_iter().take(wanted) {
+            let free = tx.get(at)?.free_slots(tx).into_iter();
+            for slot_index in free.filter(is_suitable).take(wanted) {
+                if takes_only_first {
+                    let own = tx.incarnation().0;
+                    let claims = tx.get_mut(at)?.claims.iter_mut();
+                    claims.filter(|it| **it == own).for_each(|it| *it = 0);
+                }
                 if let Some(slot) = slots::slot(tx, number, slot_index)? {
                     tx.get_mut(slot)?.pid = 0;
                     job::State::set_session(tx, number, slot_index, job::Session::default())?;

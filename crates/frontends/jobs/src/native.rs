@@ -1,6 +1,7 @@
 //! The heap state of a *native* job, which runs an unmodified executable.
 //!
-//! The job has one worker process, `plurix native-worker`, which runs the executable as its child.
+//! Worker 0, a `plurix native-worker` process, runs the executable as its child. Any further workers
+//! run some of its threads, each on another station; the job continues without them.
 //! Everything that crosses the boundary of that process goes through a [`Journal`], so that it
 //! survives the loss of the host.
 
@@ -11,9 +12,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use plurix::collections::HeapBTreeMap;
+use plurix::net::Address;
 use plurix::team::job::CheckpointStore;
 use plurix::zerocopy::FromZeros;
-use plurix::{Ptr, Result, Station, Transaction, plain};
+use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::record::{record, root};
 use crate::submit::Invocation;
@@ -156,6 +158,59 @@ fn state_root(number: u64) -> String {
     format!("{}/native", root(number))
 }
 
+fn contact_root(number: u64, slot: usize) -> String {
+    format!("{}/contact/{slot}", root(number))
+}
+
+/// How a worker of a native job can be reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Contact {
+    /// The worker's session.
+    pub incarnation: Incarnation,
+    /// The address of its [`WorkerEndpoint`](plurix::team::job::WorkerEndpoint).
+    pub address: Address,
+    /// Names the worker in messages.
+    pub name: String,
+}
+
+impl Contact {
+    /// Stores this contact for worker `slot` of job `number`, unless the job has been removed.
+    pub fn publish(&self, tx: &mut Transaction<'_>, number: u64, slot: usize) -> Result<()> {
+        Self::remove(tx, number, slot)?;
+        if !NativeState::exists(tx, number)? {
+            return Ok(());
+        }
+        let text = format!("{}\n{}\n{}", self.incarnation.0, self.address, self.name);
+        let bytes = tx.alloc_slice_from(text.as_bytes())?;
+        tx.set_root(&contact_root(number, slot), bytes)
+    }
+
+    /// Returns the contact of worker `slot` of job `number`, if that worker is alive.
+    pub fn find(tx: &Transaction<'_>, number: u64, slot: usize) -> Result<Option<Self>> {
+        let Some(bytes) = tx.find_root::<[u8]>(&contact_root(number, slot))? else {
+            return Ok(None);
+        };
+        let text = String::from_utf8_lossy(tx.get(bytes)?);
+        let mut lines = text.lines();
+        let mut parse = || {
+            Some(Self {
+                incarnation: Incarnation(lines.next()?.parse().ok()?),
+                address: lines.next()?.parse().ok()?,
+                name: lines.next()?.to_owned(),
+            })
+        };
+        Ok(parse().filter(|it| tx.is_alive(it.incarnation)))
+    }
+
+    fn remove(tx: &mut Transaction<'_>, number: u64, slot: usize) -> Result<()> {
+        let name = contact_root(number, slot);
+        match tx.find_root::<[u8]>(&name)? {
+            Some(bytes) => tx.free(bytes).and_then(|()| tx.remove_root(&name)),
+            None => Ok(()),
+        }
+    }
+}
+
 impl NativeState {
     pub(crate) fn create(tx: &mut Transaction<'_>, number: u64, directory: &Path) -> Result<()> {
         let mut state = Self::new_zeroed();
@@ -276,6 +331,7 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
         while !journal.trim(tx, u64::MAX)? {}
         journal.entries.destroy(tx)?;
     }
+    (0..crate::SLOTS_MAX).try_for_each(|slot| Contact::remove(tx, number, slot))?;
     tx.free(state.directory)?;
     tx.free(tx.root::<NativeState>(&state_root(number))?)?;
     tx.remove_root(&state_root(number))

@@ -191,7 +191,11 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
             "a suitable host; to give up, run 'plurix cancel {number}'{reason}"
         )));
     }
-    let free = record.free_slots(tx).len();
+    let mut free = record.free_slots(tx);
+    if crate::native::NativeState::exists(tx, record.number)? {
+        free.retain(|slot_index| *slot_index == 0);
+    }
+    let free = free.len();
     if free > 0 {
         return Ok(Some(format!(
             "a station to run {free} of its {} workers; start one with 'plurix station'",

@@ -52,6 +52,8 @@ pub struct BundleOptions {
     pub holds_output: bool,
     /// Whether the heap is deleted when the job ends.
     pub is_temporary: bool,
+    /// Whether to print a profile of the distributed threads when the program exits.
+    pub is_profiling: bool,
 }
 
 /// Where a program's standard input comes from.

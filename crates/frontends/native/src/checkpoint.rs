@@ -166,7 +166,9 @@ impl Checkpointer {
             }
             self.journal_bytes = journal_bytes;
             let result = self.checkpoint(resident);
-            self.main.call(|process, _| process.resume())?;
+            if !matches!(result, Err(Error::NodeLost(_))) {
+                self.main.call(|process, _| process.resume())?;
+            }
             match result {
                 Ok(()) => {
                     if obstacle.take().is_some_and(|it| it.is_reported) {
@@ -176,7 +178,7 @@ impl Checkpointer {
                     }
                 }
                 Err(Error::Gone) => {}
-                Err(error @ Error::Host(_)) => return Err(error),
+                Err(error @ (Error::Host(_) | Error::NodeLost(_))) => return Err(error),
                 Err(error) => self.on_obstacle(&mut obstacle, error.to_string())?,
             }
         }
@@ -214,20 +216,23 @@ impl Checkpointer {
     fn checkpoint(&mut self, resident: u64) -> Result<()> {
         let tracker = self.tracker.take();
         let (tracker, registered) = self.main.call(|process, host| {
+            if process.is_distributed() {
+                return Ok((tracker, Ok(true)));
+            }
             if let Err(error) = process.pause(host) {
                 return Ok((tracker, Err(error)));
             }
             let tracker = process.track(tracker)?;
-            Ok((Some(tracker), process.resume()))
+            Ok((Some(tracker), process.resume().map(|()| false)))
         })?;
         self.tracker = tracker;
-        registered?;
+        let is_distributed = registered?;
         // Abandoned checkpoints must not accumulate descriptors.
         if self.unsynced.is_full() {
             self.unsynced.sync()?;
         }
         self.store.begin();
-        let uploaded = self.upload();
+        let uploaded = self.upload(is_distributed);
         if uploaded.is_err() {
             self.store.abandon();
             self.tracker
@@ -239,15 +244,20 @@ impl Checkpointer {
     }
 
     /// Uploads and commits a checkpoint. Returns the number of bytes that changed.
-    fn upload(&mut self) -> Result<u64> {
+    fn upload(&mut self, is_distributed: bool) -> Result<u64> {
         let start = Instant::now();
-        let (precopied, buffer_bytes) = match self.policy.is_blocking() {
+        let is_blocking = self.policy.is_blocking();
+        // Distributed threads modify only their caches, so the process itself is a snapshot.
+        let (precopied, buffer_bytes) = match is_blocking || is_distributed {
             true => (0, 0),
             false => self.precopy()?,
         };
         let mut buffer = plurix_process::resident_buffer(buffer_bytes as usize);
         let paused = Instant::now();
         let (mut state, mut tracker) = self.capture()?;
+        if !is_blocking {
+            self.main.call(|process, _| process.resume_on_nodes())?;
+        }
         let (needed, dirty) = tracker.scan(false)?;
         let buffered = (buffer_bytes > 0).then(|| dirty.chunks(buffer_bytes).into_iter().next());
         let buffered = buffered.flatten().unwrap_or_default();
@@ -260,7 +270,6 @@ impl Checkpointer {
             tracker.read(&pages, &mut bytes)?;
             send(&mut self.store, &mut self.map, &pages, bytes.into())?;
         }
-        let is_blocking = self.policy.is_blocking();
         self.main.call(move |process, _| {
             process.check_paused()?;
             if is_blocking {

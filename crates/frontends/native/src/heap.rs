@@ -19,8 +19,9 @@ use crate::{host_error, lock};
 pub(crate) struct Heap {
     pub(crate) number: u64,
     station: Mutex<Station>,
-    /// For this long after a round trip to the leader, the worker cannot be declared failed.
-    lease: Duration,
+    /// The time after which the cluster declares a silent worker failed.
+    pub(crate) failure_timeout: Duration,
+    /// The time of the last round trip to the leader. The lease lasts half of the failure timeout.
     lease_start: Mutex<Instant>,
 }
 
@@ -29,7 +30,7 @@ impl Heap {
         Self {
             number,
             station: Mutex::new(station),
-            lease: failure_timeout / 2,
+            failure_timeout,
             lease_start: Mutex::new(Instant::now()),
         }
     }
@@ -73,7 +74,7 @@ impl Heap {
     /// Fails if the job may have moved to another host. Blocks while the leader is unreachable.
     pub(crate) fn check_lease(&self) -> Result<()> {
         let mut start = lock(&self.lease_start);
-        if start.elapsed() >= self.lease {
+        if start.elapsed() >= self.failure_timeout / 2 {
             let now = Instant::now();
             self.station().latest().map_err(host_error)?;
             self.read(|_, _| Ok(()))?;

@@ -21,6 +21,7 @@ pub(crate) fn prepare(
     bundle: &mut Bundle,
     program: Program,
     saved: Option<&State>,
+    is_distributed: bool,
 ) -> Result<(Launch, [OwnedFd; 2])> {
     if saved.is_some() {
         bundle.skip_startup();
@@ -68,6 +69,7 @@ pub(crate) fn prepare(
         limits: limits.clone(),
         umask: *umask,
         streams: [input.map_err(host_error)?, stdout.1, stderr.1],
+        is_distributed,
     };
     Ok((launch, [stdout.0, stderr.0]))
 }

@@ -23,6 +23,7 @@ mod input;
 mod launch;
 mod output;
 mod page_map;
+mod peers;
 mod worker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};

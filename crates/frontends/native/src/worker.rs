@@ -13,10 +13,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use plurix::team::job::{CheckpointStore, EXIT_EXCLUDED, EXIT_RETRY, WorkerEnvironment};
+use plurix::team::job::{
+    CheckpointStore, EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, WorkerEnvironment,
+};
 use plurix::{Options, Station};
-use plurix_jobs::native::{NativeState, tag};
+use plurix_jobs::native::{NativeState, Program, tag};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
+use plurix_process::distributed::{Home, HomeOptions, Link};
 use plurix_process::{
     Error, Exit, Files, Host, Library, Namespaces, Process, Result, Root, Writer,
 };
@@ -30,7 +33,7 @@ use crate::heap::Heap;
 use crate::input::Feeder;
 use crate::output::{self, ENTRY_BYTES, Irreproducible, Output};
 use crate::page_map::{PageMap, STATE, Source, TABLE};
-use crate::{host_error, launch, lock};
+use crate::{host_error, launch, lock, peers};
 
 /// Maximum delay of output, input and signals.
 const STREAM_PERIOD: Duration = Duration::from_millis(20);
@@ -96,6 +99,11 @@ type Call = Box<dyn FnOnce(&mut Process, &mut dyn Host) + Send>;
 pub(crate) struct MainThread(Sender<Call>, Arc<Waker>);
 
 impl MainThread {
+    /// Makes the main thread look for new connections.
+    pub(crate) fn wake(&self) {
+        self.1.wake();
+    }
+
     /// Runs `function` and returns its result, or [`Error::Gone`] once the program has ended.
     pub(crate) fn call<T: Send + 'static>(
         &self,
@@ -192,6 +200,7 @@ pub fn run_worker() -> ! {
 fn fail(error: &Error, is_running: bool) -> ! {
     let code = match error {
         Error::Gone => Namespaces::EXIT_KILLED,
+        Error::NodeLost(_) => EXIT_RESTART,
         Error::Host(error) if error.is::<Irreproducible>() || error.is::<TooMuchOutput>() => 1,
         Error::Host(error) => error
             .downcast_ref()
@@ -222,13 +231,20 @@ fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Optio
     options.log_full_timeout = Duration::MAX;
     let register = || {
         let mut station = Station::join(&environment.address, options)?;
-        let Some(previous) =
-            plurix_jobs::register_process(&mut station, environment.job, 0, namespaces.outer_pid)?
+        let Some(previous) = plurix_jobs::register_process(
+            &mut station,
+            environment.job,
+            environment.slot,
+            namespaces.outer_pid,
+        )?
         else {
             return Ok(None);
         };
         // The previous worker may change files until it has noticed its replacement.
-        while previous.0 != 0 && station.transaction(|tx| Ok(tx.is_alive(previous)))? {
+        while environment.slot == 0
+            && previous.0 != 0
+            && station.transaction(|tx| Ok(tx.is_alive(previous)))?
+        {
             station.wait_for_update(STREAM_PERIOD)?;
         }
         Ok::<_, plurix::Error>(Some((station, environment.job)))
@@ -246,9 +262,16 @@ fn run(
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).map_err(host_error)?;
+    let slot = environment.slot;
     let Some((mut station, number)) = join(environment, &namespaces)? else {
         return Ok(());
     };
+    // Pages pass through buffers that would otherwise be mapped and unmapped each time.
+    plurix::retain_freed_memory();
+    if slot > 0 {
+        let Err(error) = peers::run_threads(station, &namespaces, (number, slot));
+        return Err(error);
+    }
     let job = plurix_jobs::poll(&mut station, number).map_err(host_error)?;
     let state = station
         .transaction(|tx| NativeState::get(tx, number))
@@ -281,7 +304,20 @@ fn run(
         shared: Arc::clone(&shared),
         bundle,
     };
-    let (launch, _other_ends) = launch::prepare(&shared, &mut host.bundle, program, saved)?;
+    let (sender, calls) = channel();
+    let main = MainThread(sender, Arc::new(Waker::new()?));
+    let home = match job.workers {
+        1 => None,
+        _ => create_home(&mut host, &program, saved)?,
+    };
+    let connect = |home: &Home| peers::connect(&shared, &main, home.offer(), job.workers);
+    let links = home.as_ref().map_or_else(|| Ok(channel().1), connect)?;
+    let (launch, _other_ends) =
+        launch::prepare(&shared, &mut host.bundle, program, saved, home.is_some())?;
+    let connected = match home.is_some() && state.starts == 0 {
+        true => peers::wait_for_all(&shared, &links, job.workers)?,
+        false => Vec::new(),
+    };
     let root = open_root(&mut host)?;
     let files = Files::roll_back(root, &mut host, saved.map(|it| &it.image))?;
     let (mut process, loader) = match &latest {
@@ -301,6 +337,8 @@ fn run(
         }
     };
     *is_running = true;
+    home.into_iter().for_each(|it| process.set_home(it));
+    connected.into_iter().for_each(|it| process.attach(it));
     debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "the program is running");
     shared.heap.update(|_, state| {
         let _: () = state.starts += 1;
@@ -315,8 +353,6 @@ fn run(
         shared.heap.notify(tag::RECOVERY, &text)?;
     }
 
-    let (sender, calls) = channel();
-    let main = MainThread(sender, Arc::new(Waker::new()?));
     let mut checkpointer =
         Checkpointer::new(Arc::clone(&shared), main.clone(), store, &job, latest);
     let (pid, is_enabled) = (process.id(), job.checkpoint_policy.is_some());
@@ -338,8 +374,32 @@ fn run(
     spawn("plurix-streams", move || {
         run_streams(&streams, &signals, is_attached)
     })?;
-    let exit = follow(&mut process, &mut host, &main.1, calls)?;
+    let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
     finish(&mut process, &mut host, exit)
+}
+
+/// Prepares to distribute the program's threads. Warns and returns `None` if this host cannot.
+fn create_home(
+    host: &mut JobHost,
+    program: &Program,
+    saved: Option<&State>,
+) -> Result<Option<Home>> {
+    let team_size = program.environment.iter().find_map(|it| {
+        let sizes = it.to_str()?.strip_prefix("OMP_NUM_THREADS=")?;
+        sizes.split(',').next()?.trim().parse().ok()
+    });
+    let options = HomeOptions {
+        name: peers::name(0),
+        team_size,
+        is_profiling: host.bundle.manifest.options.is_profiling,
+    };
+    match Home::new(options, saved.map(|it| &it.image)) {
+        Err(Error::Incompatible(reason)) => {
+            host.warn(format!("the program runs on one station: {reason}"));
+            Ok(None)
+        }
+        home => home.map(Some),
+    }
 }
 
 /// Loads everything but the program's pages from the latest checkpoint, if there is one.
@@ -381,7 +441,7 @@ fn open_root(host: &mut JobHost) -> Result<Root> {
 }
 
 /// Starts a thread whose failure ends the worker.
-fn spawn(name: &str, body: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+pub(crate) fn spawn(name: &str, body: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
     let run = || match std::panic::catch_unwind(std::panic::AssertUnwindSafe(body)) {
         // The main thread handles the end of the program.
         Ok(Ok(()) | Err(Error::Gone)) => {}
@@ -401,12 +461,14 @@ fn follow(
     host: &mut JobHost,
     waker: &Waker,
     calls: Receiver<Call>,
+    links: &Receiver<Option<Link>>,
 ) -> Result<Exit> {
     loop {
         if let Some(exit) = process.run(host, waker.0.as_fd())? {
             return Ok(exit);
         }
         waker.reset();
+        links.try_iter().flatten().for_each(|it| process.attach(it));
         calls.try_iter().for_each(|call| call(process, host));
     }
 }
@@ -464,6 +526,27 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit) -> Result<()> {
         Exit::Killed(_) => return Err(Error::Gone),
     };
     let shared = Arc::clone(&host.shared);
+    if host.bundle.manifest.options.is_profiling {
+        shared
+            .heap
+            .notify(tag::WARNING, &format!("{:?}", process.profile().nodes))?;
+        let mut p = process.profile().pages;
+        p.sort_by_key(|it| !it.waiting);
+        for it in p.iter().take(14) {
+            shared.heap.notify(
+                tag::WARNING,
+                &format!(
+                    "{:x} pc {:x} n {} us {} true {} false {}",
+                    it.address,
+                    it.instruction,
+                    it.faults,
+                    it.waiting,
+                    it.true_sharing,
+                    it.false_sharing
+                ),
+            )?;
+        }
+    }
     let mut unsynced = process.files().finish(host)?;
     // A job that is recorded as finished does not run again after a power failure.
     if !host.bundle.manifest.options.is_temporary {

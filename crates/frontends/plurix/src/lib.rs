@@ -110,6 +110,6 @@ pub use zerocopy;
 pub mod net {
     pub use plurix_net::{
         Address, AddressError, ConnectError, Credentials, CredentialsError, Keys, ListenError,
-        NetError, Secret, SecretError, TlsError, keys,
+        MAX_TIMEOUT, NetError, Secret, SecretError, TlsError, keys,
     };
 }

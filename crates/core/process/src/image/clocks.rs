@@ -26,6 +26,11 @@ const TICK: i64 = SECOND / 100;
 pub(crate) struct CpuTime([i64; 2]);
 
 impl CpuTime {
+    /// Adds time in user mode.
+    pub(crate) fn add_user(&mut self, nanoseconds: u64) {
+        self.0[0] += nanoseconds as i64;
+    }
+
     /// Adds a call that reads the CPU time of `who`. The returned function extracts the result.
     pub(super) fn query(batch: &mut Batch, who: c_int) -> impl Fn(&Batch) -> Self + use<> {
         let address = batch.query::<rusage>(SYS_getrusage, &[who as u64], 1);
@@ -59,6 +64,11 @@ fn now(clock: ClockId) -> i64 {
     time.tv_sec * SECOND + time.tv_nsec
 }
 
+/// Reads this process's monotonic clock and boot clock, in nanoseconds.
+pub(crate) fn monotonic_clocks() -> [i64; 2] {
+    [ClockId::Monotonic, ClockId::Boottime].map(now)
+}
+
 impl Clocks {
     pub(super) fn capture(process: &mut Process) -> Result<Self> {
         let mut batch = Batch::default();
@@ -79,7 +89,7 @@ impl Clocks {
     /// Returns by how much the restored process's monotonic clocks are ahead of the companion's.
     pub(super) fn shifts(&self) -> [i64; 2] {
         let elapsed = (now(ClockId::Realtime) - self.realtime).max(0);
-        let own = [ClockId::Monotonic, ClockId::Boottime].map(now);
+        let own = monotonic_clocks();
         [0, 1].map(|it| self.monotonic[it] + elapsed - own[it])
     }
 

@@ -17,13 +17,19 @@ use super::Vdso;
 use crate::error::{Context as _, Error, Result};
 use crate::files::{Files, Location, NamedFile, is_unlinked};
 use crate::procfs::{self, Vma};
+use crate::sys::Pid;
 use crate::tracer::{Batch, Process, RESERVED, Tracee, VDSO};
 
 /// The end of the address space that a process uses unless it asks for more.
-const ADDRESS_END: u64 = 0x7fff_ffff_f000;
+pub(crate) const ADDRESS_END: u64 = 0x7fff_ffff_f000;
 const SHARED_BYTES_MAX: u64 = 4 << 30;
 /// Read-only files in these directories, such as locale data, are stored like code.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr", "/lib", "/lib64", "/etc"];
+
+/// Returns whether a mapped file belongs to the system, and is therefore not expected to change.
+pub(crate) fn is_system_file(vma: &Vma) -> bool {
+    SYSTEM_DIRECTORIES.iter().any(|it| vma.name.starts_with(it))
+}
 
 /// One memory mapping.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -179,7 +185,7 @@ impl Process {
             return Ok(open.map_or(Backing::Copy, |(index, _)| Backing::Unnamed(*index)));
         }
         let is_writable = vma.is_shared && self.files.is_mapped_for_writing(vma.inode);
-        let is_system = SYSTEM_DIRECTORIES.iter().any(|it| vma.name.starts_with(it));
+        let is_system = is_system_file(vma);
         if !is_writable && (is_code || is_system) {
             return Ok(Backing::Copy);
         }
@@ -229,18 +235,12 @@ pub(super) fn open(
     Ok(opened)
 }
 
-/// Replaces all mappings of a new process. The files from [`open`] have consecutive descriptors
-/// from `first_file` on. Returns the kernel's `vdso` at its new place.
-pub(super) fn replace(
-    process: &mut Process,
-    mappings: &[Mapping],
-    first_file: i32,
-    mut vdso: Vdso,
-) -> Result<Vdso> {
-    const ACTION: &str = "restore the program's memory mappings";
+/// Returns the calls that unmap everything in a new process, and move its `vdso` to [`VDSO`].
+pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
+    const ACTION: &str = "clear an address space";
     let mut batch = Batch::default();
     // The vDSO finds its data at a fixed distance, so both are moved together.
-    let mut kernel = procfs::maps(process.pid)?;
+    let mut kernel = procfs::maps(pid)?;
     kernel.retain(|it| it.is_named("[vvar") || it.is_named("[vdso]"));
     for vma in &kernel {
         let (start, length) = (vma.range.start, vma.range.end - vma.range.start);
@@ -261,6 +261,19 @@ pub(super) fn replace(
         libc::SYS_munmap,
         &[RESERVED.end, ADDRESS_END - RESERVED.end],
     );
+    Ok(batch)
+}
+
+/// Replaces all mappings of a new process. The files from [`open`] have consecutive descriptors
+/// from `first_file` on. Returns the kernel's `vdso` at its new place.
+pub(super) fn replace(
+    process: &mut Process,
+    mappings: &[Mapping],
+    first_file: i32,
+    mut vdso: Vdso,
+) -> Result<Vdso> {
+    const ACTION: &str = "restore the program's memory mappings";
+    let mut batch = clear_address_space(process.pid, &mut vdso)?;
     let mut files = first_file as u64..;
     for mapping in mappings {
         let (flags, file, offset) = match mapping.backing {

@@ -4,6 +4,7 @@
 //! whole address space. Each submodule captures and restores one kind of state.
 
 mod clocks;
+mod context;
 mod descriptors;
 mod mappings;
 mod signals;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Result};
 use crate::files::{self, Files, Location, NamedFile, Unsynced};
 use crate::memory::{self, Loader, PAGE_BYTES, PageSource, Tracker, file_position, whole_pages};
 use crate::sys::namespaces::Namespaces;
@@ -25,13 +26,13 @@ use crate::sys::{self, Limit, Pid};
 use crate::tracer::{Batch, Executable, Host, Launch, Process, Skeleton, Tracee, set_limits};
 use crate::{RangeSet, procfs};
 use clocks::Clocks;
-pub(crate) use clocks::CpuTime;
+pub(crate) use clocks::{CpuTime, monotonic_clocks};
+pub(crate) use context::Context;
 use descriptors::Descriptors;
 use mappings::Layout;
-pub(crate) use mappings::{Contents, Mapping};
+pub(crate) use mappings::{ADDRESS_END, Contents, Mapping, clear_address_space, is_system_file};
 use signals::Signals;
 use threads::Thread;
-pub(crate) use threads::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
 pub(crate) use vdso::Vdso;
 
 /// A mapping with at least this many stored bytes is loaded while the program runs.
@@ -62,6 +63,15 @@ impl Image {
     #[must_use]
     pub fn log_position(&self) -> u64 {
         self.files.log_position
+    }
+
+    /// Returns by how much the monotonic clocks of the restored process are ahead of this one's.
+    pub(crate) fn clock_shifts(&self) -> [i64; 2] {
+        self.clocks.shifts()
+    }
+
+    pub(crate) fn cpu(&self) -> &crate::CpuFeatures {
+        &self.executable.cpu
     }
 
     pub(crate) fn has_locks(&self) -> bool {
@@ -99,12 +109,7 @@ impl Image {
     /// # Errors
     /// [`Error::Incompatible`] if it cannot.
     pub fn check_cpu(&self) -> Result<()> {
-        self.executable.cpu.missing_on_host().map_or(Ok(()), |missing| {
-            Err(Error::Incompatible(format!(
-                "the CPU lacks features of the one that the program started on ({missing}); use a \
-                 host with the same or a newer CPU"
-            )))
-        })
+        self.cpu().check_host()
     }
 
     /// Splits the stored `pages` into those that are loaded before the program continues, and the
@@ -235,7 +240,7 @@ impl Process {
             .threads
             .iter()
             .try_for_each(|it| it.restore(&mut process))?;
-        process.confine(true, image.last_pid)?;
+        process.confine(launch, true, image.last_pid)?;
         set_limits(pid, &image.limits)?;
         let loader = loader.map(|start| start()).transpose()?;
         process.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
@@ -258,7 +263,7 @@ impl Process {
         let userfault = if lazy.is_empty() {
             None
         } else {
-            self.userfault(0)?
+            self.events.userfault(self.pid, 0)?
         };
         let eager = if userfault.is_some() { &eager } else { pages };
         let main = Tracee::main(self.pid);

@@ -1,28 +1,15 @@
 //! The registers of a thread, and what the kernel stores about it.
 
-use std::ops::Range;
-
 use libc::*;
 use serde::{Deserialize, Serialize};
-use zerocopy::IntoBytes as _;
 
 use super::CpuTime;
+use super::context::{Context, XSAVE_TILE_DATA};
 use crate::error::{Context as _, Error, Result};
-use crate::sys::ptrace::{self, Registers, SignalInfo};
-use crate::sys::{self, Pid};
+use crate::sys::Pid;
+use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, SignalInfo};
 use crate::tracer::{Batch, Process, Tracee};
 
-/// Kernel-internal results of an interrupted system call. With the first, the call is repeated
-/// unless a signal handler runs. With the second, it continues from state that the kernel has kept.
-pub(crate) const ERESTARTNOHAND: i64 = 514;
-pub(crate) const ERESTART_RESTARTBLOCK: i64 = 516;
-/// The parts of the XSAVE area that are the same on all CPUs: the x87 and SSE registers, and the
-/// bitmap of the components that are in use.
-const XSAVE_LEGACY: Range<usize> = 0..464;
-const XSAVE_BITMAP: Range<usize> = 512..520;
-/// The XSAVE components of the protection keys and of the AMX tile data.
-const XSAVE_PKRU: u32 = 9;
-const XSAVE_TILE_DATA: u32 = 18;
 const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
 const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
 /// The header of `capset(2)` for the calling thread.
@@ -34,10 +21,7 @@ const ACTION: &str = "restore a thread";
 pub(super) struct Thread {
     pub(super) tid: Pid,
     name: [u8; 16],
-    registers: Registers,
-    legacy_registers: Vec<u8>,
-    /// The XSAVE components in use, by index. Their offsets differ between CPU vendors.
-    components: Vec<(u32, Vec<u8>)>,
+    context: Context,
     may_use_tiles: bool,
     signal_mask: u64,
     pending_signals: Vec<SignalInfo>,
@@ -83,17 +67,12 @@ impl Thread {
             (registers.orig_rax, registers.rax) =
                 (process.task(tid).interrupted_call, -ERESTARTNOHAND);
         }
-        let area = ptrace::xsave(tid).context(ACTION)?;
-        let bitmap = area[XSAVE_BITMAP]
-            .iter()
-            .rfold(0, |all, it| all << 8 | u64::from(*it));
-        if bitmap >> XSAVE_TILE_DATA & 1 == 1 {
+        let context = Context::read(tid, registers)?;
+        if context.uses_tiles() {
             return Err(Error::Unsupported(
                 "is using the AMX tile registers".to_owned(),
             ));
         }
-        let used = (2..64).filter(|index| bitmap >> index & 1 == 1);
-        let components = used.map(|index| (index, area[xsave_component(index)].to_vec()));
 
         let mut batch = Batch::default();
         let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
@@ -113,9 +92,7 @@ impl Thread {
             priority: batch.result(priority).context(ACTION)?,
             tid,
             name: batch.get(name),
-            registers,
-            legacy_registers: area[XSAVE_LEGACY].to_vec(),
-            components: components.collect(),
+            context,
             may_use_tiles: batch.get::<u64>(permitted) >> XSAVE_TILE_DATA & 1 == 1,
             signal_mask: ptrace::signal_mask(tid).context(ACTION)?,
             pending_signals: ptrace::pending_signals(tid, false).context(ACTION)?,
@@ -183,45 +160,9 @@ impl Thread {
             // This host may not have those CPUs, in which case the thread may run on any.
             let _ = rustix::thread::sched_setaffinity(rustix::thread::Pid::from_raw(tid), &set);
         }
-        ptrace::set_xsave(tid, &self.xsave()?).context(ACTION)?;
-        ptrace::set_registers(tid, self.registers).context(ACTION)?;
+        self.context.write(tid)?;
         ptrace::set_signal_mask(tid, self.signal_mask).context(ACTION)
     }
-
-    /// Builds the XSAVE area in the layout of this CPU.
-    fn xsave(&self) -> Result<Vec<u8>> {
-        let mut area = ptrace::xsave(self.tid).context(ACTION)?;
-        area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
-        let mut bitmap = 0b11_u64;
-        for (index, bytes) in &self.components {
-            match area
-                .get_mut(xsave_component(*index))
-                .filter(|it| it.len() == bytes.len())
-            {
-                Some(component) => component.copy_from_slice(bytes),
-                None if *index == XSAVE_PKRU => continue,
-                None => {
-                    return Err(Error::Incompatible(format!(
-                        "the CPU lacks registers that the program uses (XSAVE component {index}); \
-                         use a host with the same or a newer CPU"
-                    )));
-                }
-            }
-            bitmap |= 1 << index;
-        }
-        area[XSAVE_BITMAP].copy_from_slice(bitmap.as_bytes());
-        Ok(area)
-    }
-}
-
-/// Returns where this CPU stores an XSAVE component. The answers are cached, because the query is
-/// slow in a virtual machine.
-fn xsave_component(index: u32) -> Range<usize> {
-    use std::sync::OnceLock;
-    static RANGES: [OnceLock<Range<usize>>; 64] = [const { OnceLock::new() }; 64];
-    RANGES[index as usize]
-        .get_or_init(|| sys::xsave_component(index))
-        .clone()
 }
 
 /// If the thread is inside a restartable sequence, returns the address of its abort handler.

@@ -61,7 +61,7 @@ impl Vdso {
     }
 
     /// Makes the functions in the restored copy of this vDSO call those of `new`.
-    pub(super) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
+    pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
         for (index, (call, offset)) in (1..).zip(&self.offsets) {
             // `getrandom` keeps a state whose layout depends on the kernel.
             let target = new

@@ -172,8 +172,8 @@ impl Loader {
     /// After an error the program must not continue, so the companion has to exit.
     pub fn run(&mut self, source: &mut dyn PageSource) -> Result<()> {
         loop {
-            while let Some(address) = self.userfault.next_fault().context(ACTION)? {
-                self.fetch(source, whole_pages(address..address + 1))?;
+            for fault in self.userfault.faults().context(ACTION)? {
+                self.fetch(source, whole_pages(fault.address..fault.address + 1))?;
             }
             // The read fails if no wake-up is pending.
             let _ = rustix::io::read(&self.progress.wake, &mut [0; 8]);
@@ -252,7 +252,10 @@ impl Loader {
         for part in overlapping.map(|it| it.start.max(range.start)..it.end.min(range.end)) {
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
             match bytes.get(offsets) {
-                Some(bytes) => self.userfault.copy(part.start, bytes).context(ACTION)?,
+                Some(bytes) => self
+                    .userfault
+                    .copy(part.start, bytes, false)
+                    .context(ACTION)?,
                 None => self.userfault.zero(&part).context(ACTION)?,
             }
         }

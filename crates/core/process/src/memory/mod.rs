@@ -13,8 +13,9 @@ use std::os::fd::BorrowedFd;
 use bytes::Bytes;
 
 use crate::error::{Context as _, Result};
+use crate::sys::Pid;
 use crate::sys::userfault::{self, Userfault};
-use crate::tracer::{Batch, Process, Tracee};
+use crate::tracer::{Batch, Events, Tracee};
 pub use loader::Loader;
 pub(crate) use loader::{Progress, load};
 pub use tracker::Tracker;
@@ -52,19 +53,19 @@ pub trait PageSource {
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>>;
 }
 
-impl Process {
-    /// Creates a userfaultfd for the stopped process. Returns `None` if the system forbids that, or
+impl Events {
+    /// Creates a userfaultfd for a stopped process. Returns `None` if the system forbids that, or
     /// lacks `features`.
-    pub(crate) fn userfault(&mut self, features: u64) -> Result<Option<Userfault>> {
-        let (main, mut batch) = (Tracee::main(self.pid), Batch::default());
+    pub(crate) fn userfault(&mut self, pid: Pid, features: u64) -> Result<Option<Userfault>> {
+        let (main, mut batch) = (Tracee::main(pid), Batch::default());
         let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS]);
-        self.events.run(main, &mut batch)?;
+        self.run(main, &mut batch)?;
         let Ok(number) = batch.result(call) else {
             return Ok(None);
         };
         let (file, mut batch) = (main.descriptor(number as i32), Batch::default());
         batch.try_call(libc::SYS_close, &[number]);
-        self.events.run(main, &mut batch)?;
+        self.run(main, &mut batch)?;
         Ok(Userfault::new(file.context("take a userfaultfd")?, features).ok())
     }
 }

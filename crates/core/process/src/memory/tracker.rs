@@ -74,7 +74,9 @@ impl Process {
                 execution: self.executions,
                 pagemap: open("pagemap")?,
                 memory: open("mem")?,
-                userfault: self.userfault(userfault::ASYNC_WRITE_PROTECTION)?,
+                userfault: self
+                    .events
+                    .userfault(self.pid, userfault::ASYNC_WRITE_PROTECTION)?,
                 mappings: Vec::new(),
                 files: Vec::new(),
                 file_pages: RangeSet::default(),

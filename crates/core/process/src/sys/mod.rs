@@ -152,6 +152,26 @@ pub(crate) fn start_writeback(file: &File) {
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
+/// Asks the scheduler to run this thread promptly when an event or a timer wakes it, even if other
+/// threads keep all cores busy. Kernels before 6.12 ignore the request for a short time slice.
+pub(crate) fn prefer_low_latency() {
+    const RESET_ON_FORK: u64 = 1;
+    const SLICE_NANOSECONDS: u64 = 100_000;
+    let nice = rustix::process::getpriority_process(None).unwrap_or(0);
+    // `struct sched_attr`: size and policy, flags, nice value, runtime, deadline and period.
+    let attributes = [
+        48,
+        RESET_ON_FORK,
+        (nice as u32).into(),
+        SLICE_NANOSECONDS,
+        0,
+        0,
+    ];
+    // SAFETY: the kernel reads 48 bytes. A failure only costs speed.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
+    let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
+}
+
 /// Sends a signal to a process.
 pub(crate) fn kill(pid: Pid, signal: i32) -> io::Result<()> {
     // SAFETY: the call takes no pointers.

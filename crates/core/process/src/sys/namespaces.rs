@@ -8,7 +8,7 @@
 
 use std::ffi::{CStr, CString};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::null;
 
@@ -28,13 +28,24 @@ pub struct Namespaces {
     /// Whether this process has capabilities only because it has created a user namespace.
     pub(crate) is_unprivileged: bool,
     /// Becomes readable when a child or a traced thread has changed its state.
-    pub(crate) child_events: File,
+    child_events: File,
 }
 
 impl Namespaces {
     /// The exit code with which the companion makes the original process die of SIGKILL. The first
     /// process of a namespace cannot send that signal to itself.
     pub const EXIT_KILLED: i32 = 137;
+
+    /// Returns the descriptor that is readable when a traced thread has an event.
+    pub(crate) fn poll_children(&self) -> PollFd<'_> {
+        PollFd::new(&self.child_events, PollFlags::IN)
+    }
+
+    /// Resets that descriptor. Call this before collecting the events.
+    pub(crate) fn reset_children(&self) {
+        // The read fails if no signal is pending.
+        let _ = (&self.child_events).read(&mut [0; 128]);
+    }
 }
 
 /// Makes a copy of this process the first process of new PID and mount namespaces. Without

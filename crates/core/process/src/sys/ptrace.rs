@@ -16,6 +16,14 @@ const SYSCALL_STOP: i32 = libc::SIGTRAP | 0x80;
 const GET_SYSCALL_INFO: c_uint = 0x420e;
 const GET_RSEQ_CONFIGURATION: c_uint = 0x420f;
 
+/// Kernel-internal results of an interrupted system call, which is repeated afterwards. If a signal
+/// handler runs, the first repeats it only with `SA_RESTART`, the second always, and the others
+/// never. The last continues from state that the kernel has kept.
+pub(crate) const ERESTARTSYS: i64 = 512;
+pub(crate) const ERESTARTNOINTR: i64 = 513;
+pub(crate) const ERESTARTNOHAND: i64 = 514;
+pub(crate) const ERESTART_RESTARTBLOCK: i64 = 516;
+
 /// The general-purpose registers, in the layout of `struct user_regs_struct`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
@@ -36,7 +44,23 @@ pub(crate) struct Registers {
     pub(crate) rip: u64,
     cs_eflags: [u64; 2],
     pub(crate) rsp: u64,
-    segments: [u64; 7],
+    ss: u64,
+    /// The address of the thread's control block.
+    pub(crate) fs_base: u64,
+    segments: [u64; 5],
+}
+
+impl Registers {
+    /// Returns the arguments of the current system call.
+    pub(crate) fn arguments(&self) -> [u64; 6] {
+        let [r9, r8] = self.r9_r8;
+        [self.rdi, self.rsi, self.rdx, self.r10, r8, r9]
+    }
+
+    /// Returns whether the thread is in a system call that the kernel would restart.
+    pub(crate) fn is_restarting(&self) -> bool {
+        self.orig_rax >= 0 && (-ERESTART_RESTARTBLOCK..=-ERESTARTSYS).contains(&self.rax)
+    }
 }
 
 /// A system call at which a thread has stopped, in the layout of `struct ptrace_syscall_info`.
@@ -150,6 +174,11 @@ pub(crate) fn interrupt(tid: Pid) -> io::Result<()> {
 pub(crate) fn resume(tid: Pid, signal: i32, stops_at_syscalls: bool) -> io::Result<()> {
     let request = [libc::PTRACE_CONT, libc::PTRACE_SYSCALL][usize::from(stops_at_syscalls)];
     control(request, tid, 0, signal as u64)
+}
+
+/// Resumes a stopped thread until its next system call, which the kernel does not execute.
+pub(crate) fn resume_emulating(tid: Pid) -> io::Result<()> {
+    control(libc::PTRACE_SYSEMU, tid, 0, 0)
 }
 
 /// Leaves a [suspended](Stop::Suspended) thread stopped until it receives SIGCONT.

@@ -3,11 +3,18 @@
 //! On entry, `rbx` points to a table of `rbp` entries. Each has eight words: the number of the
 //! call, six arguments, and the result. The stub needs no stack. It ends by sending SIGSTOP to its
 //! own thread, because a breakpoint would reset the program's SIGTRAP disposition.
+//!
+//! The second entry point, [`CALL`], makes the one system call that the registers describe.
 
 /// Size of the stub's code in bytes.
-pub(crate) const BYTES: usize = 128;
+pub(crate) const BYTES: usize = 144;
 /// Offset at which a thread stops after the last call. If it continues there, it sleeps forever.
 pub(crate) const END: u64 = 112;
+/// Offset of a `syscall` instruction. The thread then moves the result to `rbx`, and makes another
+/// call, which the seccomp filter selects.
+pub(crate) const CALL: u64 = 128;
+/// Offset of the instruction after that second call.
+pub(crate) const CALL_END: u64 = CALL + 12;
 
 std::arch::global_asm!(
     ".pushsection .rodata",
@@ -38,13 +45,23 @@ std::arch::global_asm!(
     "4:  mov eax, {pause}",
     "    syscall",
     "    jmp 4b",
+    "    .org plurix_process_stub + {call}, 0xcc",
+    "    syscall",
+    "    mov rbx, rax",
+    "    mov eax, {semget}",
+    "    .org plurix_process_stub + {call_end} - 2, 0x90",
+    "    syscall",
+    "    jmp 4b",
     "    .org plurix_process_stub + {bytes}, 0xcc",
     ".popsection",
     gettid = const libc::SYS_gettid,
     tkill = const libc::SYS_tkill,
     pause = const libc::SYS_pause,
     sigstop = const libc::SIGSTOP,
+    semget = const libc::SYS_semget,
     end = const END,
+    call = const CALL,
+    call_end = const CALL_END,
     bytes = const BYTES,
 );
 

@@ -5,12 +5,18 @@ use std::io::{self, Read as _};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
+use plurix_coherence::{Access, Fault};
+use zerocopy::IntoBytes as _;
+
 use super::check;
 
 /// Flags for `userfaultfd(2)`. `UFFD_USER_MODE_ONLY` makes it available without privileges.
 pub(crate) const FLAGS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK | 1) as u64;
 /// The features with which the kernel resolves write-protection faults automatically (Linux 6.7).
 pub(crate) const ASYNC_WRITE_PROTECTION: u64 = 1 << 15 | 1 << 13;
+/// The features for missing and write-protected shared memory (Linux 5.19), with the thread id and
+/// the exact address in each fault.
+pub(crate) const SHARED_MEMORY: u64 = 1 << 12 | 1 << 11 | 1 << 8 | 1 << 5 | 1;
 pub(crate) const MODE_MISSING: u64 = 1;
 pub(crate) const MODE_WRITE_PROTECT: u64 = 2;
 
@@ -64,9 +70,16 @@ impl Userfault {
     }
 
     /// Fills missing pages with `bytes`, and wakes the threads that wait for them.
-    pub(crate) fn copy(&self, address: u64, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn copy(&self, address: u64, bytes: &[u8], is_protected: bool) -> io::Result<()> {
         let (source, length) = (bytes.as_ptr() as u64, bytes.len() as u64);
-        self.request(0xc000_aa03, [address, source, length, 0, 0])
+        let mode = u64::from(is_protected) << 1;
+        self.request(0xc000_aa03, [address, source, length, mode, 0])
+    }
+
+    /// Write-protects pages, or removes the protection and wakes the threads that wait for them.
+    pub(crate) fn protect(&self, range: &Range<u64>, is_protected: bool) -> io::Result<()> {
+        let length = range.end - range.start;
+        self.request(0xc000_aa06, [range.start, length, is_protected.into()])
     }
 
     /// Fills missing pages with zeros, and wakes the threads that wait for them.
@@ -74,13 +87,19 @@ impl Userfault {
         self.request(0xc000_aa04, [range.start, range.end - range.start, 0, 0])
     }
 
-    /// Returns the address of the next page that a thread waits for, if there is one.
-    pub(crate) fn next_fault(&self) -> io::Result<Option<u64>> {
-        let mut message = [0; 32];
-        match (&self.0).read(&mut message) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            read => read.map(|_| Some(u64::from_ne_bytes(message.as_chunks().0[2]))),
-        }
+    /// Returns some of the faults that threads wait for and that have not been returned yet.
+    pub(crate) fn faults(&self) -> io::Result<impl Iterator<Item = Fault> + use<>> {
+        let mut messages = [[0_u64; 4]; 16];
+        let count = match (&self.0).read(messages.as_mut_bytes()) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            read => read? / size_of_val(&messages[0]),
+        };
+        let decode = |[_, flags, address, thread]: [u64; 4]| Fault {
+            thread: thread as i32,
+            address,
+            access: [Access::Read, Access::Write][flags as usize & 1],
+        };
+        Ok(messages.into_iter().take(count).map(decode))
     }
 }
 

@@ -108,6 +108,16 @@ impl Events {
         }
     }
 
+    /// Returns whether [`next_deferred`](Self::next_deferred) has an event.
+    pub(crate) fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
+    /// Returns an event that has already been received, without a system call.
+    pub(crate) fn next_deferred(&mut self) -> Option<(Pid, Stop)> {
+        self.deferred.pop_front()
+    }
+
     /// Waits until thread `tid` stops. Events of other threads, and its exit, remain queued.
     pub(crate) fn wait_for(&mut self, tid: Pid) -> Result<Stop> {
         let mut checked = 0;

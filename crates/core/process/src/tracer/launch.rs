@@ -20,7 +20,7 @@ use crate::{CpuFeatures, procfs};
 
 /// The range of process ids for a new program. The companion's threads use lower ids, and every
 /// host permits these.
-const FIRST_PID: u32 = 1000;
+pub(crate) const FIRST_PID: u32 = 1000;
 const PID_COUNT: u32 = 30_000;
 const AT_BASE: u64 = 7;
 
@@ -42,6 +42,8 @@ pub struct Launch {
     /// Standard input, output and error. Writes to the last two are passed to
     /// [`Host::write_output`](crate::Host::write_output) instead of the files.
     pub streams: [OwnedFd; 3],
+    /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
+    pub is_distributed: bool,
 }
 
 /// The parts of a new process that depend on whether it is started or restored.
@@ -102,7 +104,7 @@ impl Process {
         let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
         batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
         process.events.run(Tracee::main(process.pid), &mut batch)?;
-        process.confine(false, process.pid)?;
+        process.confine(launch, false, process.pid)?;
         process.resume_task(process.pid, 0)?;
         Ok(process)
     }
@@ -116,13 +118,6 @@ impl Process {
     ) -> Result<Self> {
         let pid = skeleton.pid;
         let gate = create(&namespaces, launch, skeleton)?;
-        ptrace::seize(pid).map_err(|error| {
-            Error::Incompatible(format!(
-                "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 0 \
-                 or 1, allow ptrace in the container, and do not run Plurix under strace -f or a \
-                 debugger"
-            ))
-        })?;
         set_limits(pid, skeleton.limits)?;
         drop(gate);
         let id = |stream: &OwnedFd| {
@@ -141,6 +136,7 @@ impl Process {
             streams: launch.streams.each_ref().map(id),
             cpu_time: Default::default(),
             loading: None,
+            home: None,
             held: Vec::new(),
             last_signal: (0, false),
             exit: None,
@@ -182,8 +178,17 @@ impl Process {
 
     /// Installs the seccomp filter in all threads, and drops the companion's capabilities. New
     /// threads and processes get ids above `last_pid`.
-    pub(crate) fn confine(&mut self, adjusts_cpu_time: bool, last_pid: Pid) -> Result<()> {
-        let filter = seccomp::filter(&self.executable.loader, adjusts_cpu_time);
+    pub(crate) fn confine(
+        &mut self,
+        launch: &Launch,
+        adjusts_cpu_time: bool,
+        last_pid: Pid,
+    ) -> Result<()> {
+        let filter = seccomp::filter(
+            &self.executable.loader,
+            adjusts_cpu_time,
+            launch.is_distributed,
+        );
         let mut batch = Batch::default();
         let program = [filter.len() as u64, batch.put(&filter[..])];
         let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
@@ -256,20 +261,33 @@ fn create(
         umask: skeleton.umask,
         grants_capability: namespaces.is_unprivileged && skeleton.clock_shifts.is_some(),
     };
+    start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())
+}
+
+/// Creates a traced process whose monotonic clocks are shifted by the given nanoseconds. It waits
+/// until the returned pipe is closed.
+pub(crate) fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<io::PipeWriter> {
     // A separate thread creates the time namespace, because some kernels then forbid it to create
     // threads. A new process gets one too, so that an unsuitable host is found before a failure.
     let start = || {
-        namespaces::shift_clocks(skeleton.clock_shifts.unwrap_or_default())?;
+        namespaces::shift_clocks(clock_shifts)?;
         spawn.start()
     };
     let started = std::thread::scope(|scope| scope.spawn(start).join());
     let started = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    started.map_err(|error| {
+    let gate = started.map_err(|error| {
         Error::Incompatible(format!(
             "cannot create the program's process: {error}; this requires Linux 5.14 or later with \
              time namespaces, and a container that allows clone3"
         ))
-    })
+    })?;
+    ptrace::seize(spawn.pid).map_err(|error| {
+        Error::Incompatible(format!(
+            "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 0 or 1, \
+             allow ptrace in the container, and do not run Plurix under strace -f or a debugger"
+        ))
+    })?;
+    Ok(gate)
 }
 
 /// Applies `limits` to a process as far as this host permits.

@@ -9,7 +9,6 @@ mod tracee;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::Read as _;
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -19,6 +18,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
+use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
 use crate::image::{CpuTime, Vdso};
@@ -29,7 +29,7 @@ use crate::sys::{self, Pid};
 use crate::{CpuFeatures, procfs};
 pub(crate) use inject::{Batch, Events, RESERVED, VDSO};
 pub use launch::Launch;
-pub(crate) use launch::{Skeleton, set_limits};
+pub(crate) use launch::{FIRST_PID, Skeleton, set_limits, start_traced};
 use pause::TimedWait;
 pub(crate) use tracee::Tracee;
 
@@ -129,12 +129,12 @@ pub(crate) struct Executable {
 pub(crate) struct Task {
     pid: Pid,
     /// Whether the thread is stopped for a checkpoint.
-    is_paused: bool,
+    pub(crate) is_paused: bool,
     /// Whether a signal such as SIGSTOP has stopped the thread.
     is_suspended: bool,
     /// A system call whose result must be adjusted when it returns.
     pending: Option<Syscall>,
-    timed_wait: Option<TimedWait>,
+    pub(crate) timed_wait: Option<TimedWait>,
     /// The system call that `restart_syscall` would continue.
     pub(crate) interrupted_call: i64,
     /// The CPU time that the thread has used before it was restored.
@@ -160,6 +160,8 @@ pub struct Process {
     pub(crate) cpu_time: [CpuTime; 2],
     /// Set until all pages of a restored process are loaded.
     pub(crate) loading: Option<Arc<Progress>>,
+    /// Set if the threads may run on other hosts.
+    pub(crate) home: Option<Box<Home>>,
     /// Threads that wait until all pages are loaded, each with a signal to deliver or zero.
     held: Vec<(Pid, i32)>,
     /// The latest signal that the process has received, and whether it came from outside.
@@ -177,6 +179,13 @@ impl Process {
     pub fn run(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<Option<Exit>> {
         let (mut handled, mut last_event, mut is_busy) = (0, Instant::now(), false);
         while !self.has_ended() {
+            if self.home.as_ref().is_some_and(|it| it.is_due(self)) {
+                match self.with_home(|home, process| home.run(process, host, wake)) {
+                    Ok(true) => break,
+                    result => ignore_gone(result.map(drop))?,
+                }
+                continue;
+            }
             if self
                 .report_orphans_at
                 .take_if(|at| Instant::now() >= *at)
@@ -227,18 +236,16 @@ impl Process {
     /// Returns whether `wake` is readable. If `should_block` is set, first waits until it is, or
     /// until a thread has an event.
     fn poll(&self, wake: BorrowedFd<'_>, should_block: bool) -> Result<bool> {
-        let mut children = &self.namespaces.child_events;
         let mut fds = [
             PollFd::new(&wake, PollFlags::IN),
-            PollFd::new(children, PollFlags::IN),
+            self.namespaces.poll_children(),
         ];
-        let limit = self
-            .report_orphans_at
-            .and_then(|_| ORPHAN_GRACE.try_into().ok());
+        let limit = self.home.as_ref().and_then(|it| it.retry_delay());
+        let limit = limit.or(self.report_orphans_at.map(|_| ORPHAN_GRACE));
+        let limit = limit.and_then(|it| it.try_into().ok());
         let timeout = (!should_block).then(Default::default).or(limit);
         rustix::io::retry_on_intr(|| poll(&mut fds, timeout.as_ref())).context("poll")?;
-        // The read fails if no signal is pending.
-        let _ = children.read(&mut [0; 128]);
+        self.namespaces.reset_children();
         Ok(!fds[0].revents().is_empty())
     }
 
@@ -271,7 +278,7 @@ impl Process {
     }
 
     /// Handles an event, and resumes the thread unless it must wait.
-    fn handle(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+    pub(crate) fn handle(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
         if let Stop::Exited(_) | Stop::Killed(_) = stop {
             self.on_exit(tid, stop);
             return Ok(());
@@ -372,7 +379,7 @@ fn is_zombie(stat: &[u8]) -> bool {
 }
 
 /// Ignores the death of a thread, which is reported by a later event.
-fn ignore_gone(result: Result<()>) -> Result<()> {
+pub(crate) fn ignore_gone(result: Result<()>) -> Result<()> {
     match result {
         Err(Error::Gone) => Ok(()),
         result => result,

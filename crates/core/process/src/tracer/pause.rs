@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use super::{Host, Process, Tracee, ignore_gone};
+use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result};
-use crate::image::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
 use crate::procfs;
 use crate::sys::Pid;
-use crate::sys::ptrace::{self, Registers, Stop, Syscall};
+use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, Registers, Stop, Syscall};
 
 /// A blocking system call that the kernel does not restart after a stop, or would restart with its
 /// whole timeout.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TimedWait {
+pub(crate) struct TimedWait {
     number: i64,
     /// When the call was first interrupted.
     since: Instant,
@@ -58,6 +58,14 @@ impl Process {
         // Check first, because a stop cuts a blocking write to a pipe or a socket short.
         self.check_children()?;
         self.check_descriptors()?;
+        if self.with_home(|home, process| home.pause(process, host))? {
+            return Ok(());
+        }
+        self.pause_locally(host)
+    }
+
+    /// Stops the threads while all of them run in this process.
+    pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
         let paused = self.stop_threads(host).and_then(|()| self.check_children());
         if paused.is_err() {
             self.resume()?;
@@ -75,6 +83,9 @@ impl Process {
 
     /// Resumes the threads after [`pause`](Self::pause). Does nothing if they are running.
     pub fn resume(&mut self) -> Result<()> {
+        if self.is_distributed() {
+            return self.with_home(Home::resume);
+        }
         for tid in self.threads() {
             let task = self.tasks.get_mut(&tid);
             if task.is_some_and(|it| std::mem::take(&mut it.is_paused)) {
@@ -84,7 +95,7 @@ impl Process {
         Ok(())
     }
 
-    fn check_children(&self) -> Result<()> {
+    pub(crate) fn check_children(&self) -> Result<()> {
         let unsupported = |text: &str| Err(Error::Unsupported(text.to_owned()));
         if self.exit.is_some() {
             return Err(Error::Gone);
@@ -157,7 +168,7 @@ impl Process {
     }
 
     /// Makes a system call that a stop has interrupted continue, unless a signal handler runs.
-    pub(super) fn hide_interruption(&mut self, tracee: Tracee) -> Result<()> {
+    pub(crate) fn hide_interruption(&mut self, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "restart a system call";
         let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         let (task, number) = (self.task(tracee.tid), registers.orig_rax);

@@ -53,13 +53,15 @@ impl Native {
             is_attached,
             holds_output: start.hold_output,
             is_temporary: start.is_temporary,
+            is_profiling: start.profile,
         };
         let bundle =
             executable.map(|it| plurix_native::bundle(&submission.path, it, &input, options));
         submission.bundle = bundle
             .transpose()
             .map_err(|it| AppError::Input(it.to_string()))?;
-        (submission.input, submission.workers) = (stored, 1);
+        submission.input = stored;
+        submission.workers = start.workers.or(start.stations).unwrap_or(1);
         let signals = [SIGUSR1, SIGUSR2].map(|signal| {
             let flag = Arc::default();
             // Registration fails only for signals that cannot be caught.

@@ -70,6 +70,13 @@ pub(crate) struct StartOptions {
     /// output exact for a program that prints something else when it repeats work after a failure
     #[arg(long)]
     pub(crate) hold_output: bool,
+    /// Unmodified executables only: when the program exits, report where its threads have spent
+    /// their time on each station, and which data has moved between the stations
+    #[arg(long)]
+    pub(crate) profile: bool,
+    /// The value of `--stations`, if it was given.
+    #[arg(skip)]
+    pub(crate) stations: Option<u16>,
     /// Whether the heap is deleted after the run, so that the job cannot be resumed.
     #[arg(skip)]
     pub(crate) is_temporary: bool,
@@ -94,7 +101,6 @@ impl StartOptions {
             Language::Native
                 if self.model.or(self.variables).is_some()
                     || self.memory.is_some()
-                    || self.workers.is_some_and(|it| it > 1)
                     || self.no_shared_memory =>
             {
                 "--model, --variables, --memory, --workers and --no-shared-memory require an \

@@ -67,6 +67,7 @@ pub(super) fn resolve(
     if let Workload::Program(program) = &mut app {
         program.keeps_output = options.json;
         program.is_quiet = options.quiet;
+        program.start.stations = options.forwarded.has_stations.then_some(team_size);
         let dir = hosts
             .as_ref()
             .map_or(options.dir.as_deref(), |it| it.dir.as_deref());

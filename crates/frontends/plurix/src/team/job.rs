@@ -23,6 +23,7 @@ use plurix_wire::handshake::VERSION;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use zerocopy::FromZeros;
 
+pub use super::membership::worker_endpoint::WorkerEndpoint;
 use super::record::lifecycle::take_root;
 pub use super::recovery::store::{CheckpointStore, Extent};
 use super::{CheckpointPolicy, Consistency, TeamError};

@@ -21,6 +21,10 @@
 #define SPARSE_SHIFT 28
 #endif
 
+#ifndef SHARING
+#define SHARING MAP_SHARED
+#endif
+
 enum { WORKERS = 4, PAGE = 4096, ARRAY_PAGES = 6000 };
 
 static pthread_barrier_t barrier;
@@ -168,7 +172,7 @@ int main(int count, char **arguments) {
     char *sparse = mmap(NULL, 256L << SPARSE_SHIFT, access, flags, -1, 0), path[2][4096] = {"", ""};
     long *array = mmap(NULL, ARRAY_PAGES * PAGE, access, flags, -1, 0), *grown = NULL, sum = 0;
     long *hidden = mmap(NULL, PAGE, access, flags, -1, 0);
-    long *shared = mmap(NULL, PAGE, access, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    long *shared = mmap(NULL, PAGE, access, SHARING | MAP_ANONYMOUS, -1, 0);
     CHECK(sparse != MAP_FAILED && readlink("/proc/self/exe", path[0], PAGE) > 0);
     for (long i = 0; i < ARRAY_PAGES * PAGE / 8; i++) array[i] = i * 2654435761;
     CHECK(pthread_mutex_lock(&recursive) == 0);

@@ -4,7 +4,9 @@
  * and at step 140 for the file `2`. In between it has a socket open, which prevents checkpoints. A
  * failure at the second point therefore rolls back exactly 80 steps.
  */
+#ifndef _GNU_SOURCE
 #define _GNU_SOURCE
+#endif
 #include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>

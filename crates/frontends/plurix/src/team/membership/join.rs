@@ -37,9 +37,9 @@ const SNOOP_DELAY_DIVISOR: u32 = 10;
 
 /// The endpoint on which a station accepts connections from its peers.
 pub(crate) struct Endpoint {
-    listener: Listener,
+    pub(super) listener: Listener,
     /// The address that is advertised to the peers.
-    address: Address,
+    pub(super) address: Address,
     /// The incarnation that joined the team. Later incarnations of this station are fenced.
     pub(crate) incarnation: Incarnation,
 }
@@ -86,7 +86,12 @@ impl Endpoint {
     }
 
     /// Makes the endpoint reachable from `other`, a station on another host.
-    fn expose_to(&mut self, station: &Station, team: &TeamOptions, other: &Address) -> Result<()> {
+    pub(super) fn expose_to(
+        &mut self,
+        station: &Station,
+        team: &TeamOptions,
+        other: &Address,
+    ) -> Result<()> {
         let host = other.local_ip().map_err(TeamError::from)?;
         if team.listen.is_some() {
             self.address = advertised_address(&self.listener, host)?;

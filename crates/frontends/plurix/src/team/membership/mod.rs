@@ -12,6 +12,7 @@ mod host_memory;
 pub(super) mod join;
 pub(super) mod mesh;
 pub(super) mod watchdog;
+pub(super) mod worker_endpoint;
 
 use std::ops::Range;
 use std::sync::mpsc::{Sender, channel};

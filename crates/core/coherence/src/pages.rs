@@ -1,0 +1,178 @@
+//! Sets of pages and their contents.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// Size of a page, the unit of coherence, in bytes.
+pub const PAGE_BYTES: u64 = 4096;
+/// Size of a block in bytes. A message refers to pages of one block.
+pub const BLOCK_BYTES: u64 = 64 * PAGE_BYTES;
+
+static ZEROS: [u8; BLOCK_BYTES as usize] = [0; _];
+
+/// A set of pages within one block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pages {
+    /// The address of the block, divided by [`BLOCK_BYTES`].
+    pub block: u64,
+    /// One bit per page, starting at the least significant bit.
+    pub mask: u64,
+}
+
+impl Pages {
+    /// Returns the page that contains `address`.
+    #[must_use]
+    pub fn at(address: u64) -> Self {
+        Self {
+            block: address / BLOCK_BYTES,
+            mask: 1 << (address % BLOCK_BYTES / PAGE_BYTES),
+        }
+    }
+
+    /// Returns the pages of `block` that overlap the address `range`.
+    #[must_use]
+    pub fn within(block: u64, range: &Range<u64>) -> Self {
+        let offset = |address: u64| address.saturating_sub(block * BLOCK_BYTES).min(BLOCK_BYTES);
+        let below = |page: u64| u64::MAX.unbounded_shr(64 - page as u32);
+        let mask = below(offset(range.end).div_ceil(PAGE_BYTES))
+            & !below(offset(range.start) / PAGE_BYTES);
+        let mask = if range.is_empty() { 0 } else { mask };
+        Self { block, mask }
+    }
+
+    /// Iterates over the pages that overlap the address `range`, block by block.
+    pub fn covering(range: Range<u64>) -> impl Iterator<Item = Self> {
+        let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
+        let pages = blocks.map(move |block| Self::within(block, &range));
+        pages.filter(|it| it.mask != 0)
+    }
+
+    /// Returns other pages of the same block.
+    #[must_use]
+    pub fn with(self, mask: u64) -> Self {
+        Self { mask, ..self }
+    }
+
+    /// Returns the total size of the pages in bytes.
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        self.mask.count_ones() as usize * PAGE_BYTES as usize
+    }
+
+    /// Iterates over the address ranges of consecutive pages, in ascending order.
+    pub fn ranges(self) -> impl Iterator<Item = Range<u64>> {
+        let (base, mut mask) = (self.block * BLOCK_BYTES, self.mask);
+        std::iter::from_fn(move || {
+            let first = (mask != 0).then(|| mask.trailing_zeros())?;
+            let end = first + (mask >> first).trailing_ones();
+            mask &= u64::MAX.unbounded_shl(end);
+            Some(base + u64::from(first) * PAGE_BYTES..base + u64::from(end) * PAGE_BYTES)
+        })
+    }
+
+    /// Iterates over the addresses of the pages, in ascending order.
+    pub fn addresses(self) -> impl Iterator<Item = u64> {
+        self.ranges().flat_map(|it| it.step_by(PAGE_BYTES as usize))
+    }
+}
+
+/// The contents of a set of pages. Pages that are zero take no space.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    /// The pages.
+    pub pages: Pages,
+    zero: u64,
+    #[serde(skip)]
+    bytes: Bytes,
+}
+
+impl Contents {
+    /// Takes the concatenated `bytes` of `pages`.
+    ///
+    /// # Panics
+    /// If the length of `bytes` differs from [`Pages::bytes`].
+    #[must_use]
+    pub fn new(pages: Pages, mut bytes: Vec<u8>) -> Self {
+        const PAGE: usize = PAGE_BYTES as usize;
+        assert_eq!(bytes.len(), pages.bytes());
+        let (mut zero, mut end) = (0, 0);
+        for (start, address) in (0..).step_by(PAGE).zip(pages.addresses()) {
+            if bytes[start..start + PAGE] == ZEROS[..PAGE] {
+                zero |= Pages::at(address).mask;
+                continue;
+            }
+            if start != end {
+                bytes.copy_within(start..start + PAGE, end);
+            }
+            end += PAGE;
+        }
+        bytes.truncate(end);
+        let bytes = bytes.into();
+        Self { pages, zero, bytes }
+    }
+
+    /// Iterates over address ranges with their bytes, in no particular order.
+    pub fn runs(&self) -> impl Iterator<Item = (Range<u64>, &[u8])> {
+        let length = |range: &Range<u64>| (range.end - range.start) as usize;
+        let mut rest = &self.bytes[..];
+        let stored = self.stored().ranges().map(move |range| {
+            let (bytes, after) = rest.split_at(length(&range));
+            rest = after;
+            (range, bytes)
+        });
+        let zero = self.pages.with(self.pages.mask & self.zero).ranges();
+        stored.chain(zero.map(move |range| (range.clone(), &ZEROS[..length(&range)])))
+    }
+
+    fn stored(&self) -> Pages {
+        self.pages.with(self.pages.mask & !self.zero)
+    }
+
+    /// Returns the bytes that serialization omits.
+    #[must_use]
+    pub fn attachment(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Completes a deserialized value with its [`attachment`](Self::attachment).
+    ///
+    /// # Errors
+    /// If `bytes` has the wrong length.
+    pub fn attach(&mut self, bytes: Bytes) -> Result<(), plurix_wire::Error> {
+        if bytes.len() != self.stored().bytes() {
+            return Err(plurix_wire::Error::Invalid("length of pages"));
+        }
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_covered_by_whole_pages() {
+        let ranges = |range| Vec::from_iter(Pages::covering(range).flat_map(Pages::ranges));
+        assert_eq!(ranges(5000..5000), []);
+        assert_eq!(
+            ranges(4097..2 * BLOCK_BYTES + 1),
+            [
+                4096..BLOCK_BYTES,
+                BLOCK_BYTES..2 * BLOCK_BYTES,
+                2 * BLOCK_BYTES..2 * BLOCK_BYTES + 4096
+            ]
+        );
+    }
+
+    #[test]
+    fn zero_pages_take_no_space() {
+        let pages = Pages::at(0).with(0b10111);
+        let contents = Contents::new(pages, [1, 0, 2, 3].map(|it| [it; 4096]).concat());
+        assert_eq!(contents.attachment().len(), 3 * 4096);
+        let runs = contents.runs().map(|(at, it)| (at.start / 4096, it[0]));
+        assert_eq!(Vec::from_iter(runs), [(0, 1), (2, 2), (4, 3), (1, 0)]);
+    }
+}

@@ -1,0 +1,384 @@
+//! Executes the system calls of distributed threads in their deputies.
+//!
+//! An idle deputy sleeps in the companion's stub, where signals still reach it.
+//!
+//! ```text
+//!   Waiting ──► Pinning ──► Executing ──► Updating (if mappings have changed) ──► result
+//!      ▲                        │ blocks while a node needs one of its pages
+//!      └────────────────────────┘
+//! ```
+
+use plurix_coherence::{Claim, Micros, Pages, PinId};
+
+use super::syscalls::{self, Plan};
+use super::{Home, Phase, Thread};
+use crate::distributed::layout::Layout;
+use crate::distributed::message::{Call, ToNode};
+use crate::distributed::{earliest, now};
+use crate::error::{Context as _, Error, Result};
+use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, Stop};
+use crate::sys::{Pid, stub};
+use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
+
+/// A call that has run for this long is assumed to block, and gives up pages that a node needs.
+const BLOCKING_AFTER: Micros = 200;
+/// Time until such a call continues.
+const BACKOFF: Micros = 2000;
+const CALL: u64 = RESERVED.start + stub::CALL;
+/// The address after the `syscall` instruction at [`CALL`].
+const RETURN: u64 = CALL + 2;
+const ACTION: &str = "execute a system call for a thread";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Waiting for the deputy to stop, and until this time.
+    Waiting(Micros),
+    Pinning,
+    /// Executing since this time.
+    Executing(Micros),
+    /// Waiting for the nodes to apply a new layout. The call has this result.
+    Updating(i64),
+}
+
+/// A system call in progress.
+#[derive(Debug)]
+pub(super) struct Delegation {
+    call: Call,
+    stage: Stage,
+    plan: Plan,
+    pins: Vec<PinId>,
+    /// Whether the deputy's registers describe the call.
+    is_loaded: bool,
+}
+
+impl Home {
+    pub(super) fn on_call(&mut self, tid: Pid, call: Call) {
+        let delegation = Delegation {
+            call,
+            stage: Stage::Waiting(0),
+            plan: Plan::default(),
+            pins: Vec::new(),
+            is_loaded: false,
+        };
+        self.calls.insert(tid, delegation);
+    }
+
+    /// Returns whether a change of the mappings has not reached all nodes yet.
+    pub(super) fn is_updating(&self) -> bool {
+        (self.calls.values()).any(|it| matches!(it.stage, Stage::Updating(_)))
+    }
+
+    /// Advances all calls, and returns when to call this again.
+    pub(super) fn advance_calls(&mut self, process: &mut Process) -> Result<Option<Micros>> {
+        let mut deadline = None;
+        for tid in Vec::from_iter(self.calls.keys().copied()) {
+            deadline = earliest(deadline, self.advance_call(process, tid)?);
+        }
+        Ok(deadline)
+    }
+
+    fn advance_call(&mut self, process: &mut Process, tid: Pid) -> Result<Option<Micros>> {
+        let (it, now) = (&self.calls[&tid], now());
+        // A signal must be delivered before its thread's next call.
+        let may_start = !self.is_frozen
+            && self.phase != Phase::Pausing
+            && (self.gathering.is_none() || it.call.is_from_vdso);
+        let is_pinned = it.pins.iter().all(|pin| self.pinned.contains(pin));
+        let is_contended = it.pins.iter().any(|pin| self.directory.is_contended(*pin));
+        let stage = it.stage;
+        match stage {
+            Stage::Waiting(at) if now < at => return Ok(Some(at)),
+            Stage::Waiting(_) if may_start && self.stop_deputy(process, tid)? => {
+                self.prepare(process, tid)?;
+            }
+            Stage::Pinning if may_start && is_pinned => self.prepare(process, tid)?,
+            Stage::Pinning if !may_start => self.set_stage(tid, Stage::Waiting(0)),
+            Stage::Executing(since) if is_contended => {
+                if now < since + BLOCKING_AFTER {
+                    return Ok(Some(since + BLOCKING_AFTER));
+                }
+                self.stop_deputy(process, tid)?;
+            }
+            Stage::Updating(result) if is_pinned && self.unconfirmed_maps == 0 => {
+                self.finish(tid, result)?;
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a deputy is stopped, and interrupts it if it is not.
+    pub(super) fn stop_deputy(&mut self, process: &mut Process, tid: Pid) -> Result<bool> {
+        let is_stopped = process.task(tid).is_paused;
+        if !is_stopped && self.interrupted.insert(tid) {
+            ptrace::interrupt(tid).context(ACTION)?;
+        }
+        Ok(is_stopped)
+    }
+
+    /// Pins the buffers of a call that are not pinned yet, or else executes it.
+    fn prepare(&mut self, process: &mut Process, tid: Pid) -> Result<()> {
+        let (it, pid) = (&self.calls[&tid], process.pid);
+        let (registers, tracee) = (it.call.registers, Tracee { tid, pid });
+        let (number, is_pinned) = (registers.orig_rax, it.stage == Stage::Pinning);
+        let memory = is_pinned.then_some(tracee);
+        let is_loader = process.executable.loader.contains(&registers.rip);
+        let plan = match number {
+            libc::SYS_exit_group => {
+                self.exiting = Some(tid);
+                self.gather(None);
+                return Ok(());
+            }
+            libc::SYS_exit => exit_plan(process, tracee, is_pinned)?,
+            // The companion recognizes the dynamic loader's calls by their address.
+            libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
+                if is_loader =>
+            {
+                None
+            }
+            _ => syscalls::plan(number, registers.arguments(), memory),
+        };
+        let Some(plan) = plan else {
+            self.gather((!syscalls::is_signal_call(number)).then(|| syscalls::describe(number)));
+            return Ok(());
+        };
+        if let Some(result) = plan.result {
+            self.park(process, tid)?;
+            return self.finish(tid, result);
+        }
+        let changes_layout =
+            |(other, it): (&Pid, &Delegation)| *other != tid && it.plan.changes_layout;
+        if plan.changes_layout && self.calls.iter().any(changes_layout) {
+            return Ok(());
+        }
+        let new = &plan.buffers[it.plan.buffers.len().min(plan.buffers.len())..];
+        let pages = new.iter().flat_map(|(range, claim)| {
+            let mapped = self.layout.within(range.clone());
+            mapped.flat_map(Pages::covering).map(|it| (it, *claim))
+        });
+        let pin = (!new.is_empty()).then(|| self.directory.pin(pages));
+        let it = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        (it.plan, it.stage) = (plan, Stage::Pinning);
+        it.pins.extend(pin);
+        if pin.is_some() {
+            return Ok(());
+        }
+        if !std::mem::replace(&mut it.is_loaded, true) {
+            let mut loaded = registers;
+            let continues = registers.rax == -ERESTART_RESTARTBLOCK;
+            loaded.rax = if continues {
+                libc::SYS_restart_syscall
+            } else {
+                number
+            };
+            (loaded.rip, loaded.orig_rax) = (CALL, -1);
+            ptrace::set_registers(tid, loaded).context(ACTION)?;
+        }
+        it.stage = Stage::Executing(now());
+        process.task(tid).is_paused = false;
+        process.resume_task(tid, 0)
+    }
+
+    /// Releases the pins of a call, and moves it to `stage`.
+    fn set_stage(&mut self, tid: Pid, stage: Stage) {
+        if let Some(it) = self.calls.get_mut(&tid) {
+            (it.stage, it.plan) = (stage, Plan::default());
+            for pin in it.pins.drain(..) {
+                self.directory.unpin(pin);
+                self.pinned.remove(&pin);
+            }
+            self.has_work = true;
+        }
+    }
+
+    /// Lets a stopped deputy sleep until it gets a call or a signal.
+    pub(super) fn park(&mut self, process: &mut Process, tid: Pid) -> Result<()> {
+        let mut registers = ptrace::registers(tid).context(ACTION)?;
+        (registers.rip, registers.orig_rax) = (RESERVED.start + stub::END, -1);
+        ptrace::set_registers(tid, registers).context(ACTION)?;
+        let task = process.task(tid);
+        (task.is_paused, task.timed_wait) = (false, None);
+        process.resume_task(tid, 0)
+    }
+
+    /// Handles an event of a deputy.
+    pub(super) fn on_deputy_event(
+        &mut self,
+        process: &mut Process,
+        host: &mut dyn Host,
+        tid: Pid,
+        stop: Stop,
+    ) -> Result<()> {
+        self.interrupted.remove(&tid);
+        match stop {
+            Stop::Exited(_) | Stop::Killed(_) => {
+                process.handle(host, tid, stop)?;
+                return self.on_exit(tid, stop);
+            }
+            // A new thread stays stopped until the event of its creator.
+            _ if !self.threads.contains_key(&tid) => {
+                self.newborn.insert(tid);
+                return Ok(());
+            }
+            Stop::Spawned => self.on_spawned(process, tid)?,
+            Stop::Signal(_) => {
+                let info = ptrace::signal_info(tid).context(ACTION)?;
+                self.threads
+                    .entry(tid)
+                    .and_modify(|it| it.signals.push(info));
+                self.gather(None);
+                return self.on_stopped(process, tid);
+            }
+            Stop::Interrupted => return self.on_stopped(process, tid),
+            Stop::Seccomp => {
+                let registers = ptrace::registers(tid).context(ACTION)?;
+                if registers.rip == RESERVED.start + stub::CALL_END {
+                    self.on_result(process, tid, registers.rbx as i64)?;
+                    return self.park(process, tid);
+                }
+            }
+            _ => {}
+        }
+        process.handle(host, tid, stop)
+    }
+
+    /// Handles a deputy that has stopped at an arbitrary point.
+    fn on_stopped(&mut self, process: &mut Process, tid: Pid) -> Result<()> {
+        let pid = process.pid;
+        process.hide_interruption(Tracee { tid, pid })?;
+        process.task(tid).is_paused = true;
+        match self.calls.get(&tid).map(|it| it.stage) {
+            Some(Stage::Executing(_)) => {
+                let registers = ptrace::registers(tid).context(ACTION)?;
+                let result = match registers.rip {
+                    RETURN if !registers.is_restarting() => registers.rax,
+                    CALL | RETURN => {
+                        self.set_stage(tid, Stage::Waiting(now() + BACKOFF));
+                        return Ok(());
+                    }
+                    _ => registers.rbx as i64,
+                };
+                self.on_result(process, tid, result)?;
+            }
+            Some(Stage::Waiting(_)) => return Ok(()),
+            _ => {}
+        }
+        match self.phase {
+            Phase::Pausing => Ok(()),
+            _ => self.park(process, tid),
+        }
+    }
+
+    /// Completes an executed call, once the nodes know its effect on the mappings.
+    fn on_result(&mut self, process: &mut Process, tid: Pid, result: i64) -> Result<()> {
+        let it = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        if !it.plan.changes_layout {
+            return self.finish(tid, result);
+        }
+        let layout = Layout::read(process.pid, &process.executable.vdso.range)?;
+        let changes = self.layout.changes(&layout);
+        let remapped = changes.iter().filter(|change| {
+            change.protection.is_none() || self.layout.find(change.range.start).is_none()
+        });
+        // `madvise` fails with this error after it has applied the advice to all mapped pages.
+        let is_advice = it.call.registers.orig_rax == libc::SYS_madvise;
+        let has_effect = result >= 0 || (is_advice && result == -i64::from(libc::ENOMEM));
+        let ranges = remapped.map(|it| it.range.clone());
+        let ranges = ranges.chain(has_effect.then(|| it.plan.replaced.clone()));
+        let pages = Vec::from_iter(ranges.flat_map(|it| self.directory.cached(it, Claim::Discard)));
+        it.pins.push(self.directory.pin(pages));
+        (it.stage, self.layout) = (Stage::Updating(result), layout);
+        self.map(changes)
+    }
+
+    fn finish(&mut self, tid: Pid, result: i64) -> Result<()> {
+        self.set_stage(tid, Stage::Waiting(0));
+        let is_from_vdso = self
+            .calls
+            .remove(&tid)
+            .is_some_and(|it| it.call.is_from_vdso);
+        self.reply(tid, result, is_from_vdso)
+    }
+
+    /// Sends the result of a call. While the threads are being gathered, it is only recorded unless
+    /// it `is_urgent`, so that the thread handles its signals before it continues.
+    pub(super) fn reply(&mut self, tid: Pid, result: i64, is_urgent: bool) -> Result<()> {
+        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+        (thread.result, thread.wait) = (Some(result), None);
+        let node = thread.node;
+        match self.gathering.is_none() || is_urgent {
+            true => self.send(node, ToNode::Return(tid, result)),
+            false => Ok(()),
+        }
+    }
+
+    /// Starts the thread that the deputy `parent` has just created.
+    fn on_spawned(&mut self, process: &mut Process, parent: Pid) -> Result<()> {
+        let tid = ptrace::child(parent).context(ACTION)?;
+        if !self.newborn.remove(&tid) {
+            process.events.wait_for(tid)?;
+        }
+        let inherited = self
+            .calls
+            .get(&parent)
+            .and_then(|it| it.call.inherited.clone());
+        let (mut context, own) = (
+            inherited.ok_or(Error::Gone)?,
+            ptrace::registers(tid).context(ACTION)?,
+        );
+        let registers = &mut context.registers;
+        (registers.rsp, registers.fs_base) = (own.rsp, own.fs_base);
+        (registers.rax, registers.orig_rax) = (0, -1);
+        let mut thread = Thread::new(self.place(tid));
+        if self.phase == Phase::Distributed {
+            self.send(thread.node, ToNode::Start(tid, Box::new(context)))?;
+        } else {
+            thread.context = Some(context);
+        }
+        self.threads.insert(tid, thread);
+        self.park(process, tid)
+    }
+
+    fn on_exit(&mut self, tid: Pid, stop: Stop) -> Result<()> {
+        let is_exit =
+            |it: &&Delegation| it.is_loaded && it.call.registers.orig_rax == libc::SYS_exit;
+        let (Some(it), Stop::Exited(_)) = (self.calls.get(&tid).filter(is_exit), stop) else {
+            return Err(Error::Gone);
+        };
+        let cleared = it.plan.buffers.first().map_or(0, |it| it.0.start);
+        self.set_stage(tid, Stage::Waiting(0));
+        self.calls.remove(&tid);
+        self.ranks.remove(&tid);
+        let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
+        self.send(thread.node, ToNode::Exit(tid))?;
+        self.wake(cleared, u32::MAX, 1).map(drop)
+    }
+
+    /// Ends the call of a stopped deputy. If it was interrupted, returns how the kernel restarts it.
+    pub(super) fn cancel_call(&mut self, tid: Pid) -> Result<Option<i64>> {
+        self.set_stage(tid, Stage::Waiting(0));
+        if !self.calls.remove(&tid).is_some_and(|it| it.is_loaded) {
+            return Ok(None);
+        }
+        let registers = ptrace::registers(tid).context(ACTION)?;
+        Ok((registers.rip == RETURN).then_some(registers.rax))
+    }
+}
+
+/// Returns the plan for `exit`. The kernel clears the thread's id, which is the first buffer, and
+/// walks its list of robust mutexes, which must be empty.
+fn exit_plan(process: &mut Process, tracee: Tracee, is_pinned: bool) -> Result<Option<Plan>> {
+    let mut batch = Batch::default();
+    let cleared = batch.query::<u64>(libc::SYS_prctl, &[libc::PR_GET_TID_ADDRESS as u64], 1);
+    let list = batch.put(&[0_u64; 2]);
+    batch.call(ACTION, libc::SYS_get_robust_list, &[0, list, list + 8]);
+    process.events.run(tracee, &mut batch)?;
+    let (cleared, head): (u64, u64) = (batch.get(cleared), batch.get(list));
+    let holds_mutex = is_pinned && tracee.read::<u64>(head).is_ok_and(|first| first != head);
+    let buffers = [(cleared, 4, Claim::Write), (head, 24, Claim::Read)];
+    let buffers = buffers.map(|(at, length, claim)| (at..at.saturating_add(length), claim));
+    Ok((tracee.tid != tracee.pid && !holds_mutex).then(|| Plan {
+        buffers: buffers.into(),
+        ..Plan::default()
+    }))
+}

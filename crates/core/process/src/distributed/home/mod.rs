@@ -1,0 +1,552 @@
+//! The part of the companion that coordinates the nodes, and its event loop.
+
+mod deputy;
+mod memory;
+mod migration;
+mod syscalls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+use plurix_coherence::{Command, Directory, Futexes, Micros, NodeId, PinId, Waiter};
+use plurix_net::{Connection, NetError};
+use rustix::event::{PollFd, PollFlags};
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use super::layout::{Layout, Region};
+use super::message::{ToHome, ToNode};
+use super::node::Node;
+use super::{Link, Offer, PageProfile, Profile, Usage, earliest, now, wait};
+use crate::error::{Context as _, Error, Result};
+use crate::image::Context;
+use crate::sys::Pid;
+use crate::sys::ptrace::{SignalInfo, Stop};
+use crate::tracer::{Events, Host, Process};
+use crate::{CpuFeatures, Image};
+use deputy::Delegation;
+
+/// The configuration of a [`Home`].
+#[derive(Debug, Clone)]
+pub struct HomeOptions {
+    /// Names this host's node in the profile.
+    pub name: String,
+    /// The expected number of threads, if it is known. Each node then gets consecutive threads.
+    pub team_size: Option<NonZero<usize>>,
+    /// Whether the nodes record [`Profile::pages`]. This makes page faults slower.
+    pub is_profiling: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The threads run at home, and the caches are empty.
+    Local,
+    Distributed,
+    /// The nodes are stopping their threads.
+    Stopping,
+    /// The threads have stopped, and their deputies are being stopped.
+    Pausing,
+    /// The deputies are stopped, and have the registers of their threads.
+    Paused,
+    /// The process is exiting or has been killed.
+    Ended,
+}
+
+/// A node. It has no connection if it runs in this companion.
+#[derive(Debug)]
+struct Peer {
+    name: String,
+    connection: Option<Connection>,
+    usage: Usage,
+}
+
+/// A distributed thread.
+#[derive(Debug)]
+struct Thread {
+    node: NodeId,
+    /// The result of its latest system call, unless the node is known to have received it.
+    result: Option<i64>,
+    /// Set while it waits on a futex, to the deadline if there is one.
+    wait: Option<Option<Micros>>,
+    /// Its registers, once its node has stopped it.
+    context: Option<Context>,
+    /// The signals that its deputy has received. They are delivered after gathering.
+    signals: Vec<SignalInfo>,
+}
+
+impl Thread {
+    fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            result: None,
+            wait: None,
+            context: None,
+            signals: Vec::new(),
+        }
+    }
+}
+
+/// Distributes the threads of a [`Process`] over this host and those that are
+/// [attached](Process::attach).
+#[derive(Debug)]
+pub struct Home {
+    options: HomeOptions,
+    offer: Offer,
+    /// Node 0. It is dropped when the process ends.
+    node: Option<Node>,
+    /// The messages for node 0.
+    inbox: Vec<ToNode>,
+    peers: Vec<Peer>,
+    /// Nodes that take part from the next distribution on.
+    joining: Vec<Peer>,
+    phase: Phase,
+    /// Whether the process must not change, because a checkpoint is reading it.
+    is_frozen: bool,
+    /// The earliest time at which threads that run at home are distributed.
+    retry_at: Micros,
+    /// Set if the threads must be gathered, with the reason to show to the user.
+    gathering: Option<Option<String>>,
+    /// The thread that has called `exit_group`.
+    exiting: Option<Pid>,
+    threads: BTreeMap<Pid, Thread>,
+    ranks: BTreeMap<Pid, usize>,
+    calls: BTreeMap<Pid, Delegation>,
+    /// Deputies that have been asked to stop.
+    interrupted: BTreeSet<Pid>,
+    /// New deputies whose creation has not been reported yet.
+    newborn: BTreeSet<Pid>,
+    layout: Layout,
+    directory: Directory,
+    /// The pins whose pages have all arrived.
+    pinned: BTreeSet<PinId>,
+    futexes: Futexes,
+    /// Numbers of outstanding answers to [`ToNode::Map`], and to the messages that stop a node.
+    unconfirmed_maps: usize,
+    unconfirmed_stops: usize,
+    /// Whether the event loop must run again before it waits.
+    has_work: bool,
+    warnings: BTreeSet<String>,
+    pages: Vec<PageProfile>,
+}
+
+impl Home {
+    /// Prepares this host. Call this before the process is started, or restored from `image`.
+    ///
+    /// # Errors
+    /// [`Error::Incompatible`] if this host cannot run distributed threads.
+    pub fn new(options: HomeOptions, image: Option<&Image>) -> Result<Self> {
+        // A write to the program's stack grows it only up to the limit of the writing process.
+        let mut limit = getrlimit(Resource::Stack);
+        limit.current = limit.maximum;
+        setrlimit(Resource::Stack, limit).context("raise the stack limit")?;
+        let offer = Offer {
+            cpu: image.map_or_else(CpuFeatures::of_host, |it| it.cpu().clone()),
+            is_profiling: options.is_profiling,
+            clock_shifts: image.map_or([0; 2], Image::clock_shifts),
+        };
+        let node = Node::new(
+            &mut Events::default(),
+            offer.clock_shifts,
+            offer.is_profiling,
+        )?;
+        let own = Peer {
+            name: options.name.clone(),
+            connection: None,
+            usage: Usage::default(),
+        };
+        Ok(Self {
+            options,
+            offer,
+            node: Some(node),
+            inbox: Vec::new(),
+            peers: vec![own],
+            joining: Vec::new(),
+            phase: Phase::Local,
+            is_frozen: false,
+            retry_at: 0,
+            gathering: None,
+            exiting: None,
+            threads: BTreeMap::new(),
+            ranks: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            interrupted: BTreeSet::new(),
+            newborn: BTreeSet::new(),
+            layout: Layout::default(),
+            directory: Directory::default(),
+            pinned: BTreeSet::new(),
+            futexes: Futexes::default(),
+            unconfirmed_maps: 0,
+            unconfirmed_stops: 0,
+            has_work: false,
+            warnings: BTreeSet::new(),
+            pages: Vec::new(),
+        })
+    }
+
+    /// Returns what [`Link::open`] offers to other hosts.
+    #[must_use]
+    pub fn offer(&self) -> &Offer {
+        &self.offer
+    }
+
+    /// Returns whether [`run`](Self::run) must be called instead of the local event loop.
+    pub(crate) fn is_due(&self, process: &Process) -> bool {
+        match self.phase {
+            Phase::Local => {
+                self.peers.len() + self.joining.len() > 1
+                    && process.loading.is_none()
+                    && process.threads().len() > 1
+                    && now() >= self.retry_at
+                    && !process.tasks.values().any(|it| it.is_paused)
+            }
+            Phase::Paused | Phase::Ended => false,
+            _ => true,
+        }
+    }
+
+    /// Returns the time until the threads that run at home may be distributed again.
+    pub(crate) fn retry_delay(&self) -> Option<Duration> {
+        self.retry_at.checked_sub(now()).map(Duration::from_micros)
+    }
+
+    /// Distributes the threads and serves them. Returns `true` when `wake` is readable, and `false`
+    /// when the threads run at home.
+    pub(crate) fn run(
+        &mut self,
+        process: &mut Process,
+        host: &mut dyn Host,
+        wake: BorrowedFd<'_>,
+    ) -> Result<bool> {
+        if self.phase == Phase::Local {
+            return self.try_to_distribute(process, host).map(|()| false);
+        }
+        let must_gather = |home: &Self| home.gathering.is_some() && !home.is_frozen;
+        self.run_until(process, host, Some(wake), |home, _| Ok(must_gather(home)))?;
+        if !must_gather(self) {
+            return Ok(true);
+        }
+        self.bring_home(process, host).map(|()| false)
+    }
+
+    /// Handles events until `is_done` holds or `wake` is readable.
+    fn run_until(
+        &mut self,
+        process: &mut Process,
+        host: &mut dyn Host,
+        wake: Option<BorrowedFd<'_>>,
+        mut is_done: impl FnMut(&mut Self, &mut Process) -> Result<bool>,
+    ) -> Result<()> {
+        loop {
+            let deadline = self.settle(process, host)?;
+            if is_done(self, process)? {
+                return Ok(());
+            }
+            let node = self.node.as_ref().ok_or(Error::Gone)?;
+            let connections = self.peers.iter().filter_map(|it| it.connection.as_ref());
+            let mut fds = vec![PollFd::new(node, PollFlags::IN)];
+            fds.extend(connections.map(|it| PollFd::new(it, it.interest())));
+            fds.push(process.namespaces.poll_children());
+            fds.extend(wake.iter().map(|it| PollFd::new(it, PollFlags::IN)));
+            let (ready, nodes) = (
+                wait(&mut fds, deadline, node.expects_reply())?,
+                self.peers.len(),
+            );
+            for node in (1..nodes).filter(|it| ready[*it]) {
+                self.read_messages(process, node)?;
+            }
+            if ready[0] {
+                self.with_node(Node::on_faults)?;
+            }
+            if ready[nodes] {
+                process.namespaces.reset_children();
+                while let Some((tid, stop)) = process.events.next(false)? {
+                    self.on_event(process, host, tid, stop)?;
+                }
+            }
+            if ready.get(nodes + 1) == Some(&true) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Does all work that needs no waiting, and returns when more is due.
+    fn settle(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<Option<Micros>> {
+        loop {
+            self.has_work = false;
+            while let Some((tid, stop)) = process.events.next_deferred() {
+                self.on_event(process, host, tid, stop)?;
+            }
+            self.run_directory(process)?;
+            for message in std::mem::take(&mut self.inbox) {
+                self.with_node(|node| node.receive(&mut process.events, message))?;
+            }
+            let mut deadline = self.with_node(Node::advance)?;
+            while let Some(message) = self.node.as_mut().and_then(Node::poll) {
+                self.receive(process, 0, message)?;
+            }
+            for tid in self.futexes.expire(now()) {
+                self.reply(tid, -i64::from(libc::ETIMEDOUT), false)?;
+            }
+            deadline = earliest(deadline, self.advance_calls(process)?);
+            self.run_directory(process)?;
+            if !self.has_work && !process.events.has_deferred() {
+                return Ok(earliest(deadline, self.futexes.deadline()));
+            }
+        }
+    }
+
+    fn run_directory(&mut self, process: &Process) -> Result<()> {
+        while let Some(command) = self.directory.poll() {
+            match command {
+                Command::Send(node, message) => self.send(node, ToNode::Pages(message))?,
+                Command::Load(id, pages) => {
+                    self.directory.on_loaded(id, memory::load(process, pages)?)
+                }
+                Command::Store(contents) => memory::store(process, &contents)?,
+                Command::Pinned(pin) => self.has_work |= self.pinned.insert(pin),
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls a method of node 0. The end of its shadow process is not the end of the program.
+    fn with_node<T>(&mut self, method: impl FnOnce(&mut Node) -> Result<T>) -> Result<T> {
+        method(self.node.as_mut().ok_or(Error::Gone)?).map_err(|error| match error {
+            Error::Gone => Error::NodeLost("its threads were killed".to_owned()),
+            error => error,
+        })
+    }
+
+    fn on_event(
+        &mut self,
+        process: &mut Process,
+        host: &mut dyn Host,
+        tid: Pid,
+        stop: Stop,
+    ) -> Result<()> {
+        match self.node.as_ref().is_some_and(|it| it.owns(tid)) {
+            true => self.with_node(|node| node.on_event(tid, stop)),
+            false => self.on_deputy_event(process, host, tid, stop),
+        }
+    }
+
+    fn with_connection<T: Default>(
+        &mut self,
+        node: NodeId,
+        operation: impl FnOnce(&mut Connection) -> Result<T, NetError>,
+    ) -> Result<T> {
+        let Peer {
+            name, connection, ..
+        } = &mut self.peers[node];
+        let result = connection
+            .as_mut()
+            .map_or_else(|| Ok(T::default()), operation);
+        result.map_err(|error| Error::NodeLost(format!("{name}: {error}")))
+    }
+
+    fn read_messages(&mut self, process: &mut Process, node: NodeId) -> Result<()> {
+        self.with_connection(node, Connection::flush)?;
+        self.with_connection(node, Connection::receive)?;
+        while let Some(message) = self.with_connection(node, Connection::next)? {
+            self.receive(process, node, message)?;
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, node: NodeId, message: ToNode) -> Result<()> {
+        if node == 0 {
+            self.inbox.push(message);
+            self.has_work = true;
+            return Ok(());
+        }
+        self.with_connection(node, |it| it.send(&message)).map(drop)
+    }
+
+    fn broadcast(&mut self, message: impl Fn() -> ToNode) -> Result<()> {
+        (0..self.peers.len()).try_for_each(|node| self.send(node, message()))
+    }
+
+    /// Sends changes of the layout to all nodes.
+    fn map(&mut self, changes: Vec<Region>) -> Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.unconfirmed_maps += self.peers.len();
+        self.broadcast(|| ToNode::Map(changes.clone()))
+    }
+
+    fn receive(&mut self, process: &mut Process, node: NodeId, message: ToHome) -> Result<()> {
+        match message {
+            ToHome::Pages(message) => self.directory.receive(node, message),
+            ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),
+            ToHome::Call(tid, call) => {
+                self.threads
+                    .entry(tid)
+                    .and_modify(|it| (it.result, it.wait) = (None, None));
+                self.on_call(tid, *call);
+            }
+            ToHome::Wait {
+                thread,
+                address,
+                bitset,
+                timeout,
+                is_repeated,
+            } => {
+                let state = self.threads.get_mut(&thread).ok_or(Error::Gone)?;
+                let deadline = match state.wait {
+                    // A relative timeout must not start again after every checkpoint.
+                    Some(deadline) if is_repeated => deadline,
+                    _ => timeout.map(|it| now().saturating_add(it)),
+                };
+                (state.result, state.wait) = (None, Some(deadline));
+                self.futexes.wait(
+                    address,
+                    Waiter {
+                        thread,
+                        bitset,
+                        deadline,
+                    },
+                );
+            }
+            ToHome::Wake {
+                thread,
+                address,
+                bitset,
+                count,
+            } => {
+                let woken = self.wake(address, bitset, count as usize)?;
+                self.reply(thread, woken as i64, false)?;
+            }
+            ToHome::Gather(reason) => self.gather(reason),
+            ToHome::Stopped(threads) => {
+                for stopped in threads {
+                    if let Some(thread) = self.threads.get_mut(&stopped.id) {
+                        thread.result.take_if(|_| !stopped.awaits_result);
+                        thread
+                            .wait
+                            .take_if(|_| !stopped.context.registers.is_restarting());
+                        thread.context = Some(stopped.context);
+                    }
+                }
+                self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
+            }
+            ToHome::Report(usage, times) => {
+                self.peers[node].usage = usage;
+                for (tid, time) in times {
+                    process.cpu_time[0].add_user(time);
+                    process
+                        .tasks
+                        .entry(tid)
+                        .and_modify(|it| it.cpu_time.add_user(time));
+                }
+            }
+            ToHome::Profile(pages) => {
+                self.pages.extend(pages);
+                self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
+            }
+        }
+        Ok(())
+    }
+
+    /// Wakes up to `count` waiters of a futex, and returns their number.
+    fn wake(&mut self, address: u64, bitset: u32, count: usize) -> Result<usize> {
+        let woken = self.futexes.wake(address, bitset, count);
+        woken.iter().try_for_each(|it| self.reply(*it, 0, false))?;
+        Ok(woken.len())
+    }
+
+    /// Schedules the return of all threads to the home.
+    fn gather(&mut self, reason: Option<String>) {
+        self.gathering = Some(self.gathering.take().flatten().or(reason));
+        self.has_work = true;
+    }
+
+    /// Shows a warning, unless it has been shown before.
+    fn warn(&mut self, host: &mut dyn Host, text: String) {
+        if self.warnings.insert(text.clone()) {
+            host.warn(text);
+        }
+    }
+}
+
+impl Process {
+    /// Lets the program's threads run on other hosts as soon as one is [attached](Self::attach).
+    pub fn set_home(&mut self, home: Home) {
+        self.home = Some(Box::new(home));
+    }
+
+    /// Adds a node. The threads are redistributed if they already are distributed.
+    pub fn attach(&mut self, Link { connection, name }: Link) {
+        if let Some(home) = &mut self.home {
+            let (connection, usage) = (Some(connection), Usage::default());
+            home.joining.push(Peer {
+                name,
+                connection,
+                usage,
+            });
+            if home.phase != Phase::Local {
+                home.gather(None);
+            }
+        }
+    }
+
+    /// Returns whether the threads are on their nodes, or are paused there.
+    #[must_use]
+    pub fn is_distributed(&self) -> bool {
+        self.home
+            .as_ref()
+            .is_some_and(|it| it.phase != Phase::Local)
+    }
+
+    /// Resumes distributed threads after [`capture`](Self::capture). The process's memory stays
+    /// unchanged, and system calls wait, until [`resume`](Self::resume) is called.
+    pub fn resume_on_nodes(&mut self) -> Result<()> {
+        self.with_home(|home, process| match home.phase {
+            Phase::Paused => home.dispatch(process),
+            _ => Ok(()),
+        })
+    }
+
+    /// Returns the measurements of the nodes. Those of pages are available once the program exits.
+    #[must_use]
+    pub fn profile(&self) -> Profile {
+        let profile = |home: &Home| Profile {
+            nodes: Vec::from_iter(home.peers.iter().map(|it| (it.name.clone(), it.usage))),
+            pages: home.pages.clone(),
+        };
+        self.home.as_deref().map(profile).unwrap_or_default()
+    }
+
+    /// Calls a method of the home, if there is one.
+    pub(crate) fn with_home<T: Default>(
+        &mut self,
+        method: impl FnOnce(&mut Home, &mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let Some(mut home) = self.home.take() else {
+            return Ok(T::default());
+        };
+        let result = match home.phase {
+            Phase::Ended => Err(Error::Gone),
+            _ => method(&mut home, self),
+        };
+        if result.is_err() && home.phase != Phase::Local {
+            home.end(self, &result);
+        }
+        self.home = Some(home);
+        result
+    }
+}
+
+impl Home {
+    /// Ends the distribution after an error. The deputies must never run the program's code, so the
+    /// process is killed unless it is exiting.
+    fn end<T>(&mut self, process: &Process, result: &Result<T>) {
+        if self.phase != Phase::Ended
+            && !(self.exiting.is_some() && matches!(result, Err(Error::Gone)))
+        {
+            process.signal(libc::SIGKILL);
+        }
+        (self.phase, self.node) = (Phase::Ended, None);
+    }
+}

@@ -1,0 +1,82 @@
+//! Runs the threads of an unmodified process on several hosts.
+//!
+//! The process stays on its *home* host, with all of its kernel state. Each thread's registers move
+//! to a *node*, where the thread runs in a *shadow process* whose memory is a cache of the real
+//! one. The thread that remains at home is its *deputy*, and executes its system calls (Barak and
+//! La'adan, "The MOSIX multicomputer operating system", FGCS 1998). The home host is also node 0.
+//!
+//! ```text
+//!        home                                                          another host
+//!   ┌───────────────────────────────────────────────────────┐     ┌──────────────────┐
+//!   │ process: deputies, main memory     shadow: threads    │     │ shadow: threads  │
+//!   │       ▲ system calls, pages           ▲ faults, calls │     │   ▲              │
+//!   │       └───────► Home ◄──────────► Node ┘              │     │   └► Node        │
+//!   └───────────────────▲───────────────────────────────────┘     └────────▲─────────┘
+//!                       └──────────── pages, calls, registers ─────────────┘
+//! ```
+//!
+//! [`plurix_coherence`] keeps the caches coherent and emulates futexes, so the program's own
+//! OpenMP and pthreads libraries work unchanged. For a checkpoint, the registers and the modified
+//! pages are copied home, where the process then is an ordinary one. Anything that a deputy cannot
+//! do, such as running a signal handler or `fork`, *gathers* the threads: they continue at home,
+//! and are distributed again later.
+//!
+//! **Invariants**
+//! 1. A thread executes the program's code in one place: in a shadow while the threads are
+//!    distributed, and at home only while all caches are empty.
+//! 2. A deputy executes a system call only while all memory that the call accesses is pinned.
+//! 3. A call that changes mappings returns only after every node has applied the change.
+
+mod home;
+mod layout;
+mod link;
+mod message;
+mod node;
+mod profile;
+
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use plurix_coherence::Micros;
+use rustix::event::{PollFd, poll};
+
+use crate::error::{Context as _, Result};
+pub use home::{Home, HomeOptions};
+pub use link::{Link, Offer, check_host, serve};
+pub use profile::{PageProfile, Profile, Usage};
+
+/// Maximum time to poll for a reply instead of sleeping. Waking a sleeping core takes about as long
+/// as a round trip in a fast network.
+const SPIN: Micros = 200;
+
+/// Returns the time since the first call.
+fn now() -> Micros {
+    static START: OnceLock<Instant> = OnceLock::new();
+    START.get_or_init(Instant::now).elapsed().as_micros() as Micros
+}
+
+/// Returns the earlier of two optional deadlines.
+fn earliest(one: Option<Micros>, other: Option<Micros>) -> Option<Micros> {
+    one.into_iter().chain(other).min()
+}
+
+/// Waits until one of `fds` is ready or the `deadline` has passed, and returns which are ready. If
+/// `expects_reply` is set, polls for a while before it sleeps.
+fn wait(
+    fds: &mut [PollFd<'_>],
+    deadline: Option<Micros>,
+    expects_reply: bool,
+) -> Result<Vec<bool>> {
+    let spin_end = earliest(deadline, Some(now() + SPIN)).filter(|_| expects_reply);
+    loop {
+        let is_spinning = spin_end.is_some_and(|it| now() < it);
+        let timeout = if is_spinning { Some(0) } else { deadline };
+        let timeout = timeout.map(|it| Duration::from_micros(it.saturating_sub(now())));
+        let timeout = timeout.and_then(|it| it.try_into().ok());
+        let count = rustix::io::retry_on_intr(|| poll(fds, timeout.as_ref())).context("poll")?;
+        if count > 0 || !is_spinning {
+            return Ok(fds.iter().map(|it| !it.revents().is_empty()).collect());
+        }
+        std::thread::yield_now();
+    }
+}

@@ -1,0 +1,98 @@
+//! Translates `futex(2)` calls to messages for the home's wait queues.
+
+use libc::*;
+use plurix_coherence::{Access, Fault};
+use rustix::time::{ClockId, clock_gettime};
+
+use super::Node;
+use crate::distributed::message::ToHome;
+use crate::error::Result;
+use crate::sys::Pid;
+
+const SECOND: i128 = 1_000_000_000;
+
+/// What a futex call does on the node.
+pub(super) enum Step {
+    Return(i64),
+    Send(ToHome),
+    /// The call must be evaluated again once this page is cached.
+    Fetch(Fault),
+    /// Only the kernel can execute the call.
+    Unsupported,
+}
+
+impl Node {
+    /// Evaluates a futex call of the program's `thread`, which runs as `tid`.
+    pub(super) fn futex(&self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
+        let [address, operation, value, timeout, _, bitset] = arguments;
+        let command = operation as i32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME);
+        let bitset = match command {
+            FUTEX_WAIT | FUTEX_WAKE => u32::MAX,
+            FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset as u32,
+            _ => return Ok(Step::Unsupported),
+        };
+        if bitset == 0 || !address.is_multiple_of(4) {
+            return Ok(Step::Return(-i64::from(EINVAL)));
+        }
+        if matches!(command, FUTEX_WAKE | FUTEX_WAKE_BITSET) {
+            return Ok(Step::Send(ToHome::Wake {
+                thread,
+                address,
+                bitset,
+                count: (value as i32).max(1) as u32,
+            }));
+        }
+        let timespec = [timeout, timeout.wrapping_add(15)]
+            .into_iter()
+            .filter(|_| timeout != 0);
+        for address in timespec.chain([address]) {
+            let protection = self
+                .shadow
+                .layout
+                .find(address)
+                .and_then(|it| it.protection);
+            if protection.unwrap_or(0) == PROT_NONE {
+                return Ok(Step::Return(-i64::from(EFAULT)));
+            }
+            if !self.cache.permits(address, Access::Read) {
+                let (thread, access) = (tid, Access::Read);
+                return Ok(Step::Fetch(Fault {
+                    thread,
+                    address,
+                    access,
+                }));
+            }
+        }
+        let timespec = (timeout != 0).then(|| self.shadow.peek::<[i64; 2]>(timeout));
+        let timespec = timespec.transpose()?.map(|it| it.map(i128::from));
+        if timespec.is_some_and(|[seconds, rest]| seconds < 0 || !(0..SECOND).contains(&rest)) {
+            return Ok(Step::Return(-i64::from(EINVAL)));
+        }
+        if self.shadow.peek::<u32>(address)? != value as u32 {
+            return Ok(Step::Return(-i64::from(EAGAIN)));
+        }
+        let timeout = timespec.map(|[seconds, rest]| {
+            let remaining = seconds * SECOND + rest - self.timeout_origin(operation as i32);
+            u64::try_from((remaining.max(0) + 999) / 1000).unwrap_or(u64::MAX)
+        });
+        let is_repeated = self.threads[&tid].is_in_first_call;
+        Ok(Step::Send(ToHome::Wait {
+            thread,
+            address,
+            bitset,
+            timeout,
+            is_repeated,
+        }))
+    }
+
+    /// Returns the present time on the scale of a wait's timeout, in nanoseconds.
+    fn timeout_origin(&self, operation: i32) -> i128 {
+        let (clock, shift) = match operation & !FUTEX_PRIVATE_FLAG {
+            FUTEX_WAIT_BITSET => (ClockId::Monotonic, self.clock_shift),
+            it if it == FUTEX_WAIT_BITSET | FUTEX_CLOCK_REALTIME => (ClockId::Realtime, 0),
+            _ => return 0,
+        };
+        let time = clock_gettime(clock);
+        i128::from(time.tv_sec) * SECOND + i128::from(time.tv_nsec + shift)
+    }
+}

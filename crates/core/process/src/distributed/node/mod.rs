@@ -1,0 +1,369 @@
+//! Runs some of the program's threads, and passes their page faults and system calls to the home.
+
+mod futex;
+mod profiler;
+mod shadow;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::os::fd::{AsFd, BorrowedFd};
+
+use plurix_coherence::{Cache, Micros, ToCache};
+
+use super::message::{Call, StoppedThread, ToHome, ToNode};
+use super::profile::Usage;
+use super::{earliest, now};
+use crate::error::{Context as _, Error, Result};
+use crate::image::Context;
+use crate::procfs;
+use crate::sys::Pid;
+use crate::sys::ptrace::{self, ERESTARTNOINTR, Registers, Stop};
+use crate::tracer::Events;
+use futex::Step;
+use profiler::Profiler;
+use shadow::Shadow;
+
+/// Interval between two [reports](ToHome::Report).
+const REPORT_PERIOD: Micros = 100_000;
+/// Interval between attempts to stop a thread outside the vDSO.
+const STOP_RETRY: Micros = 50;
+const ACTION: &str = "control a thread";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Running,
+    /// Stopped until the home sends the result of a system call.
+    Calling,
+    /// Stopped in a futex call until a page arrives.
+    Fetching,
+    /// Stopped until it moves home.
+    Stopped,
+}
+
+#[derive(Debug)]
+struct Thread {
+    /// The id that the program knows.
+    id: Pid,
+    state: State,
+    /// The registers while the thread is stopped.
+    registers: Registers,
+    /// The CPU time of the shadow thread at the last report, in nanoseconds.
+    cpu_time: u64,
+    /// Whether the thread is still in the system call with which it was started.
+    is_in_first_call: bool,
+}
+
+/// One node. Its threads are indexed by their ids in the shadow process.
+#[derive(Debug)]
+pub(super) struct Node {
+    shadow: Shadow,
+    cache: Cache,
+    threads: BTreeMap<Pid, Thread>,
+    /// Stopped threads of the shadow process that can be used again.
+    spare: BTreeSet<Pid>,
+    /// Set from [`ToNode::Stop`] until it is answered.
+    is_stopping: bool,
+    messages: VecDeque<ToHome>,
+    /// By how many nanoseconds the program's monotonic clock is ahead of the companion's.
+    clock_shift: i64,
+    usage: Usage,
+    accounted_at: Micros,
+    reported_at: Micros,
+    profiler: Option<Profiler>,
+}
+
+impl Node {
+    pub(super) fn new(events: &mut Events, shifts: [i64; 2], is_profiling: bool) -> Result<Self> {
+        Ok(Self {
+            shadow: Shadow::new(events, shifts)?,
+            cache: Cache::default(),
+            threads: BTreeMap::new(),
+            spare: BTreeSet::new(),
+            is_stopping: false,
+            messages: VecDeque::new(),
+            clock_shift: shifts[0],
+            usage: Usage::default(),
+            accounted_at: 0,
+            reported_at: 0,
+            profiler: is_profiling.then(Profiler::default),
+        })
+    }
+
+    /// Returns whether `tid` belongs to the shadow process.
+    pub(super) fn owns(&self, tid: Pid) -> bool {
+        tid == shadow::PID || self.threads.contains_key(&tid) || self.spare.contains(&tid)
+    }
+
+    /// Returns whether a thread waits for a page, which will arrive soon.
+    pub(super) fn expects_reply(&self) -> bool {
+        self.cache.waiting_threads() > 0
+    }
+
+    /// Returns the next message for the home.
+    pub(super) fn poll(&mut self) -> Option<ToHome> {
+        self.messages.pop_front()
+    }
+
+    /// Queues a message after those of the cache. Futexes rely on this order.
+    fn send(&mut self, message: Option<ToHome>) {
+        let of_cache = std::iter::from_fn(|| self.cache.poll().map(ToHome::Pages));
+        self.messages.extend(of_cache.chain(message));
+    }
+
+    /// Does the work that is due, and returns when to call this again.
+    pub(super) fn advance(&mut self) -> Result<Option<Micros>> {
+        let now = self.account();
+        let mut running = self
+            .threads
+            .iter()
+            .filter(|it| it.1.state == State::Running);
+        let is_stalled = running.all(|(tid, _)| self.cache.is_waiting(*tid));
+        let mut deadline = self
+            .cache
+            .serve_recalls(&mut self.shadow, now, is_stalled)?;
+        if self.is_stopping && !self.try_to_stop()? {
+            deadline = earliest(deadline, Some(now + STOP_RETRY));
+        }
+        if !self.threads.is_empty() {
+            if now >= self.reported_at + REPORT_PERIOD {
+                self.report();
+            }
+            deadline = earliest(deadline, Some(self.reported_at + REPORT_PERIOD));
+        }
+        self.send(None);
+        Ok(deadline)
+    }
+
+    /// Handles a message from the home.
+    pub(super) fn receive(&mut self, events: &mut Events, message: ToNode) -> Result<()> {
+        self.account();
+        let find = |id| self.threads.iter().find(|it| it.1.id == id).map(|it| *it.0);
+        match message {
+            ToNode::Pages(message) => self.on_pages(message)?,
+            ToNode::Reset(vdso, code) => self.shadow.reset(events, &vdso, &code)?,
+            ToNode::Map(regions) => {
+                self.shadow.map(events, regions)?;
+                self.send(Some(ToHome::Mapped));
+            }
+            ToNode::Start(id, context) => self.start(events, id, *context)?,
+            // The thread is unknown if this message has crossed `ToHome::Stopped`.
+            ToNode::Return(id, result) => find(id).map_or(Ok(()), |it| self.finish(it, result))?,
+            ToNode::Exit(id) => {
+                if let Some(tid) = find(id) {
+                    self.report();
+                    self.threads.remove(&tid);
+                    self.spare.insert(tid);
+                }
+            }
+            ToNode::Stop => self.is_stopping = true,
+            ToNode::GetProfile => {
+                let pages = self.profiler.take().map(Profiler::finish);
+                self.send(Some(ToHome::Profile(pages.unwrap_or_default())));
+            }
+        }
+        Ok(())
+    }
+
+    fn on_pages(&mut self, message: ToCache) -> Result<()> {
+        let now = now();
+        if let ToCache::Grant(_, _, contents) = &message {
+            let bytes = contents.iter().map(|it| it.attachment().len() as u64);
+            self.usage.received_bytes += bytes.sum::<u64>();
+        }
+        if let Some(profiler) = &mut self.profiler {
+            profiler.on_message(&self.shadow, &message, now)?;
+        }
+        self.cache.receive(&mut self.shadow, message, now)?;
+        let is_ready = |(tid, thread): &(&Pid, &Thread)| {
+            thread.state == State::Fetching && !self.cache.is_waiting(**tid)
+        };
+        let ready = Vec::from_iter(self.threads.iter().filter(is_ready).map(|it| *it.0));
+        ready.into_iter().try_for_each(|tid| self.on_call(tid))
+    }
+
+    /// Handles the pending page faults.
+    pub(super) fn on_faults(&mut self) -> Result<()> {
+        let now = self.account();
+        for fault in self.shadow.userfault.faults().context("read page faults")? {
+            self.usage.faults += 1;
+            if let Some(profiler) = &mut self.profiler {
+                profiler.on_fault(&self.shadow, fault, now);
+            }
+            self.cache.on_fault(&mut self.shadow, fault, now);
+        }
+        Ok(())
+    }
+
+    /// Handles an event of a thread of the shadow process.
+    pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> Result<()> {
+        self.account();
+        let killed = || Error::NodeLost("its threads were killed".to_owned());
+        let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
+        thread.registers = ptrace::registers(tid).map_err(|_| killed())?;
+        thread.state = State::Stopped;
+        match stop {
+            Stop::Syscall => {
+                thread.registers.rax = -ERESTARTNOINTR;
+                if ptrace::syscall(tid).context(ACTION)?.is_64_bit() {
+                    return self.on_call(tid);
+                }
+                self.send(Some(ToHome::Gather(Some("runs 32-bit code".to_owned()))));
+            }
+            // The thread repeats the instruction at home, where its signal handlers are.
+            Stop::Signal(signal) if ptrace::signal_info(tid).context(ACTION)?[2] > 0 => {
+                thread.registers.rip -= u64::from(signal == libc::SIGTRAP);
+                self.send(Some(ToHome::Gather(None)));
+            }
+            Stop::Interrupted if self.is_stopping && !self.shadow.is_vdso(thread.registers.rip) => {
+            }
+            Stop::Interrupted => {
+                thread.state = State::Running;
+                ptrace::resume_emulating(tid).context(ACTION)?;
+            }
+            _ => return Err(killed()),
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, events: &mut Events, id: Pid, mut context: Context) -> Result<()> {
+        let tid = match self.spare.pop_first() {
+            Some(tid) => tid,
+            None => self.shadow.create_thread(events)?,
+        };
+        let is_calling = context.registers.is_restarting();
+        let thread = Thread {
+            id,
+            is_in_first_call: is_calling,
+            state: State::Running,
+            registers: context.registers,
+            cpu_time: cpu_time(tid),
+        };
+        self.threads.insert(tid, thread);
+        context.registers.orig_rax = -1;
+        context.write(tid)?;
+        match is_calling {
+            true => self.on_call(tid),
+            false => ptrace::resume_emulating(tid).context(ACTION),
+        }
+    }
+
+    /// Starts the system call that the registers of a stopped thread describe.
+    fn on_call(&mut self, tid: Pid) -> Result<()> {
+        let Thread { id, registers, .. } = self.threads[&tid];
+        let step = match registers.orig_rax {
+            libc::SYS_futex => self.futex(tid, id, registers.arguments())?,
+            libc::SYS_sched_yield => Step::Return(0),
+            number => {
+                if matches!(
+                    number,
+                    libc::SYS_clock_gettime | libc::SYS_getrusage | libc::SYS_times
+                ) {
+                    self.report();
+                }
+                let is_clone = matches!(number, libc::SYS_clone | libc::SYS_clone3);
+                let call = Call {
+                    registers,
+                    inherited: is_clone
+                        .then(|| Context::read(tid, registers))
+                        .transpose()?,
+                    is_from_vdso: self.shadow.is_vdso(registers.rip),
+                };
+                Step::Send(ToHome::Call(id, Box::new(call)))
+            }
+        };
+        let (state, message) = match step {
+            Step::Return(result) => return self.finish(tid, result),
+            Step::Send(message) => (State::Calling, Some(message)),
+            Step::Fetch(fault) => {
+                self.cache.on_fault(&mut self.shadow, fault, now());
+                (State::Fetching, None)
+            }
+            Step::Unsupported => {
+                let reason = format!("uses futex operation {}", registers.rsi & 0x7f);
+                (State::Stopped, Some(ToHome::Gather(Some(reason))))
+            }
+        };
+        self.threads.entry(tid).and_modify(|it| it.state = state);
+        self.send(message);
+        Ok(())
+    }
+
+    /// Lets a thread continue after its system call.
+    fn finish(&mut self, tid: Pid, result: i64) -> Result<()> {
+        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+        (thread.registers.rax, thread.registers.orig_rax) = (result, -1);
+        (thread.state, thread.is_in_first_call) = (State::Running, false);
+        ptrace::set_registers(tid, thread.registers).context(ACTION)?;
+        ptrace::resume_emulating(tid).context(ACTION)
+    }
+
+    /// Interrupts the running threads. Once all are stopped, sends them home and returns `true`.
+    fn try_to_stop(&mut self) -> Result<bool> {
+        let mut is_done = true;
+        for (tid, thread) in &self.threads {
+            match thread.state {
+                State::Running => ptrace::interrupt(*tid).context(ACTION)?,
+                State::Calling if self.shadow.is_vdso(thread.registers.rip) => {}
+                _ => continue,
+            }
+            is_done = false;
+        }
+        if is_done {
+            self.report();
+            let mut stopped = Vec::new();
+            for (tid, thread) in std::mem::take(&mut self.threads) {
+                stopped.push(StoppedThread {
+                    id: thread.id,
+                    context: Context::read(tid, thread.registers)?,
+                    awaits_result: thread.state == State::Calling,
+                });
+                self.spare.insert(tid);
+            }
+            self.cache.forget_threads();
+            self.is_stopping = false;
+            self.send(Some(ToHome::Stopped(stopped)));
+        }
+        Ok(is_done)
+    }
+
+    /// Adds the time since the last call to the usage, and returns the present time.
+    fn account(&mut self) -> Micros {
+        let now = now();
+        let elapsed = now - std::mem::replace(&mut self.accounted_at, now);
+        for (tid, thread) in &self.threads {
+            let total = match thread.state {
+                _ if self.cache.is_waiting(*tid) => &mut self.usage.faulting,
+                State::Running => &mut self.usage.running,
+                _ if thread.registers.orig_rax == libc::SYS_futex => &mut self.usage.synchronizing,
+                _ => &mut self.usage.calling,
+            };
+            *total += elapsed;
+        }
+        now
+    }
+
+    fn report(&mut self) {
+        let times = self.threads.iter_mut().map(|(tid, thread)| {
+            let before = std::mem::replace(&mut thread.cpu_time, cpu_time(*tid));
+            (thread.id, thread.cpu_time.saturating_sub(before))
+        });
+        let report = ToHome::Report(self.usage, times.collect());
+        self.send(Some(report));
+        self.reported_at = now();
+    }
+}
+
+/// Returns the CPU time of a thread in nanoseconds.
+fn cpu_time(tid: Pid) -> u64 {
+    let text = procfs::read_text(tid, "schedstat").unwrap_or_default();
+    text.split(' ')
+        .next()
+        .and_then(|it| it.parse().ok())
+        .unwrap_or(0)
+}
+
+/// The descriptor is readable when [`Node::on_faults`] has work.
+impl AsFd for Node {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.shadow.userfault.as_fd()
+    }
+}

@@ -1,0 +1,259 @@
+//! The process in which a node runs threads.
+//!
+//! Its whole address space maps one in-memory file, in which the offset of a page equals its
+//! address. The companion can therefore read and evict pages without running code in the process.
+//! A userfaultfd reports accesses to absent and write-protected pages. The threads never enter the
+//! kernel for a system call, so the kernel itself never accesses such a page.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+
+use libc::*;
+use plurix_coherence::{Access, Contents, Frames, Pages};
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::distributed::layout::{Layout, Region};
+use crate::error::{Context as _, Error, Result};
+use crate::image::{ADDRESS_END, Vdso, clear_address_space};
+use crate::sys::namespaces::Spawn;
+use crate::sys::ptrace::{self, Stop};
+use crate::sys::userfault::{MODE_MISSING, MODE_WRITE_PROTECT, SHARED_MEMORY, Userfault};
+use crate::sys::{self, Pid};
+use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee, start_traced};
+use crate::{PAGE_BYTES, procfs};
+
+/// The id of the process. Its main thread only makes system calls for the companion.
+pub(super) const PID: Pid = FIRST_PID as Pid - 1;
+/// The addresses that a program can use.
+const ADDRESSES: [Range<u64>; 2] = [1 << 16..RESERVED.start, RESERVED.end..ADDRESS_END];
+const ACTION: &str = "set up a process for the program's threads";
+
+#[derive(Debug)]
+pub(super) struct Shadow {
+    memory: File,
+    pub(super) userfault: Userfault,
+    pub(super) layout: Layout,
+    /// The vDSO of this host's kernel.
+    kernel_vdso: Vdso,
+    /// The copy of the program's vDSO, whose functions jump to `kernel_vdso`.
+    program_vdso: Range<u64>,
+}
+
+impl Shadow {
+    /// Creates a process without threads, whose monotonic clocks are shifted by `clock_shifts`.
+    pub(super) fn new(events: &mut Events, clock_shifts: [i64; 2]) -> Result<Self> {
+        let memory = File::from(memfd_create("plurix-pages", MemfdFlags::CLOEXEC).context(ACTION)?);
+        let root = File::open("/").context(ACTION)?;
+        let spawn = Spawn {
+            pid: PID,
+            // Any executable will do, because it is unmapped before its first instruction.
+            path: c"/proc/self/exe".to_owned(),
+            arguments: vec![c"plurix-threads".to_owned()],
+            environment: Vec::new(),
+            descriptors: vec![(0, memory.try_clone().context(ACTION)?.into())],
+            directory: root.as_fd(),
+            umask: 0,
+            grants_capability: false,
+        };
+        drop(start_traced(&spawn, clock_shifts)?);
+        while events.next(true)?.ok_or(Error::Gone)? != (PID, Stop::Executed) {
+            ptrace::resume(PID, 0, false).context(ACTION)?;
+        }
+        let main = Tracee::main(PID);
+        events.install_stub(main)?;
+        let mut kernel_vdso = Vdso::find(main)?;
+        let mut batch = clear_address_space(PID, &mut kernel_vdso)?;
+        let name = batch.put(b"plurix-threads\0");
+        batch.try_call(SYS_prctl, &[PR_SET_NAME as u64, name]);
+        events.run(main, &mut batch)?;
+        let userfault = events.userfault(PID, SHARED_MEMORY)?.ok_or_else(|| {
+            let text = "running threads on several stations requires Linux 5.19 or later, and a \
+                        container that allows userfaultfd";
+            Error::Incompatible(text.to_owned())
+        })?;
+        let mut shadow = Self {
+            memory,
+            userfault,
+            layout: Layout::default(),
+            kernel_vdso,
+            program_vdso: 0..0,
+        };
+        shadow.unmap_all(events).map_err(|error| {
+            Error::Incompatible(format!(
+                "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
+                 'ulimit -f unlimited'"
+            ))
+        })?;
+        Ok(shadow)
+    }
+
+    fn unmap_all(&mut self, events: &mut Events) -> Result<()> {
+        // Exceeding the limit would raise a signal.
+        if sys::prlimit(0, RLIMIT_FSIZE, None).context(ACTION)?.soft < ADDRESS_END {
+            return Err(io::Error::from_raw_os_error(EFBIG)).context(ACTION);
+        }
+        self.memory.set_len(ADDRESS_END).context(ACTION)?;
+        let mut batch = Batch::default();
+        for Range { start, end } in ADDRESSES {
+            let flags = (MAP_SHARED | MAP_FIXED | MAP_NORESERVE) as u64;
+            batch.call(ACTION, SYS_mmap, &[start, end - start, 0, flags, 0, start]);
+            // Huge pages would make absent pages accessible. The call fails if there are none.
+            batch.try_call(SYS_madvise, &[start, end - start, MADV_NOHUGEPAGE as u64]);
+        }
+        events.run(Tracee::main(PID), &mut batch)?;
+        self.layout = Layout::default();
+        let register = |it| {
+            self.userfault
+                .register(it, MODE_MISSING | MODE_WRITE_PROTECT)
+        };
+        ADDRESSES.iter().try_for_each(register).context(ACTION)
+    }
+
+    /// Unmaps everything but a copy of the program's `vdso`.
+    pub(super) fn reset(&mut self, events: &mut Events, vdso: &Vdso, code: &[u8]) -> Result<()> {
+        self.unmap_all(events)?;
+        self.program_vdso = vdso.range.clone();
+        if code.is_empty() {
+            return Ok(());
+        }
+        let (main, mut batch) = (Tracee::main(PID), Batch::default());
+        let (start, access) = (vdso.range.start, (PROT_READ | PROT_EXEC) as u64);
+        let flags = (MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED) as u64;
+        batch.call(
+            ACTION,
+            SYS_mmap,
+            &[start, code.len() as u64, access, flags, !0],
+        );
+        events.run(main, &mut batch)?;
+        main.write(start, code).context(ACTION)?;
+        vdso.redirect(main, &self.kernel_vdso)
+    }
+
+    /// Applies changes of the program's layout.
+    pub(super) fn map(&mut self, events: &mut Events, regions: Vec<Region>) -> Result<()> {
+        let mut batch = Batch::default();
+        for region in regions {
+            let (Range { start, end }, access) = (&region.range, region.protection.unwrap_or(0));
+            batch.call(ACTION, SYS_mprotect, &[*start, end - start, access as u64]);
+            self.layout.apply(region);
+        }
+        events.run(Tracee::main(PID), &mut batch)
+    }
+
+    /// Creates a stopped thread, and returns its id.
+    pub(super) fn create_thread(&mut self, events: &mut Events) -> Result<Pid> {
+        let mut batch = Batch::default();
+        let flags = CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD;
+        let call = batch.call("create a thread", SYS_clone, &[flags as u64]);
+        events.run(Tracee::main(PID), &mut batch)?;
+        let tid = batch.result(call).context(ACTION)? as Pid;
+        events.wait_for(tid).map(|_| tid)
+    }
+
+    /// Returns whether `address` is in code that exists only on this host.
+    pub(super) fn is_vdso(&self, address: u64) -> bool {
+        self.kernel_vdso.range.contains(&address) || self.program_vdso.contains(&address)
+    }
+
+    /// Reads a value. Absent pages read as zeros.
+    pub(super) fn peek<T: FromBytes + IntoBytes>(&self, address: u64) -> Result<T> {
+        let mut value = T::new_zeroed();
+        let read = self.memory.read_exact_at(value.as_mut_bytes(), address);
+        read.map(|()| value).context("read a cached page")
+    }
+
+    /// Returns the instruction at which a thread is blocked, unless it is running.
+    pub(super) fn instruction(&self, tid: Pid) -> Option<u64> {
+        let text = procfs::read_text(tid, "syscall").ok()?;
+        u64::from_str_radix(text.trim_end().rsplit_once(" 0x")?.1, 16).ok()
+    }
+}
+
+/// Applies a userfaultfd request to `range`. A request must not span several mappings, so it is
+/// repeated for each page if it fails.
+fn apply(range: Range<u64>, request: impl Fn(Range<u64>) -> io::Result<()>) -> io::Result<()> {
+    request(range.clone()).or_else(|_| {
+        let mut pages = range.step_by(PAGE_BYTES as usize);
+        pages.try_for_each(|page| match request(page..page + PAGE_BYTES) {
+            // The first attempt has already installed this page.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            result => result,
+        })
+    })
+}
+
+impl Frames for Shadow {
+    type Error = Error;
+
+    fn install(&mut self, contents: &Contents, access: Access) -> Result<()> {
+        for (run, bytes) in contents.runs() {
+            let copy = |part: Range<u64>| {
+                let offsets = (part.start - run.start) as usize..(part.end - run.start) as usize;
+                (self.userfault).copy(part.start, &bytes[offsets], access == Access::Read)
+            };
+            apply(run.clone(), copy).context("install a page")?;
+        }
+        Ok(())
+    }
+
+    fn protect(&mut self, pages: Pages, access: Access) -> Result<()> {
+        let protect = |range| self.userfault.protect(&range, access == Access::Read);
+        let protected = pages.ranges().try_for_each(|it| apply(it, protect));
+        protected.context("protect a page")
+    }
+
+    fn read(&mut self, pages: Pages) -> Result<Contents> {
+        let mut bytes = vec![0; pages.bytes()];
+        let mut rest = &mut bytes[..];
+        for range in pages.ranges() {
+            let part;
+            (part, rest) = rest.split_at_mut((range.end - range.start) as usize);
+            (self.memory.read_exact_at(part, range.start)).context("read a cached page")?;
+        }
+        Ok(Contents::new(pages, bytes))
+    }
+
+    fn evict(&mut self, pages: Pages) -> Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let evict = |it: Range<u64>| fallocate(&self.memory, flags, it.start, it.end - it.start);
+        pages.ranges().try_for_each(evict).context("evict a page")
+    }
+
+    fn mapping(&self, address: u64) -> Range<u64> {
+        self.layout
+            .find(address)
+            .map_or(0..0, |it| it.range.clone())
+    }
+
+    fn is_spinning(&mut self, thread: Pid) -> bool {
+        let address = self
+            .instruction(thread)
+            .map(|it| it.saturating_sub(LOOP_BYTES as u64));
+        address.is_some_and(|it| self.peek(it).is_ok_and(|code| is_spin_loop(&code)))
+    }
+}
+
+/// Maximum length of a spin loop's code in bytes.
+const LOOP_BYTES: usize = 24;
+
+/// Guesses whether the instruction in the middle of `code` is in a spin loop: one that has a
+/// `pause` instruction, or is very short.
+fn is_spin_loop(code: &[u8; 2 * LOOP_BYTES]) -> bool {
+    let closes_loop = |(offset, pair): (usize, &[u8])| {
+        let length = -isize::from(pair[1] as i8);
+        matches!(pair[0], 0x70..=0x7f | 0xeb) && (offset as isize + 2..=16).contains(&length)
+    };
+    code.windows(2).any(|it| it == [0xf3, 0x90])
+        || code[LOOP_BYTES..].windows(2).enumerate().any(closes_loop)
+}
+
+impl Drop for Shadow {
+    fn drop(&mut self) {
+        // Without its userfaultfd, the process would see zeros instead of absent pages.
+        let _ = sys::kill(PID, SIGKILL);
+    }
+}

@@ -1,0 +1,232 @@
+//! The connections between worker 0, which has the program's process, and the workers that run its
+//! threads on other stations.
+//!
+//! Each worker publishes its address in the heap, and worker 0 connects to the others whenever they
+//! appear. Both sides close the connection once the cluster has declared the other side failed,
+//! because a host that crashes sends no TCP reset.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix::team::job::WorkerEndpoint;
+use plurix::{Incarnation, Station};
+use plurix_jobs::native::{Contact, NativeState, tag};
+use plurix_process::distributed::{Link, Offer, serve};
+use plurix_process::{Error, Namespaces, Result};
+use rustix::net::{Shutdown, shutdown};
+
+use crate::host_error;
+use crate::worker::{MainThread, Shared, spawn};
+
+/// Interval between two checks of the other workers.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// Time allowed for connecting to a worker.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a worker that could not be reached is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A new program waits this long for all workers, so that even a short run uses all stations.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the name of worker `slot` on this host.
+pub(crate) fn name(slot: usize) -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    format!("worker {slot} on {}", host.trim())
+}
+
+/// Opens and publishes the endpoint of worker `slot`.
+fn open(
+    station: &mut Station,
+    number: u64,
+    slot: usize,
+    peer: Option<&Contact>,
+) -> Result<WorkerEndpoint> {
+    let mut open = || {
+        let id = station.transaction(|tx| NativeState::get(tx, number))?.team;
+        let endpoint = WorkerEndpoint::open(station, id, peer.map(|it| &it.address))?;
+        let contact = Contact {
+            incarnation: station.incarnation(),
+            address: endpoint.address().clone(),
+            name: name(slot),
+        };
+        station.transaction(|tx| contact.publish(tx, number, slot))?;
+        Ok::<_, plurix::Error>(endpoint)
+    };
+    open().map_err(host_error)
+}
+
+/// Shuts `socket` down as soon as `is_alive` fails or returns `false`.
+fn watch(socket: &OwnedFd, mut is_alive: impl FnMut() -> bool) {
+    while is_alive() {
+        std::thread::sleep(POLL_PERIOD);
+    }
+    // This fails if the connection has already ended.
+    let _ = shutdown(socket, Shutdown::Both);
+}
+
+/// Runs threads of job `number` as worker `slot`, until the connection to worker 0 ends.
+pub(crate) fn run_threads(
+    mut station: Station,
+    namespaces: &Namespaces,
+    (number, slot): (u64, usize),
+) -> Result<Infallible> {
+    let home = loop {
+        match station.transaction(|tx| Contact::find(tx, number, 0)) {
+            Ok(None) => drop(station.wait_for_update(POLL_PERIOD).map_err(host_error)?),
+            Ok(Some(home)) => break home,
+            Err(error) => return Err(host_error(error)),
+        }
+    };
+    let endpoint = open(&mut station, number, slot, Some(&home))?;
+    let mut is_alive = move || {
+        station
+            .transaction(|tx| Ok(tx.is_alive(home.incarnation)))
+            .unwrap_or(false)
+    };
+    let never = Instant::now() + plurix::net::MAX_TIMEOUT;
+    let connection = endpoint
+        .connect(None, never, &mut is_alive)
+        .map_err(host_error)?;
+    let connection = connection.ok_or_else(|| Error::NodeLost(home.name.clone()))?;
+    drop(endpoint);
+    let socket = connection
+        .as_fd()
+        .try_clone_to_owned()
+        .map_err(host_error)?;
+    spawn("plurix-peer", move || {
+        watch(&socket, is_alive);
+        Ok(())
+    })?;
+    serve(namespaces, connection)
+}
+
+/// Connects worker 0 to the other workers.
+struct Connector {
+    shared: Arc<Shared>,
+    endpoint: WorkerEndpoint,
+    offer: Offer,
+    /// Gets the outcome of each attempt.
+    links: Sender<Option<Link>>,
+    main: MainThread,
+}
+
+/// Starts to connect to the other `workers`, now and whenever one is replaced. Returns the outcomes,
+/// each of which wakes the `main` thread.
+pub(crate) fn connect(
+    shared: &Arc<Shared>,
+    main: &MainThread,
+    offer: &Offer,
+    workers: usize,
+) -> Result<Receiver<Option<Link>>> {
+    let ((links, outcomes), number) = (channel(), shared.heap.number);
+    let connector = Arc::new(Connector {
+        endpoint: open(&mut shared.heap.station(), number, 0, None)?,
+        shared: Arc::clone(shared),
+        offer: offer.clone(),
+        links,
+        main: main.clone(),
+    });
+    let mut known = BTreeSet::new();
+    spawn("plurix-peers", move || {
+        let (start, heap) = (Instant::now(), &connector.shared.heap);
+        loop {
+            let find = |tx: &mut plurix::Transaction<'_>, _: &_| {
+                (1..workers)
+                    .map(|slot| Contact::find(tx, number, slot))
+                    .collect()
+            };
+            let contacts: Vec<_> = heap.read(find)?;
+            for contact in contacts
+                .into_iter()
+                .flatten()
+                .filter(|it| known.insert(it.incarnation))
+            {
+                let connector = Arc::clone(&connector);
+                spawn("plurix-peer", move || connector.follow(&contact))?;
+            }
+            std::thread::sleep((start.elapsed() / 16).min(POLL_PERIOD));
+        }
+    })?;
+    Ok(outcomes)
+}
+
+/// Waits until all other `workers` have connected or failed to, and returns the connections.
+pub(crate) fn wait_for_all(
+    shared: &Shared,
+    outcomes: &Receiver<Option<Link>>,
+    workers: usize,
+) -> Result<Vec<Link>> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let next = |_| {
+        outcomes
+            .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+            .ok()?
+    };
+    let links = Vec::from_iter((1..workers).filter_map(next));
+    if links.len() + 1 < workers {
+        let text = format!(
+            "warning: the program starts on {} of {workers} stations; it uses the others once they \
+             are available",
+            links.len() + 1
+        );
+        shared.heap.notify(tag::WARNING, &text)?;
+    }
+    Ok(links)
+}
+
+impl Connector {
+    fn is_alive(&self, incarnation: Incarnation) -> bool {
+        self.shared
+            .heap
+            .read(|tx, _| Ok(tx.is_alive(incarnation)))
+            .unwrap_or(false)
+    }
+
+    /// Connects to one worker, and watches it until it has failed.
+    fn follow(&self, contact: &Contact) -> Result<()> {
+        let is_alive = || self.is_alive(contact.incarnation);
+        while is_alive() {
+            let deadline = Instant::now() + CONNECT_TIMEOUT;
+            let reason = match self
+                .endpoint
+                .connect(Some(&contact.address), deadline, is_alive)
+            {
+                Ok(Some(connection)) => {
+                    // The connection can also break while both hosts still reach the page servers.
+                    (connection.detect_host_failure(self.shared.heap.failure_timeout))
+                        .map_err(host_error)?;
+                    let socket = connection
+                        .as_fd()
+                        .try_clone_to_owned()
+                        .map_err(host_error)?;
+                    // A worker that refuses reports the reason itself.
+                    self.report(Link::open(connection, &self.offer, contact.name.clone()).ok());
+                    watch(&socket, is_alive);
+                    return Ok(());
+                }
+                Ok(None) => "it does not answer".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            if Instant::now() >= deadline && is_alive() {
+                let text = format!(
+                    "warning: cannot use {} at {}: {reason}",
+                    contact.name, contact.address
+                );
+                self.shared.heap.notify(tag::WARNING, &text)?;
+                self.report(None);
+                std::thread::sleep(RETRY_DELAY);
+            }
+            std::thread::sleep(POLL_PERIOD);
+        }
+        Ok(())
+    }
+
+    fn report(&self, link: Option<Link>) {
+        // The send fails only while the worker exits.
+        let _ = self.links.send(link);
+        self.main.wake();
+    }
+}
