@@ -1,12 +1,10 @@
 //! Development tasks, run as `cargo xtask`. The CI checks are implemented here, with unit tests, so
 //! that developers can run the same checks before pushing.
 
-mod c_programs;
 mod check;
 mod compare;
 mod doc_commands;
 mod fuzz;
-mod install_c;
 mod licenses;
 mod loom;
 mod markdown;
@@ -62,10 +60,6 @@ enum Task {
     Loom,
     /// Build a local S3 server and run the backup tests against it.
     S3,
-    /// Run the C test programs on Plurix, with and without kills, and compare with pthreads builds.
-    CPrograms(c_programs::Options),
-    /// Install the C library, header, m4 macros, and pkg-config and CMake files.
-    InstallC(install_c::Options),
     /// Format the sources and apply clippy's suggestions.
     Fix,
     /// Run coverage-guided fuzzing (libFuzzer) on one or all targets.
@@ -125,8 +119,6 @@ fn run(task: Task) -> Result<()> {
         Task::Bench { profile, arguments } => runners::bench(&root, &profile, &arguments),
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
-        Task::CPrograms(options) => c_programs::check(&root, &options),
-        Task::InstallC(options) => install_c::install(&root, &options),
         Task::Fix => verify::fix(&root),
         Task::Fuzz(options) => fuzz::fuzz(&root, &options),
         Task::Sim { arguments } => runners::simulator(&root, "dev", &arguments),

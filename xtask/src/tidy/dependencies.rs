@@ -26,10 +26,9 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 26] = [
     ("process", ""),
     ("derive", ""),
     ("plurix", "sys wire derive protocol memory net server"),
-    // `jobs` is shared by stations and the jobs that they run.
     ("jobs", "plurix"),
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
-    ("capi", "plurix jobs"),
+    ("capi", "plurix"),
     ("native", "process plurix jobs"),
     ("trace", "plurix"),
     ("apps", "plurix trace"),

@@ -1,70 +1,236 @@
-//! The Plurix runtime for C and C++ programs.
+//! The C library that `include/plurix.h` declares: join a cluster, look up named memory, and update
+//! it in transactions.
 //!
-//! A shared-memory program runs as several processes, each of which is one worker of a team. Its
-//! global variables and allocations are pages of the Plurix heap, mapped at the same addresses in
-//! every process, so they survive the failure of any process. Starting a worker copies none of this
-//! memory, and a checkpoint only needs to add each worker's stack to it.
-//!
-//! ```text
-//!   plurix station ──starts──► __wrap_main ──► join, map the job's memory ──► worker phases
-//!                                                                                │     ▲
-//!            program stack: main, or the function passed to CREATE ◄── switch ───┘     │
-//!                  ├── barrier, worker exit, WAIT_FOR_END ── switch ───────────────────┘
-//!                  └── lock, malloc, printf: run directly on the program stack
-//! ```
-//!
-//! | module | purpose |
-//! |---|---|
-//! | `startup` | runs before `main`: joins the cluster, maps memory, forms the team |
-//! | `worker` | the worker's run loop and its [rendezvous](plurix_jobs::rendezvous) with other workers |
-//! | `context`, `stack` | program stacks, and switching between them and the runtime's stack |
-//! | `checkpoint` | saves and restores the stack and the C library's state |
-//! | `malloc` | the `malloc` family, and explicitly shared allocations |
-//! | `stdio` | captures output so that it appears in order and exactly once |
-//! | `exit`, `crash` | normal termination, restarts, and fatal signals |
-//! | `parmacs`, `locks`, `api` | the functions that programs call |
-//! | `client`, `handles` | transactions for any C program that joins a cluster |
-//!
-//! # Soundness
-//!
-//! The runtime cannot check what a C program does with its own memory. It only guarantees that its
-//! own memory is disjoint from the program's: it is mapped elsewhere, and the linker script
-//! (`plurix.ld`) keeps the runtime's variables out of the shared data segment. One thread per
-//! process runs the program, and only that thread accesses a `thread_state::ThreadState`. The other
-//! threads drive the protocol and access the program's pages only through `plurix-memory`.
+//! A transaction copies heap ranges to and from the caller's buffers, so the C program never holds
+//! a pointer into the heap.
 
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod api;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod checkpoint;
-#[cfg(target_os = "linux")]
-mod client;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod context;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod crash;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod exit;
-#[cfg(target_os = "linux")]
+#![allow(unsafe_code)]
+
 mod handles;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod locks;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod malloc;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod memory;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod parmacs;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod stack;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod startup;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod stdio;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod thread_state;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod worker;
 
-// C programs pass shared memory to system calls. `c/syscalls.c` calls these replacements.
-plurix::interpose_libc_io!();
+use std::ffi::{CStr, c_char, c_int, c_void};
+
+use plurix::net::Address;
+use plurix::team::job::{WorkerEnvironment, environment};
+use plurix::{Error, ErrorKind, Options, Ptr, Station, plain};
+
+use crate::handles::Handle;
+
+/// The message for each error code of `plurix.h`, indexed by code.
+const ERROR_MESSAGES: [&CStr; 10] = [
+    c"success",
+    c"invalid argument",
+    c"cannot reach a page server at this address; check that it is running and reachable",
+    c"the page server refused the connection; check that keys, secret and version match",
+    c"the cluster is unreachable or has declared this station failed; join again",
+    c"the heap is full; free memory or use a larger heap",
+    c"the root already exists with a different length; use that length or another name",
+    c"the callback returned a non-zero value, so the transaction was aborted",
+    c"the transaction is too large; split it into smaller ones",
+    c"the operation failed; see standard error for details",
+];
+const BAD_ARGUMENT: c_int = 1;
+const NOT_REACHED: c_int = 2;
+const REFUSED: c_int = 3;
+const LOST: c_int = 4;
+const NO_MEMORY: c_int = 5;
+const OTHER_LENGTH: c_int = 6;
+const ABORTED: c_int = 7;
+const TOO_LARGE: c_int = 8;
+const FAILED: c_int = 9;
+
+/// A named byte range in the heap.
+#[plain]
+struct Root {
+    offset: u64,
+    length: u64,
+    bytes: Ptr<[u8]>,
+}
+
+/// The C type `plurix_range`: a heap range and the caller's buffer for it.
+#[repr(C)]
+struct Range {
+    offset: u64,
+    length: usize,
+    bytes: *mut u8,
+}
+
+/// Maps an error to its C error code. Prints errors that have no code of their own.
+fn error_code(error: &Error) -> c_int {
+    match error.kind() {
+        ErrorKind::Connect(_) | ErrorKind::ServerUnreachable { .. } => NOT_REACHED,
+        ErrorKind::Refused(_) => REFUSED,
+        ErrorKind::OutcomeUnknown | ErrorKind::NotRun | ErrorKind::RolledBack { .. } => LOST,
+        ErrorKind::OutOfMemory { .. } => NO_MEMORY,
+        ErrorKind::TooLarge { .. } => TOO_LARGE,
+        _ => {
+            eprintln!("plurix: {error}");
+            FAILED
+        }
+    }
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn plurix_error_text(code: c_int) -> *const c_char {
+    let text = usize::try_from(code)
+        .ok()
+        .and_then(|code| ERROR_MESSAGES.get(code));
+    text.unwrap_or(&c"unknown Plurix error code").as_ptr()
+}
+
+/// Joins the cluster at `address`, or at the address in the environment if there is none.
+fn join(address: Option<&str>) -> Result<Station, c_int> {
+    let from_env = std::env::var(environment::JOIN).unwrap_or_default();
+    let address = address.unwrap_or(&from_env).parse::<Address>();
+    let address = address.map_err(|_| BAD_ARGUMENT)?;
+    let mut options = Options::default();
+    options.credentials = WorkerEnvironment::credentials().map_err(|_| REFUSED)?;
+    options.observer = true;
+    Station::join(&address, options).map_err(|error| error_code(&error))
+}
+
+/// Calls `f` with the station that the handle refers to.
+fn with_station(station: Handle, f: impl FnOnce(&mut Station) -> c_int) -> c_int {
+    handles::with(station, f).unwrap_or(BAD_ARGUMENT)
+}
+
+/// Joins a cluster.
+///
+/// # Safety
+/// The arguments must meet the requirements in `plurix.h`.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn plurix_join(address: *const c_char, station: *mut Handle) -> c_int {
+    if station.is_null() {
+        return BAD_ARGUMENT;
+    }
+    let text = (!address.is_null()).then(|| {
+        // SAFETY: the caller passes a NUL-terminated string.
+        unsafe { CStr::from_ptr(address) }.to_string_lossy()
+    });
+    match join(text.as_deref()) {
+        Ok(joined) => {
+            // SAFETY: the caller passes a valid output pointer.
+            unsafe { station.write(handles::register(joined)) };
+            0
+        }
+        Err(code) => code,
+    }
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn plurix_leave(station: Handle) {
+    handles::leave(station);
+}
+
+/// Looks up the named root, and creates it if it does not exist.
+///
+/// # Safety
+/// The arguments must meet the requirements in `plurix.h`.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn plurix_root(
+    station: Handle,
+    name: *const c_char,
+    length: usize,
+    root: *mut Range,
+) -> c_int {
+    if name.is_null() || root.is_null() || length == 0 {
+        return BAD_ARGUMENT;
+    }
+    // SAFETY: the caller passes a NUL-terminated string.
+    let Ok(name) = unsafe { CStr::from_ptr(name) }.to_str() else {
+        return BAD_ARGUMENT;
+    };
+    with_station(station, |station| {
+        match find_root(station, &format!("c/{name}"), length as u64) {
+            Ok(found) if found.length != length as u64 => OTHER_LENGTH,
+            Ok(found) => {
+                // SAFETY: the caller passes a valid `Range`, and every bit pattern is a valid
+                // `Range`.
+                let root = unsafe { &mut *root };
+                (root.offset, root.length) = (found.offset, length);
+                0
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::InvalidName { .. }) => BAD_ARGUMENT,
+            Err(error) => error_code(&error),
+        }
+    })
+}
+
+/// Returns the root `name`, and creates it with `length` bytes if it does not exist.
+fn find_root(station: &mut Station, name: &str, length: u64) -> plurix::Result<Root> {
+    station.latest()?;
+    station.transaction(|tx| {
+        if let Some(root) = tx.find_root::<Root>(name)? {
+            return Ok(*tx.get(root)?);
+        }
+        let bytes = tx.alloc_slice::<u8>(length as usize)?;
+        let root = Root {
+            offset: bytes.offset(),
+            length,
+            bytes,
+        };
+        let ptr = tx.alloc(root)?;
+        tx.set_root(name, ptr)?;
+        Ok(root)
+    })
+}
+
+/// Updates heap ranges in one transaction.
+///
+/// # Safety
+/// The arguments must meet the requirements in `plurix.h`.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn plurix_atomically(
+    station: Handle,
+    ranges: *mut Range,
+    count: usize,
+    callback: Option<extern "C" fn(*mut c_void) -> c_int>,
+    argument: *mut c_void,
+) -> c_int {
+    let Some(callback) = callback.filter(|_| !ranges.is_null() && count > 0) else {
+        return BAD_ARGUMENT;
+    };
+    // SAFETY: the caller passes `count` ranges and does not modify them during the call.
+    let ranges = unsafe { std::slice::from_raw_parts(ranges, count) };
+    if ranges.iter().any(|range| range.bytes.is_null()) {
+        return BAD_ARGUMENT;
+    }
+    with_station(station, |station| {
+        run_transaction(station, ranges, || callback(argument))
+    })
+}
+
+/// Copies `ranges` into the caller's buffers, runs `callback`, and commits the buffers that
+/// changed. Returns a C error code.
+fn run_transaction(station: &mut Station, ranges: &[Range], callback: impl Fn() -> c_int) -> c_int {
+    let mut is_aborted = false;
+    let result = station.transaction(|tx| {
+        let mut before = Vec::with_capacity(ranges.len());
+        for range in ranges {
+            let ptr = Ptr::<[u8]>::slice_at(range.offset, range.length as u64);
+            let found = tx.get(ptr)?.to_vec();
+            let buffer = range.bytes;
+            // SAFETY: the caller's buffer is `range.length` bytes long.
+            unsafe { buffer.copy_from_nonoverlapping(found.as_ptr(), found.len()) };
+            before.push((ptr, found));
+        }
+        if callback() != 0 {
+            is_aborted = true;
+            return Err(tx.abort("the callback returned a non-zero value"));
+        }
+        for (range, (ptr, before)) in ranges.iter().zip(before) {
+            // SAFETY: the caller's buffer is `range.length` bytes long, and the callback has
+            // returned.
+            let after = unsafe { std::slice::from_raw_parts(range.bytes, range.length) };
+            if after != before {
+                tx.get_mut(ptr)?.copy_from_slice(after);
+            }
+        }
+        Ok(())
+    });
+    match result {
+        Ok(()) => 0,
+        Err(_) if is_aborted => ABORTED,
+        Err(error) => error_code(&error),
+    }
+}

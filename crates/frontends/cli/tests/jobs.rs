@@ -5,31 +5,17 @@ use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::c::compile_job;
+use crate::common::job::program;
 use crate::common::{
     Member, Scratch, TestPath, after_shell_setup, assert_contains, assert_fails, concurrently,
-    items, join, json, json_of, output, plurix, proc_status, stderr_text, text, wait_for,
-    wait_until, write_file,
+    items, join, json, json_of, output, plurix, proc_status, status_json, stderr_text, text,
+    wait_for, wait_until,
 };
 use crate::replication::Servers;
-
-/// The path of the compiled `data/job.c`, or `None` after reporting a skip.
-fn program() -> Option<&'static str> {
-    static PROGRAM: OnceLock<String> = OnceLock::new();
-    plurix_skip::require_program("cc", &["--version"]).then_some(())?;
-    let path = PROGRAM.get_or_init(|| {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/job.c");
-        let path = format!("{}/job", env!("CARGO_TARGET_TMPDIR"));
-        compile_job(&source, Path::new(&path));
-        path
-    });
-    Some(path)
-}
 
 fn submit(address: &str, arguments: &str) -> u64 {
     let number = text(&format!("submit --join {address} {arguments}"));
@@ -42,10 +28,16 @@ fn job(address: &str, number: u64) -> Value {
     jobs.find(|job| job["number"] == number).unwrap().clone()
 }
 
-fn wait_for_checkpoints(address: &str, number: u64) {
-    let checkpoints = || job(address, number)["checkpoints"].as_u64().unwrap();
-    let before = checkpoints();
-    wait_until("checkpoints", || checkpoints() > before + 1);
+fn wait_for_progress(address: &str, number: u64) {
+    let phases = || job(address, number)["checkpoints"].as_u64().unwrap();
+    let before = phases();
+    wait_until("progress", || phases() > before + 1);
+}
+
+fn wait_for_checkpoint(address: &str) {
+    wait_until("a checkpoint", || {
+        status_json(address)["shards"]["min_copies"] == 1
+    });
 }
 
 fn wait_for_reason(address: &str, number: u64, part: &str) {
@@ -84,27 +76,23 @@ fn workers_of(station: &Member) -> Vec<Pid> {
 
 #[test]
 fn worker_startup_failure_fails_job_with_cause() {
-    let Some(program) = program() else { return };
+    let program = program();
     // The `ulimit -v` below lets the station map the 16 GiB heap once. A worker needs three more
     // mappings of it, so the worker fails to start.
-    let line = format!("run --stations 1 --heap-bytes 16GiB --memory 1MiB {program} fill 4 x");
+    let line = format!("run --stations 1 --heap-bytes 16GiB {program} fill 4 x");
     let run = after_shell_setup("ulimit -v 20000000", &line).output();
     let run = run.unwrap();
     assert_eq!(run.status.code(), Some(1));
     assert_contains(&stderr_text(&run), "ulimit -v");
-    let run = output(&format!("run --heap-bytes 1GiB {program} fill 4 x"));
-    assert_eq!(run.status.code(), Some(1));
-    assert_contains(&stderr_text(&run), "--heap-bytes");
 }
 
 #[test]
-fn job_reports_waiting_for_station_or_address_space() {
-    let Some(program) = program() else { return };
+fn job_reports_waiting_for_station() {
+    let program = program();
     let dir = Scratch::new();
-    // The heap's address space fits only one job.
-    let (_server, address) = Member::server(&dir.join("heap"), "--heap-bytes 16GiB");
+    let (_server, address) = Member::server(&dir.join("heap"), "");
     let stop = dir.join("stop");
-    let line = format!("--memory 1MiB --checkpoint-interval 20ms {program} count {stop}");
+    let line = format!("--checkpoint-interval 20ms {program} count {stop}");
     let first = submit(&address, &line);
     let (follower, [out, err]) = follow(&dir, &address, first);
     assert!(text(&format!("jobs --join {address}")).contains("waiting for a station"));
@@ -112,19 +100,15 @@ fn job_reports_waiting_for_station_or_address_space() {
         fs::read_to_string(&err).is_ok_and(|text| text.contains("waiting for a station"))
     });
     let _station = Member::station(&address);
-    wait_for_checkpoints(&address, first);
-    let second = submit(&address, &format!("--memory 1MiB {program} fill 64 second"));
-    wait_for_reason(&address, second, "address space");
+    wait_for_progress(&address, first);
     fs::write(stop, "").unwrap();
-    let printed = text(&format!("logs {second} --follow --join {address}"));
-    assert_eq!(printed, "filled\nsecond\n");
     assert_eq!(follower.wait().0, Some(0));
     assert_counted(&fs::read_to_string(out).unwrap());
 }
 
 #[test]
 fn stopped_worker_is_replaced_and_failed_station_taken_over() {
-    let Some(program) = program() else { return };
+    let program = program();
     let dir = Scratch::new();
     let (_server, address) = Member::server(&dir.join("heap"), "");
     let (survivor, victim) = (Member::station(&address), Member::station(&address));
@@ -132,13 +116,13 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     let line =
         format!("--workers 3 --no-shared-memory --checkpoint-interval 20ms {program} count {stop}");
     let number = submit(&address, &line);
-    wait_for_checkpoints(&address, number);
+    wait_for_progress(&address, number);
     let stopped = [workers_of(&survivor), workers_of(&victim)].concat()[0];
     kill_process(stopped, Signal::STOP).unwrap();
     wait_until("the end of the stopped worker", || {
         !workers_of(&survivor).contains(&stopped) && !workers_of(&victim).contains(&stopped)
     });
-    wait_for_checkpoints(&address, number);
+    wait_for_progress(&address, number);
     drop(victim);
     wait_until("the takeover", || workers_of(&survivor).len() == 3);
     fs::write(stop, "").unwrap();
@@ -146,8 +130,26 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
 }
 
 #[test]
+fn job_survives_the_loss_of_all_stations() {
+    let program = program();
+    concurrently(["update", "invalidate"], |coherence| {
+        let (_server, address) = Member::temporary_server(&format!("--coherence {coherence}"));
+        let start = || [Member::station(&address), Member::station(&address)];
+        let (stations, dir) = (start(), Scratch::new());
+        let stop = dir.join("stop");
+        let line = format!("--workers 2 --checkpoint-interval 20ms {program} count {stop}");
+        let number = submit(&address, &line);
+        wait_for_checkpoint(&address);
+        drop(stations);
+        let _stations = start();
+        fs::write(stop, "").unwrap();
+        assert_counted(&text(&format!("logs {number} --follow --join {address}")));
+    });
+}
+
+#[test]
 fn job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
-    let Some(program) = program() else { return };
+    let program = program();
     concurrently([true, false], |shards_return| {
         let dir = Scratch::new();
         let [heap, stop, away] = ["heap", "stop", "away"].map(|name| dir.join(name));
@@ -156,7 +158,7 @@ fn job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
         let station = Member::station(&address);
         let line = format!("--workers 2 --checkpoint-interval 20ms {program} count {stop}");
         let number = submit(&address, &line);
-        wait_for_checkpoints(&address, number);
+        wait_for_checkpoint(&address);
         station.stop_with(Signal::TERM);
         server.terminate();
         fs::rename(heap.join("shards"), &away).unwrap();
@@ -181,7 +183,7 @@ fn job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
 
 #[test]
 fn clients_continue_when_the_leader_fails() {
-    let Some(program) = program() else { return };
+    let program = program();
     let dir = Scratch::new();
     let mut servers = Servers::start(&dir);
     let address = servers.addresses();
@@ -214,7 +216,7 @@ fn clients_continue_when_the_leader_fails() {
 
 #[test]
 fn only_the_programs_output_is_printed_unless_verbose() {
-    let Some(program) = program() else { return };
+    let program = program();
     for (option, has_summary) in [("", false), ("--verbose", true)] {
         let run = output(&format!(
             "run --stations 1 {option} {program} fill 4 --json"
@@ -227,9 +229,9 @@ fn only_the_programs_output_is_printed_unless_verbose() {
 
 #[test]
 fn crashed_job_is_not_reported_as_verified() {
-    let Some(program) = program() else { return };
+    let program = program();
     let run = output(&format!("run --verbose --stations 1 {program} crash"));
-    assert_eq!(run.status.code(), Some(139));
+    assert_eq!(run.status.code(), Some(134));
     let errors = stderr_text(&run);
     assert!(!errors.contains("verified"), "{errors}");
     let summary = json("run jacobi --side 20 --iterations 2 --no-verify --json");
@@ -237,26 +239,8 @@ fn crashed_job_is_not_reported_as_verified() {
 }
 
 #[test]
-fn many_locks_survive_a_rollback_and_too_many_are_an_error() {
-    let Some(program) = program() else { return };
-    let dir = Scratch::new();
-    let mark = write_file(&dir, "mark", b"");
-    let run = |held: u32, extra_args: &str| {
-        output(&format!(
-            "run --checkpoint-interval 10ms {extra_args} {program} locks {held} {mark}"
-        ))
-    };
-    let held = run(200, "--no-shared-memory");
-    assert_eq!(held.stdout, b"released 1\n", "{}", stderr_text(&held));
-    assert!(!mark.exists());
-    let refused = run(5000, "");
-    assert_eq!(refused.status.code(), Some(1));
-    assert_contains(&stderr_text(&refused), "5000 locks");
-}
-
-#[test]
 fn any_directory_name_works_also_from_another_working_directory() {
-    let Some(program) = program() else { return };
+    let program = program();
     let long = "x".repeat(95);
     for (name, servers) in [
         (&b"caf\xe9,./b:1 %2C"[..], 3),
@@ -342,8 +326,8 @@ fn run_over_memory_limit_stops_and_reports_limit() {
         return;
     };
     let enter = format!("echo $$ >{}/cgroup.procs", cgroup.0.display());
-    let job = program().map(|program| format!("--stations 1 {program} fill 400000 x"));
-    for line in std::iter::once("jacobi --side 4000".to_owned()).chain(job) {
+    let job = format!("--stations 1 {} fill 400000 x", program());
+    for line in ["jacobi --side 4000", &job] {
         let run = after_shell_setup(&enter, &format!("run --quiet --timeout 120s {line}"));
         let run = { run }.output().unwrap();
         assert!(!run.status.success());
@@ -372,12 +356,8 @@ fn disk_bytes(path: &Path) -> u64 {
 }
 
 /// Runs batches of jobs in sequence that each fill `kib` KiB, and measures after each batch.
-fn run_jobs<const N: usize>(
-    batches: [u64; N],
-    kib: u64,
-    options: &str,
-) -> Option<[ResourceUsage; N]> {
-    let program = program()?;
+fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [ResourceUsage; N] {
+    let program = program();
     let dir = Scratch::new();
     let heap = dir.join("heap");
     let (server, address) = Member::server(&heap, options);
@@ -394,7 +374,7 @@ fn run_jobs<const N: usize>(
         }
         let allocated = wait_for("the collection of the last job", || {
             observer.latest().unwrap();
-            Some(observer.usage().unwrap().allocated_bytes).filter(|bytes| *bytes < 1 << 30)
+            Some(observer.usage().unwrap().allocated_bytes).filter(|bytes| *bytes < 512 << 20)
         });
         // The two newest checkpoints, and the log since the older one, are always retained.
         for _ in 0..3 {
@@ -415,14 +395,14 @@ fn run_jobs<const N: usize>(
         assert_eq!(first.stdout, b"filled\n1\n");
     }
     observer.check_heap().unwrap();
-    Some(usages)
+    usages
 }
 
 #[test]
 fn more_jobs_run_in_sequence_than_fit_into_the_heap() {
     for coherence in ["update", "invalidate"] {
         // The heap's address space fits only three jobs, so running eight requires reclaiming it.
-        let options = format!("--heap-bytes 64GiB --coherence {coherence}");
+        let options = format!("--heap-bytes 2GiB --coherence {coherence}");
         run_jobs([8], 256, &options);
     }
 }
@@ -431,9 +411,7 @@ fn more_jobs_run_in_sequence_than_fit_into_the_heap() {
 #[ignore = "slow; PLURIX_JOBS sets the number of jobs (default 2200)"]
 fn jobs_run_in_constant_space() {
     let count: u64 = std::env::var("PLURIX_JOBS").map_or(2200, |count| count.parse().unwrap());
-    let Some([before, after]) = run_jobs([count / 2, count - count / 2], 1024, "") else {
-        return;
-    };
+    let [before, after] = run_jobs([count / 2, count - count / 2], 1024, "");
     println!("after {} jobs: {before:?}", count / 2);
     println!("after {count} jobs: {after:?}");
     // The slack covers the last job's executable, retained records, and bounded caches.

@@ -2,12 +2,12 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::c::{compile_job, compile_native};
+use crate::common::job::{stencil, stencil_output};
 use crate::common::{
     KillOnDrop, Member, Scratch, assert_contains, assert_succeeds, concurrently, fails, json,
     members_of, output, plurix, stderr_text, wait_for, wait_until, write_file,
@@ -114,20 +114,11 @@ fn a_resumed_team_uses_the_new_checkpoint_options() {
 }
 
 #[test]
-fn a_preempted_c_program_resumes_on_other_stations_and_prints_each_line_once() {
+fn a_preempted_executable_resumes_on_other_stations_and_prints_each_line_once() {
     let dir = Scratch::new();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
-    let (program, native) = (dir.join("stencil"), dir.join("native"));
-    if compile_job(&source, &program).is_none() {
-        return;
-    }
-    compile_native(&source, &native);
-    let dir_path = dir.display();
-    let expected = assert_succeeds(Command::new(&*native).arg("1").arg(&*dir)).stdout;
+    let (program, expected) = (stencil(&dir, 1500, 50), stencil_output(1500));
     let printed = write_file(&dir, "printed", b"");
-    let line = |options: &str| {
-        format!("run --dir {dir_path}/heap --timeout 3min {options} {program} 3 {dir_path}")
-    };
+    let line = |options: &str| format!("run --dir {dir}/heap --timeout 3min {options} {program}");
     let command = |options: &str| {
         let mut command = plurix(&line(options));
         command.stdout(File::options().append(true).open(&*printed).unwrap());
@@ -156,7 +147,6 @@ fn a_preempted_c_program_resumes_on_other_stations_and_prints_each_line_once() {
     fs::remove_file(&*slow).unwrap();
     let last = assert_succeeds(&mut command("--stations 2"));
     assert_contains(&stderr_text(&last), "with 3 workers on 2 stations");
-    let expected = String::from_utf8(expected).unwrap();
     assert_eq!(fs::read_to_string(&*printed).unwrap(), expected);
     let again = output(&line("--stations 1"));
     assert_eq!(String::from_utf8(again.stdout).unwrap(), expected);

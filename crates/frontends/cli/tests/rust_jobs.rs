@@ -279,9 +279,9 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
 
 #[test]
 fn unsupported_options_are_refused() {
-    let run = run("--memory 1TiB", "1", "");
+    let run = run("--hold-output", "1", "");
     assert!(
-        run.code == Some(2) && run.stderr.contains("--memory"),
+        run.code == Some(2) && run.stderr.contains("--hold-output"),
         "{}",
         run.stderr
     );

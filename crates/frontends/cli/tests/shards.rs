@@ -13,7 +13,7 @@ use plurix_wire::message::ShardStatus;
 use plurix_wire::message::shards::ShardId;
 use rustix::process::Signal;
 
-use crate::common::c::compile_job;
+use crate::common::job::stencil;
 use crate::common::{
     Member, Scratch, assert_contains, concurrently, fails, files_in, flip_bit, join, server_args,
     socket_address, wait_until, write_file,
@@ -213,13 +213,10 @@ fn team_resumes_from_the_previous_checkpoint_or_fails_if_shards_are_lost() {
 
 #[test]
 fn run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
-    concurrently([false, true], |is_c_program| {
+    concurrently([false, true], |is_executable| {
         let dir = Scratch::new();
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
-        let stencil = dir.join("stencil");
-        let program = match is_c_program {
-            true if compile_job(&source, &stencil).is_none() => return,
-            true => format!("{stencil} 2 {dir}"),
+        let program = match is_executable {
+            true => stencil(&dir, 1500, 50),
             false => "jacobi --side 200 --iterations 100000000".to_owned(),
         };
         write_file(&dir, "slow", b"");

@@ -1,11 +1,10 @@
 //! Tests of `plurix page-server --store-only`, and of runs whose shards are missing.
 
 use std::fs;
-use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::common::c::compile_job;
+use crate::common::job::stencil;
 use crate::common::{
     Member, Scratch, assert_contains, fails, files_in, output, socket_address, status_json, text,
     wait_until, write_file,
@@ -54,17 +53,13 @@ fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
 #[test]
 fn an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
     let dir = Scratch::new();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
-    let (program, heap) = (dir.join("stencil"), dir.join("heap"));
-    if compile_job(&source, &program).is_none() {
-        return;
-    }
+    let (program, heap) = (stencil(&dir, 1500, 50), dir.join("heap"));
     // The program sleeps in each iteration while the file `slow` exists.
     let slow = write_file(&dir, "slow", b"");
-    let (leader, path) = (socket_address(&heap), dir.display());
+    let leader = socket_address(&heap);
     let line = format!(
         "run --dir {heap} --listen {leader} --checkpoint-interval 100ms --failure-timeout 1s \
-         --timeout 3min {program} 2 {path}"
+         --timeout 3min {program}"
     );
     let run = Member::start(&line);
     wait_until("a checkpoint", || {

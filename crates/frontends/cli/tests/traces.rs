@@ -3,12 +3,13 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::Value;
 
-use crate::common::c::compile_native;
 use crate::common::{
-    Scratch, assert_fails, fails, items, json, output, stderr_text, text, verified, write_file,
+    Scratch, assert_fails, assert_succeeds, fails, items, json, output, stderr_text, text,
+    verified, write_file,
 };
 
 #[test]
@@ -42,6 +43,15 @@ fn trace_replays_on_every_model_and_survives_kill() {
     let invalid = output(&format!("trace replay {dir}/none"));
     assert_fails(&invalid, 1, &["invalid or truncated trace"]);
     assert!(text("trace record --help").contains("jacobi"));
+}
+
+fn compile_native(source: &Path, program: &Path) {
+    let mut command = Command::new("cc");
+    assert_succeeds(
+        command
+            .args(["-O2", "-pthread", "-o"])
+            .args([program, source]),
+    );
 }
 
 #[test]

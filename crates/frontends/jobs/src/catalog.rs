@@ -12,13 +12,13 @@
 
 use plurix::{ErrorKind, Incarnation, Plain, Ptr, Result, Station, Transaction, plain};
 
-use crate::record::{directory, record};
+use crate::record::directory;
 
 pub(crate) const ACTIVE: &str = "programs/active";
 pub(crate) const RETAINED: &str = "programs/retained";
 const BLOCKS: &str = "programs/blocks";
 /// Number of bytes written per transaction, well below the maximum commit size.
-pub(crate) const PIECE_BYTES: usize = 1 << 20;
+const PIECE_BYTES: usize = 1 << 20;
 
 /// A finished job that has not expired.
 #[plain]
@@ -28,16 +28,15 @@ pub(crate) struct Retained {
     pub(crate) bytes: u64,
 }
 
-/// A heap block that no job record references. It can be freed once the session `owner` has ended
-/// and `job` is no longer active.
+/// A heap block that no job record references. It can be freed once the session `owner` has ended.
 #[plain]
 #[derive(PartialEq, Eq)]
 pub(crate) struct Block {
     pub(crate) bytes: Ptr<[u8]>,
     /// The session that is filling the block, or zero.
     owner: u64,
-    /// The job whose workers may still write to the block, or zero.
-    pub(crate) job: u64,
+    /// Unused. Existing heaps contain this field.
+    job: u64,
     /// The snapshot number at which the block was added to the list. It distinguishes successive
     /// blocks at the same address.
     since: u64,
@@ -85,41 +84,26 @@ pub(crate) fn blocks(tx: &Transaction<'_>) -> Result<Vec<Block>> {
     Ok(read(tx, BLOCKS)?.unwrap_or_default())
 }
 
-/// Returns the first unreferenced block that no live session or active job can still write to.
+/// Returns the first unreferenced block that no live session can still write to.
 pub(crate) fn garbage(tx: &Transaction<'_>) -> Result<Option<Block>> {
-    let active = active(tx)?;
-    let is_garbage = |block: &Block| !block.has_owner(tx) && !active.contains(&block.job);
-    Ok(blocks(tx)?.into_iter().find(is_garbage))
+    Ok(blocks(tx)?.into_iter().find(|block| !block.has_owner(tx)))
 }
 
-/// Returns whether a job other than `number` holds memory that will eventually be freed.
-pub(crate) fn others_hold_memory(tx: &Transaction<'_>, number: u64) -> Result<bool> {
-    for other in active(tx)?.into_iter().filter(|other| *other != number) {
-        if let Some(at) = record(tx, other)?
-            && !(tx.get(at)?.memory.is_null() && tx.get(at)?.is_running())
-        {
-            return Ok(true);
-        }
-    }
-    Ok(blocks(tx)?.iter().any(|block| block.job == 0))
-}
-
-/// Marks the block `bytes` as garbage, which the collector frees once `job` is no longer active.
-/// Does nothing for a null pointer.
-pub(crate) fn release(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>, job: u64) -> Result<()> {
+/// Marks the block `bytes` as garbage, which the collector frees. Does nothing for a null pointer.
+pub(crate) fn release(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>) -> Result<()> {
     if !bytes.is_empty() {
-        Block::list(tx, bytes, 0, job)?;
+        Block::list(tx, bytes, 0)?;
     }
     Ok(())
 }
 
 impl Block {
-    fn list(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>, owner: u64, job: u64) -> Result<Self> {
+    fn list(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>, owner: u64) -> Result<Self> {
         let since = tx.snapshot().0;
         let block = Self {
             bytes,
             owner,
-            job,
+            job: 0,
             since,
         };
         let mut blocks = blocks(tx)?;
@@ -128,37 +112,27 @@ impl Block {
         Ok(block)
     }
 
-    /// Allocates a block with unspecified contents. The collector frees the block if this session
-    /// ends without [adopting](Self::adopt) it.
-    pub(crate) fn reserve(station: &mut Station, length: usize) -> Result<Self> {
-        station.transaction(|tx| {
-            let bytes = tx.reserve_slice(length)?;
-            Self::list(tx, bytes, tx.incarnation().0, 0)
-        })
-    }
-
-    /// Reserves a block and fills it with `bytes`. Returns `None` if `bytes` is empty.
+    /// Allocates a block and fills it with `bytes`, with one transaction per 1 MiB. Returns `None`
+    /// if `bytes` is empty. The collector frees the block if this session ends without
+    /// [adopting](Self::adopt) it.
     pub(crate) fn upload(station: &mut Station, bytes: &[u8]) -> Result<Option<Self>> {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let block = Self::reserve(station, bytes.len())?;
-        block.write(station, 0, bytes)?;
-        Ok(Some(block))
-    }
-
-    /// Writes `bytes` at `offset` of a reserved block, with one transaction per 1 MiB.
-    pub(crate) fn write(self, station: &mut Station, offset: usize, bytes: &[u8]) -> Result<()> {
+        let block = station.transaction(|tx| {
+            let reserved = tx.reserve_slice(bytes.len())?;
+            Self::list(tx, reserved, tx.incarnation().0)
+        })?;
         for (index, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
-            let start = offset + index * PIECE_BYTES;
-            let part = self.bytes.range(start..start + piece.len());
+            let start = index * PIECE_BYTES;
+            let part = block.bytes.range(start..start + piece.len());
             let part = part.expect("the block was reserved for these bytes");
             station.transaction(|tx| {
-                self.check_owner(tx)?;
+                block.check_owner(tx)?;
                 tx.set_slice(part, piece)
             })?;
         }
-        Ok(())
+        Ok(Some(block))
     }
 
     /// Removes a reserved block from the list of unreferenced blocks and returns its bytes. The
@@ -175,7 +149,7 @@ impl Block {
     /// Turns a reserved block that was not adopted into garbage.
     pub(crate) fn abandon(self, tx: &mut Transaction<'_>) -> Result<()> {
         if self.unlist(tx)? {
-            release(tx, self.bytes, 0)?;
+            release(tx, self.bytes)?;
         }
         Ok(())
     }
@@ -196,7 +170,7 @@ impl Block {
 
     /// Fails if the session that reserved the block has ended, because the collector may have freed
     /// the block since.
-    pub(crate) fn check_owner(self, tx: &Transaction<'_>) -> Result<()> {
+    fn check_owner(self, tx: &Transaction<'_>) -> Result<()> {
         if self.owner != tx.incarnation().0 {
             return Err(ErrorKind::NotRun.into());
         }

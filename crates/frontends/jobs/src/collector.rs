@@ -2,7 +2,7 @@
 //! session, so that its other jobs are not delayed and the pages it reads do not stay in its cache.
 //!
 //! ```text
-//!   job ended, and all sessions of its workers too ──► remove its teams ──► copy its output
+//!   job ended, and all sessions of its workers too ──► remove its team
 //!        ──► retire: its blocks become garbage, and the oldest retained job may expire
 //!        ──► for each block of garbage: discard its pages, then free it
 //! ```
@@ -17,9 +17,9 @@ use plurix::net::Address;
 use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
 
 use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
-use crate::record::{Record, bytes_of, record, root, team_name};
+use crate::record::{Record, record, root, team_name};
 use crate::submit::Invocation;
-use crate::{LauncherOptions, OutputReader, native, slots};
+use crate::{LauncherOptions, native, slots};
 
 /// Number of finished jobs whose records and output are retained.
 pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
@@ -177,11 +177,8 @@ fn free(station: &mut Station, block: Block) -> Result<()> {
 /// Releases everything that a finished job holds, except for its record and its output.
 fn retire(station: &mut Station, job: &Record) -> Result<()> {
     let number = job.number;
-    for epoch in 0..=job.epoch {
-        team::remove(station, &team_name(number, epoch))?;
-    }
+    team::remove(station, &team_name(number))?;
     native::retire(station, number)?;
-    let output = OutputReader::copy(station, number)?;
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
         let index = active.iter().position(|other| *other == number);
@@ -192,16 +189,11 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
         catalog::write(tx, ACTIVE, &active)?;
         slots::remove(tx, number)?;
         let mut job = *tx.get(at)?;
-        if output.is_some() {
-            catalog::release(tx, job.output_tail, 0)?;
-            job.output_tail = Block::adopt(output, tx)?;
-        }
         let command = Invocation::without_environment(tx.get(job.invocation)?);
-        let memory = bytes_of(job.memory);
-        for bytes in [memory, job.executable, job.input, job.invocation] {
-            catalog::release(tx, bytes, 0)?;
+        for bytes in [job.executable, job.input, job.invocation] {
+            catalog::release(tx, bytes)?;
         }
-        (job.memory, job.executable, job.input) = (Ptr::null(), Ptr::null(), Ptr::null());
+        (job.executable, job.input) = (Ptr::null(), Ptr::null());
         job.invocation = tx.alloc_slice_from(&command)?;
         tx.set(at, job)?;
         let mut retained = catalog::retained(tx)?;
@@ -232,7 +224,7 @@ fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
         return Ok(());
     };
     let job = *tx.get(at)?;
-    catalog::release(tx, job.output_tail, 0)?;
+    catalog::release(tx, job.output_tail)?;
     team::job::State::remove(tx, number)?;
     native::remove(tx, number)?;
     tx.free(job.invocation)?;

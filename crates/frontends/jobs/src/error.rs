@@ -30,29 +30,14 @@ pub enum JobError {
         /// This machine's architecture.
         expected: &'static str,
     },
-    /// The C executable is position-independent, so its global variables would have different
-    /// addresses in each process.
-    #[error(
-        "{0} is position-independent, so its global variables have no fixed addresses; compile and \
-         link it with -no-pie, which `pkg-config --cflags --libs plurix` includes"
-    )]
-    PositionIndependent(PathBuf),
     /// The executable is linked with an incompatible version of Plurix.
     #[error("{path} was linked for Plurix protocol {found}, but this is protocol {own}; \
-             relink it", own = crate::INTERFACE)]
+             rebuild it", own = crate::INTERFACE)]
     WrongInterfaceVersion {
         /// Path of the executable.
         path: PathBuf,
         /// The executable's interface version.
         found: String,
-    },
-    /// The executable uses a feature that cannot work across machines.
-    #[error("{path} {reason}")]
-    Unsupported {
-        /// Path of the executable.
-        path: PathBuf,
-        /// The unsupported feature and how to avoid it, phrased to follow the path.
-        reason: String,
     },
     /// No job has this number.
     #[error("job {0} does not exist; run 'plurix jobs' to list the jobs")]
@@ -71,28 +56,10 @@ pub enum JobError {
          get it again, run the program with a new --dir"
     )]
     OutputDiscarded(u64),
-    /// The heap has no free address range for the job's memory.
-    #[error(
-        "the job needs {} MiB of contiguous address space, which the heap does not have; lower \
-         --memory or --workers, or use a larger heap (page-server --heap-bytes). The \
-         default heap shrinks to fit `ulimit -v`, so if that is set, run `ulimit -v unlimited`: \
-         jobs reserve far more address space than they use memory",
-        bytes >> 20
-    )]
-    AddressSpace {
-        /// The size of the range.
-        bytes: u64,
-    },
     /// The number of workers is out of range.
     #[error("invalid number of workers {found}: expected 1 to {most}", most = crate::SLOTS_MAX)]
     WorkerCount {
         /// The requested number of workers.
-        found: u64,
-    },
-    /// The memory size is out of range.
-    #[error("invalid --memory of {found} bytes: expected 64 KiB to 12 GiB")]
-    MemorySize {
-        /// The requested size, in bytes.
         found: u64,
     },
 }

@@ -12,23 +12,18 @@
 //!                  └──► output, once no rollback can undo it
 //! ```
 //!
-//! A job runs as one process per *worker slot*. The runtime linked into the executable decides how
-//! the processes cooperate. The C library (`crates/frontends/capi`) forms a team on the memory that
-//! [`Layout`] describes. A Rust program forms its team by calling [`plurix::team::launch`]. Any
-//! other executable runs as a [`native`] job.
+//! A job runs as one process per *worker slot*. A Rust program forms its team by calling
+//! [`plurix::team::launch`]. Any other executable runs as a [`native`] job.
 
-mod address_space;
 mod catalog;
 mod collector;
 mod error;
 mod executable;
 mod launcher;
-mod layout;
 pub mod native;
 mod oom;
 mod output;
 mod record;
-pub mod rendezvous;
 mod restart;
 mod rust_job;
 mod slots;
@@ -40,13 +35,11 @@ pub use collector::{RETAINED_BYTES, RETAINED_JOBS};
 pub use error::JobError;
 pub use executable::{INTERFACE, Language, check as check_executable};
 pub use launcher::{Launcher, LauncherOptions, rebalance};
-pub use layout::{CHUNK_BYTES, GLOBALS_BASE, Layout, MEMORY_BASE, OUTPUT_BYTES, STACK_BYTES};
 pub use oom::OomWatch;
-pub use output::{DEFAULT_MODELS, Entry, OutputReader, Stream};
+pub use output::{Entry, OutputReader, Stream};
 pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
 pub use record::{
-    Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, restart_with_workers,
-    set_checkpoint_policy,
+    Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, set_checkpoint_policy,
 };
-pub use slots::{WaitReporter, is_registered, register, register_process};
+pub use slots::{WaitReporter, is_registered, register_process};
 pub use submit::{Submission, submit, submit_with};

@@ -4,7 +4,6 @@
 //!  root "programs" ─► Directory                       the last job number
 //!  root "program/7" ─► Record ─┬─► executable, input, uploaded before the record exists
 //!                              │   invocation
-//!                              ├─► memory             the checkpointed job memory
 //!                              ├─  claims             the station that runs each slot
 //!                              └─► output_tail,       written when the job ends
 //!                                  failure
@@ -13,19 +12,16 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
-use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
+use plurix::{ErrorKind, Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
-use crate::native::NativeState;
 use crate::submit::Invocation;
-use crate::{JobError, Language, Layout};
+use crate::{JobError, Language};
 
 /// Maximum number of workers in a job, which is the maximum number of stations in a team.
 pub const SLOTS_MAX: usize = 64;
 
 const DIRECTORY: &str = "programs";
-
-pub(crate) type Page = [u8; 4096];
 
 /// The counter from which job numbers are allocated.
 #[plain]
@@ -45,28 +41,21 @@ pub(crate) struct Record {
     pub(crate) state: u64,
     pub(crate) exit_code: i64,
     pub(crate) workers: u64,
-    /// Number of times that the job has restarted with more workers.
-    pub(crate) epoch: u64,
     pub(crate) executable: Ptr<[u8]>,
     pub(crate) executable_crc: u64,
     /// The encoded path, arguments and environment; see [`submit`](crate::submit()).
     pub(crate) invocation: Ptr<[u8]>,
     pub(crate) input: Ptr<[u8]>,
-    /// The job's memory, mapped at [`GLOBALS_BASE`](crate::GLOBALS_BASE). Null until a worker
-    /// allocates it.
-    pub(crate) memory: Ptr<[Page]>,
-    pub(crate) malloc_bytes: u64,
-    pub(crate) shared_bytes: u64,
-    /// The consistency models of the `malloc` arena and the shared (`G_MALLOC`) arena, as indices
-    /// into [`Consistency::ALL`].
-    pub(crate) models: [u64; 2],
+    /// The consistency model as an index into [`Consistency::ALL`], or `u64::MAX` if the program
+    /// chooses.
+    pub(crate) model: u64,
     /// 1 if stations on the same host must not use host-shared memory.
     pub(crate) no_shared_memory: u64,
     /// The result of [`CheckpointPolicy::to_words`].
     pub(crate) checkpoint_policy: [u64; 2],
     /// The progress counter that the job's team updates.
     pub(crate) progress: Ptr<u64>,
-    /// The output printed after the last checkpoint.
+    /// The output that a Rust job had not published when it ended.
     pub(crate) output_tail: Ptr<[u8]>,
     /// The failure message, or null.
     pub(crate) failure: Ptr<[u8]>,
@@ -116,7 +105,7 @@ pub struct JobExit<'a> {
     pub exit_code: i32,
     /// The failure message, if the job failed.
     pub failure: Option<&'a str>,
-    /// The output printed after the last checkpoint, in the format that
+    /// The output that has not been published, in the format that
     /// [`OutputReader`](crate::OutputReader) reads.
     pub output_tail: &'a [u8],
 }
@@ -149,18 +138,8 @@ pub struct Job {
     pub submitted: SystemTime,
     /// Time from submission until the job ended, or until now if it is running.
     pub elapsed: Duration,
-    /// The address space layout of the worker processes.
-    pub layout: Layout,
-    /// The job's memory in the heap, once it is allocated.
-    pub memory: Option<Ptr<[[u8; 4096]]>>,
-    /// The consistency models of the `malloc` arena and the shared arena.
-    pub models: [Consistency; 2],
-    /// Whether host-shared memory is disabled.
-    pub no_shared_memory: bool,
     /// The checkpoint policy, or `None` for no checkpoints.
     pub checkpoint_policy: Option<CheckpointPolicy>,
-    /// Number of times that the job has restarted with more workers.
-    pub epoch: u64,
     /// The counter in the heap through which the team reports its progress.
     pub progress: Ptr<u64>,
 }
@@ -185,20 +164,12 @@ impl Record {
     /// Returns the settings with which the worker processes of a Rust job form their team.
     pub(crate) fn rust_settings(&self) -> job::Settings {
         job::Settings {
-            name: team_name(self.number, self.epoch),
+            name: team_name(self.number),
             stations: self.workers as u16,
-            consistency: Consistency::ALL.get(self.models[1] as usize).copied(),
+            consistency: Consistency::ALL.get(self.model as usize).copied(),
             share_host_memory: self.no_shared_memory == 0,
             checkpoints: CheckpointPolicy::from_words(self.checkpoint_policy),
             progress: self.progress,
-        }
-    }
-
-    pub(crate) fn layout(&self) -> Layout {
-        Layout {
-            workers: self.workers as usize,
-            malloc_bytes: self.malloc_bytes as usize,
-            shared_bytes: self.shared_bytes as usize,
         }
     }
 }
@@ -207,13 +178,9 @@ pub(crate) fn root(number: u64) -> String {
     format!("program/{number}")
 }
 
-/// Returns the name of a job's team. The name changes when the job restarts with more workers.
-pub(crate) fn team_name(number: u64, epoch: u64) -> String {
-    format!("program-{number}-{epoch}")
-}
-
-pub(crate) fn bytes_of(memory: Ptr<[Page]>) -> Ptr<[u8]> {
-    Ptr::slice_at(memory.offset(), (memory.len() * size_of::<Page>()) as u64)
+/// Returns the name of a Rust job's team.
+pub(crate) fn team_name(number: u64) -> String {
+    format!("program-{number}")
 }
 
 /// Returns the directory, or `None` if no job was ever submitted.
@@ -234,7 +201,11 @@ pub(crate) fn directory_mut<'t>(tx: &'t mut Transaction<'_>) -> Result<&'t mut D
 
 /// Returns a pointer to the record of job `number`, if it exists.
 pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Record>>> {
-    tx.find_root(&root(number))
+    match tx.find_root(&root(number)) {
+        // The jobs of an earlier version have another layout, and are treated as expired.
+        Err(error) if matches!(error.kind(), ErrorKind::LayoutMismatch { .. }) => Ok(None),
+        found => found,
+    }
 }
 
 /// Returns a pointer to the record of job `number`, if that job is running.
@@ -271,14 +242,12 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         0 => since_epoch().as_nanos() as u64,
         ended => ended,
     };
-    let model = |index: u64| Consistency::ALL.get(index as usize).copied();
     Ok(Job {
         number: record.number,
         state: record.state(),
         language: match job::State::find(tx, record.number)? {
             Some(_) => Language::Rust,
-            None if NativeState::exists(tx, record.number)? => Language::Native,
-            None => Language::C,
+            None => Language::Native,
         },
         exit_code: record.exit_code as i32,
         failure,
@@ -292,12 +261,7 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         command: invocation.command(),
         submitted: UNIX_EPOCH + Duration::from_nanos(record.submitted_ns),
         elapsed: Duration::from_nanos(now.saturating_sub(record.submitted_ns)),
-        layout: record.layout(),
-        memory: (!record.memory.is_null()).then_some(record.memory),
-        models: record.models.map(|index| model(index).unwrap_or_default()),
-        no_shared_memory: record.no_shared_memory != 0,
         checkpoint_policy: CheckpointPolicy::from_words(record.checkpoint_policy),
-        epoch: record.epoch,
         progress: record.progress,
     })
 }
@@ -376,24 +340,6 @@ fn end(
     })
 }
 
-/// Restarts a running job from the beginning, with `workers` slots and fresh memory. Does nothing
-/// if the job already has at least `workers` slots.
-pub fn restart_with_workers(station: &mut Station, number: u64, workers: usize) -> Result<()> {
-    station.transaction(|tx| {
-        let Some(at) = record(tx, number)? else {
-            return Ok(());
-        };
-        let record = tx.get_mut(at)?;
-        if record.is_running() && (record.workers as usize) < workers && workers <= SLOTS_MAX {
-            record.workers = workers as u64;
-            record.epoch += 1;
-            let memory = std::mem::take(&mut record.memory);
-            catalog::release(tx, bytes_of(memory), number)?;
-        }
-        Ok(())
-    })
-}
-
 /// Replaces the checkpoint policy of a job. Returns `false` if the job is not running.
 ///
 /// Call this only while no station runs the job, because all its workers must use the same policy.
@@ -409,23 +355,4 @@ pub fn set_checkpoint_policy(
         tx.get_mut(at)?.checkpoint_policy = CheckpointPolicy::to_words(policy);
         Ok(true)
     })
-}
-
-impl Job {
-    /// Returns the name of the job's team, which is unique to the job and its epoch.
-    #[must_use]
-    pub fn team_name(&self) -> String {
-        team_name(self.number, self.epoch)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn record_has_the_fingerprint_that_existing_heaps_contain() {
-        assert_eq!(
-            <super::Record as plurix::Plain>::LAYOUT.0,
-            0x14de_2d7e_c1fc_35f7
-        );
-    }
 }

@@ -11,10 +11,7 @@ use plurix::{Result, Station};
 use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 
 use crate::worker::path_of;
-use crate::{Entry, OutputReader, Stream};
-
-/// Stored as a Rust job's consistency model if the program chooses one for each region.
-pub(crate) const NO_MODEL: u64 = u64::MAX;
+use crate::{Entry, Stream};
 
 /// In-memory files that receive a worker process's output, and its reason for requesting a restart.
 #[derive(Debug)]
@@ -55,18 +52,9 @@ impl Capture {
     /// [`JobExit::output_tail`]: crate::JobExit::output_tail
     pub(crate) fn output_tail(&self) -> io::Result<Vec<u8>> {
         let mut entries = Vec::new();
-        let files = [&self.stdout, &self.stderr];
-        for (stream, file) in [Stream::Stdout, Stream::Stderr].into_iter().zip(files) {
-            let bytes = contents(file)?;
-            if !bytes.is_empty() {
-                // The maximum sequence number sorts this entry after all published output.
-                entries.extend(Entry::header(u64::MAX, stream, bytes.len()));
-                entries.extend(bytes);
-                entries.resize(entries.len().next_multiple_of(8), 0);
-            }
-        }
-        let header = OutputReader::tail_header(0, 0, entries.len());
-        Ok([&header[..], &entries].concat())
+        Entry::encode(Stream::Stdout, &contents(&self.stdout)?, &mut entries);
+        Entry::encode(Stream::Stderr, &contents(&self.stderr)?, &mut entries);
+        Ok(entries)
     }
 }
 
@@ -84,7 +72,7 @@ fn contents(file: &File) -> io::Result<Vec<u8>> {
 }
 
 /// Appends the published output of job `number` to `entries`, from chunk `next` on, and advances
-/// `next`. Does nothing for a C job.
+/// `next`. Does nothing for other kinds of job.
 pub(crate) fn read_output(
     station: &mut Station,
     number: u64,

@@ -1,7 +1,7 @@
 //! The state of a running job's worker slots in the heap: each worker's session, and what it is
 //! waiting for.
 //!
-//! A worker process [registers](register) its session before it touches the job. Its station then
+//! A worker process [registers](register_process) its session before it touches the job. Its station then
 //! knows when the cluster declares it failed. Clients read the slots to explain why a job stalls.
 
 use std::time::{Duration, Instant};
@@ -26,8 +26,6 @@ pub(crate) struct Slot {
     pub(crate) incarnation: u64,
     /// The id of the latest worker process, or zero after the slot has moved to another station.
     pub(crate) pid: u64,
-    /// Bytes of address space that the worker is waiting for.
-    pub(crate) wanted_bytes: u64,
     /// Why the station cannot keep the worker running; null or empty if it can.
     pub(crate) note: Ptr<[u8]>,
 }
@@ -76,7 +74,7 @@ impl Slot {
     }
 }
 
-/// Returns the session of the latest worker process in slot `slot_index` of a C or Rust job.
+/// Returns the session of the latest worker process in slot `slot_index` of a job.
 pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<Session> {
     if let Some(session) = job::State::session(tx, number, slot_index)? {
         return Ok(Session {
@@ -105,17 +103,12 @@ pub(crate) fn set_note(tx: &mut Transaction<'_>, slot: Ptr<Slot>, note: &str) ->
     tx.free(old)
 }
 
-/// Registers the session of `station` as the worker in slot `slot_index` of job `number`. Every
-/// worker process calls this first. When the session ends, the process's station kills and restarts
-/// it.
+/// Registers the session of `station` as the worker in slot `slot_index` of job `number`, for the
+/// process that its station knows as `pid`. When the session ends, that station kills and restarts
+/// the process.
 ///
-/// Returns `false` if the job is not running; the process must then exit with code 0.
-pub fn register(station: &mut Station, number: u64, slot_index: usize) -> Result<bool> {
-    Ok(register_process(station, number, slot_index, std::process::id())?.is_some())
-}
-
-/// Like [`register`], for the process that the station knows as `pid`. Returns the session of the
-/// slot's previous worker, which is zero if it had none, or `None` if the job is not running.
+/// Returns the session of the slot's previous worker, which is zero if it had none. Returns `None`
+/// if the job is not running; the process must then exit with code 0.
 pub fn register_process(
     station: &mut Station,
     number: u64,
@@ -131,7 +124,6 @@ pub fn register_process(
         let slot = tx.get_mut(at)?;
         let previous = Incarnation(slot.incarnation);
         (slot.incarnation, slot.pid) = (incarnation, pid.into());
-        slot.wanted_bytes = 0;
         Ok(Some(previous))
     })
 }
@@ -200,13 +192,6 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
     }
     let mut notes = Vec::new();
     for (slot_index, slot) in slots(tx, record.number)?.iter().enumerate() {
-        if slot.wanted_bytes > 0 {
-            let mebibytes = slot.wanted_bytes >> 20;
-            return Ok(Some(format!(
-                "{mebibytes} MiB of address space, which other jobs are using; cancel one, or use \
-                 a larger heap (page-server --heap-bytes)"
-            )));
-        }
         let note = slot.note(tx)?;
         if !note.is_empty() {
             notes.push(format!("worker {slot_index}, which {note}"));

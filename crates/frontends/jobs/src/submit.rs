@@ -12,13 +12,10 @@ use plurix::{ErrorKind, Result, Station, Transaction};
 use crate::catalog::{self, ACTIVE, Block};
 use crate::native::NativeState;
 use crate::record::{Record, directory_mut, root, since_epoch};
-use crate::rust_job::NO_MODEL;
-use crate::{CHUNK_BYTES, JobError, Language, SLOTS_MAX, executable};
+use crate::{JobError, Language, SLOTS_MAX, executable};
 
 /// Maximum number of sessions in which a submission is attempted.
 const ATTEMPTS_MAX: u32 = 5;
-/// Maximum size of each arena. Lock ids are derived from addresses, and must fit into 32 bits.
-const MEMORY_BYTES_MAX: u64 = 12 << 30;
 
 /// The parameters of a job to submit.
 #[derive(Debug, Clone)]
@@ -37,17 +34,10 @@ pub struct Submission {
     pub directory: PathBuf,
     /// The contents of standard input.
     pub input: Vec<u8>,
-    /// The initial number of workers. If a C program creates more, the job restarts with that
-    /// number.
+    /// Number of worker processes.
     pub workers: u16,
-    /// Size of the `malloc` arena, and also of the shared arena, in bytes.
-    pub memory_bytes: u64,
-    /// The consistency models of the `malloc` arena (and global variables), and of the shared
-    /// arena.
-    pub models: [Consistency; 2],
-    /// For a Rust program, which ignores `models` and `memory_bytes`: the consistency model of all
-    /// regions, or `None` for those that the program chooses.
-    pub rust_model: Option<Consistency>,
+    /// The consistency model of all shared memory, or `None` to leave the choice to the program.
+    pub model: Option<Consistency>,
     /// Disables host-shared memory, so that stations on one host behave as if they were on separate
     /// hosts.
     pub no_shared_memory: bool,
@@ -140,11 +130,6 @@ pub fn submit_with(
         let found = workers as u64;
         return Err(JobError::WorkerCount { found });
     }
-    if !(1..=MEMORY_BYTES_MAX).contains(&submission.memory_bytes) {
-        let found = submission.memory_bytes;
-        return Err(JobError::MemorySize { found });
-    }
-    let memory_bytes = submission.memory_bytes.next_multiple_of(CHUNK_BYTES as u64);
     let file_error = |source| JobError::File {
         path: submission.path.clone(),
         source,
@@ -161,14 +146,9 @@ pub fn submit_with(
     let mut record = Record::new_zeroed();
     record.workers = workers as u64;
     record.executable_crc = crc32fast::hash(&bytes).into();
-    (record.malloc_bytes, record.shared_bytes) = (memory_bytes, memory_bytes);
-    record.models = submission.models.map(|model| model as u64);
-    if language == Language::Rust {
-        record.models[1] = submission.rust_model.map_or(NO_MODEL, |model| model as u64);
-    }
+    record.model = submission.model.map_or(u64::MAX, |model| model as u64);
     let on_create = |tx: &mut Transaction<'_>, number| {
         match language {
-            Language::C => {}
             Language::Rust => job::State::create(tx, number)?,
             Language::Native => NativeState::create(tx, number, &submission.directory)?,
         }
@@ -264,9 +244,7 @@ mod tests {
             directory: "/tmp".into(),
             input: Vec::new(),
             workers: 1,
-            memory_bytes: 0,
-            models: [Consistency::Weak; 2],
-            rust_model: None,
+            model: None,
             no_shared_memory: false,
             checkpoints: None,
         };

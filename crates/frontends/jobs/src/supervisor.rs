@@ -45,7 +45,7 @@ const STABLE: Duration = Duration::from_secs(30);
 /// How a worker process communicates with its supervisor.
 #[derive(Debug)]
 pub(crate) enum Channel {
-    /// A C process sends its messages through a pipe.
+    /// The worker of a native job sends its messages through a pipe.
     Pipe(PipeReader),
     /// A Rust process writes to files, which are read after it has exited.
     Files(Capture),

@@ -16,7 +16,7 @@ use std::process::{Command, Stdio};
 use std::{env, thread};
 
 /// Reports that the calling test or check is skipped, wholly or in part, because `requirement`
-/// (one word, such as `namespaces` or `m4`) is not met.
+/// (one word, such as `namespaces` or `cc`) is not met.
 ///
 /// # Panics
 /// In CI, unless `PLURIX_ALLOW_SKIP` lists `requirement`.

@@ -25,7 +25,7 @@ const SESSION_VARIABLES: &str = "_ CI COLORTERM COLUMNS DISPLAY EDITOR HOME HOST
     TMPDIR TMUX TZ USER WINDOW";
 const SESSION_PREFIXES: &str = "CARGO CLICOLOR LC_ LD_ PLURIX_ RUST SLURM SSH_ TERM_ XDG_";
 /// The description of the job's options. Their value starts with the number of workers.
-const OPTIONS: &str = "the workers, model or memory size";
+const OPTIONS: &str = "the workers or the model";
 
 const VARIABLE: &str = "the environment variable";
 const EXECUTABLE: &str = "the executable";
@@ -45,9 +45,7 @@ impl Inputs {
     /// Collects the inputs. Files are skipped unless the job `is_resumable`, because reading them
     /// takes time.
     pub(crate) fn collect(submission: &Submission, executable: &[u8], is_resumable: bool) -> Self {
-        let (workers, memory) = (submission.workers, submission.memory_bytes);
-        let (models, rust_model) = (submission.models, submission.rust_model);
-        let options = format!("{workers} {models:?} {rust_model:?} {memory}");
+        let options = format!("{} {:?}", submission.workers, submission.model);
         let arguments = submission.arguments.iter().map(|text| text.as_bytes());
         let mut values = BTreeMap::from([
             (EXECUTABLE.to_owned(), digest([executable])),

@@ -276,7 +276,7 @@ impl App for JobApp {
             done,
             total: checkpoints + 1,
             unit: match job.language {
-                Language::C | Language::Native => "checkpoints plus exit",
+                Language::Native => "checkpoints plus exit",
                 Language::Rust => "phases plus exit",
             },
         })

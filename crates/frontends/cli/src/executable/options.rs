@@ -3,23 +3,20 @@
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-use bytesize::ByteSize;
 use plurix::team::{CheckpointPolicy, Consistency};
 use plurix_apps::AppError;
-use plurix_jobs::{DEFAULT_MODELS, Language, Submission, check_executable};
+use plurix_jobs::{Language, Submission, check_executable};
 use rustix::fs::{Access, access};
 
 use super::native::Native;
 use super::{stdin, to_app_error};
 
-const DEFAULT_MEMORY: ByteSize = ByteSize::gib(2);
 const EXAMPLES: &str = "\
 Examples:
   plurix run --dir job pigz -k data.tar
       (any executable runs unmodified, as one process)
   plurix run --stations 4 ./fft -m20 -p4
   plurix run --stations 2 --kill 2@1s ./barnes < input
-  plurix run --model weak ./ocean -n258 -p2
   plurix run --stations 3 target/release/life 1024 2000
       (a Rust program that calls plurix::team::launch)
 
@@ -46,26 +43,17 @@ pub(crate) struct Options {
 /// The configuration of a job, apart from its command line.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct StartOptions {
-    /// Consistency model: weak, tso, sequential, or for Rust also transactional. For a Rust
-    /// program it applies to all regions [default: as the program chooses]. For a C program it
-    /// applies to G_MALLOC memory: tso orders stores as x86 does, weak is faster, and sequential
-    /// suits programs with their own fences or locks [default: tso]
+    /// Consistency model: weak, tso, sequential or transactional. It applies to all regions of a
+    /// Rust program [default: as the program chooses]
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<Consistency>,
-    /// C only: consistency model for global variables and malloc memory [default: weak]
-    #[arg(long, value_name = "MODEL")]
-    pub(crate) variables: Option<Consistency>,
     /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
-    /// separate host. Implied by --model and --variables
+    /// separate host. Implied by --model
     #[arg(long)]
     pub(crate) no_shared_memory: bool,
-    /// Number of worker processes [default: one per station, or more if the program creates more]
+    /// Number of worker processes [default: one per station]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) workers: Option<u16>,
-    /// C only: maximum size of the malloc arena, and separately of the G_MALLOC arena [default:
-    /// 2GiB]
-    #[arg(long, value_name = "SIZE")]
-    pub(crate) memory: Option<ByteSize>,
     /// Unmodified executables only: print output only once a checkpoint contains it. This makes the
     /// output exact for a program that prints something else when it repeats work after a failure
     #[arg(long)]
@@ -81,26 +69,16 @@ pub(crate) struct StartOptions {
 impl StartOptions {
     /// Rejects options that are not supported for programs in `language`.
     fn check(&self, language: Language) -> Result<(), AppError> {
-        let is_transactional =
-            [self.model, self.variables].contains(&Some(Consistency::Transactional));
         let text = match language {
-            Language::C if is_transactional => {
-                "--model and --variables of a C program must be tso, weak or sequential"
-            }
-            Language::Rust if self.variables.is_some() || self.memory.is_some() => {
-                "--variables and --memory apply only to C programs; a Rust program allocates its \
-                 regions in setup"
-            }
             Language::Native
-                if self.model.or(self.variables).is_some()
-                    || self.memory.is_some()
+                if self.model.is_some()
                     || self.workers.is_some_and(|it| it > 1)
                     || self.no_shared_memory =>
             {
-                "--model, --variables, --memory, --workers and --no-shared-memory require an \
+                "--model, --workers and --no-shared-memory require an \
                  executable that is linked with Plurix; an unmodified one runs as a single process"
             }
-            Language::C | Language::Rust if self.hold_output => {
+            Language::Rust if self.hold_output => {
                 "--hold-output applies only to executables that are not linked with Plurix"
             }
             _ => return Ok(()),
@@ -142,15 +120,10 @@ impl StartOptions {
             directory,
             input: Vec::new(),
             workers: self.workers.unwrap_or(stations),
-            memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY).as_u64(),
-            models: [
-                self.variables.unwrap_or(DEFAULT_MODELS[0]),
-                self.model.unwrap_or(DEFAULT_MODELS[1]),
-            ],
-            rust_model: self.model.filter(|_| language == Language::Rust),
+            model: self.model,
             // An explicit consistency model disables intra-host shared memory, in which the CPU's
             // memory model would apply instead.
-            no_shared_memory: self.no_shared_memory || self.model.or(self.variables).is_some(),
+            no_shared_memory: self.no_shared_memory || self.model.is_some(),
             checkpoints,
         };
         if language != Language::Native {

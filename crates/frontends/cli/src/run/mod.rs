@@ -52,7 +52,7 @@ Examples:
   plurix run --kill 1@2s fasttreeMP -nt alignment.fa > tree
       Run an unmodified executable, and kill its station; all arguments after it belong to it
   plurix run --stations 4 ./fft -m20 -p4
-      Spread an executable that is linked with Plurix over four stations
+      Spread an executable over four stations
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
       Render on three stations; station 2 is killed after one second and restarted
   plurix run --hosts a,b,c --dir job ./program

@@ -6,8 +6,8 @@
     reason = "a panic is the right way to fail a test"
 )]
 
-pub(crate) mod c;
 pub(crate) mod http;
+pub(crate) mod job;
 pub(crate) mod ledger;
 pub(crate) mod namespace;
 pub(crate) mod network;

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -10,46 +9,43 @@ use serde_json::json;
 use super::shell::{ENDLESS, Hosts};
 use super::sshd::Cluster;
 use super::{JACOBI, Launcher, assert_clean, processes_using, words_of};
-use crate::common::c::{compile_job, compile_native};
+use crate::common::job::{stencil, stencil_output};
 use crate::common::{
     Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, fails, items,
     json_of, status_json, text, wait_for, wait_until, write_file,
 };
 
-/// A C job that runs until [`finish`](Self::finish) is called, and fails if it ever starts over.
+/// Few and slow steps leave much time for the commands, and little work after them.
+const STEPS: u64 = 300;
+
+/// A job that runs until [`finish`](Self::finish) is called, and fails if it ever starts over.
 /// Its checkpoint interval is an hour, so it relies on the checkpoints that the commands request.
 struct Stencil {
     dir: TestPath,
     run: Launcher,
-    expected: Vec<u8>,
 }
 
 impl Stencil {
-    fn start(dir: &TestPath, run: impl Fn(&str) -> Launcher) -> Option<Self> {
-        // Fewer and slower steps leave more time for the commands, and less work after them.
-        let source = include_str!("../data/stencil.c").replace("STEPS = 1500", "STEPS = 300");
-        let source = source.replace("usleep(50000)", "usleep(500000)");
-        let source = write_file(dir, "stencil.c", source.as_bytes());
-        let (program, native) = (dir.join("stencil"), dir.join("native"));
-        compile_job(&source, &program)?;
-        compile_native(&source, &native);
-        let expected = assert_succeeds(Command::new(&*native).arg("1").arg(&**dir)).stdout;
+    fn start(dir: &TestPath, run: impl Fn(&str) -> Launcher) -> Self {
         write_file(dir, "slow", b"");
         let starting = write_file(dir, "starting", b"");
         let options = "--dir job --team-checkpoint-interval 1h --no-shared-memory";
-        let run = run(&format!("{options} {program} 4 {dir}"));
+        let run = run(&format!(
+            "{options} --workers 4 {}",
+            stencil(dir, STEPS, 500)
+        ));
         wait_until("the program to start", || !starting.exists());
         write_file(dir, "checkpointed", b"");
         let dir = dir.to_owned();
-        Some(Self { dir, run, expected })
+        Self { dir, run }
     }
 
     /// Lets the job end, and compares its output with that of the serial program.
     fn finish(mut self) {
         fs::remove_file(self.dir.join("slow")).unwrap();
         assert_eq!(self.run.wait(), Some(0), "{}", self.run.log());
-        let output = fs::read(&self.run.output).unwrap();
-        assert!(output == self.expected, "{}", self.run.log());
+        let output = fs::read_to_string(&self.run.output).unwrap();
+        assert!(output == stencil_output(STEPS), "{}", self.run.log());
     }
 }
 
@@ -78,9 +74,7 @@ fn drained_hosts_hand_over_stations_shards_and_votes() {
     let hosts = Hosts::new();
     // With a single copy of each shard, the job fails if a drained host keeps one.
     let start = |line: &str| hosts.run(&format!("--hosts a,b,c,d --replicas 1 {line}"));
-    let Some(mut job) = Stencil::start(&hosts.dir.join(""), start) else {
-        return;
-    };
+    let mut job = Stencil::start(&hosts.dir.join(""), start);
     let resize = |line: &str| json_of(hosts.command(&format!("{line} --dir job --json")));
     let directories = || fs::read_dir(hosts.dir.join("job")).unwrap().flatten();
     let replicas = || directories().filter(|it| it.path().join("cluster").exists());
@@ -108,9 +102,7 @@ fn drained_hosts_hand_over_stations_shards_and_votes() {
 fn a_lost_host_takes_its_worker_back_when_it_returns() {
     let hosts = Hosts::new();
     let start = |line: &str| hosts.run(&format!("--hosts a,b,c,d {line}"));
-    let Some(mut job) = Stencil::start(&hosts.dir.join(""), start) else {
-        return;
-    };
+    let mut job = Stencil::start(&hosts.dir.join(""), start);
     // The loss of a host requests no checkpoint, so this one does.
     assert_succeeds(&mut hosts.command("drain c --dir job"));
     assert_succeeds(&mut hosts.command("add-host c --via a --dir job"));
@@ -139,9 +131,7 @@ fn a_host_with_a_new_address_joins_over_ssh() {
         let hosts = "--hosts node0,node1,node2 --stations 4";
         Launcher::spawn(command(&format!("run {hosts} {line}")))
     };
-    let Some(job) = Stencil::start(cluster.network.dir(), start) else {
-        return;
-    };
+    let job = Stencil::start(cluster.network.dir(), start);
     let report = json_of(command("add-host node3 --via node1 --dir job --json"));
     assert_eq!(report["moved_stations"], json!([4]), "{}", job.run.log());
     wait_until("a worker on the new host", || {

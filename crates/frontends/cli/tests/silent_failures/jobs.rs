@@ -1,55 +1,32 @@
-//! A submitted C stencil on two hosts.
+//! A submitted stencil on two hosts.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::OnceLock;
 
 use super::cluster::{Cluster, Outage, wait_for, wait_until};
-use crate::common::{Member, c, concurrently, json_of, write_file};
+use crate::common::job::{stencil, stencil_output};
+use crate::common::{Member, concurrently, json_of, write_file};
 
-/// The stencil's executable, which is linked once for all tests, and the output of a serial run.
-fn stencil() -> Option<&'static (PathBuf, String)> {
-    static STENCIL: OnceLock<(PathBuf, String)> = OnceLock::new();
-    plurix_skip::require_program("cc", &["--version"]).then_some(())?;
-    Some(STENCIL.get_or_init(|| {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let (program, serial) = (dir.join("stencil"), dir.join("stencil-serial"));
-        c::compile_job(&source, &program).unwrap();
-        c::compile_native(&source, &serial);
-        let output = Command::new(serial).arg("1").arg(dir).output().unwrap();
-        let expected = String::from_utf8(output.stdout).unwrap();
-        assert_eq!(expected.lines().count(), 150);
-        (program, expected)
-    }))
-}
+const STEPS: u64 = 1500;
 
 /// A job that has taken a checkpoint, and runs slowly until the test lets it finish.
 struct Job {
     cluster: Cluster,
-    expected: &'static str,
     /// `plurix logs --follow`, which runs through all faults.
     follower: Member,
 }
 
 impl Job {
     fn start(servers: usize) -> Option<Self> {
-        let (program, expected) = stencil()?;
         let cluster = Cluster::start(servers)?;
         let dir = cluster.network.dir();
         write_file(dir, "slow", b"");
         // On a slow disk, the automatic interval would leave too few checkpoints in the job.
         let options = "--json --workers 2 --checkpoint-interval 1s";
-        let arguments = format!("{options} {} 2 {dir}", program.display());
+        let arguments = format!("{options} {}", stencil(dir, STEPS, 50));
         json_of(cluster.client("submit", &arguments));
         let number = &cluster.query("jobs")[0]["number"];
         let follower = Member::spawn(cluster.client("logs", &format!("{number} --follow")));
-        let job = Self {
-            cluster,
-            expected,
-            follower,
-        };
+        let job = Self { cluster, follower };
         job.wait_for_checkpoints();
         for host in job.cluster.workers() {
             let processes = job.cluster.network.host(host).processes();
@@ -65,27 +42,34 @@ impl Job {
         let count = || {
             let job = &self.cluster.query("jobs")[0];
             assert_eq!(job["state"], "running", "{job}");
-            job["checkpoints"].as_u64().unwrap()
+            let overview = self.cluster.query("top --once --interval 100ms");
+            overview["teams"][0]["stations"][0]["total"]["checkpoints"].as_u64()
         };
-        // Wait for two more, because the next one that is counted may have begun before this call.
-        let goal = count() + 2;
-        wait_until("a checkpoint", || count() >= goal);
+        // The count starts from zero when the team re-forms. Wait for two increases, because the
+        // next checkpoint that is counted may have begun before this call.
+        let mut latest = count();
+        for _ in 0..2 {
+            wait_until("a checkpoint", || {
+                let before = std::mem::replace(&mut latest, count());
+                latest > before.max(Some(0))
+            });
+        }
     }
 
     /// Lets the job run at full speed, and checks its exit code and that all output appears once.
     fn finish(self) {
         let cluster = &self.cluster;
         fs::remove_file(cluster.network.dir().join("slow")).unwrap();
-        let mut checkpoints = None;
-        // Wait for one checkpoint at a time, so that the timeout does not limit the whole job.
+        let mut phases = None;
+        // Wait for progress repeatedly, so that the timeout does not limit the whole job.
         while wait_for("progress of the job", || {
             let job = &cluster.query("jobs")[0];
             let is_running = job["state"] == "running";
             assert!(is_running || job["exit_code"] == 0, "{job}");
-            let before = std::mem::replace(&mut checkpoints, job["checkpoints"].as_u64());
-            (!is_running || before != checkpoints).then_some(is_running)
+            let before = std::mem::replace(&mut phases, job["checkpoints"].as_u64());
+            (!is_running || before != phases).then_some(is_running)
         }) {}
-        assert_eq!(self.follower.wait_with_output().0, self.expected);
+        assert_eq!(self.follower.wait_with_output().0, stencil_output(STEPS));
     }
 }
 

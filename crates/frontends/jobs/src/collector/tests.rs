@@ -4,11 +4,8 @@ use plurix::zerocopy::FromZeros;
 use plurix::{Cluster, ClusterOptions};
 
 use super::*;
-use crate::record::Page;
 use crate::submit::create;
-use crate::{
-    CHUNK_BYTES, Entry, GLOBALS_BASE, JobError, JobExit, Stream, find, finish, list, register,
-};
+use crate::{Entry, JobError, JobExit, OutputReader, Stream, find, finish, list, register_process};
 
 fn cluster() -> Cluster {
     Cluster::start(ClusterOptions::new(1)).unwrap()
@@ -17,58 +14,55 @@ fn cluster() -> Cluster {
 fn submit(station: &mut Station) -> u64 {
     let mut job = Record::new_zeroed();
     job.workers = 1;
-    (job.malloc_bytes, job.shared_bytes) = (CHUNK_BYTES as u64, CHUNK_BYTES as u64);
     let files: [&[u8]; 3] = [&[7; 9000], b"/bin/a\0a\0/\x000\0", &[]];
     create(station, job, files, |_, _| Ok(())).unwrap()
 }
 
 fn end(station: &mut Station, number: u64) {
+    let mut output_tail = Vec::new();
+    Entry::encode(Stream::Stderr, b"last words", &mut output_tail);
     let ending = JobExit {
         observer: station.incarnation(),
         exit_code: 1,
         failure: Some("failed"),
-        output_tail: &[],
+        output_tail: &output_tail,
     };
     assert!(finish(station, number, &ending).unwrap());
 }
 
-/// Allocates a job's memory, checks that it is zeroed, and stores `text` as checkpointed output.
-fn start(station: &mut Station, number: u64, text: &[u8]) -> Ptr<[Page]> {
-    let job = find(station, number).unwrap();
-    let memory = job.ensure_memory(station, 0).unwrap().unwrap();
-    let page = |address: usize| memory.get((address - GLOBALS_BASE) / size_of::<Page>());
-    let slot_state = page(job.layout.slot(0).start).unwrap();
-    let output = page(job.layout.output(0).start).unwrap();
-    let entry = [&Entry::header(0, Stream::Stdout, text.len())[..], text].concat();
-    let printed = Entry::encoded_bytes(text.len()) as u64;
-    let written = station.transaction(|tx| {
-        assert!(*tx.get(slot_state)? == [0; 4096] && *tx.get(output)? == [0; 4096]);
-        tx.get_mut(slot_state)?[..8].copy_from_slice(&printed.to_le_bytes());
-        tx.get_mut(output)?[..entry.len()].copy_from_slice(&entry);
-        Ok(())
-    });
-    written.unwrap();
-    memory
+fn is_collected(station: &mut Station, number: u64) -> bool {
+    let active = station.transaction(|tx| catalog::active(tx));
+    !active.unwrap().contains(&number)
 }
 
 #[test]
-fn memory_is_reused_as_zeros_and_output_outlives_it() {
+fn output_outlives_its_job_and_is_read_once() {
     let mut cluster = cluster();
     let station = &mut cluster.stations()[0];
-    let mut addresses = Vec::new();
-    for round in 0..6_u8 {
-        let number = submit(station);
-        addresses.push(start(station, number, &[round]).offset());
-        let mut follower = OutputReader::new(number);
-        assert_eq!(follower.read(station).unwrap().len(), 1);
-        end(station, number);
-        collect(station).unwrap();
-        assert_eq!(follower.read(station).unwrap(), []);
-        let entries = OutputReader::new(number).read(station).unwrap();
-        assert_eq!(entries[0].bytes, [round]);
-    }
-    assert!((1..6).any(|round| addresses[..round].contains(&addresses[round])));
+    let number = submit(station);
+    let mut follower = OutputReader::new(number);
+    assert_eq!(follower.read(station).unwrap(), []);
+    end(station, number);
+    collect(station).unwrap();
+    assert!(is_collected(station, number));
+    assert_eq!(follower.read(station).unwrap()[0].bytes, b"last words");
+    let mut resumed = OutputReader::at(number, &follower.position());
+    assert_eq!(resumed.read(station).unwrap(), []);
+    assert!(follower.is_finished() && resumed.is_finished());
     station.check_heap().unwrap();
+}
+
+#[test]
+fn a_job_of_an_earlier_version_has_expired() {
+    let mut cluster = cluster();
+    let station = &mut cluster.stations()[0];
+    let number = submit(station);
+    let other_layout = station.transaction(|tx| tx.alloc(0_u64)).unwrap();
+    let replaced = station.transaction(|tx| tx.set_root(&root(number), other_layout));
+    replaced.unwrap();
+    collect(station).unwrap();
+    assert!(list(station).unwrap().is_empty());
+    assert!(matches!(find(station, number), Err(JobError::Expired(_))));
 }
 
 #[test]
@@ -78,16 +72,19 @@ fn nothing_is_freed_while_its_session_lives_and_everything_afterwards() {
     let station = &mut cluster.stations()[0];
     let number = submit(station);
     let mut worker = Station::join(&address, Options::default()).unwrap();
-    assert!(register(&mut worker, number, 0).unwrap());
-    start(&mut worker, number, b"x");
+    assert!(
+        register_process(&mut worker, number, 0, 1)
+            .unwrap()
+            .is_some()
+    );
     let upload = Block::upload(&mut worker, &[1; 20_000]).unwrap().unwrap();
     end(station, number);
     collect(station).unwrap();
-    assert!(find(station, number).unwrap().memory.is_some());
+    assert!(!is_collected(station, number));
     assert!(station.transaction(|tx| catalog::blocks(tx)).unwrap() == [upload]);
-    assert!(!register(station, number, 0).unwrap());
+    assert_eq!(register_process(station, number, 0, 1).unwrap(), None);
     drop(worker);
-    while find(station, number).unwrap().memory.is_some() {
+    while !is_collected(station, number) {
         collect(station).unwrap();
     }
     let blocks = station.transaction(|tx| catalog::blocks(tx));

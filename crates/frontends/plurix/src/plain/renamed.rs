@@ -10,7 +10,6 @@ use super::Layout;
 const RENAMED: &[(u64, u64)] = &[
     (0x52b3_02a7_e99c_a448, 0xd6b1_0e6f_06b3_b184), // the seed of task fingerprints
     (0xc373_b4fc_b9f2_5c80, 0x84e2_01a9_f120_26a7), // the task name "bank.client"
-    (0xbc98_cd25_de0e_9b8f, 0x14de_2d7e_c1fc_35f7), // plurix_jobs::Record
     (0xba5b_bb04_879a_6375, 0xea73_35d2_3419_2c58), // team::Counts
     (0x1d01_c4c0_5106_b1ec, 0xce18_3213_8e47_b33c), // team::RegionRecord
     (0xd40f_9ead_38c6_e002, 0xa0d1_5950_0a74_54ef), // team::Slot
