@@ -86,7 +86,6 @@
 mod borrows;
 mod error;
 mod heap;
-mod host_shared;
 #[cfg(all(target_os = "linux", not(miri)))]
 #[doc(hidden)]
 pub mod libc_interpose;
@@ -101,7 +100,6 @@ mod view;
 pub use borrows::{BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 pub use error::{AccessError, Error};
 pub use heap::{HeapMemory, HeapSlices};
-pub use host_shared::{Arrival, BarrierResult, HostMemory, LockResult, LockWord};
 pub use sys::TrapBaseline;
 pub use view::{
     Access, Cell, FaultHandler, FixedAddresses, Mechanism, Number, PageRange, RetainedPages, View,

@@ -74,12 +74,6 @@ impl team::View for View {
         }
     }
 
-    fn map_new(&mut self, range: PageRange, access: team::Access) {
-        if let Err(error) = self.map_zeroed(range, access) {
-            self.failure.get_or_insert(error);
-        }
-    }
-
     fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>) {
         self.fill(page, bytes);
     }

@@ -134,7 +134,7 @@ impl Manifest {
     fn add_shards(&mut self, added: CommitNumber, shards: Vec<(ShardRef, Vec<PageRange>)>) {
         let (mut covered, mut new) = (Vec::new(), Vec::new());
         for (shard, ranges) in shards {
-            // With host-shared memory, several stations may upload identical copies of a page.
+            // Manifests of earlier versions may list identical copies of a page in several shards.
             let (pages, ranges) = (page_count(&ranges), subtract(&ranges, &covered));
             covered.extend_from_slice(&ranges);
             covered.sort_by_key(|range| range.first);

@@ -113,8 +113,7 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     let (_server, address) = Member::server(&dir.join("heap"), "");
     let (survivor, victim) = (Member::station(&address), Member::station(&address));
     let stop = dir.join("stop");
-    let line =
-        format!("--workers 3 --no-shared-memory --checkpoint-interval 20ms {program} count {stop}");
+    let line = format!("--workers 3 --checkpoint-interval 20ms {program} count {stop}");
     let number = submit(&address, &line);
     wait_for_progress(&address, number);
     let stopped = [workers_of(&survivor), workers_of(&victim)].concat()[0];

@@ -187,9 +187,8 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
     let faults = "kill@start kill@phase3-worker1 host@phase5-worker2 kill@read host@end";
     for options in [
         "--checkpoint-interval 10ms",
-        "--checkpoint-interval 10ms --no-shared-memory",
         "--model sequential --on-failure shrink",
-        "--model tso --no-shared-memory",
+        "--model tso",
         "--model transactional",
     ] {
         println!("{options}");
@@ -199,10 +198,7 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
 
 #[test]
 fn stopped_process_is_replaced() {
-    assert_complete(
-        run("--no-shared-memory", "3", "stop@phase2-worker1 stop@end"),
-        3,
-    );
+    assert_complete(run("", "3", "stop@phase2-worker1 stop@end"), 3);
 }
 
 #[test]

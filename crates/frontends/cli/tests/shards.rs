@@ -244,16 +244,10 @@ fn run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
 #[test]
 fn compaction_bounds_the_number_of_shards_and_their_size() {
     const PHASES: u64 = 200;
-    let cases = [
-        (None, false),
-        (Some(Consistency::Sequential), false),
-        (None, true),
-    ];
-    concurrently(cases, |(consistency, share_host_memory)| {
+    concurrently([None, Some(Consistency::Sequential)], |consistency| {
         let (_server, address) = Member::temporary_server("--checkpoint none");
         let mut team = Team::new(&address, 2, PHASES + 2);
         team.options.consistency = consistency;
-        team.options.share_host_memory = share_host_memory;
         // Without compaction, one cold page would keep each shard alive.
         team.cold_pages = PHASES as usize;
         team.run_until(|phase| phase == PHASES);

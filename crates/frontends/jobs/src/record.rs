@@ -49,8 +49,6 @@ pub(crate) struct Record {
     /// The consistency model as an index into [`Consistency::ALL`], or `u64::MAX` if the program
     /// chooses.
     pub(crate) model: u64,
-    /// 1 if stations on the same host must not use host-shared memory.
-    pub(crate) no_shared_memory: u64,
     /// The result of [`CheckpointPolicy::to_words`].
     pub(crate) checkpoint_policy: [u64; 2],
     /// The progress counter that the job's team updates.
@@ -167,7 +165,6 @@ impl Record {
             name: team_name(self.number),
             stations: self.workers as u16,
             consistency: Consistency::ALL.get(self.model as usize).copied(),
-            share_host_memory: self.no_shared_memory == 0,
             checkpoints: CheckpointPolicy::from_words(self.checkpoint_policy),
             progress: self.progress,
         }

@@ -38,9 +38,6 @@ pub struct Submission {
     pub workers: u16,
     /// The consistency model of all shared memory, or `None` to leave the choice to the program.
     pub model: Option<Consistency>,
-    /// Disables host-shared memory, so that stations on one host behave as if they were on separate
-    /// hosts.
-    pub no_shared_memory: bool,
     /// The checkpoint policy, or `None` for no checkpoints.
     pub checkpoints: Option<CheckpointPolicy>,
 }
@@ -154,7 +151,6 @@ pub fn submit_with(
         }
         on_create(tx, number)
     };
-    record.no_shared_memory = submission.no_shared_memory.into();
     record.checkpoint_policy = CheckpointPolicy::to_words(submission.checkpoints);
     record.submitted_ns = since_epoch().as_nanos() as u64;
     let invocation = Invocation::encode(submission, &path);
@@ -245,7 +241,6 @@ mod tests {
             input: Vec::new(),
             workers: 1,
             model: None,
-            no_shared_memory: false,
             checkpoints: None,
         };
         let invocation = Invocation::decode(&Invocation::encode(&submission, &submission.path));

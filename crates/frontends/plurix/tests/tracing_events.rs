@@ -4,7 +4,6 @@
 
 mod common;
 
-use plurix::team::{self, Consistency, Phase, Program, RegionOptions, Setup, TeamOptions, Worker};
 use plurix::{Result, Station, Transaction};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -62,32 +61,4 @@ fn pipeline_retry_emits_an_event() {
     // The submission is settled once with a conflict, and once with a commit.
     assert_eq!(traced.matches("settled").count(), 2, "{traced}");
     assert_eq!(traced.matches("requeued").count(), 1, "{traced}");
-}
-
-/// Allocates a region of the given model, and returns whether the team shares host memory.
-struct SharesMemory(Consistency);
-
-impl Program for SharesMemory {
-    type Data = team::Region<u64>;
-    type Output = bool;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Self::Data> {
-        setup.region_with(1, &RegionOptions::default().consistency(self.0))
-    }
-
-    fn phase(&self, worker: &mut Worker<'_>, _: &Self::Data, _: u64) -> Result<Phase<bool>> {
-        Ok(Phase::Done(worker.shares_host_memory()))
-    }
-}
-
-#[test]
-fn team_that_cannot_share_host_memory_warns_with_the_reason() {
-    let ([station], _) = &mut stations();
-    let mut options = TeamOptions::new("shared");
-    options.share_host_memory = true;
-    let traced = capture(|| {
-        let report = station.run_team(&options, &SharesMemory(Consistency::Sequential));
-        assert_eq!(report.unwrap().outputs, [false]);
-    });
-    assert!(traced.contains("because a region is seq"), "{traced}");
 }

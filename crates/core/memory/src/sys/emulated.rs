@@ -3,7 +3,6 @@
 use std::io;
 use std::ops::Range;
 use std::ptr::NonNull;
-use std::sync::Arc;
 
 use plurix_sys::mapping::Allocation;
 
@@ -27,11 +26,11 @@ pub(super) fn view(
 
 /// Allocates the memory of an emulated view, which has no hardware protection.
 pub(super) fn emulated_view(bytes: usize) -> io::Result<Box<dyn AccessControl>> {
-    Ok(Box::new(Arc::new(Allocation::new(bytes)?)))
+    Ok(Box::new(Allocation::new(bytes)?))
 }
 
-/// The backend of emulated views. The `Arc` lets several views in one process share an allocation.
-impl AccessControl for Arc<Allocation> {
+/// The backend of emulated views.
+impl AccessControl for Allocation {
     fn bases(&self) -> [NonNull<u8>; 2] {
         [self.base(); 2]
     }

@@ -6,7 +6,6 @@
 #![allow(unsafe_code)]
 
 mod emulated;
-mod host_pages;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod linux;
 mod view_memory;
@@ -19,7 +18,6 @@ use emulated as native;
 #[cfg(all(target_os = "linux", not(miri)))]
 use linux as native;
 
-pub(crate) use host_pages::{HostPages, open_descriptor};
 pub use native::TrapBaseline;
 pub(crate) use native::{AlternateStack, install_fault_handler};
 pub(crate) use plurix_sys::mapping::{Backend, Mapping, heap_bytes_max};

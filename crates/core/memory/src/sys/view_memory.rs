@@ -5,13 +5,12 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
 use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
-use super::{HostPages, native};
+use super::native;
 use crate::view::{Access, FixedAddresses, Mechanism};
 
 /// Number of 64-bit words in a cache line.
@@ -44,12 +43,6 @@ pub(crate) trait AccessControl: Send + Sync {
     /// or the backend may have protected them to save resources.
     fn remap(&self, _range: Range<usize>, _access: Access) -> io::Result<()> {
         Ok(())
-    }
-
-    /// Replaces the backing store with the shared memfd `memory`. All pages must be inaccessible
-    /// and must never have been filled.
-    fn attach(&self, _memory: &OwnedFd) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Makes all pages permanently readable and writable.
@@ -103,11 +96,6 @@ impl ViewMemory {
             placement: placement.cloned(),
             access_control,
         }
-    }
-
-    /// Creates the memory of an emulated view on top of host-shared pages.
-    pub(crate) fn emulated_on(pages: &HostPages, bytes: usize) -> io::Result<Self> {
-        Ok(Self::from_parts(pages.emulated_view()?, bytes, None))
     }
 
     /// Returns the address range that the application mapping spans.

@@ -75,14 +75,6 @@ impl View {
         self.set_access(PageRange::new(first, range.count - mapped), access)
     }
 
-    /// [Sets the access level](Self::set_access) of pages that were never written and are therefore
-    /// zeroed. In [host-shared memory](Self::attach), other stations may already be writing to
-    /// them.
-    pub fn map_zeroed(&mut self, range: PageRange, access: Access) -> Result<(), Error> {
-        self.map_unfilled(range, &[], access);
-        self.set_access(range, access)
-    }
-
     /// Tries to fill and map pages in one operation. Returns how many leading pages succeeded.
     fn map_unfilled(&mut self, range: PageRange, bytes: &[u8], access: Access) -> u32 {
         let inner = &*self.inner;

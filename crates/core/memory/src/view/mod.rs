@@ -51,7 +51,6 @@ use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, PageBytes, PageNumber};
 
 use crate::Error;
 use crate::borrows::{BorrowKind, BorrowTable, BorrowedRange};
-use crate::host_shared::HostMemory;
 use crate::simd_compare::Comparer;
 use crate::sys::{Backend, ViewMemory, ZeroedSlice};
 use buffer_pool::BufferPool;
@@ -131,8 +130,6 @@ struct Inner {
     /// Set once all pages have been made permanently accessible.
     is_abandoned: AtomicBool,
     borrows: BorrowTable,
-    /// Set if the pages are shared with other stations on this host.
-    is_host_shared: AtomicBool,
 }
 
 impl View {
@@ -179,18 +176,6 @@ impl View {
             Mechanism::Emulated => Backend::Emulated,
         };
         let memory = ViewMemory::new(bytes, mechanism, placement)?;
-        Self::from_memory(memory, mechanism, backend)
-    }
-
-    /// Creates an emulated view on top of host-shared memory.
-    pub fn emulated_on(host_memory: &HostMemory) -> io::Result<Self> {
-        let memory = ViewMemory::emulated_on(host_memory.pages(), host_memory.page_bytes())?;
-        let view = Self::from_memory(memory, Mechanism::Emulated, Backend::Emulated)?;
-        view.inner.is_host_shared.store(true, Ordering::Relaxed);
-        Ok(view)
-    }
-
-    fn from_memory(memory: ViewMemory, mechanism: Mechanism, backend: Backend) -> io::Result<Self> {
         let inner = Inner {
             registration: OnceLock::new(),
             table: ZeroedSlice::new(backend, memory.len() / PAGE_BYTES)?,
@@ -199,7 +184,6 @@ impl View {
             protection_lock: Mutex::default(),
             is_abandoned: AtomicBool::new(false),
             borrows: BorrowTable::default(),
-            is_host_shared: AtomicBool::new(false),
         };
         Ok(Self {
             filled: FilledPages::new(backend, inner.page_count())?,
@@ -211,26 +195,6 @@ impl View {
             system_calls: 0,
             retained: Vec::new(),
             failure: None,
-        })
-    }
-
-    /// Replaces the view's private memory with host-shared memory. This must be called before any
-    /// page is filled or made accessible.
-    ///
-    /// # Errors
-    /// [`Error::View`], after which the view is unusable.
-    pub fn attach(&mut self, host_memory: &HostMemory) -> Result<(), Error> {
-        let result = match host_memory.pages().descriptor() {
-            Some(pages) if host_memory.page_bytes() == self.inner.memory.len() => {
-                self.inner.memory.access_control().attach(pages)
-            }
-            _ => Err(io::ErrorKind::InvalidInput.into()),
-        };
-        self.inner.is_host_shared.store(true, Ordering::Relaxed);
-        result.map_err(|source| Error::View {
-            bytes: self.len(),
-            mechanism: self.mechanism(),
-            source,
         })
     }
 
@@ -402,9 +366,6 @@ impl Drop for View {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if self.is_host_shared.load(Ordering::Relaxed) {
-            return;
-        }
         // Release the pages before unmapping. Unmapping populated memory is slow and blocks every
         // `mmap` in the process. If this fails, the memory is released with the mapping.
         let all = byte_range(0..self.page_count());

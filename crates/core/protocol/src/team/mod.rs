@@ -32,7 +32,6 @@ mod snoop_framing;
 mod sync;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{SnoopMessage, ToPeer, WeakMessage};
@@ -50,9 +49,7 @@ pub use checkpoint::{
 use hold_window::HoldWindow;
 use message_log::{MessageLogging, ReplayGuard};
 use no_debug::NoDebug;
-pub use pages::{
-    Access, Consistency, PAGE_TABLE_COUNTERS, PageTable, Placement, Region, Sharing, View,
-};
+pub use pages::{Access, Consistency, Placement, Region, Sharing, View};
 use pages::{PageStatistics, Protocols, Regions};
 pub use settings::{InvalidSetting, Settings};
 pub use snoop_framing::SnoopFraming;
@@ -144,8 +141,6 @@ struct Context<V> {
     rank: Rank,
     size: u16,
     settings: NoDebug<Settings>,
-    /// `Some` if all stations share the memory of one host.
-    host_page_table: Option<Arc<dyn PageTable>>,
     statistics: NoDebug<PageStatistics>,
     interval: Interval,
     /// The time of the driver's latest tick.
@@ -192,7 +187,6 @@ impl<V: View> Peer<V> {
             size,
             hold_window: HoldWindow::new(&settings),
             settings: NoDebug(settings),
-            host_page_table: None,
             statistics: NoDebug::default(),
             interval: Interval(0),
             now: Time(0),
@@ -220,7 +214,6 @@ impl<V: View> Peer<V> {
             rank,
             size,
             settings,
-            host_page_table: _,
             statistics,
             interval,
             now: _,

@@ -69,7 +69,6 @@ settings! {
     /// | migratory sharing detection | `migratory_probe_interval = 1` |
     /// | hold window | `max_hold_window = Span(0)` |
     /// | delayed invalidation | `invalidation_delay = Span(0)` |
-    /// | fault-around in host-shared memory | `fault_around_pages = 1` and `dense_chunk_pages = 1` |
     ///
     /// [`without_heuristics`](Self::without_heuristics) switches off all of these. Page retention
     /// is not among them, because it prevents livelock.
@@ -189,19 +188,6 @@ settings! {
         retention_per_rank: Span = Span::from_millis(10), SPANS;
         /// Maximum time until a remote store becomes visible under total store order.
         invalidation_delay: Span = Span::from_millis(1), SPANS;
-
-        // Host-shared memory
-
-        /// Polling interval while another station is loading or copying a page.
-        retry_interval: Span = Span::from_micros(20), SPANS;
-        /// Number of neighboring pages that a fault also unprotects, provided that this does not
-        /// enlarge the next checkpoint.
-        fault_around_pages: u32 = 64, PAGES;
-        /// Number of pages in the chunks in which non-sequential write faults are counted.
-        dense_chunk_pages: u32 = 512, PAGES;
-        /// Number of write faults in a chunk for each extra page that the next fault makes
-        /// writable. This keeps the checkpoint small when writes are sparse.
-        faults_per_extra_page: u32 = 4, 1..;
     }
 }
 
@@ -221,8 +207,6 @@ impl Settings {
             migratory_probe_interval: 1,
             max_hold_window: Span(0),
             invalidation_delay: Span(0),
-            fault_around_pages: 1,
-            dense_chunk_pages: 1,
             ..Self::default()
         }
     }

@@ -91,12 +91,7 @@ pub(super) mod native {
     }
 
     /// Always fails on this platform.
-    pub fn sealed_memfd(_name: &str, _bytes: usize) -> io::Result<OwnedFd> {
-        Err(Unsupported.into())
-    }
-
-    /// Always fails on this platform.
-    pub fn check_sealed_size(_memory: &OwnedFd, _bytes: usize) -> io::Result<()> {
+    pub(crate) fn sealed_memfd(_name: &str, _bytes: usize) -> io::Result<OwnedFd> {
         Err(Unsupported.into())
     }
 }

@@ -62,14 +62,14 @@ pub fn memfd(name: &str, bytes: usize) -> io::Result<OwnedFd> {
 }
 
 /// Creates a zeroed memfd that is sealed against resizing, so that other processes can map it.
-pub fn sealed_memfd(name: &str, bytes: usize) -> io::Result<OwnedFd> {
+pub(super) fn sealed_memfd(name: &str, bytes: usize) -> io::Result<OwnedFd> {
     let memory = create_memfd(name, bytes, MemfdFlags::ALLOW_SEALING)?;
     fcntl_add_seals(&memory, LENGTH_SEALS | SealFlags::SEAL)?;
     Ok(memory)
 }
 
 /// Checks that `memory` is sealed against resizing and has size `bytes`.
-pub fn check_sealed_size(memory: &OwnedFd, bytes: usize) -> io::Result<()> {
+fn check_sealed_size(memory: &OwnedFd, bytes: usize) -> io::Result<()> {
     let is_sealed = fcntl_get_seals(memory)?.contains(LENGTH_SEALS);
     match is_sealed && fstat(memory)?.st_size == bytes as i64 {
         true => Ok(()),
@@ -175,15 +175,6 @@ impl Mapped {
     #[inline]
     pub fn pointer(&self, at: usize) -> *mut c_void {
         self.base.as_ptr().wrapping_byte_add(at)
-    }
-
-    /// Remaps this address range to `memory` at offset `start`, discarding the previous mapping.
-    pub fn replace(&self, memory: &OwnedFd, start: usize, protection: ProtFlags) -> io::Result<()> {
-        let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
-        let (base, bytes) = (self.base.as_ptr(), self.bytes);
-        // SAFETY: this mapping owns the range, and its owner no longer needs the old contents.
-        unsafe { mmap(base, bytes, protection, flags, memory, start as u64) }?;
-        advise_pages(self)
     }
 
     /// Releases the physical memory of `range`.

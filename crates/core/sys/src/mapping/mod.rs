@@ -24,7 +24,6 @@ use emulated::native;
 use linux as native;
 
 pub use emulated::Allocation;
-pub use native::{check_sealed_size, sealed_memfd};
 
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("heap offsets are used as addresses: Plurix needs a 64-bit target");
@@ -92,7 +91,7 @@ impl Mapping {
     /// Creates zeroed shared memory, and the descriptor through which another process maps it. The
     /// memory is sealed against shrinking.
     pub fn shared(bytes: usize) -> io::Result<(Self, OwnedFd)> {
-        let descriptor = sealed_memfd("plurix-shared", bytes)?;
+        let descriptor = native::sealed_memfd("plurix-shared", bytes)?;
         Ok((Self::open_shared(&descriptor, bytes)?, descriptor))
     }
 

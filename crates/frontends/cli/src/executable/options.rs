@@ -47,10 +47,6 @@ pub(crate) struct StartOptions {
     /// Rust program [default: as the program chooses]
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<Consistency>,
-    /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
-    /// separate host. Implied by --model
-    #[arg(long)]
-    pub(crate) no_shared_memory: bool,
     /// Number of worker processes [default: one per station]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) workers: Option<u16>,
@@ -70,13 +66,9 @@ impl StartOptions {
     /// Rejects options that are not supported for programs in `language`.
     fn check(&self, language: Language) -> Result<(), AppError> {
         let text = match language {
-            Language::Native
-                if self.model.is_some()
-                    || self.workers.is_some_and(|it| it > 1)
-                    || self.no_shared_memory =>
-            {
-                "--model, --workers and --no-shared-memory require an \
-                 executable that is linked with Plurix; an unmodified one runs as a single process"
+            Language::Native if self.model.is_some() || self.workers.is_some_and(|it| it > 1) => {
+                "--model and --workers require an executable that is linked with Plurix; an \
+                 unmodified one runs as a single process"
             }
             Language::Rust if self.hold_output => {
                 "--hold-output applies only to executables that are not linked with Plurix"
@@ -121,9 +113,6 @@ impl StartOptions {
             input: Vec::new(),
             workers: self.workers.unwrap_or(stations),
             model: self.model,
-            // An explicit consistency model disables intra-host shared memory, in which the CPU's
-            // memory model would apply instead.
-            no_shared_memory: self.no_shared_memory || self.model.is_some(),
             checkpoints,
         };
         if language != Language::Native {

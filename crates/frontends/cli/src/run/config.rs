@@ -72,9 +72,6 @@ pub(super) fn resolve(
             .map_or(options.dir.as_deref(), |it| it.dir.as_deref());
         program.start.is_temporary = dir.is_none();
         program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
-        // `--snoop` disables intra-host shared memory, because workers that use it send no pages
-        // over the network.
-        program.start.no_shared_memory |= snoops;
         // Validate the job's own size rather than the default station count. That default is one
         // station per host, which may be more than a job can use.
         if is_native || program.start.workers.is_some() || !options.forwarded.has_stations {

@@ -29,7 +29,7 @@ impl Stencil {
     fn start(dir: &TestPath, run: impl Fn(&str) -> Launcher) -> Self {
         write_file(dir, "slow", b"");
         let starting = write_file(dir, "starting", b"");
-        let options = "--dir job --team-checkpoint-interval 1h --no-shared-memory";
+        let options = "--dir job --team-checkpoint-interval 1h";
         let run = run(&format!(
             "{options} --workers 4 {}",
             stencil(dir, STEPS, 500)

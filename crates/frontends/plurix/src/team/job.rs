@@ -162,8 +162,6 @@ pub struct Settings {
     pub stations: u16,
     /// Overrides the consistency model of all regions.
     pub consistency: Option<Consistency>,
-    /// Whether processes on one host map the same memory.
-    pub share_host_memory: bool,
     /// When the team takes checkpoints.
     pub checkpoints: Option<CheckpointPolicy>,
     /// Where the team publishes the number of finished phases.
@@ -176,10 +174,9 @@ impl fmt::Display for Settings {
         let [schedule, flags] = CheckpointPolicy::to_words(self.checkpoints);
         write!(
             f,
-            "{} {} {model} {} {schedule} {flags} {}",
+            "{} {} {model} {schedule} {flags} {}",
             self.name,
             self.stations,
-            self.share_host_memory,
             self.progress.offset()
         )
     }
@@ -190,14 +187,13 @@ impl FromStr for Settings {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let words: Vec<&str> = text.split(' ').collect();
-        let [name, stations, model, shares, schedule, flags, progress] = words[..] else {
-            return Err("expected seven fields".into());
+        let [name, stations, model, schedule, flags, progress] = words[..] else {
+            return Err("expected six fields".into());
         };
         Ok(Self {
             name: name.to_owned(),
             stations: stations.parse()?,
             consistency: (model != "-").then(|| model.parse()).transpose()?,
-            share_host_memory: shares.parse()?,
             checkpoints: CheckpointPolicy::from_words([schedule.parse()?, flags.parse()?]),
             progress: Ptr::at(progress.parse()?),
         })
@@ -338,7 +334,6 @@ mod tests {
                 name: "program-1-0".to_owned(),
                 stations: 3,
                 consistency,
-                share_host_memory: consistency.is_none(),
                 checkpoints: consistency.map(|_| blocking),
                 progress: Ptr::at(4096),
             };

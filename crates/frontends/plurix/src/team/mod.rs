@@ -71,7 +71,7 @@ mod worker;
 
 use std::time::Duration;
 
-pub use plurix_memory::{Cell, FixedAddresses, LockWord, Mechanism, Number};
+pub use plurix_memory::{Cell, FixedAddresses, Mechanism, Number};
 use plurix_net::Address;
 pub use plurix_protocol::Span;
 pub use plurix_protocol::team::{Consistency, InvalidSetting, Placement, Settings};
@@ -286,12 +286,6 @@ pub struct TeamOptions {
     /// Connect stations on the same host through shared-memory rings instead of sockets. Default:
     /// on.
     pub shm_transport: bool,
-    /// Allows the team to map the same physical memory into all stations, so that stores are
-    /// visible immediately and no pages are sent. If a station is on another host or a region is
-    /// [sequential](Consistency::Sequential), the team logs a warning and transfers pages instead.
-    /// Cannot be combined with [`consistency`](Self::consistency) or
-    /// [`message_logging`](Self::message_logging). Default: off.
-    pub share_host_memory: bool,
     /// Tuning parameters of the page and lock protocols, with a switch for each heuristic. A
     /// transactional team does not use these protocols.
     pub tuning: Settings,
@@ -363,7 +357,6 @@ impl TeamOptions {
             spin: Duration::from_millis(2),
             join_timeout: Duration::from_secs(30),
             shm_transport: true,
-            share_host_memory: false,
             tuning: Settings::default(),
             consistency: None,
             block_size: None,
@@ -410,9 +403,6 @@ impl TeamOptions {
         } else if is_logging && self.shrink_on_failure {
             "--message-logging cannot be combined with --on-failure shrink, which restarts the \
              surviving workers; remove one of them"
-        } else if self.share_host_memory && (is_logging || self.consistency.is_some()) {
-            "share_host_memory cannot be combined with message_logging or consistency, which \
-             require stations to exchange pages; remove one of them"
         } else {
             return Ok(());
         };

@@ -331,7 +331,7 @@ fn invalid_or_incomplete_team_is_rejected() {
     mistuned.tuning.cluster_pages = 0;
     assert_team_error!(run(&mistuned), InvalidSetting(_));
     let mut logged = TeamOptions::new("logged");
-    (logged.share_host_memory, logged.message_logging) = (true, Some(1 << 20));
+    (logged.shrink_on_failure, logged.message_logging) = (true, Some(1 << 20));
     assert_team_error!(run(&logged), IncompatibleOptions(_));
     let mut incomplete = TeamOptions::new("alone").stations(2);
     incomplete.join_timeout = Duration::from_millis(50);

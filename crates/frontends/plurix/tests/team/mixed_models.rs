@@ -186,11 +186,8 @@ fn section_rules() -> impl Program<Output = ()> {
 #[test]
 fn only_successful_sections_change_a_transactional_region() {
     let cluster = Cluster::local(0).unwrap();
-    for (share_host_memory, message_logging) in
-        [(false, None), (true, None), (false, Some(1 << 20))]
-    {
+    for message_logging in [None, Some(1 << 20)] {
         let mut options = TeamOptions::new("rules").stations(2);
-        options.share_host_memory = share_host_memory;
         options.message_logging = message_logging;
         outputs(cluster.address(), &options, &section_rules());
     }

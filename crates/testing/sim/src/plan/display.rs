@@ -18,7 +18,6 @@ impl fmt::Display for Plan {
             let features = [
                 (team.has_race, "a race"),
                 (team.message_logging, "message logging"),
-                (team.share_host_memory, "host-shared memory"),
                 (team.silent.is_some(), "silent faults"),
             ];
             let mut enabled = features.iter().filter(|(is_enabled, _)| *is_enabled);

@@ -40,7 +40,7 @@ impl Plan {
 
     /// Decides whether the team of this seed suffers silent faults, and draws those faults.
     pub(super) fn draw_silent_faults(&mut self, seed: u64) {
-        if self.team.share_host_memory || !seed.is_multiple_of(SILENT_EVERY) {
+        if !seed.is_multiple_of(SILENT_EVERY) {
             return;
         }
         let random = &mut Random::new(seed, RandomStream::Team(14));

@@ -26,9 +26,6 @@ const RESTART_DELAY: Span = Span::from_micros(2_500);
 /// Keeps fault injection enabled for the whole lifetime of a team.
 pub(super) const UNLIMITED_CHAOS: Span = Span::from_millis(1 << 40);
 
-/// Percentage of teams whose stations use host-shared memory.
-const HOST_MEMORY_PERCENT: u64 = 20;
-
 /// Number of additional station crashes for a team with message logging.
 const EXTRA_CRASHES_WITH_LOGGING: usize = 4;
 
@@ -60,8 +57,6 @@ pub(crate) struct TeamPlan {
     pub(crate) message_logging: bool,
     /// Whether two workers have a deliberate data race.
     pub(crate) has_race: bool,
-    /// Whether all stations run on one host and use host-shared memory.
-    pub(crate) share_host_memory: bool,
     /// If set, hosts and links fail silently, and stations rely on their failure detectors.
     pub(crate) silent: Option<SilentPlan>,
 }
@@ -102,11 +97,8 @@ impl Plan {
         let checkpoints = &mut self.team.checkpoints;
         checkpoints.draw_buffer(&mut Random::new(seed, RandomStream::Team(15)));
         self.team.snoop = SnoopPlan::draw(&mut Random::new(seed, RandomStream::Team(10)));
-        self.team.share_host_memory =
-            Random::new(seed, RandomStream::Team(9)).chance(HOST_MEMORY_PERCENT);
-        // Rule out message logging if there is a data race, whose result could differ on replay, or
-        // if the stations use host-shared memory.
-        let can_log = !self.team.has_race && !self.team.share_host_memory;
+        // Rule out message logging if there is a data race, whose result could differ on replay.
+        let can_log = !self.team.has_race;
         let random = &mut Random::new(seed, RandomStream::Team(12));
         self.team.message_logging = can_log && random.chance(45);
         if self.team.message_logging {
@@ -114,13 +106,6 @@ impl Plan {
             for _ in 0..EXTRA_CRASHES_WITH_LOGGING {
                 let delay = Span::from_micros(random.log_uniform(100..100_000));
                 self.team.timed_faults.push((delay, Fault::CrashStation));
-            }
-        }
-        if self.team.share_host_memory {
-            for region in &mut self.team.regions {
-                if region.consistency == Consistency::Sequential {
-                    region.consistency = Consistency::TotalStoreOrder;
-                }
             }
         }
         self.draw_silent_faults(seed);

@@ -70,11 +70,7 @@ impl Checkpointing {
             team: TEAM,
             rank,
             size: plan.stations as u16,
-            host: HostId(if plan.share_host_memory {
-                0
-            } else {
-                rank.0.into()
-            }),
+            host: HostId(rank.0.into()),
             failure_timeout: plan.store_timeout(),
             published: plan.checkpoints.published.clone(),
             digest: plan.snoop.as_ref().map(|_| digest as _),

@@ -3,7 +3,7 @@
 //! The emulated back end raises no page faults, so a worker calls the protocol before each load or
 //! store, as the fault handler would.
 
-use plurix_memory::{HostMemory, Mechanism, View, ViewHandle};
+use plurix_memory::{Mechanism, View, ViewHandle};
 
 use super::script::Address;
 use crate::oracle::{Result, Violation};
@@ -15,15 +15,6 @@ pub(super) struct Memory(ViewHandle);
 pub(super) fn view(bytes: u64) -> View {
     let view = View::reserve(bytes, Some(Mechanism::Emulated));
     view.expect("an emulated view needs no system calls")
-}
-
-/// Creates emulated host-shared memory of `bytes` bytes, and `views` views of it.
-pub(super) fn host_shared(bytes: u64, views: usize) -> (HostMemory, Vec<View>) {
-    const REASON: &str = "emulated memory needs no system calls";
-    let memory = HostMemory::emulated(bytes).expect(REASON);
-    let views = (0..views).map(|_| View::emulated_on(&memory).expect(REASON));
-    let views = views.collect();
-    (memory, views)
 }
 
 impl Memory {

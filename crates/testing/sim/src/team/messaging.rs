@@ -91,9 +91,6 @@ impl World {
         self.stats.cover(CoveragePoint::RequestDeferred);
         self.team.epoch.stations[station].next_timeout = None;
         self.peer(station);
-        if self.plan.team.share_host_memory {
-            self.wake_workers(station);
-        }
         self.flush_peer(station)
     }
 
@@ -272,11 +269,6 @@ impl World {
     }
 
     pub(super) fn check_coherence(&self) -> Result<()> {
-        if self.plan.team.share_host_memory {
-            // There is nothing to check, because stations on host-shared memory cache no page
-            // copies.
-            return Ok(());
-        }
         let peers = self.team.epoch.stations.iter().map(|station| &station.peer);
         coherence::check(&self.plan.team.regions, &peers.collect::<Vec<_>>())
     }

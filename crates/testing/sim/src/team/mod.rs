@@ -34,7 +34,6 @@ mod stores;
 mod worker;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use plurix_memory::View;
 use plurix_protocol::team::Peer;
@@ -164,21 +163,11 @@ impl Epoch {
         scripts: &Scripts,
         start: RestorePoint,
     ) -> Self {
-        let (host_memory, mut views) = match plan.share_host_memory {
-            true => {
-                let (host_memory, views) = memory::host_shared(heap_bytes, plan.stations);
-                (Some(Arc::new(host_memory)), views)
-            }
-            false => (None, Vec::new()),
-        };
         let station = |rank| {
             let rank = Rank(rank as u16);
-            let view = views.pop().unwrap_or_else(|| memory::view(heap_bytes));
+            let view = memory::view(heap_bytes);
             let memory = Memory::of(&view);
             let mut peer = Peer::new(rank, plan.stations as u16, plan.settings.clone(), view);
-            if let Some(host_memory) = &host_memory {
-                peer.share_host_memory(host_memory.clone());
-            }
             add_regions(&mut peer, plan, &start);
             Station {
                 peer,

@@ -21,7 +21,7 @@ pub(super) struct AppMapping {
     base: NonNull<c_void>,
     bytes: usize,
     placement: Option<FixedAddresses>,
-    segments: Vec<Mapped>,
+    _segments: Vec<Mapped>,
 }
 
 // SAFETY: mappings are not tied to a thread, and `base` is only used for address arithmetic.
@@ -43,7 +43,7 @@ impl AppMapping {
                 base: mapped.base().cast(),
                 bytes,
                 placement: None,
-                segments: vec![mapped],
+                _segments: vec![mapped],
             });
         };
         let base = ptr::with_exposed_provenance_mut::<c_void>(placement.base);
@@ -61,17 +61,9 @@ impl AppMapping {
         Ok(Self {
             base,
             bytes,
-            segments: mapped.collect::<io::Result<_>>()?,
+            _segments: mapped.collect::<io::Result<_>>()?,
             placement: Some(placement.clone()),
         })
-    }
-
-    /// Remaps all segments to `memory`, which must have the same size as the previous memfd.
-    pub(super) fn replace(&self, memory: &OwnedFd, protection: ProtFlags) -> io::Result<()> {
-        let base = self.base.addr().get();
-        let offset_of = |segment: &Mapped| segment.base().addr().get().wrapping_sub(base);
-        let mut segments = self.segments.iter();
-        segments.try_for_each(|segment| segment.replace(memory, offset_of(segment), protection))
     }
 
     /// Returns the address of byte `at`.

@@ -11,14 +11,13 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::{Mutex, PoisonError};
 
 use rustix::io::Errno;
 use rustix::mm::{MprotectFlags, ProtFlags, mprotect};
 
-use super::{AppMapping, Mapped, map_twice, read_write};
+use super::{AppMapping, Mapped, map_twice};
 use crate::sys::AccessControl;
 use crate::view::{Access, FixedAddresses};
 
@@ -149,11 +148,6 @@ impl AccessControl for Mprotect {
 
     fn remap(&self, range: Range<usize>, access: Access) -> io::Result<()> {
         Ok(self.set(range, access).map(drop)?)
-    }
-
-    fn attach(&self, memory: &OwnedFd) -> io::Result<()> {
-        self.app.replace(memory, ProtFlags::empty())?;
-        self.alias.replace(memory, 0, read_write())
     }
 
     fn unprotect_all(&self) -> io::Result<()> {

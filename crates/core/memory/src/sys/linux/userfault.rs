@@ -339,12 +339,6 @@ impl AccessControl for Userfault {
         }
     }
 
-    fn attach(&self, memory: &OwnedFd) -> io::Result<()> {
-        self.app.replace(memory, read_write())?;
-        self.alias.replace(memory, 0, read_write())?;
-        self.register().map_err(with_call_name("UFFDIO_REGISTER"))
-    }
-
     fn unprotect_all(&self) -> io::Result<()> {
         for mapped in self.app.mapped_ranges(0..self.bytes) {
             let mut range = self.addresses(mapped);

@@ -94,13 +94,6 @@ impl CheckpointState {
         pages.iter().for_each(|page| self.mark_dirty(*page));
     }
 
-    /// Saves the before-image of a page, for a protocol that tracks the pending pages itself.
-    pub(super) fn save(&mut self, page: PageNumber, view: &impl View) {
-        if !self.is_abandoned {
-            self.buffer.push(copy_pages([page], view).remove(0));
-        }
-    }
-
     /// Returns when [`Peer::check_upload`] must next be called.
     pub(super) fn next_timeout(&self, now: Time) -> Time {
         self.buffer.next_timeout(now)
@@ -138,8 +131,7 @@ impl<V: View> Peer<V> {
     }
 
     /// Returns the next pages of this station's shard for `barrier`, and whether they are the last.
-    /// The result may slightly exceed `max_pages`. With host-shared memory it may be empty although
-    /// more pages follow later. An abandoned shard never returns its last page.
+    /// The result may slightly exceed `max_pages`. An abandoned shard never returns its last page.
     ///
     /// Returns `None` if a later checkpoint has superseded this one.
     pub fn collect(
@@ -154,11 +146,10 @@ impl<V: View> Peer<V> {
             return Some((Vec::new(), false));
         }
         let (mut pages, max_pages) = self.context.checkpoint.buffer.take(max_pages);
-        let collected = self.find_in_protocols(|it| it.collect(max_pages));
         let Context {
             checkpoint, view, ..
         } = &mut self.context;
-        let (copied, is_last) = collected.unwrap_or_else(|| checkpoint.collect(max_pages, view));
+        let (copied, is_last) = checkpoint.collect(max_pages, view);
         pages.extend(copied);
         Some((pages, is_last && checkpoint.buffer.pages() == 0))
     }
@@ -184,8 +175,7 @@ impl<V: View> Peer<V> {
     /// Returns the number of pages that this station would upload for an incremental checkpoint.
     #[must_use]
     pub fn dirty_pages(&self) -> u64 {
-        let tracked_by_protocols: u64 = self.protocols.states().map(|it| it.dirty_pages()).sum();
-        self.context.checkpoint.dirty.len() + tracked_by_protocols
+        self.context.checkpoint.dirty.len()
     }
 
     /// Records that the checkpoint of `barrier` has committed.
@@ -199,8 +189,7 @@ impl<V: View> Peer<V> {
     /// contents of the last [committed](Self::commit_checkpoint) checkpoint, or of the checkpoint
     /// that the team resumed from if none has committed since.
     ///
-    /// The result is empty with host-shared memory or message logging, which write to pages
-    /// without this station's page protocol.
+    /// The result is empty with message logging, whose replay bypasses the page protocol.
     #[must_use]
     pub fn unchanged_pages(&self) -> Vec<PageRange> {
         let CheckpointState {
@@ -285,10 +274,7 @@ impl<V: View> Peer<V> {
 }
 
 /// Copies ascending pages into message-sized contiguous ranges.
-pub(super) fn copy_pages(
-    pages: impl IntoIterator<Item = PageNumber>,
-    view: &impl View,
-) -> Vec<Pages> {
+fn copy_pages(pages: impl IntoIterator<Item = PageNumber>, view: &impl View) -> Vec<Pages> {
     let whole = PageRange::coalesce(pages).into_iter();
     let ranges = whole.flat_map(|range| range.chunks(SERVED_PAGES_MAX));
     ranges

@@ -156,12 +156,6 @@ impl<V: View> View for ReplayGuard<V> {
         }
     }
 
-    fn map_new(&mut self, range: PageRange, access: Access) {
-        if self.record_access(range, access) {
-            self.inner.map_new(range, access);
-        }
-    }
-
     fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>) {
         self.inner.fill(page, bytes);
     }

@@ -14,9 +14,6 @@
 //! | barrier: `quiesce`, `arrive`, `can_pass`, `pass` | Release and acquire in one exchange. Homes migrate to sole writers. | Waits until no page is in transit, so that each has an owner at a checkpoint. Pushes copies needed after the barrier. |
 //! | checkpoint: `begin_checkpoint`, `rewrite`, `has_unloaded_pages` | Homes write-protect their dirty pages to detect the next store. | Owners do the same. |
 //!
-//! If all stations run on one host, they need none of this and can use [`host_shared`] pages
-//! instead.
-//!
 //! The [`Context`] holds what all protocols share: the settings, the send queue,
 //! the time, and the [checkpoint state](super::checkpoint), which copies a page before it changes
 //! if its upload is pending.
@@ -33,7 +30,6 @@
 //! [`ToPeer`](plurix_wire::message::peer::ToPeer) in `plurix-wire`.
 
 mod copyset;
-mod host_shared;
 mod prefetch;
 mod protocol;
 mod regions;
@@ -42,7 +38,6 @@ mod view;
 mod weak;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 pub use plurix_wire::Consistency;
 use plurix_wire::PageNumber;
@@ -53,7 +48,6 @@ use plurix_wire::mutant::{self, Mutant};
 use super::{Command, Context, Error, Peer};
 use crate::Time;
 pub use copyset::Sharing;
-pub use host_shared::{PAGE_TABLE_COUNTERS, PageTable};
 use protocol::{Bound, PageProtocol, ProtocolState, register_protocols};
 pub(super) use regions::Regions;
 pub use view::{Access, View};
@@ -65,7 +59,6 @@ const WRITE_CHUNK_PAGES: u32 = 1024;
 
 // A region belongs to the first protocol that handles its consistency model.
 register_protocols! {
-    host_shared: host_shared::HostSharedPages,
     weak: weak::WeakPages,
     sequential: sequential::SequentialPages,
 }
@@ -140,14 +133,6 @@ fn group_by_value<T: PartialEq>(
 
 /// Page operations for the driver.
 impl<V: View> Peer<V> {
-    /// Enables host-shared memory, coordinated through `table`. Every station must call this before
-    /// adding a region. All regions then provide total store order, even weak ones.
-    /// [Sequential](Consistency::Sequential) regions are not supported.
-    pub fn share_host_memory(&mut self, table: Arc<dyn PageTable>) {
-        self.context.host_page_table = Some(table);
-        self.protocols = Protocols::new(&self.context);
-    }
-
     /// Adds a region. All stations must add it in the same interval. Returns `false` if the region
     /// is empty, overlaps another one, or has an unsupported consistency model.
     #[must_use]

@@ -17,8 +17,8 @@ pub(super) struct Bound<'a, P, V> {
 
 /// The state of a page protocol on one station, and the queries that need no context.
 pub(in crate::team) trait ProtocolState {
-    /// Creates the state, or returns `None` if this team does not use the protocol.
-    fn new<V>(context: &Context<V>) -> Option<Self>
+    /// Creates the state.
+    fn new<V>(context: &Context<V>) -> Self
     where
         Self: Sized;
 
@@ -37,17 +37,8 @@ pub(in crate::team) trait ProtocolState {
         false
     }
 
-    /// Returns the number of pages modified since the last checkpoint, if the protocol tracks them
-    /// itself instead of reporting them to the [checkpoint state](crate::team::checkpoint).
-    fn dirty_pages(&self) -> u64 {
-        0
-    }
-
-    /// Returns the pages in memory that this station is responsible for, if the protocol reports
-    /// all their modifications to the [checkpoint state](crate::team::checkpoint).
-    fn resident_pages(&self) -> PageSet {
-        PageSet::default()
-    }
+    /// Returns the pages in memory that this station is responsible for.
+    fn resident_pages(&self) -> PageSet;
 
     /// Returns the sharing state of a page if this station is its home or owner.
     fn sharing(&self, _page: PageNumber) -> Option<Sharing> {
@@ -147,12 +138,6 @@ pub(in crate::team) trait PageProtocol {
     /// Marks the resident pages in `range` that this station is responsible for as modified.
     fn rewrite(&mut self, range: PageRange);
 
-    /// Copies up to `max_pages` unmodified pages of the shard, and returns whether they are the
-    /// last. Only a protocol that tracks the whole shard itself implements this.
-    fn collect(&mut self, _max_pages: usize) -> Option<(Vec<Pages>, bool)> {
-        None
-    }
-
     /// Returns whether this station is responsible for pages that may exist only in the checkpoint
     /// that the team resumed from.
     fn has_unloaded_pages(&self) -> bool;
@@ -165,7 +150,7 @@ macro_rules! register_protocols {
         /// The state of the page protocols that a station uses.
         #[derive(Debug, Clone)]
         pub(super) struct Protocols {
-            $($name: Option<$state>,)*
+            $($name: $state,)*
         }
 
         impl Protocols {
@@ -175,7 +160,7 @@ macro_rules! register_protocols {
 
             #[inline]
             pub(super) fn states(&self) -> impl Iterator<Item = &dyn ProtocolState> {
-                [$(self.$name.as_ref().map(|it| it as &dyn ProtocolState),)*].into_iter().flatten()
+                [$(&self.$name as &dyn ProtocolState,)*].into_iter()
             }
         }
 
@@ -187,9 +172,8 @@ macro_rules! register_protocols {
                 mut visit: impl FnMut(&mut dyn PageProtocol) -> Option<R>,
             ) -> Option<R> {
                 let context = &mut self.context;
-                $(if let Some(pages) = &mut self.protocols.$name
-                    && let Some(result) = visit(&mut Bound { pages, context })
-                {
+                $(let pages = &mut self.protocols.$name;
+                if let Some(result) = visit(&mut Bound { pages, context }) {
                     return Some(result);
                 })*
                 None

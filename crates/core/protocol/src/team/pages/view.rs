@@ -32,12 +32,6 @@ pub trait View {
         }
     }
 
-    /// Makes pages accessible that have never been written and are therefore zero. With
-    /// [host-shared memory](super::PageTable), other stations may already be writing to them.
-    fn map_new(&mut self, range: PageRange, access: Access) {
-        self.set_access(range, access);
-    }
-
     /// Overwrites a page that has [`Access::None`] with `bytes`, or with zeros if `bytes` is
     /// `None`.
     fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>);

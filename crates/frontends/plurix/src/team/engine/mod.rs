@@ -18,10 +18,10 @@ mod monitor;
 mod poller;
 mod suspension;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use plurix_memory::{HostMemory, View};
+use plurix_memory::View;
 use plurix_net::{Connection, NetError, SHM_POLLS_PER_SOCKET_POLL, Spinner};
 use plurix_protocol::Time;
 use plurix_protocol::team::{BarrierKind, Command, Contributions, Error as ProtocolError, Peer};
@@ -97,8 +97,6 @@ struct LocalBarrier {
 /// A station's team engine, shared by the workers, the fault handler and the service thread.
 pub(super) struct Engine {
     monitor: Monitor<Core>,
-    /// The memory that all stations map, if they share host memory.
-    pub(super) host_memory: OnceLock<HostMemory>,
 }
 
 impl Engine {
@@ -132,7 +130,6 @@ impl Engine {
         core.mark_awake();
         Ok(Self {
             monitor: Monitor::new(core, poller, spin),
-            host_memory: OnceLock::new(),
         })
     }
 
@@ -325,18 +322,8 @@ impl Core {
     }
 
     /// Returns whether all peers are on this host and connected through the shm transport.
-    pub(super) fn all_peers_local(&self) -> bool {
+    fn all_peers_local(&self) -> bool {
         self.links.iter().flatten().all(Connection::uses_shm)
-    }
-
-    /// Switches the view and the protocol to host-shared memory.
-    pub(super) fn adopt_host_memory(
-        &mut self,
-        memory: &HostMemory,
-    ) -> Result<(), plurix_memory::Error> {
-        self.peer.view_mut().attach(memory)?;
-        self.peer.share_host_memory(Arc::new(memory.clone()));
-        Ok(())
     }
 
     /// Advances the protocol's clock, if the protocol currently needs the time.

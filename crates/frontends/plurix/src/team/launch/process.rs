@@ -159,7 +159,6 @@ impl Process {
         TeamOptions {
             stations: settings.stations,
             consistency: settings.consistency,
-            share_host_memory: settings.share_host_memory,
             checkpoints: settings.checkpoints,
             progress: Some(settings.progress),
             join_timeout: TEAM_TIMEOUT,

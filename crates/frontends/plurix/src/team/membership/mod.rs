@@ -8,7 +8,6 @@
 //!                                └─► new epoch ──► init_regions ──► log replay ──┘
 //! ```
 
-mod host_memory;
 pub(super) mod join;
 pub(super) mod mesh;
 pub(super) mod watchdog;
@@ -209,7 +208,6 @@ impl<'t> Membership<'t> {
             regions.or_corrupt("team")
         })?;
         let phase = engine.with(Core::resume_from_checkpoint)?;
-        host_memory::negotiate(engine, epoch, team, &regions)?;
         let are_disjoint = engine.with(|core| {
             let limits = core.checkpoints.buffer_limits();
             core.peer.limit_checkpoint_buffer(limits);

@@ -19,8 +19,7 @@ use crate::team::engine::Engine;
 /// Number of pages to collect per batch. A batch holds the driver lock for about 20 µs, which may
 /// delay a worker.
 const COLLECT_BATCH_PAGES: usize = 64;
-/// Retry interval while a shard waits for other stations to copy theirs. This occurs only with
-/// host-shared memory.
+/// Retry interval while a shard yields no pages, because its checkpoint was abandoned.
 const COLLECT_RETRY_PERIOD: Duration = Duration::from_millis(1);
 
 /// The state of the checkpoint thread.

@@ -365,7 +365,7 @@ fn run_workers(
         first_phase,
     };
     let work = |index, waits: WaitClock<'_>| {
-        let sync = select_synchronizer(engine, parked, (index, count), &local_workers, waits);
+        let sync = select_synchronizer(engine, parked, index, &local_workers, waits);
         let pages = PageBackend {
             engine,
             view: handle.clone(),

@@ -2,8 +2,6 @@
 
 use std::ops::{Deref, DerefMut};
 
-use plurix_memory::LockWord;
-
 use super::{Memory, Worker};
 use crate::error::Result;
 
@@ -38,14 +36,6 @@ impl<'t> Worker<'t> {
     /// If no worker of this station holds the lock.
     pub fn release(&mut self, lock: u32) {
         drop(LockGuard { worker: self, lock });
-    }
-
-    /// Like [`acquire`](Self::acquire), for a lock that is stored as a word in the team's memory
-    /// and is therefore part of its checkpoints. Returns `false` and does nothing unless the
-    /// stations [share host memory](crate::team::TeamOptions::share_host_memory). Unlock with
-    /// [`LockWord::unlock`].
-    pub fn acquire_word(&mut self, word: &LockWord) -> Result<bool> {
-        self.sync().lock_word(word)
     }
 }
 

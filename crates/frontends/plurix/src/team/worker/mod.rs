@@ -338,12 +338,6 @@ impl<'t> Worker<'t> {
         self.sync().wait_flag(flag, min_value)
     }
 
-    /// Returns whether all stations of the team map the same host memory.
-    #[must_use]
-    pub fn shares_host_memory(&self) -> bool {
-        matches!(&self.memory, Memory::Pages(pages) if pages.engine.host_memory.get().is_some())
-    }
-
     /// Returns whether a checkpoint would be taken if the phase ended now, for programs that must
     /// prepare for checkpoints. Always `false` on stations other than rank 0.
     #[must_use]

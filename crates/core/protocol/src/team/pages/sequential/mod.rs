@@ -101,13 +101,13 @@ struct PendingWrite {
 }
 
 impl ProtocolState for SequentialPages {
-    fn new<V>(context: &Context<V>) -> Option<Self> {
-        Some(Self {
+    fn new<V>(context: &Context<V>) -> Self {
+        Self {
             regions: Regions::new(context.rank, context.size),
             retention_timeout: context.settings.min_retention,
             next_check: Time(u64::MAX),
             ..Self::default()
-        })
+        }
     }
 
     fn needs_clock(&self) -> bool {

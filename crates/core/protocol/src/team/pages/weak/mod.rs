@@ -74,12 +74,12 @@ pub(super) struct WeakPages {
 }
 
 impl ProtocolState for WeakPages {
-    fn new<V>(context: &Context<V>) -> Option<Self> {
-        Some(Self {
+    fn new<V>(context: &Context<V>) -> Self {
+        Self {
             regions: WeakRegions::new(context.rank, context.size),
             flush: FlushState::new(context.size),
             ..Self::default()
-        })
+        }
     }
 
     /// Queued prefetches count as deferred work, because any page reply may let them proceed.

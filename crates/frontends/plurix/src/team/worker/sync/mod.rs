@@ -4,23 +4,18 @@
 //! | team | implementation |
 //! |---|---|
 //! | page-based | [`ProtocolSync`]: messages to the coordinator |
-//! | page-based, in host-shared memory | [`HostSharedSync`]: atomic operations and futexes |
 //! | page-based, with message logging | [`Recorder`]: the protocol, through the message log |
 //! | transactional | [`PhaseTransaction`](crate::team::transactional::PhaseTransaction): the heap |
 //! | local threads | [`ThreadBackend`](super::ThreadBackend): a mutex and a condition variable |
 
-mod host_shared;
 mod protocol;
 
 use std::ops::Range;
-
-use plurix_memory::LockWord;
 
 use crate::error::Result;
 use crate::team::engine::{Engine, ParkedWorkers};
 use crate::team::recovery::message_logging::Recorder;
 use crate::team::statistics::wait_time::WaitClock;
-use host_shared::HostSharedSync;
 use protocol::ProtocolSync;
 
 /// One worker's synchronization operations. The [`Worker`](super::Worker) methods of the same names
@@ -30,11 +25,6 @@ pub(crate) trait Synchronizer {
 
     /// Never fails. If the team has failed, the worker's next operation reports it.
     fn unlock(&self, lock: u32);
-
-    /// Acquires a lock that is a word of shared memory. Returns `false` if that is unsupported.
-    fn lock_word(&self, _word: &LockWord) -> Result<bool> {
-        Ok(false)
-    }
 
     /// Contributes `bytes` to a barrier, and returns the contributions of all workers,
     /// concatenated. A barrier with a `next_phase` may become a checkpoint barrier.
@@ -66,29 +56,22 @@ pub(crate) trait Synchronizer {
     }
 }
 
-/// Selects the synchronizer for worker `index` of `count` in a page-based team. `parked` is `Some`
+/// Selects the synchronizer for worker `index` in a page-based team. `parked` is `Some`
 /// if message logging is enabled.
 pub(in crate::team) fn select_synchronizer<'t>(
     engine: &'t Engine,
     parked: Option<&'t ParkedWorkers>,
-    (index, count): (usize, usize),
+    index: usize,
     local_workers: &Range<usize>,
     waits: WaitClock<'t>,
 ) -> Box<dyn Synchronizer + Sync + 't> {
-    let protocol = ProtocolSync {
-        engine,
-        waits,
-        local_index: index - local_workers.start,
-        local_count: local_workers.len(),
-    };
-    match (parked, engine.host_memory.get()) {
-        (Some(parked), _) => Box::new(Recorder::new(engine, parked, index, waits)),
-        (None, Some(memory)) => Box::new(HostSharedSync {
-            memory,
-            index,
-            count,
-            protocol,
+    match parked {
+        Some(parked) => Box::new(Recorder::new(engine, parked, index, waits)),
+        None => Box::new(ProtocolSync {
+            engine,
+            waits,
+            local_index: index - local_workers.start,
+            local_count: local_workers.len(),
         }),
-        (None, None) => Box::new(protocol),
     }
 }
