@@ -102,8 +102,8 @@ pub use error::{AccessError, Error};
 pub use heap::{HeapMemory, HeapSlices};
 pub use sys::TrapBaseline;
 pub use view::{
-    Access, Cell, FaultHandler, FixedAddresses, Mechanism, Number, PageRange, RetainedPages, View,
-    ViewHandle, with_fault_stack,
+    Access, Cell, FaultHandler, Mechanism, Number, PageRange, RetainedPages, View, ViewHandle,
+    with_fault_stack,
 };
 
 /// Panics if a `T` cannot be stored in a heap or view. Callers evaluate this at compile time.

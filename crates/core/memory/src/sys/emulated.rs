@@ -9,15 +9,11 @@ use plurix_sys::mapping::Allocation;
 use super::AccessControl;
 use crate::view::Access;
 #[cfg(not(all(target_os = "linux", not(miri))))]
-use crate::view::{FixedAddresses, Mechanism};
+use crate::view::Mechanism;
 
 /// Allocates the memory of a view. Only [`Mechanism::Emulated`] is supported.
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub(super) fn view(
-    bytes: usize,
-    mechanism: Mechanism,
-    _placement: Option<&FixedAddresses>,
-) -> io::Result<Box<dyn AccessControl>> {
+pub(super) fn view(bytes: usize, mechanism: Mechanism) -> io::Result<Box<dyn AccessControl>> {
     match mechanism {
         Mechanism::Emulated => emulated_view(bytes),
         Mechanism::Userfault | Mechanism::Mprotect => Err(io::ErrorKind::Unsupported.into()),

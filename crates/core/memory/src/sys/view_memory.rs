@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicU64;
 use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
 use super::native;
-use crate::view::{Access, FixedAddresses, Mechanism};
+use crate::view::{Access, Mechanism};
 
 /// Number of 64-bit words in a cache line.
 const LINE_WORDS: usize = CACHE_LINE_BYTES / size_of::<AtomicU64>();
@@ -58,9 +58,6 @@ pub(crate) struct ViewMemory {
     app_base: NonNull<u8>,
     alias_base: NonNull<u8>,
     bytes: usize,
-    /// The fixed address ranges of the application mapping. `None` means that the whole view is
-    /// mapped.
-    placement: Option<FixedAddresses>,
     access_control: Box<dyn AccessControl>,
 }
 
@@ -74,46 +71,26 @@ unsafe impl Sync for ViewMemory {}
 impl ViewMemory {
     /// Creates zeroed memory that is inaccessible to the application. `bytes` must be a whole
     /// number of pages.
-    pub(crate) fn new(
-        bytes: usize,
-        mechanism: Mechanism,
-        placement: Option<&FixedAddresses>,
-    ) -> io::Result<Self> {
-        let access_control = native::view(bytes, mechanism, placement)?;
-        Ok(Self::from_parts(access_control, bytes, placement))
-    }
-
-    fn from_parts(
-        access_control: Box<dyn AccessControl>,
-        bytes: usize,
-        placement: Option<&FixedAddresses>,
-    ) -> Self {
+    pub(crate) fn new(bytes: usize, mechanism: Mechanism) -> io::Result<Self> {
+        let access_control = native::view(bytes, mechanism)?;
         let [app_base, alias_base] = access_control.bases();
-        Self {
+        Ok(Self {
             app_base,
             alias_base,
             bytes,
-            placement: placement.cloned(),
             access_control,
-        }
+        })
     }
 
     /// Returns the address range that the application mapping spans.
     pub(crate) fn addresses(&self) -> Range<usize> {
-        let ranges = self.placement.as_ref().map(|it| &it.segments);
-        let bounds = ranges.and_then(|ranges| Some(ranges.first()?.start..ranges.last()?.end));
-        let bounds = bounds.unwrap_or(0..self.bytes);
-        self.app_pointer(bounds.start).addr()..self.app_pointer(bounds.end).addr()
+        self.app_pointer(0).addr()..self.app_pointer(self.bytes).addr()
     }
 
     /// Converts an application address to a view offset. Returns `None` if it is not in this view.
     pub(crate) fn offset_of(&self, address: usize) -> Option<usize> {
         let at = address.wrapping_sub(self.app_base.as_ptr().addr());
-        let is_mapped = match &self.placement {
-            Some(placement) => placement.segments.iter().any(|range| range.contains(&at)),
-            None => at < self.bytes,
-        };
-        is_mapped.then_some(at)
+        (at < self.bytes).then_some(at)
     }
 
     /// Returns the size of the view in bytes.

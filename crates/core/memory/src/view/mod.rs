@@ -32,7 +32,6 @@ mod buffer_pool;
 mod cache_warming;
 mod fault_dispatch;
 mod fill;
-mod fixed_addresses;
 mod handle;
 mod masked_store;
 #[cfg(all(target_os = "linux", not(miri)))]
@@ -64,7 +63,6 @@ pub use plurix_wire::message::PageRange;
 
 pub use atomic_cell::{Cell, Number};
 pub use fault_dispatch::FaultHandler;
-pub use fixed_addresses::FixedAddresses;
 pub use handle::ViewHandle;
 pub use retained::RetainedPages;
 pub use signal_stack::with_fault_stack;
@@ -137,24 +135,13 @@ impl View {
     /// pages start inaccessible, and only filled pages use memory. If `mechanism` is `None`, the
     /// best available one is selected.
     pub fn reserve(bytes: u64, mechanism: Option<Mechanism>) -> Result<Self, Error> {
-        Self::reserve_at(bytes, mechanism, None)
-    }
-
-    /// Like [`reserve`](Self::reserve), but can place the application mapping at fixed addresses.
-    pub fn reserve_at(
-        bytes: u64,
-        mechanism: Option<Mechanism>,
-        placement: Option<&FixedAddresses>,
-    ) -> Result<Self, Error> {
         let bytes = bytes.clamp(1, HEAP_BYTES_MAX);
         let bytes = bytes.next_multiple_of(PAGE_BYTES as u64);
         let reserve_with = |mechanism| {
-            Self::with_mechanism(bytes as usize, mechanism, placement).map_err(|source| {
-                Error::View {
-                    bytes,
-                    mechanism,
-                    source,
-                }
+            Self::with_mechanism(bytes as usize, mechanism).map_err(|source| Error::View {
+                bytes,
+                mechanism,
+                source,
             })
         };
         if let Some(mechanism) = mechanism {
@@ -166,16 +153,12 @@ impl View {
         reserve_with(Mechanism::Userfault).or_else(|_| reserve_with(Mechanism::Mprotect))
     }
 
-    fn with_mechanism(
-        bytes: usize,
-        mechanism: Mechanism,
-        placement: Option<&FixedAddresses>,
-    ) -> io::Result<Self> {
+    fn with_mechanism(bytes: usize, mechanism: Mechanism) -> io::Result<Self> {
         let backend = match mechanism {
             Mechanism::Userfault | Mechanism::Mprotect => Backend::Native,
             Mechanism::Emulated => Backend::Emulated,
         };
-        let memory = ViewMemory::new(bytes, mechanism, placement)?;
+        let memory = ViewMemory::new(bytes, mechanism)?;
         let inner = Inner {
             registration: OnceLock::new(),
             table: ZeroedSlice::new(backend, memory.len() / PAGE_BYTES)?,

@@ -146,25 +146,6 @@ impl Mapped {
         Self { base, bytes }
     }
 
-    /// Maps `bytes` of `memory` from offset `start` at `address`, as [`map_pages`] does.
-    ///
-    /// # Safety
-    /// Whatever is mapped at these addresses must no longer be needed.
-    pub unsafe fn fixed(
-        address: *mut c_void,
-        bytes: usize,
-        protection: ProtFlags,
-        memory: &OwnedFd,
-        start: usize,
-    ) -> io::Result<Self> {
-        let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
-        // SAFETY: guaranteed by the caller.
-        let base = unsafe { mmap(address, bytes, protection, flags, memory, start as u64) }?;
-        let mapped = Self::new(base, bytes);
-        advise_pages(&mapped)?;
-        Ok(mapped)
-    }
-
     /// Returns the page-aligned base address.
     #[inline]
     pub fn base(&self) -> NonNull<u8> {

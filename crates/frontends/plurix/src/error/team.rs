@@ -144,9 +144,6 @@ pub enum TeamError {
     /// A region's [cyclic placement](crate::team::Placement::Cyclic) has stripes of zero pages.
     #[error("invalid placement Cyclic(0): expected at least 1 page per stripe")]
     EmptyStripe,
-    /// The memory at this heap offset was [adopted](crate::team::Setup::adopt), but has no pages.
-    #[error("cannot adopt the empty slice at heap offset {0:#x}: a region needs at least 1 page")]
-    EmptyAdoptedMemory(u64),
     /// The team has more regions than the maximum.
     #[error("a team can have at most {0} regions; combine several arrays into one region")]
     TooManyRegions(usize),

@@ -71,7 +71,7 @@ mod worker;
 
 use std::time::Duration;
 
-pub use plurix_memory::{Cell, FixedAddresses, Mechanism, Number};
+pub use plurix_memory::{Cell, Mechanism, Number};
 use plurix_net::Address;
 pub use plurix_protocol::Span;
 pub use plurix_protocol::team::{Consistency, InvalidSetting, Placement, Settings};
@@ -143,8 +143,6 @@ pub struct Setup<'a, 's> {
     regions: Vec<RegionRecord>,
     /// Number of pages allocated so far when there is no heap. Page 0 is reserved.
     pages: u64,
-    /// Bit `n` is set if region `n` was adopted.
-    adopted: u64,
     /// The heap block that holds the program's data, once it is allocated.
     data: Option<record::lifecycle::Block>,
 }
@@ -168,7 +166,6 @@ impl<'a, 's> Setup<'a, 's> {
             block_size: None,
             regions: Vec::new(),
             pages: 1,
-            adopted: 0,
             data: None,
         }
     }
@@ -226,28 +223,6 @@ impl<'a, 's> Setup<'a, 's> {
             return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
         }
         Ok(options)
-    }
-
-    /// Registers previously allocated memory as a region, so that a program can know its region
-    /// addresses before the team forms. The memory must be all zeros, and no transaction may modify
-    /// it afterwards.
-    ///
-    /// # Errors
-    /// [`TeamError::EmptyAdoptedMemory`] if `memory` is empty; otherwise as
-    /// [`region_with`](Self::region_with).
-    pub fn adopt(
-        &mut self,
-        memory: Ptr<[[u8; PAGE_BYTES]]>,
-        options: &RegionOptions,
-    ) -> Result<()> {
-        if memory.is_empty() {
-            return Err(TeamError::EmptyAdoptedMemory(memory.offset()).into());
-        }
-        let options = self.effective_options(options)?;
-        let region = RegionRecord::new(memory.offset(), memory.len() as u64, &options);
-        self.adopted |= 1 << self.regions.len();
-        self.regions.push(region);
-        Ok(())
     }
 
     /// Returns the setup transaction, for allocating heap data other than regions.
@@ -319,9 +294,6 @@ pub struct TeamOptions {
     /// If set, the surviving stations take over the workers of a failed station and continue
     /// immediately. By default they wait for a replacement station.
     pub shrink_on_failure: bool,
-    /// Fixed virtual addresses for the regions, for programs that access them through raw pointers.
-    /// If `None`, the kernel chooses.
-    pub addresses: Option<FixedAddresses>,
     /// Called with the cause when the team fails, before workers continue on invalid memory. It
     /// runs on the thread that detects the failure, and may exit the process.
     pub on_failure: Option<fn(&TeamError)>,
@@ -365,7 +337,6 @@ impl TeamOptions {
             message_logging: None,
             exit_after_failure: None,
             shrink_on_failure: false,
-            addresses: None,
             on_failure: None,
             progress: None,
             fingerprint: None,

@@ -12,7 +12,6 @@ macro_rules! assert_team_error {
 }
 
 mod data_races;
-mod foreign_api;
 mod lifecycle;
 mod litmus;
 mod local_recovery;
@@ -292,8 +291,6 @@ fn misuse(fails: bool) -> impl Program<Output = ()> {
         assert_team_error!(region, InvalidBlockSize(3000));
         let region = setup.region_with::<u8>(1, &options.placement(Placement::Cyclic(0)));
         assert_team_error!(region, EmptyStripe);
-        let adopted = setup.adopt(Ptr::slice_at(4096, 0), &options);
-        assert_team_error!(adopted, EmptyAdoptedMemory(4096));
         setup.region::<u32>(100)
     };
     program(setup, move |worker, data, _| {

@@ -17,9 +17,9 @@ use std::sync::{Mutex, PoisonError};
 use rustix::io::Errno;
 use rustix::mm::{MprotectFlags, ProtFlags, mprotect};
 
-use super::{AppMapping, Mapped, map_twice};
+use super::{Mapped, map_twice};
 use crate::sys::AccessControl;
-use crate::view::{Access, FixedAddresses};
+use crate::view::Access;
 
 /// Size of the chunk that is made inaccessible when VMAs run short.
 const CHUNK_BYTES: usize = 128 << 20;
@@ -28,7 +28,7 @@ const DEFAULT_MAX_MAP_COUNT: usize = 65_530;
 
 /// The `mprotect` page protection backend.
 pub(super) struct Mprotect {
-    app: AppMapping,
+    app: Mapped,
     alias: Mapped,
     bytes: usize,
     vmas: Mutex<VmaBudget>,
@@ -80,8 +80,8 @@ impl VmaBudget {
 }
 
 impl Mprotect {
-    pub(super) fn new(bytes: usize, placement: Option<&FixedAddresses>) -> io::Result<Self> {
-        let (app, alias) = map_twice(bytes, ProtFlags::empty(), placement)?;
+    pub(super) fn new(bytes: usize) -> io::Result<Self> {
+        let (app, alias) = map_twice(bytes, ProtFlags::empty())?;
         Ok(Self {
             app,
             alias,
@@ -123,13 +123,10 @@ impl Mprotect {
             Access::Read => MprotectFlags::READ,
             Access::Write => MprotectFlags::READ | MprotectFlags::WRITE,
         };
-        for mapped in self.app.mapped_ranges(range) {
-            let start = self.app.pointer(mapped.start);
-            // SAFETY: the range is within this mapping, and `mprotect` changes no data. A thread
-            // that accesses a protected page blocks in the fault handler.
-            unsafe { mprotect(start, mapped.len(), flags) }?;
-        }
-        Ok(())
+        let start = self.app.pointer(range.start);
+        // SAFETY: the range is within this mapping, and `mprotect` changes no data. A thread that
+        // accesses a protected page blocks in the fault handler.
+        unsafe { mprotect(start, range.len(), flags) }
     }
 }
 

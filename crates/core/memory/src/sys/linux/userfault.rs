@@ -33,9 +33,9 @@ use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 use rustix::mm::{Advice, UserfaultfdFlags, madvise, userfaultfd};
 
-use super::{AppMapping, Mapped, map_twice, read_write};
+use super::{Mapped, map_twice, read_write};
 use crate::sys::AccessControl;
-use crate::view::{Access, FixedAddresses};
+use crate::view::Access;
 
 const USER_MODE_ONLY: UserfaultfdFlags = UserfaultfdFlags::from_bits_retain(1);
 
@@ -114,13 +114,13 @@ struct Continue {
 /// The userfaultfd page protection backend.
 pub(super) struct Userfault {
     descriptor: OwnedFd,
-    app: AppMapping,
+    app: Mapped,
     alias: Mapped,
     bytes: usize,
 }
 
 impl Userfault {
-    pub(super) fn new(bytes: usize, placement: Option<&FixedAddresses>) -> io::Result<Self> {
+    pub(super) fn new(bytes: usize) -> io::Result<Self> {
         let flags = USER_MODE_ONLY | UserfaultfdFlags::CLOEXEC | UserfaultfdFlags::NONBLOCK;
         // SAFETY: the descriptor is private to this type and is only used on its own mapping.
         let descriptor = unsafe { userfaultfd(flags) }.map_err(with_call_name("userfaultfd"))?;
@@ -136,7 +136,7 @@ impl Userfault {
         let argument = unsafe { Updater::<UFFDIO_API, _>::new(&mut handshake) };
         // SAFETY: this ioctl only negotiates features.
         unsafe { ioctl(&descriptor, argument) }.map_err(with_call_name("UFFDIO_API"))?;
-        let (app, alias) = map_twice(bytes, read_write(), placement)?;
+        let (app, alias) = map_twice(bytes, read_write())?;
         let backend = Self {
             descriptor,
             app,
@@ -150,18 +150,15 @@ impl Userfault {
     }
 
     fn register(&self) -> Result<(), Errno> {
-        for mapped in self.app.mapped_ranges(0..self.bytes) {
-            let mut register = Register {
-                range: self.addresses(mapped),
-                mode: REGISTER_MISSING | REGISTER_WP | REGISTER_MINOR,
-                ioctls: 0,
-            };
-            // SAFETY: the argument has the type that this ioctl reads and writes.
-            let argument = unsafe { Updater::<UFFDIO_REGISTER, _>::new(&mut register) };
-            // SAFETY: the range is this type's own mapping, which is not yet in use.
-            unsafe { ioctl(&self.descriptor, argument) }?;
-        }
-        Ok(())
+        let mut register = Register {
+            range: self.addresses(0..self.bytes),
+            mode: REGISTER_MISSING | REGISTER_WP | REGISTER_MINOR,
+            ioctls: 0,
+        };
+        // SAFETY: the argument has the type that this ioctl reads and writes.
+        let argument = unsafe { Updater::<UFFDIO_REGISTER, _>::new(&mut register) };
+        // SAFETY: the range is this type's own mapping, which is not yet in use.
+        unsafe { ioctl(&self.descriptor, argument) }
     }
 
     fn addresses(&self, range: Range<usize>) -> UffdRange {
@@ -340,15 +337,11 @@ impl AccessControl for Userfault {
     }
 
     fn unprotect_all(&self) -> io::Result<()> {
-        for mapped in self.app.mapped_ranges(0..self.bytes) {
-            let mut range = self.addresses(mapped);
-            // SAFETY: the argument has the type that this ioctl reads.
-            let argument = unsafe { Updater::<UFFDIO_UNREGISTER, _>::new(&mut range) };
-            // SAFETY: the range is our own mapping, which becomes an ordinary shared mapping.
-            unsafe { ioctl(&self.descriptor, argument) }
-                .map_err(with_call_name("UFFDIO_UNREGISTER"))?;
-        }
-        Ok(())
+        let mut range = self.addresses(0..self.bytes);
+        // SAFETY: the argument has the type that this ioctl reads.
+        let argument = unsafe { Updater::<UFFDIO_UNREGISTER, _>::new(&mut range) };
+        // SAFETY: the range is our own mapping, which becomes an ordinary shared mapping.
+        unsafe { ioctl(&self.descriptor, argument) }.map_err(with_call_name("UFFDIO_UNREGISTER"))
     }
 
     fn discard(&self, range: Range<usize>) -> bool {

@@ -121,15 +121,14 @@ fn reserve_view(
     previous: &mut Option<PreviousMemory>,
 ) -> Result<View, TeamError> {
     let bytes = station.heap_bytes();
-    let addresses = team.addresses.as_ref();
-    let mut view = View::reserve_at(bytes, team.mechanism, addresses);
+    let mut view = View::reserve(bytes, team.mechanism);
     if view.is_err()
         && let Some(previous) = previous.take()
     {
         drop(previous.local_pages);
         // If the thread panicked, the panic has already been printed.
         let _ = previous.unmap_thread.join();
-        view = View::reserve_at(bytes, team.mechanism, addresses);
+        view = View::reserve(bytes, team.mechanism);
     }
     view.map_err(|error| match &error {
         MemoryError::View { source, .. } if source.kind() == io::ErrorKind::OutOfMemory => {

@@ -47,7 +47,7 @@ struct Run {
     processes: [u64; TEAM_SIZE_MAX as usize],
     /// The incarnation that has left each rank, or zero.
     left: [u64; TEAM_SIZE_MAX as usize],
-    /// Bit `n` is set if region `n` was adopted, and so is not the team's to free.
+    /// Unused. Existing heaps contain this field.
     adopted: u64,
     /// The block that holds `Program::Data`. Its offset is zero before setup.
     data: Block,
@@ -109,15 +109,9 @@ pub(crate) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
 }
 
 /// Records what setup has allocated, so that [`remove`] can free it.
-pub(crate) fn set_up(
-    tx: &mut Transaction<'_>,
-    name: &str,
-    data: Block,
-    adopted: u64,
-) -> Result<()> {
+pub(crate) fn set_up(tx: &mut Transaction<'_>, name: &str, data: Block) -> Result<()> {
     if let Some(run) = find(tx, name)? {
-        let run = tx.get_mut(run)?;
-        (run.data, run.adopted) = (data, adopted);
+        tx.get_mut(run)?.data = data;
     }
     Ok(())
 }
@@ -344,9 +338,8 @@ fn try_leave(station: &mut Station, team: &TeamOptions) -> Result<()> {
 /// statistics, checkpoint, and the regions that its setup allocated. Returns whether the team
 /// existed.
 ///
-/// Memory that setup [adopted](crate::team::Setup::adopt), or allocated through
-/// [`Setup::transaction`](crate::team::Setup::transaction), remains the caller's. No checkpoint
-/// writes to it after this function returns, so the caller may free it.
+/// Memory that setup allocated through [`Setup::transaction`](crate::team::Setup::transaction)
+/// remains the caller's.
 ///
 /// A finished team removes itself unless [`TeamOptions::retain`] is set.
 ///
@@ -411,15 +404,13 @@ fn discard_checkpoints(station: &mut Station, name: &str, id: TeamId) -> Result<
     Ok(())
 }
 
-/// Returns the regions that the run's setup allocated, as opposed to those that it adopted.
+/// Returns the regions that the run's setup allocated.
 fn owned_regions(tx: &Transaction<'_>, name: &str) -> Result<Vec<PageRange>> {
-    let Some(run) = find(tx, name)? else {
+    if find(tx, name)?.is_none() {
         return Ok(Vec::new());
-    };
-    let adopted = tx.get(run)?.adopted;
-    let regions = record::regions(tx, name)?.into_iter().flatten().enumerate();
-    let owned = regions.filter(|(index, _)| adopted & 1 << index == 0);
-    Ok(owned.map(|(_, region)| region.range()).collect())
+    }
+    let regions = record::regions(tx, name)?.into_iter().flatten();
+    Ok(regions.map(|region| region.range()).collect())
 }
 
 /// Removes the root `name` and frees its block, if there is such a root.

@@ -443,8 +443,8 @@ pub(super) fn set_up(
         }
         let mut setup = Setup::new(tx, team);
         program.set_up(&mut setup, &data_name(name))?;
-        let (regions, data, adopted) = (setup.regions, setup.data, setup.adopted);
-        lifecycle::set_up(tx, name, data.or_corrupt("team")?, adopted)?;
+        let (regions, data) = (setup.regions, setup.data);
+        lifecycle::set_up(tx, name, data.or_corrupt("team")?)?;
         extra_setup(tx)?;
         statistics::set_up(tx, name, team.stations, regions.len())?;
         record::set_up(tx, name, &regions)

@@ -23,20 +23,6 @@ impl<'t> Worker<'t> {
         self.sync().lock(lock)?;
         Ok(LockGuard { worker: self, lock })
     }
-
-    /// Like [`lock`](Self::lock), but without a guard, for language bindings. Unlock with
-    /// [`release`](Self::release).
-    pub fn acquire(&mut self, lock: u32) -> Result<()> {
-        self.lock(lock).map(std::mem::forget)
-    }
-
-    /// Releases a lock that this worker took with [`acquire`](Self::acquire).
-    ///
-    /// # Panics
-    /// If no worker of this station holds the lock.
-    pub fn release(&mut self, lock: u32) {
-        drop(LockGuard { worker: self, lock });
-    }
 }
 
 /// A held team-wide lock, which is released on drop. The guard dereferences to the [`Worker`].
