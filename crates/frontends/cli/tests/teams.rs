@@ -28,6 +28,12 @@ fn jacobi_result_is_unchanged_by_station_failures() {
 }
 
 #[test]
+fn a_station_runs_more_than_64_workers() {
+    let run = verified("run jacobi --side 200 --iterations 3 --stations 2 --workers 70 --json");
+    assert_eq!(run["facts"]["workers"], 140);
+}
+
+#[test]
 fn jacobi_resumes_from_last_checkpoint() {
     let line = "run jacobi --side 400 --iterations 1500 --json --timeout 3min";
     let expected = json(&format!("{line} --stations 1 --checkpoint none"));

@@ -9,7 +9,7 @@ use crate::app::cli_defaults;
 pub struct TeamArguments {
     /// Number of worker threads per station
     #[arg(long, value_name = "N", default_value_t = 1,
-          value_parser = clap::value_parser!(u16).range(1..=64))]
+          value_parser = clap::value_parser!(u16).range(1..))]
     pub workers: u16,
     /// Consistency model: weak (writes become visible at synchronization), tso (total store order),
     /// sequential, or transactional (writes commit at barriers, and a failure does not roll back

@@ -21,8 +21,6 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
-use plurix_wire::message::peer::TEAM_SIZE_MAX;
-
 use super::{Consistency, Program, Region, TeamError, Worker, job, run_on_threads};
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -118,7 +116,7 @@ where
 fn thread_count() -> Result<u16> {
     let Some(text) = std::env::var_os(WORKERS) else {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-        return Ok(cpus.min(TEAM_SIZE_MAX.into()) as u16);
+        return Ok(u16::try_from(cpus).unwrap_or(u16::MAX));
     };
     let count = text.to_str().and_then(|text| text.parse().ok());
     count.filter(|count| *count > 0).ok_or_else(|| {
