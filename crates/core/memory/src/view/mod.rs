@@ -32,7 +32,6 @@ mod buffer_pool;
 mod cache_warming;
 mod fault_dispatch;
 mod fill;
-mod fixed_addresses;
 mod handle;
 mod masked_store;
 #[cfg(all(target_os = "linux", not(miri)))]
@@ -51,7 +50,6 @@ use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, PageBytes, PageNumber};
 
 use crate::Error;
 use crate::borrows::{BorrowKind, BorrowTable, BorrowedRange};
-use crate::host_shared::HostMemory;
 use crate::simd_compare::Comparer;
 use crate::sys::{Backend, ViewMemory, ZeroedSlice};
 use buffer_pool::BufferPool;
@@ -65,7 +63,6 @@ pub use plurix_wire::message::PageRange;
 
 pub use atomic_cell::{Cell, Number};
 pub use fault_dispatch::FaultHandler;
-pub use fixed_addresses::FixedAddresses;
 pub use handle::ViewHandle;
 pub use retained::RetainedPages;
 pub use signal_stack::with_fault_stack;
@@ -131,8 +128,6 @@ struct Inner {
     /// Set once all pages have been made permanently accessible.
     is_abandoned: AtomicBool,
     borrows: BorrowTable,
-    /// Set if the pages are shared with other stations on this host.
-    is_host_shared: AtomicBool,
 }
 
 impl View {
@@ -140,24 +135,13 @@ impl View {
     /// pages start inaccessible, and only filled pages use memory. If `mechanism` is `None`, the
     /// best available one is selected.
     pub fn reserve(bytes: u64, mechanism: Option<Mechanism>) -> Result<Self, Error> {
-        Self::reserve_at(bytes, mechanism, None)
-    }
-
-    /// Like [`reserve`](Self::reserve), but can place the application mapping at fixed addresses.
-    pub fn reserve_at(
-        bytes: u64,
-        mechanism: Option<Mechanism>,
-        placement: Option<&FixedAddresses>,
-    ) -> Result<Self, Error> {
         let bytes = bytes.clamp(1, HEAP_BYTES_MAX);
         let bytes = bytes.next_multiple_of(PAGE_BYTES as u64);
         let reserve_with = |mechanism| {
-            Self::with_mechanism(bytes as usize, mechanism, placement).map_err(|source| {
-                Error::View {
-                    bytes,
-                    mechanism,
-                    source,
-                }
+            Self::with_mechanism(bytes as usize, mechanism).map_err(|source| Error::View {
+                bytes,
+                mechanism,
+                source,
             })
         };
         if let Some(mechanism) = mechanism {
@@ -169,28 +153,12 @@ impl View {
         reserve_with(Mechanism::Userfault).or_else(|_| reserve_with(Mechanism::Mprotect))
     }
 
-    fn with_mechanism(
-        bytes: usize,
-        mechanism: Mechanism,
-        placement: Option<&FixedAddresses>,
-    ) -> io::Result<Self> {
+    fn with_mechanism(bytes: usize, mechanism: Mechanism) -> io::Result<Self> {
         let backend = match mechanism {
             Mechanism::Userfault | Mechanism::Mprotect => Backend::Native,
             Mechanism::Emulated => Backend::Emulated,
         };
-        let memory = ViewMemory::new(bytes, mechanism, placement)?;
-        Self::from_memory(memory, mechanism, backend)
-    }
-
-    /// Creates an emulated view on top of host-shared memory.
-    pub fn emulated_on(host_memory: &HostMemory) -> io::Result<Self> {
-        let memory = ViewMemory::emulated_on(host_memory.pages(), host_memory.page_bytes())?;
-        let view = Self::from_memory(memory, Mechanism::Emulated, Backend::Emulated)?;
-        view.inner.is_host_shared.store(true, Ordering::Relaxed);
-        Ok(view)
-    }
-
-    fn from_memory(memory: ViewMemory, mechanism: Mechanism, backend: Backend) -> io::Result<Self> {
+        let memory = ViewMemory::new(bytes, mechanism)?;
         let inner = Inner {
             registration: OnceLock::new(),
             table: ZeroedSlice::new(backend, memory.len() / PAGE_BYTES)?,
@@ -199,7 +167,6 @@ impl View {
             protection_lock: Mutex::default(),
             is_abandoned: AtomicBool::new(false),
             borrows: BorrowTable::default(),
-            is_host_shared: AtomicBool::new(false),
         };
         Ok(Self {
             filled: FilledPages::new(backend, inner.page_count())?,
@@ -211,26 +178,6 @@ impl View {
             system_calls: 0,
             retained: Vec::new(),
             failure: None,
-        })
-    }
-
-    /// Replaces the view's private memory with host-shared memory. This must be called before any
-    /// page is filled or made accessible.
-    ///
-    /// # Errors
-    /// [`Error::View`], after which the view is unusable.
-    pub fn attach(&mut self, host_memory: &HostMemory) -> Result<(), Error> {
-        let result = match host_memory.pages().descriptor() {
-            Some(pages) if host_memory.page_bytes() == self.inner.memory.len() => {
-                self.inner.memory.access_control().attach(pages)
-            }
-            _ => Err(io::ErrorKind::InvalidInput.into()),
-        };
-        self.inner.is_host_shared.store(true, Ordering::Relaxed);
-        result.map_err(|source| Error::View {
-            bytes: self.len(),
-            mechanism: self.mechanism(),
-            source,
         })
     }
 
@@ -402,9 +349,6 @@ impl Drop for View {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if self.is_host_shared.load(Ordering::Relaxed) {
-            return;
-        }
         // Release the pages before unmapping. Unmapping populated memory is slow and blocks every
         // `mmap` in the process. If this fails, the memory is released with the mapping.
         let all = byte_range(0..self.page_count());

@@ -11,16 +11,15 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::{Mutex, PoisonError};
 
 use rustix::io::Errno;
 use rustix::mm::{MprotectFlags, ProtFlags, mprotect};
 
-use super::{AppMapping, Mapped, map_twice, read_write};
+use super::{Mapped, map_twice};
 use crate::sys::AccessControl;
-use crate::view::{Access, FixedAddresses};
+use crate::view::Access;
 
 /// Size of the chunk that is made inaccessible when VMAs run short.
 const CHUNK_BYTES: usize = 128 << 20;
@@ -29,7 +28,7 @@ const DEFAULT_MAX_MAP_COUNT: usize = 65_530;
 
 /// The `mprotect` page protection backend.
 pub(super) struct Mprotect {
-    app: AppMapping,
+    app: Mapped,
     alias: Mapped,
     bytes: usize,
     vmas: Mutex<VmaBudget>,
@@ -81,8 +80,8 @@ impl VmaBudget {
 }
 
 impl Mprotect {
-    pub(super) fn new(bytes: usize, placement: Option<&FixedAddresses>) -> io::Result<Self> {
-        let (app, alias) = map_twice(bytes, ProtFlags::empty(), placement)?;
+    pub(super) fn new(bytes: usize) -> io::Result<Self> {
+        let (app, alias) = map_twice(bytes, ProtFlags::empty())?;
         Ok(Self {
             app,
             alias,
@@ -124,13 +123,10 @@ impl Mprotect {
             Access::Read => MprotectFlags::READ,
             Access::Write => MprotectFlags::READ | MprotectFlags::WRITE,
         };
-        for mapped in self.app.mapped_ranges(range) {
-            let start = self.app.pointer(mapped.start);
-            // SAFETY: the range is within this mapping, and `mprotect` changes no data. A thread
-            // that accesses a protected page blocks in the fault handler.
-            unsafe { mprotect(start, mapped.len(), flags) }?;
-        }
-        Ok(())
+        let start = self.app.pointer(range.start);
+        // SAFETY: the range is within this mapping, and `mprotect` changes no data. A thread that
+        // accesses a protected page blocks in the fault handler.
+        unsafe { mprotect(start, range.len(), flags) }
     }
 }
 
@@ -149,11 +145,6 @@ impl AccessControl for Mprotect {
 
     fn remap(&self, range: Range<usize>, access: Access) -> io::Result<()> {
         Ok(self.set(range, access).map(drop)?)
-    }
-
-    fn attach(&self, memory: &OwnedFd) -> io::Result<()> {
-        self.app.replace(memory, ProtFlags::empty())?;
-        self.alias.replace(memory, 0, read_write())
     }
 
     fn unprotect_all(&self) -> io::Result<()> {

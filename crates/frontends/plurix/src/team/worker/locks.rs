@@ -2,8 +2,6 @@
 
 use std::ops::{Deref, DerefMut};
 
-use plurix_memory::LockWord;
-
 use super::{Memory, Worker};
 use crate::error::Result;
 
@@ -24,28 +22,6 @@ impl<'t> Worker<'t> {
         }
         self.sync().lock(lock)?;
         Ok(LockGuard { worker: self, lock })
-    }
-
-    /// Like [`lock`](Self::lock), but without a guard, for language bindings. Unlock with
-    /// [`release`](Self::release).
-    pub fn acquire(&mut self, lock: u32) -> Result<()> {
-        self.lock(lock).map(std::mem::forget)
-    }
-
-    /// Releases a lock that this worker took with [`acquire`](Self::acquire).
-    ///
-    /// # Panics
-    /// If no worker of this station holds the lock.
-    pub fn release(&mut self, lock: u32) {
-        drop(LockGuard { worker: self, lock });
-    }
-
-    /// Like [`acquire`](Self::acquire), for a lock that is stored as a word in the team's memory
-    /// and is therefore part of its checkpoints. Returns `false` and does nothing unless the
-    /// stations [share host memory](crate::team::TeamOptions::share_host_memory). Unlock with
-    /// [`LockWord::unlock`].
-    pub fn acquire_word(&mut self, word: &LockWord) -> Result<bool> {
-        self.sync().lock_word(word)
     }
 }
 
