@@ -1,9 +1,9 @@
 //! Tracks the copies of each page, and serializes the requests for it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use crate::{Access, BLOCK_BYTES, Contents, NodeId, Pages, Recall, ToCache, ToDirectory};
+use crate::{Access, BLOCK_BYTES, Contents, Grant, NodeId, Pages, Recall, ToCache, ToDirectory};
 
 /// Maximum number of blocks that are in transit for one pin. This bounds the send queues.
 const PIN_WINDOW: usize = 16;
@@ -47,8 +47,15 @@ struct Request {
     requester: Requester,
     pages: Pages,
     access: Access,
+    /// The mask of the optional pages that are not in `pages`.
+    optional: u64,
     needs_contents: bool,
+    /// Orders the request's arrival among the beginnings of time slices.
+    sequence: u64,
 }
+
+/// The nodes that are in a time slice, each with the sequence number of its beginning.
+type Slices = BTreeMap<NodeId, u64>;
 
 /// The state of 64 pages. Each mask has one bit per page.
 #[derive(Debug, Default)]
@@ -76,19 +83,51 @@ impl Block {
         self.pins.iter().filter(conflicts).map(|it| it.0)
     }
 
-    /// Removes the first request that can start. Requests for a page start in order, except that a
-    /// pinned page delays only nodes. Two pins could otherwise wait for each other.
-    fn next_request(&mut self) -> Option<Request> {
+    /// Returns the pages that `node` loses if another node gets `access` to them.
+    fn conflicts(&self, node: NodeId, access: Access) -> u64 {
+        let cached = self.cached.get(node).copied().unwrap_or(0);
+        match access {
+            Access::Read => cached & self.writable,
+            Access::Write => cached,
+        }
+    }
+
+    /// Returns whether `request` must wait for the end of a time slice. It waits only for slices
+    /// that are older than itself and than its node's slice, so it cannot starve or deadlock.
+    fn is_deferred(&self, request: Request, slices: &Slices) -> bool {
+        let Requester::Node(node) = request.requester else {
+            return false;
+        };
+        let age = request
+            .sequence
+            .min(*slices.get(&node).unwrap_or(&u64::MAX));
+        let mut older = slices.iter().filter(|it| *it.1 < age);
+        older.any(|(holder, _)| self.conflicts(*holder, request.access) & request.pages.mask != 0)
+    }
+
+    /// Removes the first request that can start. Requests for a page start in order, except that
+    /// those which wait for a pin or a slice are overtaken. Otherwise, waits could form a cycle.
+    fn next_request(&mut self, slices: &Slices) -> Option<Request> {
         let mut reserved = self.busy;
         let position = self.queue.iter().position(|request| {
-            if self.obstacles(*request).next().is_some() {
+            if self.obstacles(*request).next().is_some() || self.is_deferred(*request, slices) {
                 return false;
             }
             let is_free = reserved & request.pages.mask == 0;
             reserved |= request.pages.mask;
             is_free
         });
-        self.queue.remove(position?)
+        let mut request = self.queue.remove(position?)?;
+        let copies = (0..self.cached.len()).map(|it| self.conflicts(it, request.access));
+        let pins = self.pins.iter().map(|it| it.1);
+        let queued = self.queue.iter().map(|it| it.pages.mask);
+        let claimed = copies
+            .chain(pins)
+            .chain(queued)
+            .fold(self.busy, |all, it| all | it);
+        request.pages.mask |= request.optional & !claimed;
+        request.optional &= claimed;
+        Some(request)
     }
 }
 
@@ -113,6 +152,9 @@ pub struct Directory {
     blocks: BTreeMap<u64, Block>,
     transfers: BTreeMap<u64, Transfer>,
     pins: BTreeMap<PinId, Pin>,
+    slices: Slices,
+    /// The blocks whose queues may have a request that waits for the end of a slice.
+    deferred: BTreeSet<u64>,
     /// The blocks whose queues may have a request that can start.
     runnable: Vec<u64>,
     commands: VecDeque<Command>,
@@ -123,11 +165,14 @@ impl Directory {
     /// Returns the next action for the driver.
     pub fn poll(&mut self) -> Option<Command> {
         while self.commands.is_empty()
-            && let Some(&block) = self.runnable.last()
+            && let Some(number) = self.runnable.pop()
         {
-            match self.blocks.get_mut(&block).and_then(Block::next_request) {
-                Some(request) => self.start(request),
-                None => drop(self.runnable.pop()),
+            let block = self.blocks.entry(number).or_default();
+            if let Some(request) = block.next_request(&self.slices) {
+                self.runnable.push(number);
+                self.start(request);
+            } else if !block.queue.is_empty() && !self.slices.is_empty() {
+                self.deferred.insert(number);
             }
         }
         self.commands.pop_front()
@@ -135,12 +180,24 @@ impl Directory {
 
     /// Handles a message from `node`.
     pub fn receive(&mut self, node: NodeId, message: ToDirectory) {
+        self.next_id += 1;
         match message {
-            ToDirectory::Request(pages, access) => self.enqueue(Request {
+            ToDirectory::BeginSlice => drop(self.slices.insert(node, self.next_id)),
+            ToDirectory::EndSlice => {
+                self.slices.remove(&node);
+                self.runnable.extend(std::mem::take(&mut self.deferred));
+            }
+            ToDirectory::Request {
+                pages,
+                access,
+                optional,
+            } => self.enqueue(Request {
+                optional,
                 requester: Requester::Node(node),
                 pages,
                 access,
                 needs_contents: true,
+                sequence: self.next_id,
             }),
             ToDirectory::Released { transfer, contents } => self.on_loaded(transfer, contents),
         }
@@ -193,7 +250,7 @@ impl Directory {
         })
     }
 
-    /// Returns whether no pages are in transit. Without pins, no request is waiting either.
+    /// Returns whether no pages are in transit. Without pins and slices, no request waits either.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.transfers.is_empty() && self.runnable.is_empty() && self.commands.is_empty()
@@ -230,12 +287,14 @@ impl Directory {
             pin.blocks.push(pages.block);
             self.enqueue(Request {
                 requester: Requester::Memory(id),
+                optional: 0,
                 pages,
                 access: match claim {
                     Claim::Read => Access::Read,
                     Claim::Write | Claim::Discard => Access::Write,
                 },
                 needs_contents: claim != Claim::Discard,
+                sequence: self.next_id,
             });
         }
     }
@@ -319,7 +378,12 @@ impl Directory {
         self.runnable.push(pages.block);
         match transfer.request.requester {
             Requester::Node(node) => {
-                let grant = ToCache::Grant(pages, access, transfer.contents);
+                let grant = ToCache::Grant(Grant {
+                    pages,
+                    access,
+                    declined: transfer.request.optional,
+                    contents: transfer.contents,
+                });
                 self.commands.push_back(Command::Send(node, grant));
             }
             Requester::Memory(pin) => {

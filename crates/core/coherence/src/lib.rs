@@ -30,10 +30,10 @@ mod futex;
 mod message;
 mod pages;
 
-pub use cache::{Cache, Fault, Frames};
+pub use cache::{Activity, Cache, Fault, Frames};
 pub use directory::{Claim, Command, Directory, PinId};
 pub use futex::{Futexes, Waiter};
-pub use message::{Access, NodeId, Recall, ToCache, ToDirectory};
+pub use message::{Access, Grant, NodeId, Recall, ToCache, ToDirectory};
 pub use pages::{BLOCK_BYTES, Contents, PAGE_BYTES, Pages};
 
 /// A point in time or a duration, in microseconds.

@@ -20,7 +20,19 @@ pub enum Access {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToDirectory {
     /// Asks for access to pages. A cache has at most one outstanding request for each page.
-    Request(Pages, Access),
+    Request {
+        /// The pages that the cache needs.
+        pages: Pages,
+        /// The permission that it needs.
+        access: Access,
+        /// The mask of further pages, which it wants only if no other node would lose them.
+        optional: u64,
+    },
+    /// Asks the directory to defer later requests for the cache's pages, because the node is
+    /// thrashing. The requests of nodes whose slices have begun earlier are not deferred.
+    BeginSlice,
+    /// Ends the time slice.
+    EndSlice,
     /// Confirms a [`Recall`].
     Released {
         /// The value of [`Recall::transfer`].
@@ -35,8 +47,21 @@ pub enum ToDirectory {
 pub enum ToCache {
     /// Takes permissions away, or asks for a copy of pages.
     Recall(Recall),
-    /// Answers a request. It has the contents of those pages that the cache lacks.
-    Grant(Pages, Access, Vec<Contents>),
+    /// Answers a request.
+    Grant(Grant),
+}
+
+/// The answer to a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The pages that the cache may now access.
+    pub pages: Pages,
+    /// The permission.
+    pub access: Access,
+    /// The mask of the optional pages that are not granted.
+    pub declined: u64,
+    /// The contents of those pages that the cache lacks.
+    pub contents: Vec<Contents>,
 }
 
 /// The part that one cache has in serving a request of another.

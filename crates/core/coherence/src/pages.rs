@@ -55,6 +55,18 @@ impl Pages {
         Self { mask, ..self }
     }
 
+    /// Returns the address of the first page. The set must not be empty.
+    #[must_use]
+    pub fn start(self) -> u64 {
+        self.block * BLOCK_BYTES + u64::from(self.mask.trailing_zeros()) * PAGE_BYTES
+    }
+
+    /// Returns the mask of the pages that are also in `other`.
+    #[must_use]
+    pub fn overlap(self, other: Self) -> u64 {
+        self.mask & other.mask & if self.block == other.block { !0 } else { 0 }
+    }
+
     /// Returns the total size of the pages in bytes.
     #[must_use]
     pub fn bytes(self) -> usize {

@@ -1,14 +1,46 @@
 //! The pages that one node can access.
+//!
+//! **Delayed invalidation.** A node may keep reading a page that it has given up, as long as it
+//! receives no other data. Its threads then behave as if they had run before the page was recalled,
+//! so memory remains sequentially consistent (Afek, Brown and Merritt, "Lazy caching", TOPLAS
+//! 1993). This lets threads read variables that share a page with those of a busy writer, such as
+//! the shared variables of an OpenMP region on the primary thread's stack.
 
-mod hold_window;
+mod migratory;
 mod prefetch;
+mod stride;
+mod thrashing;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use crate::{Access, Contents, Micros, Pages, Recall, ThreadId, ToCache, ToDirectory};
-use hold_window::HoldWindows;
+use crate::{Access, Contents, Grant, Micros, Pages, Recall, ThreadId, ToCache, ToDirectory};
+use migratory::Migratory;
 use prefetch::Prefetcher;
+use stride::Strides;
+use thrashing::Thrashing;
+
+/// A node defers the recall of a page for this long after a thread has waited for it, so that the
+/// thread can repeat its access.
+const HOLD_WINDOW: Micros = 15;
+/// A page is contended if the threads need it again after computing for less than this.
+const REFAULT: Micros = 30;
+/// Number of recent losses among which contended pages are looked for.
+const LOSSES: usize = 16;
+/// Maximum time for which a node reads a page that it has given up.
+const INVALIDATION_DELAY: Micros = 1000;
+
+/// What a node's threads are doing. It affects only the speed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Activity {
+    /// All are blocked or in spin loops.
+    #[default]
+    Idle,
+    /// At least half of those that are not idle wait for pages.
+    Stalled,
+    /// Most of those that are not idle compute.
+    Running,
+}
 
 /// The memory that a node's threads access. Each method takes effect for all threads before it
 /// returns.
@@ -30,9 +62,6 @@ pub trait Frames {
 
     /// Returns the addresses of the mapping that contains `address`. It limits prefetching.
     fn mapping(&self, address: u64) -> Range<u64>;
-
-    /// Guesses whether a thread that has faulted is in a spin loop. This affects only the speed.
-    fn is_spinning(&mut self, thread: ThreadId) -> bool;
 }
 
 /// An access that the cache does not permit.
@@ -52,6 +81,16 @@ struct Block {
     readable: u64,
     writable: u64,
     requested: u64,
+    /// The pages that have ever been granted.
+    seen: u64,
+    /// The pages that have ever been writable.
+    written: u64,
+    /// The pages that were recalled in the given phase of the program.
+    lost: (u64, u64),
+    /// The pages that the threads needed again as soon as they were lost. They are not prefetched.
+    contended: u64,
+    /// The contended pages that were needed only for reading. Their invalidation is delayed.
+    lazy: u64,
 }
 
 impl Block {
@@ -69,10 +108,20 @@ pub struct Cache {
     blocks: BTreeMap<u64, Block>,
     /// The page that each faulting thread waits for.
     waiting: BTreeMap<ThreadId, Pages>,
+    /// For each thread that has just received a page: the page, and the end of its hold window.
+    held: BTreeMap<ThreadId, (Pages, Option<Micros>)>,
     /// The recalls that have not been served, because their pages are in a hold window.
     deferred: Vec<Recall>,
-    windows: HoldWindows,
+    /// The pages that the node has given up but can still read, and until when.
+    outdated: Vec<(Pages, Micros)>,
+    /// The latest losses of pages, each with the [useful time](Thrashing::useful) at which it was.
+    losses: VecDeque<(Pages, Micros)>,
+    /// Number of barriers so far.
+    phase: u64,
+    thrashing: Thrashing,
+    migratory: Migratory,
     prefetcher: Prefetcher,
+    strides: Strides,
     messages: VecDeque<ToDirectory>,
 }
 
@@ -82,7 +131,7 @@ impl Cache {
         self.messages.pop_front()
     }
 
-    /// Returns whether the threads can access `address`.
+    /// Returns whether the threads can access `address`, and see its latest contents.
     #[must_use]
     pub fn permits(&self, address: u64, access: Access) -> bool {
         let page = Pages::at(address);
@@ -107,108 +156,261 @@ impl Cache {
         self.waiting.clear();
     }
 
+    /// Returns whether the cache delays another node, or delays news from one. The driver should
+    /// then look for threads in spin loops, and report them as [`Activity::Idle`].
+    #[must_use]
+    pub fn is_delaying(&self) -> bool {
+        self.thrashing.slice().is_some() || !self.outdated.is_empty()
+    }
+
+    /// Returns whether `address` is in a page that the threads need again whenever they lose it.
+    #[must_use]
+    pub fn is_contended(&self, address: u64) -> bool {
+        let page = Pages::at(address);
+        (self.blocks.get(&page.block)).is_some_and(|it| it.contended & page.mask != 0)
+    }
+
+    /// Notes that the latest fault at `address` was in a spin loop, which needs every change.
+    pub fn on_spin_loop(&mut self, address: u64) {
+        let page = Pages::at(address);
+        self.blocks.entry(page.block).or_default().lazy &= !page.mask;
+        self.migratory.forget(page);
+        self.on_barrier();
+    }
+
+    /// Notes that a thread has probably completed a barrier.
+    pub fn on_barrier(&mut self) {
+        self.phase += 1;
+        if self.thrashing.try_to_end_slice(true) {
+            self.messages.push_back(ToDirectory::EndSlice);
+        }
+        self.thrashing.on_barrier();
+    }
+
     /// Requests the page of a fault, and others that the threads will probably access. The thread
     /// retries once the page is granted, and may then fault again.
-    pub fn on_fault(&mut self, frames: &mut impl Frames, fault: Fault, now: Micros) {
-        let (page, access) = (Pages::at(fault.address), fault.access);
-        let block = *self.blocks.entry(page.block).or_default();
-        if block.permitted(access) & page.mask != 0 {
+    pub fn on_fault(&mut self, frames: &impl Frames, fault: Fault, now: Micros) {
+        let page = Pages::at(fault.address);
+        let block = self.blocks.entry(page.block).or_default();
+        if block.permitted(fault.access) & page.mask != 0 {
             return;
         }
         self.waiting.insert(fault.thread, page);
+        self.held.remove(&fault.thread);
         if block.requested & page.mask != 0 {
             return;
         }
-        let is_contended = (self.windows).on_fault(fault, now, || frames.is_spinning(fault.thread));
-        if is_contended {
-            return self.request(page, access);
+        self.thrashing.on_message(now);
+        let recent = self
+            .thrashing
+            .useful()
+            .saturating_sub(thrashing::x("XREF", REFAULT));
+        let is_contended = self
+            .losses
+            .iter()
+            .any(|it| it.0.overlap(page) != 0 && it.1 >= recent);
+        block.contended = block.contended & !page.mask | page.mask * u64::from(is_contended);
+        if is_contended && fault.access == Access::Read {
+            block.lazy |= page.mask * thrashing::x("XLAZY", 1);
+        }
+        let block = *block;
+        let is_upgrade = block.readable & page.mask != 0;
+        if self
+            .thrashing
+            .on_fault(block.lost.1 == self.phase && block.lost.0 & page.mask != 0)
+        {
+            self.messages.push_back(ToDirectory::BeginSlice);
+        }
+        let mut access = self.migratory.on_fault(fault, is_upgrade, now);
+        // In a long slice, the node takes its working set back.
+        let is_exclusive = self
+            .thrashing
+            .slice()
+            .is_some_and(|it| it >= thrashing::x("XLONG", 2000));
+        if is_exclusive && block.written & page.mask != 0 && thrashing::x("XEW", 1) == 1 {
+            access = Access::Write;
+        }
+        if is_contended && !is_exclusive {
+            return self.request(page, access, 0);
+        }
+        let mut wanted = self.prefetcher.on_fault(page, access, now);
+        let unclaimed = self.prefetcher.is_busy(page, access).then_some(!block.seen);
+        if is_exclusive {
+            wanted[0].mask |= [block.seen, block.written][access as usize];
+        }
+        for next in self.strides.on_fault(fault.address, access).map(Pages::at) {
+            match wanted.last_mut().filter(|it| it.block == next.block) {
+                Some(last) => last.mask |= next.mask,
+                None => wanted.push(next),
+            }
         }
         let mapping = frames.mapping(fault.address);
-        for pages in self.prefetcher.on_fault(page, access, now) {
-            let allowed = Pages::within(pages.block, &mapping).mask;
-            let wanted = pages.mask & allowed & !self.windows.contended(pages.block, now);
-            let demanded = page.mask * u64::from(pages.block == page.block);
-            self.request(pages.with(wanted | demanded), access);
+        for (index, pages) in wanted.into_iter().enumerate() {
+            let contended = self.blocks.get(&pages.block).map_or(0, |it| it.contended);
+            let allowed = Pages::within(pages.block, &mapping).mask
+                & (!contended | u64::MAX * u64::from(is_exclusive));
+            let optional = unclaimed.filter(|_| index == 0).unwrap_or(0) & allowed;
+            self.request(
+                pages.with(pages.mask & allowed | pages.overlap(page)),
+                access,
+                optional,
+            );
         }
     }
 
-    fn request(&mut self, pages: Pages, access: Access) {
+    fn request(&mut self, pages: Pages, access: Access, optional: u64) {
         let block = self.blocks.entry(pages.block).or_default();
-        let mask = pages.mask & !block.requested & !block.permitted(access);
-        if mask != 0 {
-            block.requested |= mask;
-            (self.messages).push_back(ToDirectory::Request(pages.with(mask), access));
+        let missing = !block.requested & !block.permitted(access);
+        let (pages, optional) = (
+            pages.with(pages.mask & missing),
+            optional & missing & !pages.mask,
+        );
+        if pages.mask != 0 {
+            block.requested |= pages.mask | optional;
+            self.messages.push_back(ToDirectory::Request {
+                pages,
+                access,
+                optional,
+            });
         }
     }
 
-    /// Handles a message from the directory. Call [`serve_recalls`](Self::serve_recalls) afterwards.
+    /// Evicts the pages whose invalidation was delayed. The driver must call this before a thread
+    /// learns anything from another node by other means, such as the result of a system call.
+    pub fn synchronize<F: Frames>(&mut self, frames: &mut F) -> Result<(), F::Error> {
+        for (pages, _) in std::mem::take(&mut self.outdated) {
+            frames.evict(pages)?;
+            self.on_loss(pages);
+        }
+        Ok(())
+    }
+
+    fn on_loss(&mut self, pages: Pages) {
+        let (lost, phase) = &mut self.blocks.entry(pages.block).or_default().lost;
+        *lost = *lost * u64::from(*phase == self.phase) | pages.mask;
+        *phase = self.phase;
+        self.losses.push_front((pages, self.thrashing.useful()));
+        self.losses.truncate(LOSSES);
+        self.prefetcher.on_loss(pages);
+    }
+
+    /// Handles a message from the directory. Call [`advance`](Self::advance) afterwards.
     pub fn receive<F: Frames>(
         &mut self,
         frames: &mut F,
         message: ToCache,
         now: Micros,
     ) -> Result<(), F::Error> {
-        let (pages, access, contents) = match message {
-            ToCache::Grant(pages, access, contents) => (pages, access, contents),
-            ToCache::Recall(recall) => {
-                self.deferred.push(recall);
-                return Ok(());
-            }
-        };
+        self.thrashing.on_message(now);
+        match message {
+            ToCache::Grant(grant) => self.on_grant(frames, &grant)?,
+            ToCache::Recall(recall) => self.deferred.push(recall),
+        }
+        Ok(())
+    }
+
+    fn on_grant<F: Frames>(&mut self, frames: &mut F, grant: &Grant) -> Result<(), F::Error> {
+        let Grant { pages, access, .. } = *grant;
+        self.synchronize(frames)?;
         let block = self.blocks.entry(pages.block).or_default();
-        for contents in &contents {
+        for contents in &grant.contents {
             frames.install(contents, access)?;
+            self.migratory.on_install(contents);
         }
         if access == Access::Write {
             frames.protect(pages.with(pages.mask & block.readable), access)?;
             block.writable |= pages.mask;
+            block.written |= pages.mask;
         }
         block.readable |= pages.mask;
-        block.requested &= !pages.mask;
-        self.waiting.retain(|_, page| {
-            let is_granted = page.block == pages.block && page.mask & pages.mask != 0;
-            if is_granted {
-                self.windows.on_grant(*page, now);
-            }
+        block.seen |= pages.mask | grant.declined;
+        block.requested &= !(pages.mask | grant.declined);
+        let mut retries = Vec::new();
+        self.waiting.retain(|thread, page| {
+            let is_granted = page.overlap(pages) != 0;
+            (self.held).extend(is_granted.then_some((*thread, (*page, None))));
+            retries.extend((page.overlap(pages.with(grant.declined)) != 0).then_some(*page));
             !is_granted
         });
+        retries
+            .into_iter()
+            .for_each(|it| self.request(it, access, 0));
         Ok(())
     }
 
-    /// Serves the recalls whose pages are not in a hold window, and returns when to call this again.
-    /// If the node `is_stalled`, no thread can use the pages, so only the minimum window applies.
-    pub fn serve_recalls<F: Frames>(
+    /// Does the work that is due, and returns when to call this again. Also call it whenever the
+    /// `activity` changes.
+    pub fn advance<F: Frames>(
         &mut self,
         frames: &mut F,
         now: Micros,
-        is_stalled: bool,
+        activity: Activity,
     ) -> Result<Option<Micros>, F::Error> {
-        let mut deadline = None;
-        for recall in std::mem::take(&mut self.deferred) {
-            let block = self.blocks.entry(recall.pages.block).or_default();
-            let pages = recall.pages;
-            let lost = match recall.access {
-                Access::Read => pages.with(pages.mask & block.writable),
-                Access::Write => pages,
-            };
-            let end = self.windows.end(lost, is_stalled);
-            if end > now {
-                deadline = Some(deadline.map_or(end, |it: Micros| it.min(end)));
-                self.deferred.push(recall);
-                continue;
-            }
-            // Stop the writers before the pages are copied, or their last stores would be lost.
-            frames.protect(pages.with(pages.mask & block.writable), Access::Read)?;
-            block.writable &= !pages.mask;
-            let contents = frames.read(pages.with(recall.supply))?;
-            if recall.access == Access::Write {
-                frames.evict(pages)?;
-                block.readable &= !pages.mask;
-            }
-            self.windows.on_release(lost, now);
-            let transfer = recall.transfer;
-            (self.messages).push_back(ToDirectory::Released { transfer, contents });
+        self.thrashing.observe(activity, now);
+        if self.thrashing.try_to_end_slice(false) {
+            self.messages.push_back(ToDirectory::EndSlice);
         }
-        Ok(deadline)
+        let blocks = &self.blocks;
+        self.held.retain(|_, (page, end)| {
+            let window = if blocks[&page.block].writable & page.mask != 0 {
+                thrashing::x("XHW", 30)
+            } else {
+                thrashing::x("XHR", 20)
+            };
+            *end.get_or_insert(now + window) > now && activity != Activity::Idle
+        });
+        let mut deadlines = Vec::from_iter(self.thrashing.deadline());
+        for recall in std::mem::take(&mut self.deferred) {
+            match self
+                .held
+                .values()
+                .find(|it| it.0.overlap(recall.pages) != 0)
+            {
+                Some(&(_, end)) => {
+                    deadlines.extend(end);
+                    self.deferred.push(recall);
+                }
+                None => self.release(frames, recall, now)?,
+            }
+        }
+        if activity == Activity::Idle || self.outdated.first().is_some_and(|it| it.1 <= now) {
+            self.synchronize(frames)?;
+        }
+        deadlines.extend(self.outdated.first().map(|it| it.1));
+        Ok(deadlines.into_iter().min())
+    }
+
+    fn release<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        recall: Recall,
+        now: Micros,
+    ) -> Result<(), F::Error> {
+        let Recall {
+            pages, transfer, ..
+        } = recall;
+        let block = self.blocks.entry(pages.block).or_default();
+        let written = pages.with(pages.mask & block.writable);
+        // Stop the writers before the pages are copied, or their last stores would be lost.
+        frames.protect(written, Access::Read)?;
+        block.writable &= !pages.mask;
+        let contents = frames.read(pages.with(recall.supply))?;
+        self.migratory.on_release(&contents);
+        if recall.access == Access::Write {
+            let [lazy, eager] = [block.lazy, !block.lazy].map(|it| pages.with(pages.mask & it));
+            (self.outdated).extend(
+                (lazy.mask != 0)
+                    .then_some((lazy, now + thrashing::x("XDELAY", INVALIDATION_DELAY))),
+            );
+            frames.evict(eager)?;
+            block.readable &= !pages.mask;
+        }
+        self.on_loss(if recall.access == Access::Write {
+            pages
+        } else {
+            written
+        });
+        (self.messages).push_back(ToDirectory::Released { transfer, contents });
+        Ok(())
     }
 }

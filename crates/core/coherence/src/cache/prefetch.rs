@@ -22,6 +22,9 @@ struct History {
     current: u64,
     previous: u64,
     sweeps: u32,
+    faults: u32,
+    /// Whether a page of the current sweep has been lost.
+    is_broken: bool,
     fetched_at: Micros,
     /// Number of consecutive blocks, up to this one, that were fetched completely.
     streak: u64,
@@ -35,7 +38,10 @@ impl Prefetcher {
     pub(super) fn on_fault(&mut self, page: Pages, access: Access, now: Micros) -> Vec<Pages> {
         let stream = self.stream(page, access, now);
         let history = self.0.entry((page.block, access)).or_default();
-        if history.current & page.mask != 0 || now > history.fetched_at + SWEEP {
+        if (history.current & page.mask != 0)
+            || (history.is_broken && now > history.fetched_at + SWEEP)
+        {
+            history.is_broken = false;
             history.sweeps += 1;
             let is_trusted = !history.sweeps.is_multiple_of(RELEARN_AFTER);
             history.previous = history.current * u64::from(is_trusted);
@@ -43,7 +49,9 @@ impl Prefetcher {
         }
         let mut mask = run_from(history.previous | page.mask, page.mask);
         mask |= dense_group(history.current | page.mask, page.mask);
+        mask |= continue_run(history.current, page.mask);
         history.current |= mask;
+        history.faults = history.faults.saturating_add(1);
         (history.fetched_at, history.streak) = (now, 1);
         let Some((step, streak)) = stream else {
             return vec![page.with(mask)];
@@ -57,6 +65,22 @@ impl Prefetcher {
             Some(Pages { block, mask: !0 })
         };
         distances.filter_map(fetch).collect()
+    }
+
+    pub(super) fn on_loss(&mut self, pages: Pages) {
+        for (_, history) in self
+            .0
+            .range_mut((pages.block, Access::Read)..=(pages.block, Access::Write))
+        {
+            history.is_broken |= history.current & pages.mask != 0;
+        }
+    }
+
+    /// Returns whether threads have faulted on the block of `page` several times.
+    pub(super) fn is_busy(&self, page: Pages, access: Access) -> bool {
+        self.0
+            .get(&(page.block, access))
+            .is_some_and(|it| it.faults >= super::thrashing::x("XBUSY", 2) as u32)
     }
 
     /// If `page` continues a sequential sweep, returns the sweep's direction and length in blocks.
@@ -82,6 +106,14 @@ impl Prefetcher {
 /// Returns the consecutive set bits of `mask` that start at `bit`.
 fn run_from(mask: u64, bit: u64) -> u64 {
     mask & !mask.wrapping_add(bit)
+}
+
+/// Returns as many bits from `bit` on as `mask` has consecutive ones directly below it.
+fn continue_run(mask: u64, bit: u64) -> u64 {
+    let position = bit.trailing_zeros();
+    let length =
+        mask.unbounded_shl(64 - position).leading_ones() + super::thrashing::x("XRUN", 1) as u32;
+    !u64::MAX.unbounded_shl(length) << position
 }
 
 /// Returns the largest aligned group of pages around `bit` of which `mask` has more than half.

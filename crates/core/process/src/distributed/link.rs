@@ -7,6 +7,7 @@ use plurix_wire::frame::Message;
 use rustix::event::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
 
+use super::affinity::Cpus;
 use super::node::Node;
 use super::wait;
 use crate::error::{Error, Result};
@@ -33,7 +34,7 @@ enum Handshake {
     Offer(Offer),
     GetClocks,
     Clocks([i64; 2]),
-    Ready,
+    Ready(Cpus),
 }
 
 impl Message for Handshake {}
@@ -44,6 +45,7 @@ pub struct Link {
     pub(super) connection: Connection,
     /// Names the node in messages.
     pub(super) name: String,
+    pub(super) cpus: Cpus,
 }
 
 impl Link {
@@ -53,11 +55,17 @@ impl Link {
     /// [`Error::NodeLost`] if the node refuses the offer or does not answer.
     pub fn open(mut connection: Connection, offer: &Offer, name: String) -> Result<Self> {
         let mut message = Handshake::Offer(offer.clone());
-        while let Handshake::GetClocks = exchange(&mut connection, Some(&message))? {
+        loop {
+            if let Handshake::Ready(cpus) = exchange(&mut connection, Some(&message))? {
+                return Ok(Self {
+                    connection,
+                    name,
+                    cpus,
+                });
+            }
             let own = monotonic_clocks();
             message = Handshake::Clocks([0, 1].map(|it| own[it] + offer.clock_shifts[it]));
         }
-        Ok(Self { connection, name })
     }
 }
 
@@ -123,7 +131,9 @@ pub fn serve(
     let offer = accept_offer(&mut connection)?;
     let events = &mut Events::default();
     let mut node = Node::new(events, offer.clock_shifts, offer.is_profiling)?;
-    connection.queue(&Handshake::Ready).map_err(lost)?;
+    connection
+        .queue(&Handshake::Ready(Cpus::current()))
+        .map_err(lost)?;
     sys::prefer_low_latency();
     loop {
         while let Some((tid, stop)) = events.next_deferred() {
@@ -139,7 +149,7 @@ pub fn serve(
             PollFd::new(&node, PollFlags::IN),
             namespaces.poll_children(),
         ];
-        let ready = wait(&mut fds, deadline, node.expects_reply())?;
+        let ready = wait(&mut fds, deadline, node.may_poll())?;
         if ready[0] && connection.receive().map_err(lost)? {
             while let Some(message) = connection.next().map_err(lost)? {
                 node.receive(events, message)?;

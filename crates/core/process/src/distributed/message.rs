@@ -1,11 +1,12 @@
 //! The messages between the home and a node. Threads are named by the ids of their deputies.
 
 use bytes::Bytes;
-use plurix_coherence::{Contents, Micros, ToCache, ToDirectory};
+use plurix_coherence::{Contents, Grant, Micros, ToCache, ToDirectory};
 use plurix_wire::Error;
 use plurix_wire::frame::Message;
 use serde::{Deserialize, Serialize};
 
+use super::affinity::Cpus;
 use super::layout::Region;
 use super::profile::{PageProfile, Usage};
 use crate::image::{Context, Vdso};
@@ -18,6 +19,8 @@ pub(super) enum ToNode {
     /// Replaces the address space with one that has only the program's vDSO, with the given code.
     /// The cache is empty.
     Reset(Vdso, Vec<u8>),
+    /// Restricts the node to some of its CPUs. It has no threads.
+    Bind(Cpus),
     /// Changes the permissions of address ranges. The node answers with [`ToHome::Mapped`].
     Map(Vec<Region>),
     /// Runs a thread. If its registers are [restarting](Registers::is_restarting) a system call,
@@ -84,13 +87,13 @@ pub(super) struct StoppedThread {
 
 impl Message for ToNode {
     fn attachments<'a>(&'a self, visit: impl FnMut(&'a [u8])) {
-        if let Self::Pages(ToCache::Grant(_, _, contents)) = self {
+        if let Self::Pages(ToCache::Grant(Grant { contents, .. })) = self {
             contents.iter().map(Contents::attachment).for_each(visit);
         }
     }
 
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
-        let Self::Pages(ToCache::Grant(_, _, contents)) = self else {
+        let Self::Pages(ToCache::Grant(Grant { contents, .. })) = self else {
             return Ok(());
         };
         contents.iter_mut().try_for_each(|it| it.attach(take()?))

@@ -27,6 +27,7 @@
 //! 2. A deputy executes a system call only while all memory that the call accesses is pinned.
 //! 3. A call that changes mappings returns only after every node has applied the change.
 
+mod affinity;
 mod home;
 mod layout;
 mod link;
@@ -61,13 +62,9 @@ fn earliest(one: Option<Micros>, other: Option<Micros>) -> Option<Micros> {
 }
 
 /// Waits until one of `fds` is ready or the `deadline` has passed, and returns which are ready. If
-/// `expects_reply` is set, polls for a while before it sleeps.
-fn wait(
-    fds: &mut [PollFd<'_>],
-    deadline: Option<Micros>,
-    expects_reply: bool,
-) -> Result<Vec<bool>> {
-    let spin_end = earliest(deadline, Some(now() + SPIN)).filter(|_| expects_reply);
+/// `may_poll` is set, polls for a while before it sleeps.
+fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, may_poll: bool) -> Result<Vec<bool>> {
+    let spin_end = earliest(deadline, Some(now() + SPIN)).filter(|_| may_poll);
     loop {
         let is_spinning = spin_end.is_some_and(|it| now() < it);
         let timeout = if is_spinning { Some(0) } else { deadline };
@@ -78,5 +75,28 @@ fn wait(
             return Ok(fds.iter().map(|it| !it.revents().is_empty()).collect());
         }
         std::thread::yield_now();
+    }
+}
+
+//XT
+pub(crate) fn xt(f: impl FnOnce() -> String) {
+    use std::io::Write;
+    static F: OnceLock<Option<std::sync::Mutex<std::io::BufWriter<std::fs::File>>>> =
+        OnceLock::new();
+    if let Some(file) = F.get_or_init(|| {
+        std::env::var("XTRACE").ok().map(|_| {
+            std::sync::Mutex::new(std::io::BufWriter::with_capacity(
+                1 << 14,
+                std::fs::File::create(format!("/tmp/xt/{}", crate::image::monotonic_clocks()[0]))
+                    .unwrap(),
+            ))
+        })
+    }) {
+        let _ = writeln!(
+            file.lock().unwrap(),
+            "{} {}",
+            crate::image::monotonic_clocks()[0] / 1000,
+            f()
+        );
     }
 }

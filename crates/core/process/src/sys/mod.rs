@@ -157,6 +157,13 @@ pub(crate) fn start_writeback(file: &File) {
 pub(crate) fn prefer_low_latency() {
     const RESET_ON_FORK: u64 = 1;
     const SLICE_NANOSECONDS: u64 = 100_000;
+    let _ = rustix::process::setpriority_process(
+        None,
+        std::env::var("XNICE")
+            .ok()
+            .and_then(|it| it.parse().ok())
+            .unwrap_or(-20),
+    );
     let nice = rustix::process::getpriority_process(None).unwrap_or(0);
     // `struct sched_attr`: size and policy, flags, nice value, runtime, deadline and period.
     let attributes = [

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use plurix_coherence::{Claim, Micros, NodeId};
 
 use super::{Home, Phase, Thread};
+use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::ToNode;
 use crate::distributed::now;
@@ -76,6 +77,10 @@ impl Home {
         let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
         (Tracee::main(process.pid).read_bytes(vdso.range.start, &mut code)).context(ACTION)?;
         self.broadcast(|| ToNode::Reset(vdso.clone(), code.clone()))?;
+        for node in 0..self.peers.len() {
+            let nodes = Vec::from_iter(self.peers.iter().map(|it| &it.cpus));
+            self.send(node, ToNode::Bind(Cpus::share(&nodes, node)))?;
+        }
         self.map(Layout::default().changes(&layout))?;
         self.layout = layout;
         sys::prefer_low_latency();

@@ -15,6 +15,7 @@ use plurix_net::{Connection, NetError};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
+use super::affinity::Cpus;
 use super::layout::{Layout, Region};
 use super::message::{ToHome, ToNode};
 use super::node::Node;
@@ -58,6 +59,7 @@ enum Phase {
 struct Peer {
     name: String,
     connection: Option<Connection>,
+    cpus: Cpus,
     usage: Usage,
 }
 
@@ -153,6 +155,7 @@ impl Home {
         let own = Peer {
             name: options.name.clone(),
             connection: None,
+            cpus: Cpus::current(),
             usage: Usage::default(),
         };
         Ok(Self {
@@ -248,10 +251,7 @@ impl Home {
             fds.extend(connections.map(|it| PollFd::new(it, it.interest())));
             fds.push(process.namespaces.poll_children());
             fds.extend(wake.iter().map(|it| PollFd::new(it, PollFlags::IN)));
-            let (ready, nodes) = (
-                wait(&mut fds, deadline, node.expects_reply())?,
-                self.peers.len(),
-            );
+            let (ready, nodes) = (wait(&mut fds, deadline, node.may_poll())?, self.peers.len());
             for node in (1..nodes).filter(|it| ready[*it]) {
                 self.read_messages(process, node)?;
             }
@@ -477,12 +477,20 @@ impl Process {
     }
 
     /// Adds a node. The threads are redistributed if they already are distributed.
-    pub fn attach(&mut self, Link { connection, name }: Link) {
+    pub fn attach(
+        &mut self,
+        Link {
+            connection,
+            name,
+            cpus,
+        }: Link,
+    ) {
         if let Some(home) = &mut self.home {
             let (connection, usage) = (Some(connection), Usage::default());
             home.joining.push(Peer {
                 name,
                 connection,
+                cpus,
                 usage,
             });
             if home.phase != Phase::Local {

@@ -23,7 +23,7 @@ pub(super) enum Step {
 
 impl Node {
     /// Evaluates a futex call of the program's `thread`, which runs as `tid`.
-    pub(super) fn futex(&self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
+    pub(super) fn futex(&mut self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {
         let [address, operation, value, timeout, _, bitset] = arguments;
         let command = operation as i32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME);
         let bitset = match command {
@@ -35,6 +35,9 @@ impl Node {
             return Ok(Step::Return(-i64::from(EINVAL)));
         }
         if matches!(command, FUTEX_WAKE | FUTEX_WAKE_BITSET) {
+            if value as i32 > 1 {
+                self.cache.on_barrier();
+            }
             return Ok(Step::Send(ToHome::Wake {
                 thread,
                 address,

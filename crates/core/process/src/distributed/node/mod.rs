@@ -3,11 +3,12 @@
 mod futex;
 mod profiler;
 mod shadow;
+mod spinning;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
 
-use plurix_coherence::{Cache, Micros, ToCache};
+use plurix_coherence::{Access, Cache, Fault, Grant, Micros, ToCache};
 
 use super::message::{Call, StoppedThread, ToHome, ToNode};
 use super::profile::Usage;
@@ -50,6 +51,8 @@ struct Thread {
     cpu_time: u64,
     /// Whether the thread is still in the system call with which it was started.
     is_in_first_call: bool,
+    /// Whether the latest sample has found the thread in a spin loop, and it has not faulted since.
+    is_spinning: bool,
 }
 
 /// One node. Its threads are indexed by their ids in the shadow process.
@@ -68,6 +71,12 @@ pub(super) struct Node {
     usage: Usage,
     accounted_at: Micros,
     reported_at: Micros,
+    /// Since when the threads have been running in a time slice, and when to sample them next.
+    sampling: Option<(Micros, Micros)>,
+    /// The faults that may be in spin loops. They are examined once their requests are sent.
+    suspects: Vec<Fault>,
+    /// Number of CPUs that the node may use.
+    cpus: usize,
     profiler: Option<Profiler>,
 }
 
@@ -84,6 +93,9 @@ impl Node {
             usage: Usage::default(),
             accounted_at: 0,
             reported_at: 0,
+            sampling: None,
+            suspects: Vec::new(),
+            cpus: 1,
             profiler: is_profiling.then(Profiler::default),
         })
     }
@@ -93,13 +105,32 @@ impl Node {
         tid == shadow::PID || self.threads.contains_key(&tid) || self.spare.contains(&tid)
     }
 
-    /// Returns whether a thread waits for a page, which will arrive soon.
-    pub(super) fn expects_reply(&self) -> bool {
-        self.cache.waiting_threads() > 0
+    /// Returns whether the companion can poll for messages without taking a CPU from a thread.
+    pub(super) fn may_poll(&self) -> bool {
+        let is_running =
+            |it: &(&Pid, &Thread)| it.1.state == State::Running && !self.cache.is_waiting(*it.0);
+        !self.threads.is_empty() && self.threads.iter().filter(is_running).count() < self.cpus
     }
 
     /// Returns the next message for the home.
     pub(super) fn poll(&mut self) -> Option<ToHome> {
+        if let Some(ToHome::Pages(
+            m @ (plurix_coherence::ToDirectory::BeginSlice
+            | plurix_coherence::ToDirectory::EndSlice),
+        )) = self.messages.front()
+        {
+            super::xt(|| format!("{m:?}"));
+        } //XT
+        if let Some(ToHome::Pages(plurix_coherence::ToDirectory::Released { contents, .. })) =
+            self.messages.front()
+        {
+            super::xt(|| {
+                format!(
+                    "  released {:x}",
+                    contents.pages.addresses().next().unwrap_or(0)
+                )
+            });
+        } //XT
         self.messages.pop_front()
     }
 
@@ -112,14 +143,9 @@ impl Node {
     /// Does the work that is due, and returns when to call this again.
     pub(super) fn advance(&mut self) -> Result<Option<Micros>> {
         let now = self.account();
-        let mut running = self
-            .threads
-            .iter()
-            .filter(|it| it.1.state == State::Running);
-        let is_stalled = running.all(|(tid, _)| self.cache.is_waiting(*tid));
-        let mut deadline = self
-            .cache
-            .serve_recalls(&mut self.shadow, now, is_stalled)?;
+        let activity = self.activity();
+        let mut deadline = self.cache.advance(&mut self.shadow, now, activity)?;
+        deadline = earliest(deadline, self.sample(now)?);
         if self.is_stopping && !self.try_to_stop()? {
             deadline = earliest(deadline, Some(now + STOP_RETRY));
         }
@@ -130,16 +156,60 @@ impl Node {
             deadline = earliest(deadline, Some(self.reported_at + REPORT_PERIOD));
         }
         self.send(None);
-        Ok(deadline)
+        if self.messages.is_empty() {
+            self.examine_suspects();
+        }
+        Ok(if self.suspects.is_empty() {
+            deadline
+        } else {
+            Some(now)
+        })
     }
 
     /// Handles a message from the home.
     pub(super) fn receive(&mut self, events: &mut Events, message: ToNode) -> Result<()> {
         self.account();
+        super::xt(|| match &message {
+            ToNode::Pages(ToCache::Grant(Grant {
+                pages: p,
+                access: a,
+                contents: c,
+                ..
+            })) => format!(
+                "  grant {:x}+{} {a:?} {}",
+                p.addresses().next().unwrap_or(0),
+                p.mask.count_ones(),
+                c.len()
+            ),
+            ToNode::Pages(ToCache::Recall(r)) => format!(
+                "  recall {:x}+{} {:?}",
+                r.pages.addresses().next().unwrap_or(0),
+                r.pages.mask.count_ones(),
+                r.access
+            ),
+            ToNode::Return(..) => "  return".into(),
+            _ => "  msg".into(),
+        }); //XT
         let find = |id| self.threads.iter().find(|it| it.1.id == id).map(|it| *it.0);
+        if !matches!(message, ToNode::Pages(_)) {
+            self.cache.synchronize(&mut self.shadow)?;
+        }
         match message {
             ToNode::Pages(message) => self.on_pages(message)?,
             ToNode::Reset(vdso, code) => self.shadow.reset(events, &vdso, &code)?,
+            ToNode::Bind(cpus) => {
+                let threads = [0, shadow::PID]
+                    .into_iter()
+                    .chain(self.spare.iter().copied());
+                threads.for_each(|tid| cpus.bind(tid));
+                self.cpus = cpus.count();
+                if let Ok(it) = std::env::var("XPOL") {
+                    std::process::Command::new("sh")
+                        .args(["-c", &format!("{it} {}", shadow::PID)])
+                        .status()
+                        .ok();
+                }
+            }
             ToNode::Map(regions) => {
                 self.shadow.map(events, regions)?;
                 self.send(Some(ToHome::Mapped));
@@ -165,7 +235,7 @@ impl Node {
 
     fn on_pages(&mut self, message: ToCache) -> Result<()> {
         let now = now();
-        if let ToCache::Grant(_, _, contents) = &message {
+        if let ToCache::Grant(Grant { contents, .. }) = &message {
             let bytes = contents.iter().map(|it| it.attachment().len() as u64);
             self.usage.received_bytes += bytes.sum::<u64>();
         }
@@ -185,10 +255,28 @@ impl Node {
         let now = self.account();
         for fault in self.shadow.userfault.faults().context("read page faults")? {
             self.usage.faults += 1;
+            super::xt(|| {
+                format!(
+                    "fault {:x} {:?} pc {:x}",
+                    fault.address,
+                    fault.access,
+                    if std::env::var_os("XPC").is_some() {
+                        self.shadow.instruction(fault.thread).unwrap_or(0)
+                    } else {
+                        0
+                    }
+                )
+            }); //XT
             if let Some(profiler) = &mut self.profiler {
                 profiler.on_fault(&self.shadow, fault, now);
             }
-            self.cache.on_fault(&mut self.shadow, fault, now);
+            self.cache.on_fault(&self.shadow, fault, now);
+            let thread = self.threads.get_mut(&fault.thread);
+            if thread.is_some_and(|it| std::mem::take(&mut it.is_spinning)) {
+                self.cache.on_spin_loop(fault.address);
+            } else if self.cache.is_contended(fault.address) && fault.access == Access::Read {
+                self.suspects.push(fault);
+            }
         }
         Ok(())
     }
@@ -197,9 +285,12 @@ impl Node {
     pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         self.account();
         let killed = || Error::NodeLost("its threads were killed".to_owned());
+        let before = self.threads.get(&tid).ok_or_else(killed)?.registers;
+        let registers = ptrace::registers(tid).map_err(|_| killed())?;
+        let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(before, registers);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
-        thread.registers = ptrace::registers(tid).map_err(|_| killed())?;
-        thread.state = State::Stopped;
+        (thread.state, thread.registers) = (State::Stopped, registers);
+        thread.is_spinning = is_spinning;
         match stop {
             Stop::Syscall => {
                 thread.registers.rax = -ERESTARTNOINTR;
@@ -233,6 +324,7 @@ impl Node {
         let thread = Thread {
             id,
             is_in_first_call: is_calling,
+            is_spinning: false,
             state: State::Running,
             registers: context.registers,
             cpu_time: cpu_time(tid),
@@ -249,6 +341,14 @@ impl Node {
     /// Starts the system call that the registers of a stopped thread describe.
     fn on_call(&mut self, tid: Pid) -> Result<()> {
         let Thread { id, registers, .. } = self.threads[&tid];
+        super::xt(|| {
+            format!(
+                "call {} {:x} {}",
+                registers.orig_rax,
+                registers.rdi,
+                registers.rsi & 0x7f
+            )
+        }); //XT
         let step = match registers.orig_rax {
             libc::SYS_futex => self.futex(tid, id, registers.arguments())?,
             libc::SYS_sched_yield => Step::Return(0),
@@ -274,7 +374,7 @@ impl Node {
             Step::Return(result) => return self.finish(tid, result),
             Step::Send(message) => (State::Calling, Some(message)),
             Step::Fetch(fault) => {
-                self.cache.on_fault(&mut self.shadow, fault, now());
+                self.cache.on_fault(&self.shadow, fault, now());
                 (State::Fetching, None)
             }
             Step::Unsupported => {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use plurix_coherence::{Access, Fault, Micros, Pages, ToCache};
+use plurix_coherence::{Access, Fault, Grant, Micros, Pages, ToCache};
 
 use super::shadow::Shadow;
 use crate::PAGE_BYTES;
@@ -45,7 +45,9 @@ impl Profiler {
         now: Micros,
     ) -> Result<()> {
         let (pages, contents) = match message {
-            ToCache::Grant(pages, _, contents) => (pages, contents),
+            ToCache::Grant(Grant {
+                pages, contents, ..
+            }) => (pages, contents),
             ToCache::Recall(recall) => {
                 for page in recall
                     .pages

@@ -228,27 +228,6 @@ impl Frames for Shadow {
             .find(address)
             .map_or(0..0, |it| it.range.clone())
     }
-
-    fn is_spinning(&mut self, thread: Pid) -> bool {
-        let address = self
-            .instruction(thread)
-            .map(|it| it.saturating_sub(LOOP_BYTES as u64));
-        address.is_some_and(|it| self.peek(it).is_ok_and(|code| is_spin_loop(&code)))
-    }
-}
-
-/// Maximum length of a spin loop's code in bytes.
-const LOOP_BYTES: usize = 24;
-
-/// Guesses whether the instruction in the middle of `code` is in a spin loop: one that has a
-/// `pause` instruction, or is very short.
-fn is_spin_loop(code: &[u8; 2 * LOOP_BYTES]) -> bool {
-    let closes_loop = |(offset, pair): (usize, &[u8])| {
-        let length = -isize::from(pair[1] as i8);
-        matches!(pair[0], 0x70..=0x7f | 0xeb) && (offset as isize + 2..=16).contains(&length)
-    };
-    code.windows(2).any(|it| it == [0xf3, 0x90])
-        || code[LOOP_BYTES..].windows(2).enumerate().any(closes_loop)
 }
 
 impl Drop for Shadow {

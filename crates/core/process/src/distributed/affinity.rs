@@ -1,0 +1,72 @@
+//! Divides the CPUs of a machine among the nodes that run on it.
+//!
+//! A node's threads and its companion wake each other for every page fault, which is ten times
+//! faster on one core than across cores. Left alone, the scheduler instead moves the companions of
+//! different nodes together, because they exchange messages.
+
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use serde::{Deserialize, Serialize};
+
+use crate::sys::Pid;
+
+/// The CPUs that a node may use.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Cpus {
+    /// Identifies the running kernel, also across containers.
+    boot_id: String,
+    numbers: Vec<usize>,
+}
+
+impl Cpus {
+    /// Returns the CPUs of the calling thread.
+    pub(super) fn current() -> Self {
+        let set = sched_getaffinity(None).unwrap_or_default();
+        Self {
+            boot_id: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+            numbers: Vec::from_iter((0..CpuSet::MAX_CPU).filter(|it| set.is_set(*it))),
+        }
+    }
+
+    /// Returns the share of `nodes[node]`. It has all CPUs if there are fewer than nodes.
+    pub(super) fn share(nodes: &[&Self], node: usize) -> Self {
+        let own = nodes[node];
+        let count = |nodes: &[&Self]| nodes.iter().filter(|it| **it == own).count();
+        let (rank, shares, cpus) = (count(&nodes[..node]), count(nodes), own.numbers.len());
+        let range = match shares <= cpus && !own.boot_id.is_empty() {
+            true => rank * cpus / shares..(rank + 1) * cpus / shares,
+            false => 0..cpus,
+        };
+        Self {
+            boot_id: own.boot_id.clone(),
+            numbers: own.numbers[range].to_vec(),
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.numbers.len()
+    }
+
+    /// Restricts thread `tid` to these CPUs. Zero is the calling thread.
+    pub(super) fn bind(&self, tid: Pid) {
+        let mut set = CpuSet::new();
+        self.numbers.iter().for_each(|it| set.set(*it));
+        // A failure only costs speed.
+        let _ = sched_setaffinity(rustix::process::Pid::from_raw(tid), &set);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_nodes_of_one_machine_divide_its_cpus() {
+        let [a, b] = ["a", "b"].map(|it| Cpus {
+            boot_id: it.to_owned(),
+            numbers: vec![0, 2, 4],
+        });
+        let shares = [0, 1, 2].map(|node| Cpus::share(&[&a, &b, &a], node).numbers);
+        assert_eq!(shares, [vec![0], vec![0, 2, 4], vec![2, 4]]);
+        assert_eq!(Cpus::share(&[&a; 4], 3), a);
+    }
+}

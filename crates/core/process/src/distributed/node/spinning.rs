@@ -1,0 +1,90 @@
+//! Finds out whether threads are in spin loops, by sampling their registers. A node needs this to
+//! end a time slice, or a delayed invalidation, while it only waits for another node.
+
+use plurix_coherence::{Activity, Micros};
+
+use super::{ACTION, Node, State, Thread};
+use crate::error::{Context as _, Result};
+use crate::sys::Pid;
+use crate::sys::ptrace::{self, Registers};
+
+/// Bounds of the interval between two samples, which grows while the threads compute.
+const INTERVAL_MIN: Micros = 20;
+const INTERVAL_MAX: Micros = 1000;
+/// Maximum distance of a spin loop's instructions from its `pause`, in bytes.
+const LOOP_BYTES: usize = 24;
+const PAUSE: [u8; 2] = [0xf3, 0x90];
+
+impl Thread {
+    /// Returns whether the thread probably waits for another thread or for I/O.
+    fn is_idle(&self) -> bool {
+        let Registers { orig_rax, rsi, .. } = self.registers;
+        let is_wake = orig_rax == libc::SYS_futex && rsi as i32 & 0x7f == libc::FUTEX_WAKE;
+        match self.state {
+            State::Running => self.is_spinning,
+            State::Calling => !is_wake,
+            State::Fetching | State::Stopped => true,
+        }
+    }
+}
+
+impl Node {
+    /// Returns the numbers of threads that compute, and of those that wait for a page.
+    pub(super) fn busy_threads(&self) -> (usize, usize) {
+        let is_running = |it: &(&Pid, &Thread)| !it.1.is_idle() && !self.cache.is_waiting(*it.0);
+        let running = self.threads.iter().filter(is_running).count();
+        (running, self.cache.waiting_threads())
+    }
+
+    pub(super) fn activity(&self) -> Activity {
+        match self.busy_threads() {
+            (0, 0) => Activity::Idle,
+            (running, waiting) if running > waiting => Activity::Running,
+            _ => Activity::Stalled,
+        }
+    }
+
+    /// Interrupts the running threads if a sample is due, and returns when the next one is.
+    pub(super) fn sample(&mut self, now: Micros) -> Result<Option<Micros>> {
+        if !self.cache.is_delaying() || self.activity() != Activity::Running {
+            self.sampling = None;
+            return Ok(None);
+        }
+        let (start, due) = self.sampling.get_or_insert((now, now + INTERVAL_MIN));
+        if now >= *due {
+            *due = now + (now - *start).clamp(2 * INTERVAL_MIN, INTERVAL_MAX);
+            let is_running = |it: &(&Pid, &Thread)| it.1.state == State::Running;
+            for (tid, _) in self.threads.iter().filter(is_running) {
+                if !self.cache.is_waiting(*tid) {
+                    ptrace::interrupt(*tid).context(ACTION)?;
+                }
+            }
+        }
+        Ok(Some(*due))
+    }
+
+    /// Tells the cache which of the recent faults were in spin loops.
+    pub(super) fn examine_suspects(&mut self) {
+        for fault in std::mem::take(&mut self.suspects) {
+            if self
+                .shadow
+                .instruction(fault.thread)
+                .is_some_and(|it| self.has_pause(it))
+            {
+                self.cache.on_spin_loop(fault.address);
+            }
+        }
+    }
+
+    /// Guesses whether a thread is in a spin loop, from two samples. Such a loop has a `pause`
+    /// instruction, or changes no register.
+    pub(super) fn is_spin_loop(&self, before: Registers, after: Registers) -> bool {
+        before.has_same_values(&after) || self.has_pause(after.rip)
+    }
+
+    fn has_pause(&self, instruction: u64) -> bool {
+        let start = instruction.saturating_sub(LOOP_BYTES as u64);
+        let code = self.shadow.peek::<[u8; 2 * LOOP_BYTES]>(start);
+        code.is_ok_and(|it| it.windows(2).any(|it| it == PAUSE))
+    }
+}
