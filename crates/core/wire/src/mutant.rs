@@ -55,6 +55,7 @@ enum Subsystem {
     Replication,
     InvalidateMode,
     Teams,
+    Threads,
 }
 
 mutants! {
@@ -263,6 +264,24 @@ mutants! {
         /// The leader serves checkpoint requests of a station that it has removed.
         ServeRemoved = "serve-removed", one in 1;
     }
+    Threads {
+        /// A cache copies a recalled page before it write-protects the page.
+        CopyBeforeProtect = "copy-before-protect", one in 1;
+        /// A cache installs granted pages without first evicting the outdated ones.
+        KeepOutdated = "keep-outdated", one in 1;
+        /// The directory grants a page although the page is pinned.
+        IgnorePin = "ignore-pin", one in 1;
+        /// The directory does not recall a read-only copy for a write.
+        SkipRecall = "skip-recall", one in 20;
+        /// A cache does not request a declined optional page for which a thread waits.
+        ForgetDeclined = "forget-declined", one in 1;
+        /// A node sends a futex waiter after later messages of its cache.
+        LateWaiter = "late-waiter", one in 1;
+        /// A write-back skips modified pages that are no longer writable.
+        SkipSharedWriteBack = "skip-write-back", one in 1;
+        /// A time slice defers the requests of nodes whose slices are older.
+        DeferOlderSlice = "defer-older-slice", one in 1;
+    }
 }
 
 impl Mutant {
@@ -276,6 +295,12 @@ impl Mutant {
     #[must_use]
     pub const fn affects_teams(self) -> bool {
         matches!(self.subsystem(), Subsystem::Teams)
+    }
+
+    /// Returns `true` if the mutant affects the page coherence of distributed threads.
+    #[must_use]
+    pub const fn affects_threads(self) -> bool {
+        matches!(self.subsystem(), Subsystem::Threads)
     }
 
     /// Looks up a mutant by its [name](Self::name).

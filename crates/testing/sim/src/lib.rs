@@ -19,7 +19,7 @@
 //! ```
 //!
 //! Replicated page servers have a separate simulation (`replicated/`), whose clients only read and
-//! write.
+//! write. So do the distributed threads of unmodified programs (`threads/`).
 //!
 //! A run is a function of its seed and a [`Mask`]. When a run fails, [`shrink()`] uses the mask to
 //! minimize it. [`record`] captures the events of a run, as text or as a [chart](RecordedRun::svg).
@@ -52,6 +52,7 @@ mod shrink;
 mod station_driver;
 mod stats;
 mod team;
+mod threads;
 mod trace;
 mod workload;
 mod world;
@@ -81,6 +82,8 @@ pub enum Target {
     Team,
     /// Several page servers with a replicated log.
     Servers,
+    /// The threads of an unmodified process, distributed over several nodes.
+    Threads,
 }
 
 impl Target {
@@ -90,6 +93,7 @@ impl Target {
         match mutant.affects_teams() {
             true => Self::Team,
             false if mutant.affects_replication() => Self::Servers,
+            false if mutant.affects_threads() => Self::Threads,
             false => Self::Cluster,
         }
     }
@@ -184,8 +188,10 @@ fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Repo
     let _enabled = options
         .mutant
         .map(|selected| mutant::enable(selected, seed));
-    if options.target == Target::Servers {
-        return replicated::run(seed, options, recording);
+    match options.target {
+        Target::Servers => return replicated::run(seed, options, recording),
+        Target::Threads => return threads::run(seed, options, recording),
+        Target::Cluster | Target::Team => {}
     }
     let mut world = World::new(seed, options, recording);
     let failure = panics::catch(|| world.run());

@@ -28,6 +28,7 @@ Examples:
   plurix-sim scale --stations 10,100,1000  measure the cost of a commit by cluster size
   plurix-sim team --seeds 300              simulate teams on weakly consistent memory
   plurix-sim servers --seeds 300           simulate replicated page servers
+  plurix-sim threads --seeds 300           simulate the distributed threads of a process
   plurix-sim mutants                       check that the oracles detect every mutant
 
 A failing run is shrunk before it is reported. The report ends with the command that reproduces it.
@@ -90,6 +91,8 @@ enum Mode {
     /// Simulate several page servers with a replicated log.
     #[command(after_help = SERVERS_EXAMPLES)]
     Servers(Box<RunArgs>),
+    /// Simulate the threads of an unmodified process on several nodes.
+    Threads(Box<RunArgs>),
     /// Enable each mutant in turn, and report which oracles detect it in how many seeds.
     Mutants(mutants::MutationArgs),
     /// Measure the cost of a commit as the number of stations grows.
@@ -224,6 +227,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(Mode::Scale(options)) => command::scale::run(options),
         Some(Mode::Team(runs)) => run(runs, &runs.options(Target::Team)),
         Some(Mode::Servers(runs)) => run(runs, &runs.options(Target::Servers)),
+        Some(Mode::Threads(runs)) => run(runs, &runs.options(Target::Threads)),
         None => run(&arguments.runs, &arguments.options()),
     }
 }

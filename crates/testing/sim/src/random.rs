@@ -41,6 +41,8 @@ pub(crate) enum RandomStream {
     Team(u64),
     /// One component of the simulation of replicated page servers.
     Servers(u64),
+    /// One component of the simulation of distributed threads.
+    Threads(u64),
 }
 
 /// One stream of random numbers.
@@ -71,6 +73,7 @@ impl Random {
             RandomStream::Fault(index) => 3 << 32 | index,
             RandomStream::Team(component) => 4 << 32 | component,
             RandomStream::Servers(component) => 5 << 32 | component,
+            RandomStream::Threads(component) => 6 << 32 | component,
         };
         Self::from_stream(seed, stream)
     }

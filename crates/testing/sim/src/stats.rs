@@ -296,5 +296,26 @@ pub enum CoveragePoint {
         /// The page server refused a checkpoint request of a removed station.
         RemovedStationRefused = "removed station refused",
     }
+    /// The coverage points of distributed threads.
+    THREADS {
+        /// A cache requested several pages for one fault.
+        PagesPrefetched = "pages prefetched",
+        /// The directory declined optional pages.
+        OptionalDeclined = "optional pages declined",
+        /// A cache requested write access for a read fault.
+        MigratoryPredicted = "migratory page predicted",
+        /// A thrashing node began a time slice.
+        SliceBegun = "time slice begun",
+        /// A thread read an old value from a page whose invalidation was delayed.
+        OutdatedRead = "outdated page read",
+        /// A pin was cancelled before its pages had arrived.
+        PinCancelled = "pin cancelled",
+        /// A thread that waited on a futex was woken.
+        WaiterWoken = "futex waiter woken",
+        /// The threads were gathered at home and distributed again.
+        ThreadsGathered = "threads gathered",
+        /// The threads rolled back to a checkpoint after the loss of a node.
+        ThreadsRestored = "threads rolled back",
+    }
 }
 }

@@ -95,11 +95,17 @@ fn replicated_server_seeds_pass_and_cover_all_edge_cases() {
 }
 
 #[test]
+fn thread_seeds_pass_and_cover_all_edge_cases() {
+    covers(Target::Threads, 1000..1100, CoveragePoint::THREADS);
+}
+
+#[test]
 fn same_seed_gives_the_same_run() {
     for (target, seeds) in [
         (Target::Cluster, 3..8),
         (Target::Team, 1..20),
         (Target::Servers, 1..5),
+        (Target::Threads, 1..5),
     ] {
         let all = || {
             let run = |seed| passes(target, seed, Mask::default());

@@ -69,6 +69,7 @@ fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
         Target::Cluster => "",
         Target::Team => " team",
         Target::Servers => " servers",
+        Target::Threads => " threads",
     };
     let (seed, mask) = (report.seed, &report.mask);
     let mut command = format!("cargo xtask sim{target} --seed {seed}{mask}");

@@ -11,7 +11,7 @@ pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Exit
     let report = trace_or_run(arguments, options)?;
     if arguments.output.json {
         println!("{}", serde_json::to_string(&report)?);
-    } else if options.target == Target::Team {
+    } else if matches!(options.target, Target::Team | Target::Threads) {
         summarize_team(&report);
     } else {
         summarize(&report);

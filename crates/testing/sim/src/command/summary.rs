@@ -112,6 +112,7 @@ impl Totals {
         match self.target {
             Target::Cluster => print_transactions(stats),
             Target::Team => println!("  {} misses, {} bytes sent", stats.misses, stats.bytes),
+            Target::Threads => println!("  {} page faults", stats.misses),
             Target::Servers => println!(
                 "  {} commits, {} acknowledged, {} reads, {} server exits",
                 stats.commits, stats.acknowledged, stats.read_only, stats.leader_exits
@@ -124,6 +125,7 @@ impl Totals {
         let points = match self.target {
             Target::Cluster => CoveragePoint::CLUSTER.to_vec(),
             Target::Team => [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat(),
+            Target::Threads => [CoveragePoint::THREADS, &[CoveragePoint::CheckpointTaken]].concat(),
             Target::Servers => {
                 let others = [
                     CoveragePoint::CheckpointTaken,

@@ -1,0 +1,237 @@
+//! The processors and page tables of all nodes. Threads can run before each call to [`Frames`].
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use plurix_coherence::{Access, Contents, Frames, Micros, NodeId, PAGE_BYTES, Pages};
+
+use super::history::History;
+use super::program::{BARRIER, DATA, Operation};
+use crate::oracle::{Violation, require};
+use crate::{CoveragePoint, Random, RunStats};
+
+const ORACLE: &str = "page tables";
+
+/// The two words of a page, as indices of versions in the [`History`].
+pub(super) type Page = [usize; 2];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// Executes its next operation at this time.
+    Running(Micros),
+    /// Waits for the page at an address. The flag is set once the node has seen the fault.
+    Faulting(u64, Access, bool),
+    /// Has made a system call that the node has not seen yet.
+    Trapped,
+    /// Waits for the page of a futex.
+    Fetching,
+    /// Waits for the result of a system call.
+    Calling,
+    Stopped,
+}
+
+#[derive(Debug)]
+pub(super) struct Thread {
+    pub(super) node: NodeId,
+    pub(super) state: State,
+    pub(super) program: Vec<Operation>,
+    pub(super) position: usize,
+    /// The address and the expected value of its latest futex wait.
+    pub(super) futex: (u64, u64),
+    /// Whether a sample has found the thread in a spin loop since its latest fault or call.
+    pub(super) is_spinning: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Host {
+    pub(super) frames: BTreeMap<u64, (Access, Page)>,
+    pub(super) logical_time: u64,
+    /// When the node's event loop runs next.
+    pub(super) due: Option<Micros>,
+}
+
+pub(super) struct Machine {
+    pub(super) now: Micros,
+    pub(super) random: Random,
+    pub(super) stats: RunStats,
+    pub(super) history: History,
+    pub(super) threads: Vec<Thread>,
+    pub(super) hosts: Vec<Host>,
+    /// The node to which calls to [`Frames`] apply.
+    pub(super) node: NodeId,
+    pub(super) logical_time: u64,
+    /// When a thread has last completed an operation.
+    pub(super) progressed_at: Micros,
+}
+
+impl Machine {
+    pub(super) fn cover(&mut self, point: CoveragePoint, is_reached: bool) {
+        if is_reached {
+            *self.stats.coverage.entry(point).or_default() += 1;
+        }
+    }
+
+    /// Returns a logical time that is later than all previous ones.
+    pub(super) fn tick(&mut self) -> u64 {
+        self.logical_time += 1;
+        self.logical_time
+    }
+
+    /// Executes the next operation of a running thread.
+    pub(super) fn step(&mut self, id: usize) -> Result<(), Violation> {
+        let thread = &self.threads[id];
+        let (node, operation) = (thread.node, thread.program.get(thread.position).copied());
+        let (address, pages, access) = match operation {
+            Some(Operation::Access(address, pages, access)) => (address, pages, access),
+            Some(Operation::Lock(address, _) | Operation::Unlock(address)) => (address, 1, Access::Write),
+            Some(Operation::Arrive(_)) => (BARRIER, 1, Access::Write),
+            Some(Operation::Await(..)) => (BARRIER, 1, Access::Read),
+            Some(Operation::Compute(time)) => return self.complete(id, 1, time),
+            Some(Operation::Wake(..) | Operation::Call(..)) => return self.trap(id, State::Trapped),
+            None => return self.trap(id, State::Stopped),
+        };
+        let mut words = (0..pages).map(|it| address + it * PAGE_BYTES);
+        let frames = &self.hosts[node].frames;
+        let is_denied = |it: &u64| frames.get(&(it & !DATA)).is_none_or(|it| it.0 < access);
+        if let Some(address) = words.clone().find(is_denied) {
+            return self.trap(id, State::Faulting(address, access, false));
+        }
+        let change = |old| match operation {
+            Some(Operation::Lock(..)) => 1,
+            Some(Operation::Unlock(_)) => 0,
+            _ => old + 1,
+        };
+        let change = (access == Access::Write).then_some(change);
+        let old = words.try_fold(0, |_, it| self.access(node, it, change))?;
+        let spins = match operation {
+            Some(Operation::Lock(_, spins)) if old != 0 => spins,
+            Some(Operation::Await(target, spins)) if old < target => spins,
+            Some(Operation::Arrive(target)) if old + 1 != target => return self.complete(id, 2, 0),
+            _ => return self.complete(id, 1, 0),
+        };
+        self.threads[id].futex = (address, old);
+        if !spins {
+            return self.trap(id, State::Trapped);
+        }
+        let state = State::Running(self.now + self.random.log_uniform(2..200));
+        self.threads[id].state = state;
+        if !self.threads[id].is_spinning && self.random.chance(20) {
+            self.threads[id].is_spinning = true;
+            return self.trap(id, state);
+        }
+        Ok(())
+    }
+
+    /// Loads a word from a node's frames, applies `change` atomically, and returns the old value.
+    pub(super) fn access(&mut self, node: NodeId, address: u64, change: Option<impl FnOnce(u64) -> u64>) -> Result<u64, Violation> {
+        let Host { frames, logical_time, .. } = &mut self.hosts[node];
+        let index = &mut frame(frames, address & !DATA)?.1[usize::from(address & DATA != 0)];
+        let is_outdated = *index != self.history.latest(address);
+        let old = match change {
+            Some(change) => self.history.update(address, index, *logical_time, change),
+            None => self.history.load(address, *index, *logical_time),
+        };
+        self.cover(CoveragePoint::OutdatedRead, is_outdated);
+        old
+    }
+
+    /// Lets a thread continue `count` operations further on, after computing for `time`.
+    pub(super) fn complete(&mut self, id: usize, count: usize, time: Micros) -> Result<(), Violation> {
+        self.threads[id].position += count;
+        self.threads[id].state = State::Running(self.now + time + self.random.log_uniform(1..8));
+        if count > 0 {
+            self.progressed_at = self.now;
+        }
+        Ok(())
+    }
+
+    /// Changes the state of a thread, and schedules its node's event loop.
+    fn trap(&mut self, id: usize, state: State) -> Result<(), Violation> {
+        self.threads[id].state = state;
+        let time = self.now + self.random.below(10);
+        let due = &mut self.hosts[self.threads[id].node].due;
+        *due = Some(due.map_or(time, |it| it.min(time)));
+        Ok(())
+    }
+
+    /// Runs some of the current node's threads for one operation, and returns the node's frames.
+    fn interleave(&mut self) -> Result<&mut BTreeMap<u64, (Access, Page)>, Violation> {
+        for id in 0..self.threads.len() {
+            let Thread { node, state, .. } = self.threads[id];
+            let is_ready = matches!(state, State::Running(at) if at < self.now + 10);
+            if node == self.node && is_ready && self.random.chance(50) {
+                self.step(id)?;
+            }
+        }
+        Ok(&mut self.hosts[self.node].frames)
+    }
+
+    /// Wakes the threads that wait for `pages`, which the current node has just received.
+    fn wake(&mut self, pages: Pages) {
+        self.hosts[self.node].logical_time = self.tick();
+        for thread in self.threads.iter_mut().filter(|it| it.node == self.node) {
+            if matches!(thread.state, State::Faulting(at, ..) if Pages::at(at).overlap(pages) != 0) {
+                thread.state = State::Running(self.now + self.random.log_uniform(1..40));
+            }
+        }
+    }
+}
+
+impl Frames for Machine {
+    type Error = Violation;
+
+    fn install(&mut self, contents: &Contents, access: Access) -> Result<(), Violation> {
+        let frames = self.interleave()?;
+        for (address, page) in decode(contents) {
+            let old = frames.insert(address, (access, page));
+            require!(old.is_none(), "page {address:#x} is installed twice");
+        }
+        self.wake(contents.pages);
+        Ok(())
+    }
+
+    fn protect(&mut self, pages: Pages, access: Access) -> Result<(), Violation> {
+        let frames = self.interleave()?;
+        for address in pages.addresses() {
+            frame(frames, address)?.0 = access;
+        }
+        if access == Access::Write {
+            self.wake(pages);
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, pages: Pages) -> Result<Contents, Violation> {
+        let frames = self.interleave()?;
+        encode(pages, |address| frame(frames, address).map(|it| it.1))
+    }
+
+    fn evict(&mut self, pages: Pages) -> Result<(), Violation> {
+        let frames = self.interleave()?;
+        pages.addresses().for_each(|it| _ = frames.remove(&it));
+        Ok(())
+    }
+
+    fn mapping(&self, _address: u64) -> Range<u64> {
+        0..1600 * PAGE_BYTES
+    }
+}
+
+fn frame<T>(frames: &mut BTreeMap<u64, T>, address: u64) -> Result<&mut T, Violation> {
+    let absent = || Violation::new(ORACLE, format_args!("page {address:#x} is absent"));
+    frames.get_mut(&address).ok_or_else(absent)
+}
+
+pub(super) fn encode(pages: Pages, mut read: impl FnMut(u64) -> Result<Page, Violation>) -> Result<Contents, Violation> {
+    let mut bytes = vec![0; pages.bytes()];
+    for (address, page) in pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize)) {
+        page[..16].copy_from_slice(read(address)?.map(usize::to_le_bytes).as_flattened());
+    }
+    Ok(Contents::new(pages, bytes))
+}
+
+pub(super) fn decode(contents: &Contents) -> impl Iterator<Item = (u64, Page)> {
+    let words = |page: &[u8]| [0, 1].map(|it| usize::from_le_bytes(page.as_chunks().0[it]));
+    let size = PAGE_BYTES as usize;
+    (contents.runs()).flat_map(move |(range, bytes)| range.step_by(size).zip(bytes.chunks(size).map(words)))
+}

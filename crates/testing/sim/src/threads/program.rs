@@ -1,0 +1,82 @@
+//! Generates the threads' programs. Each page has a word for synchronization and a word of data.
+
+use plurix_coherence::{Access, Claim, Micros, PAGE_BYTES};
+
+use crate::Random;
+
+/// The address of the barrier's counter. The next two pages start with a mutex.
+pub(super) const BARRIER: u64 = 0;
+/// The offset of the data word in a page.
+pub(super) const DATA: u64 = 8;
+
+/// One instruction of a program.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Operation {
+    /// Loads or atomically increments the words at an address in this many consecutive pages.
+    Access(u64, u64, Access),
+    Compute(Micros),
+    /// Acquires the mutex at an address. Spins if the flag is set, and otherwise uses a futex.
+    Lock(u64, bool),
+    Unlock(u64),
+    /// Increments the barrier's counter, and skips an operation unless it reaches this value.
+    Arrive(u64),
+    /// Waits until the barrier's counter has this value. Spins if the flag is set.
+    Await(u64, bool),
+    /// Wakes at most this many waiters of the futex at an address.
+    Wake(u64, usize),
+    /// Makes a system call on the data words at an address in this many consecutive pages.
+    Call(u64, u64, Claim),
+}
+
+/// Returns the program of one of `threads`. If `is_active` is not set, it has only barriers.
+pub(super) fn generate(plan: &mut Random, random: &mut Random, [thread, threads]: [u64; 2], is_active: bool) -> Vec<Operation> {
+    let (pages, length) = (plan.pick(&[3, 8, 40, 200, 1500]), plan.within(2..25));
+    let weights = [8, 8, 2, 4, 4, 2, 3, 1].map(|it| it * plan.below(3));
+    let mut program = Vec::new();
+    for phase in 1..plan.within(2..6) {
+        for _ in 0..length * u64::from(is_active) {
+            let kind = random.weighted(&weights);
+            extend(&mut program, random, kind, pages, pages + 2 * thread);
+        }
+        program.extend([
+            Operation::Arrive(phase * threads),
+            Operation::Wake(BARRIER, usize::MAX),
+            Operation::Await(phase * threads, random.chance(30)),
+        ]);
+    }
+    program
+}
+
+/// Appends a pattern of accesses to the shared `pages`, or to the two from `private` on.
+fn extend(program: &mut Vec<Operation>, random: &mut Random, kind: usize, pages: u64, private: u64) {
+    let word = |page| page * PAGE_BYTES + DATA;
+    let touch = |page, access| Operation::Access(word(page), 1, access);
+    let (hot, any) = (random.below(3), random.below(pages - 1));
+    let (access, count) = (random.pick(&[Access::Read, Access::Write]), random.log_uniform(1..60));
+    let increment = [touch(hot, Access::Read), touch(hot, Access::Write)];
+    match kind {
+        0 => program.extend((0..count).map(|_| touch(random.below(pages.min(3 + hot)), access))),
+        1 => program.extend(increment.repeat(count.min(8) as usize)),
+        2 => program.push(Operation::Compute(random.log_uniform(1..2000))),
+        3 => program.push(Operation::Access(word(random.pick(&[hot.min(1), any])), 2, access)),
+        4 => {
+            let mutex = random.within(1..3) * PAGE_BYTES;
+            program.push(Operation::Lock(mutex, random.chance(20)));
+            program.extend(increment);
+            program.extend([Operation::Unlock(mutex), Operation::Wake(mutex, 1)]);
+        }
+        5 => {
+            let sweep = (any..pages).step_by(random.pick(&[1, 1, 3, 70]));
+            program.extend(sweep.take(3 * count as usize).map(|it| touch(it, access)));
+        }
+        6 => {
+            let (first, claim) = (random.pick(&[hot, any]), random.pick(&[Claim::Read, Claim::Write]));
+            program.push(Operation::Call(word(first), count.min(pages - first), claim));
+        }
+        _ => program.extend([
+            touch(private, access),
+            Operation::Call(word(private), 2, Claim::Discard),
+            Operation::Access(word(private), 2, Access::Read),
+        ]),
+    }
+}
