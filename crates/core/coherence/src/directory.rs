@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use plurix_wire::mutant::{self, Mutant};
+
 use crate::{Access, BLOCK_BYTES, Contents, Grant, NodeId, Pages, Recall, ToCache, ToDirectory};
 
 /// Maximum number of blocks that are in transit for one pin. This bounds the send queues.
@@ -79,6 +81,7 @@ impl Block {
             matches!(request.requester, Requester::Node(_))
                 && mask & request.pages.mask != 0
                 && request.access.max(*access) == Access::Write
+                && !mutant::triggers(Mutant::IgnorePin)
         };
         self.pins.iter().filter(conflicts).map(|it| it.0)
     }
@@ -101,7 +104,8 @@ impl Block {
         let age = request
             .sequence
             .min(*slices.get(&node).unwrap_or(&u64::MAX));
-        let mut older = slices.iter().filter(|it| *it.1 < age);
+        let defers_all = mutant::triggers(Mutant::DeferOlderSlice);
+        let mut older = (slices.iter()).filter(|it| *it.1 < age || (defers_all && *it.0 != node));
         older.any(|(holder, _)| self.conflicts(*holder, request.access) & request.pages.mask != 0)
     }
 
@@ -262,12 +266,11 @@ impl Directory {
         let numbers = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         self.blocks.range(numbers).filter_map(move |(number, it)| {
             let copies = it.cached.iter().fold(0, |all, mask| all | mask);
-            let involved = it.busy
-                | if claim == Claim::Read {
-                    it.stale
-                } else {
-                    copies
-                };
+            let involved = match claim {
+                Claim::Read if mutant::triggers(Mutant::SkipSharedWriteBack) => it.writable,
+                Claim::Read => it.busy | it.stale,
+                Claim::Write | Claim::Discard => it.busy | copies,
+            };
             let pages = Pages::within(*number, &range);
             (pages.mask & involved != 0).then(|| (pages.with(pages.mask & involved), claim))
         })
@@ -337,7 +340,7 @@ impl Directory {
             if is_write {
                 *cached &= !conflicting;
             }
-            if supply | conflicting != 0 {
+            if supply != 0 || (conflicting != 0 && !mutant::triggers(Mutant::SkipRecall)) {
                 let recall = Recall {
                     transfer,
                     pages: pages.with(supply | conflicting),

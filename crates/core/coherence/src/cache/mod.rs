@@ -14,6 +14,8 @@ mod thrashing;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use plurix_wire::mutant::{self, Mutant};
+
 use crate::{Access, Contents, Grant, Micros, Pages, Recall, ThreadId, ToCache, ToDirectory};
 use migratory::Migratory;
 use prefetch::Prefetcher;
@@ -311,7 +313,9 @@ impl Cache {
 
     fn on_grant<F: Frames>(&mut self, frames: &mut F, grant: &Grant) -> Result<(), F::Error> {
         let Grant { pages, access, .. } = *grant;
-        self.synchronize(frames)?;
+        if !mutant::triggers(Mutant::KeepOutdated) {
+            self.synchronize(frames)?;
+        }
         let block = self.blocks.entry(pages.block).or_default();
         for contents in &grant.contents {
             frames.install(contents, access)?;
@@ -332,6 +336,7 @@ impl Cache {
             retries.extend((page.overlap(pages.with(grant.declined)) != 0).then_some(*page));
             !is_granted
         });
+        retries.retain(|_| !mutant::triggers(Mutant::ForgetDeclined));
         retries
             .into_iter()
             .for_each(|it| self.request(it, access, 0));
@@ -391,10 +396,12 @@ impl Cache {
         } = recall;
         let block = self.blocks.entry(pages.block).or_default();
         let written = pages.with(pages.mask & block.writable);
+        let is_early = mutant::triggers(Mutant::CopyBeforeProtect);
+        let early = is_early.then(|| frames.read(pages.with(recall.supply)));
         // Stop the writers before the pages are copied, or their last stores would be lost.
         frames.protect(written, Access::Read)?;
         block.writable &= !pages.mask;
-        let contents = frames.read(pages.with(recall.supply))?;
+        let contents = early.unwrap_or_else(|| frames.read(pages.with(recall.supply)))?;
         self.migratory.on_release(&contents);
         if recall.access == Access::Write {
             let [lazy, eager] = [block.lazy, !block.lazy].map(|it| pages.with(pages.mask & it));

@@ -37,7 +37,11 @@ impl History {
     /// Records a load that finds the version with `index`, and returns its value.
     pub(super) fn load(&mut self, address: u64, index: usize, time: u64) -> Result<u64, Violation> {
         let versions = (self.0.entry(address)).or_insert_with(|| vec![Version::default()]);
-        let is_visible = |index| versions.get(index).is_some_and(|it: &Version| it.stored <= time);
+        let is_visible = |index| {
+            versions
+                .get(index)
+                .is_some_and(|it: &Version| it.stored <= time)
+        };
         require!(
             is_visible(index) && !is_visible(index + 1),
             "version {index} of {address:#x} is not current at logical time {time}"
@@ -61,7 +65,11 @@ impl History {
             "version {index} of {address:#x} is overwritten at logical time {time}, before an access"
         );
         let (value, stored, loaded) = (change(old), time, time);
-        versions.push(Version { value, stored, loaded });
+        versions.push(Version {
+            value,
+            stored,
+            loaded,
+        });
         *index += 1;
         Ok(old)
     }

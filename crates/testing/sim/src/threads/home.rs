@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use plurix_coherence::{Claim, Command, Directory, Futexes, Micros, NodeId, PAGE_BYTES, Pages, PinId, Waiter};
+use plurix_coherence::{
+    Claim, Command, Directory, Futexes, Micros, NodeId, PAGE_BYTES, Pages, PinId, Waiter,
+};
 
 use super::machine::{Page, decode, encode};
 use super::program::DATA;
@@ -50,7 +52,14 @@ impl World {
             (Message::ToDirectory(message), _) => home.directory.receive(node, message),
             (Message::Wait(id, address), _) => {
                 let (thread, bitset, deadline) = (id as _, !0, None);
-                home.futexes.wait(address, Waiter { thread, bitset, deadline });
+                home.futexes.wait(
+                    address,
+                    Waiter {
+                        thread,
+                        bitset,
+                        deadline,
+                    },
+                );
             }
             (Message::Wake(id, address, count), _) => {
                 for waiter in home.futexes.wake(address, !0, count) {
@@ -61,7 +70,17 @@ impl World {
             }
             (Message::Call(id, address, pages, claim), _) => {
                 let (pin, is_pinned, due) = (None, false, Some(self.machine.now));
-                home.calls.insert(id, Call { address, pages, claim, pin, is_pinned, due });
+                home.calls.insert(
+                    id,
+                    Call {
+                        address,
+                        pages,
+                        claim,
+                        pin,
+                        is_pinned,
+                        due,
+                    },
+                );
             }
             (_, Phase::Stopping(_, nodes)) => *nodes -= 1,
             _ => {}
@@ -69,7 +88,10 @@ impl World {
     }
 
     fn reply(&mut self, id: usize, operations: usize) {
-        self.send(self.machine.threads[id].node, Message::Return(id, operations));
+        self.send(
+            self.machine.threads[id].node,
+            Message::Return(id, operations),
+        );
     }
 
     /// Starts, cancels or completes the system call of a thread.
@@ -77,7 +99,10 @@ impl World {
         let mut call = self.home.calls[&id];
         let (start, length) = (call.address - DATA, call.pages * PAGE_BYTES);
         let (range, random) = (start..start + length, &mut self.machine.random);
-        let (later, may_cancel) = (self.machine.now + random.log_uniform(1..1000), random.chance(30));
+        let (later, may_cancel) = (
+            self.machine.now + random.log_uniform(1..1000),
+            random.chance(30),
+        );
         let directory = &mut self.home.directory;
         match call.pin {
             None if call.claim == Claim::Discard => {
@@ -89,9 +114,15 @@ impl World {
                 call.pin = Some(directory.pin(Pages::covering(range).map(|it| (it, call.claim))));
                 call.due = may_cancel.then_some(later);
             }
-            Some(pin) if !call.is_pinned || (call.claim != Claim::Discard && may_cancel && directory.is_contended(pin)) => {
+            Some(pin)
+                if !call.is_pinned
+                    || (call.claim != Claim::Discard
+                        && may_cancel
+                        && directory.is_contended(pin)) =>
+            {
                 directory.unpin(pin);
-                self.machine.cover(CoveragePoint::PinCancelled, !call.is_pinned);
+                self.machine
+                    .cover(CoveragePoint::PinCancelled, !call.is_pinned);
                 (call.pin, call.is_pinned, call.due) = (None, false, Some(later));
             }
             Some(pin) => {
@@ -141,7 +172,12 @@ impl World {
             while let Some(command) = self.home.directory.poll() {
                 self.perform(command)?;
             }
-            let Home { phase, calls, directory, .. } = &mut self.home;
+            let Home {
+                phase,
+                calls,
+                directory,
+                ..
+            } = &mut self.home;
             let is_updating = |it: &Call| it.claim == Claim::Discard && it.pin.is_some();
             match *phase {
                 Phase::Stopping(claim, 0) if !calls.values().any(is_updating) => {
@@ -183,11 +219,16 @@ impl World {
 
     /// Takes a checkpoint, or lets gathered threads write at home. Then resumes the threads.
     fn on_written_back(&mut self, claim: Claim) -> Result<(), Violation> {
-        (self.machine.history.addresses()).try_for_each(|it| self.check_memory("checkpoints", it))?;
+        (self.machine.history.addresses())
+            .try_for_each(|it| self.check_memory("checkpoints", it))?;
         if claim == Claim::Read {
             self.machine.cover(CoveragePoint::CheckpointTaken, true);
             let positions = self.machine.threads.iter().map(|it| it.position).collect();
-            self.checkpoint = (self.home.memory.clone(), self.machine.history.clone(), positions);
+            self.checkpoint = (
+                self.home.memory.clone(),
+                self.machine.history.clone(),
+                positions,
+            );
         } else {
             self.machine.cover(CoveragePoint::ThreadsGathered, true);
             self.home.directory = Directory::default();

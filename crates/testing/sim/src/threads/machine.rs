@@ -83,11 +83,15 @@ impl Machine {
         let (node, operation) = (thread.node, thread.program.get(thread.position).copied());
         let (address, pages, access) = match operation {
             Some(Operation::Access(address, pages, access)) => (address, pages, access),
-            Some(Operation::Lock(address, _) | Operation::Unlock(address)) => (address, 1, Access::Write),
+            Some(Operation::Lock(address, _) | Operation::Unlock(address)) => {
+                (address, 1, Access::Write)
+            }
             Some(Operation::Arrive(_)) => (BARRIER, 1, Access::Write),
             Some(Operation::Await(..)) => (BARRIER, 1, Access::Read),
             Some(Operation::Compute(time)) => return self.complete(id, 1, time),
-            Some(Operation::Wake(..) | Operation::Call(..)) => return self.trap(id, State::Trapped),
+            Some(Operation::Wake(..) | Operation::Call(..)) => {
+                return self.trap(id, State::Trapped);
+            }
             None => return self.trap(id, State::Stopped),
         };
         let mut words = (0..pages).map(|it| address + it * PAGE_BYTES);
@@ -123,8 +127,17 @@ impl Machine {
     }
 
     /// Loads a word from a node's frames, applies `change` atomically, and returns the old value.
-    pub(super) fn access(&mut self, node: NodeId, address: u64, change: Option<impl FnOnce(u64) -> u64>) -> Result<u64, Violation> {
-        let Host { frames, logical_time, .. } = &mut self.hosts[node];
+    pub(super) fn access(
+        &mut self,
+        node: NodeId,
+        address: u64,
+        change: Option<impl FnOnce(u64) -> u64>,
+    ) -> Result<u64, Violation> {
+        let Host {
+            frames,
+            logical_time,
+            ..
+        } = &mut self.hosts[node];
         let index = &mut frame(frames, address & !DATA)?.1[usize::from(address & DATA != 0)];
         let is_outdated = *index != self.history.latest(address);
         let old = match change {
@@ -136,7 +149,12 @@ impl Machine {
     }
 
     /// Lets a thread continue `count` operations further on, after computing for `time`.
-    pub(super) fn complete(&mut self, id: usize, count: usize, time: Micros) -> Result<(), Violation> {
+    pub(super) fn complete(
+        &mut self,
+        id: usize,
+        count: usize,
+        time: Micros,
+    ) -> Result<(), Violation> {
         self.threads[id].position += count;
         self.threads[id].state = State::Running(self.now + time + self.random.log_uniform(1..8));
         if count > 0 {
@@ -170,7 +188,8 @@ impl Machine {
     fn wake(&mut self, pages: Pages) {
         self.hosts[self.node].logical_time = self.tick();
         for thread in self.threads.iter_mut().filter(|it| it.node == self.node) {
-            if matches!(thread.state, State::Faulting(at, ..) if Pages::at(at).overlap(pages) != 0) {
+            if matches!(thread.state, State::Faulting(at, ..) if Pages::at(at).overlap(pages) != 0)
+            {
                 thread.state = State::Running(self.now + self.random.log_uniform(1..40));
             }
         }
@@ -222,7 +241,10 @@ fn frame<T>(frames: &mut BTreeMap<u64, T>, address: u64) -> Result<&mut T, Viola
     frames.get_mut(&address).ok_or_else(absent)
 }
 
-pub(super) fn encode(pages: Pages, mut read: impl FnMut(u64) -> Result<Page, Violation>) -> Result<Contents, Violation> {
+pub(super) fn encode(
+    pages: Pages,
+    mut read: impl FnMut(u64) -> Result<Page, Violation>,
+) -> Result<Contents, Violation> {
     let mut bytes = vec![0; pages.bytes()];
     for (address, page) in pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize)) {
         page[..16].copy_from_slice(read(address)?.map(usize::to_le_bytes).as_flattened());
@@ -233,5 +255,6 @@ pub(super) fn encode(pages: Pages, mut read: impl FnMut(u64) -> Result<Page, Vio
 pub(super) fn decode(contents: &Contents) -> impl Iterator<Item = (u64, Page)> {
     let words = |page: &[u8]| [0, 1].map(|it| usize::from_le_bytes(page.as_chunks().0[it]));
     let size = PAGE_BYTES as usize;
-    (contents.runs()).flat_map(move |(range, bytes)| range.step_by(size).zip(bytes.chunks(size).map(words)))
+    (contents.runs())
+        .flat_map(move |(range, bytes)| range.step_by(size).zip(bytes.chunks(size).map(words)))
 }

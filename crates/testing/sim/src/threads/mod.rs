@@ -48,7 +48,10 @@ enum Message {
 
 impl Message {
     fn is_for_node(&self) -> bool {
-        matches!(self, Self::ToCache(_) | Self::Start | Self::Stop | Self::Return(..))
+        matches!(
+            self,
+            Self::ToCache(_) | Self::Start | Self::Stop | Self::Return(..)
+        )
     }
 }
 
@@ -56,8 +59,12 @@ impl Message {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ToCache(ToCache::Grant(it)) => write!(f, "Grant{:x?}", (it.pages, it.access, it.declined)),
-            Self::ToDirectory(ToDirectory::Released { transfer, .. }) => write!(f, "Released({transfer:x})"),
+            Self::ToCache(ToCache::Grant(it)) => {
+                write!(f, "Grant{:x?}", (it.pages, it.access, it.declined))
+            }
+            Self::ToDirectory(ToDirectory::Released { transfer, .. }) => {
+                write!(f, "Released({transfer:x})")
+            }
             _ => write!(f, "{self:x?}"),
         }
     }
@@ -116,13 +123,24 @@ impl World {
             Thread {
                 node: 0,
                 state: State::Stopped,
-                program: program::generate(&mut stream(1), &mut stream(3 + id), [id, count], is_active),
+                program: program::generate(
+                    &mut stream(1),
+                    &mut stream(3 + id),
+                    [id, count],
+                    is_active,
+                ),
                 position: 0,
                 futex: (0, 0),
                 is_spinning: false,
             }
         };
-        let kinds = [Some(Claim::Read), Some(Claim::Read), Some(Claim::Write), Some(Claim::Write), None];
+        let kinds = [
+            Some(Claim::Read),
+            Some(Claim::Read),
+            Some(Claim::Write),
+            Some(Claim::Write),
+            None,
+        ];
         let faults = (0..plan.below(8)).map(|_| (plan.log_uniform(500..50_000), plan.pick(&kinds)));
         let mut faults = Vec::from_iter(faults);
         faults.sort_by_key(|it| !it.0);
@@ -181,25 +199,40 @@ impl World {
             self.settle()?;
         }
         let threads = self.machine.threads.iter().enumerate();
-        let unfinished = threads.filter_map(|(id, it)| Some((id, it.state, it.program.get(it.position)?)));
+        let unfinished =
+            threads.filter_map(|(id, it)| Some((id, it.state, it.program.get(it.position)?)));
         let unfinished = Vec::from_iter(unfinished);
         require!(unfinished.is_empty(), "threads are stuck: {unfinished:x?}");
-        require!(self.home.phase == Phase::Distributed, "the home is stuck in {:?}", self.home.phase);
+        require!(
+            self.home.phase == Phase::Distributed,
+            "the home is stuck in {:?}",
+            self.home.phase
+        );
         Ok(())
     }
 
     fn next_event(&self) -> Option<(Micros, Event)> {
-        let steps = self.machine.threads.iter().enumerate().filter_map(|(id, it)| match it.state {
-            State::Running(time) => Some((time, Event::Step(id))),
-            _ => None,
-        });
+        let steps = self
+            .machine
+            .threads
+            .iter()
+            .enumerate()
+            .filter_map(|(id, it)| match it.state {
+                State::Running(time) => Some((time, Event::Step(id))),
+                _ => None,
+            });
         let nodes = self.machine.hosts.iter().enumerate();
         let nodes = nodes.filter_map(|(node, it)| Some((it.due?, Event::Node(node))));
-        let calls = self.home.calls.iter().filter_map(|(id, it)| Some((it.due?, Event::Call(*id))));
+        let calls = self
+            .home
+            .calls
+            .iter()
+            .filter_map(|(id, it)| Some((it.due?, Event::Call(*id))));
         let message = self.messages.keys().next().map(|it| (it.0, Event::Deliver));
         let next = steps.chain(nodes).chain(calls).chain(message).min()?;
         // Restarting the threads would hide a lost wake-up, so a fault needs another pending event.
-        let may_inject = |it: &&(_, Option<_>)| it.1.is_none() || self.home.phase == Phase::Distributed;
+        let may_inject =
+            |it: &&(_, Option<_>)| it.1.is_none() || self.home.phase == Phase::Distributed;
         let fault = self.faults.last().filter(may_inject);
         Some(fault.map_or(next, |it| next.min((it.0, Event::Fault))))
     }
@@ -211,12 +244,17 @@ impl World {
             return;
         }
         let name = kind.map_or("node loss", |it| ["checkpoint", "gathering"][it as usize]);
-        self.trace.record(Time(self.machine.now * 1000), EntryKind::Fault { index }, name);
+        self.trace.record(
+            Time(self.machine.now * 1000),
+            EntryKind::Fault { index },
+            name,
+        );
         self.machine.stats.faults += 1;
         *self.machine.stats.faults_by_kind.entry(name).or_default() += 1;
         let Some(claim) = kind else {
             let has_checkpoint = self.checkpoint.2.iter().any(|it| *it > 0);
-            self.machine.cover(CoveragePoint::ThreadsRestored, has_checkpoint);
+            self.machine
+                .cover(CoveragePoint::ThreadsRestored, has_checkpoint);
             return self.restore((self.caches.len() - 1).max(2));
         };
         self.home.phase = Phase::Stopping(claim, self.caches.len());
@@ -231,7 +269,10 @@ impl World {
     fn send(&mut self, node: NodeId, message: Message) {
         let Machine { now, random, .. } = &mut self.machine;
         let latency_max = self.latency_max * if random.chance(2) { 20 } else { 1 };
-        let arrival = self.arrivals.entry((node, message.is_for_node())).or_default();
+        let arrival = self
+            .arrivals
+            .entry((node, message.is_for_node()))
+            .or_default();
         *arrival = (*now + random.within(1..latency_max)).max(*arrival);
         let is_late = matches!(message, Message::Wait(..)) && mutant::triggers(Mutant::LateWaiter);
         let key = (*arrival + 300 * u64::from(is_late), self.machine.tick());
@@ -242,7 +283,10 @@ impl World {
         let Some((_, (node, message))) = self.messages.pop_first() else {
             return Ok(());
         };
-        let (time, kind) = (Time(self.machine.now * 1000), EntryKind::Remark(Lane::Station(node)));
+        let (time, kind) = (
+            Time(self.machine.now * 1000),
+            EntryKind::Remark(Lane::Station(node)),
+        );
         if message.is_for_node() {
             self.trace.record(time, kind, format_args!("<- {message}"));
             return self.run_node(node, Some(message));

@@ -12,7 +12,11 @@ const ORACLE: &str = "single writer";
 
 impl World {
     /// Runs one iteration of a node's event loop.
-    pub(super) fn run_node(&mut self, node: NodeId, message: Option<Message>) -> Result<(), Violation> {
+    pub(super) fn run_node(
+        &mut self,
+        node: NodeId,
+        message: Option<Message>,
+    ) -> Result<(), Violation> {
         (self.machine.node, self.machine.hosts[node].due) = (node, None);
         let mut threads = Vec::from_iter(0..self.machine.threads.len());
         threads.retain(|it| self.machine.threads[*it].node == node);
@@ -35,10 +39,21 @@ impl World {
         Ok(())
     }
 
-    fn receive_at_node(&mut self, node: NodeId, message: Message, threads: &[usize]) -> Result<(), Violation> {
+    fn receive_at_node(
+        &mut self,
+        node: NodeId,
+        message: Message,
+        threads: &[usize],
+    ) -> Result<(), Violation> {
         let (now, machine) = (self.machine.now, &mut self.machine);
         if let Message::ToCache(message) = message {
-            if let ToCache::Grant(Grant { pages, access, declined, .. }) = message {
+            if let ToCache::Grant(Grant {
+                pages,
+                access,
+                declined,
+                ..
+            }) = message
+            {
                 let conflict = [Access::Write, Access::Read][access as usize];
                 for (other, cache) in self.caches.iter().enumerate().filter(|it| it.0 != node) {
                     let is_shared = pages.addresses().any(|it| cache.permits(it, conflict));
@@ -51,9 +66,13 @@ impl World {
         self.caches[node].synchronize(machine)?;
         machine.hosts[node].logical_time = machine.tick();
         match message {
-            Message::Start => threads.iter().try_for_each(|it| machine.complete(*it, 0, 0)),
+            Message::Start => threads
+                .iter()
+                .try_for_each(|it| machine.complete(*it, 0, 0)),
             // The thread has stopped if this message has crossed `Message::Stopped`.
-            Message::Return(id, count) if machine.threads[id].state == State::Calling => machine.complete(id, count, 0),
+            Message::Return(id, count) if machine.threads[id].state == State::Calling => {
+                machine.complete(id, count, 0)
+            }
             _ => Ok(()),
         }
     }
@@ -62,7 +81,11 @@ impl World {
     fn serve_thread(&mut self, node: NodeId, id: usize) -> Result<(), Violation> {
         let (cache, it) = (&mut self.caches[node], &mut self.machine.threads[id]);
         let (thread, now) = (id as ThreadId, self.machine.now);
-        let fault = |address, access| Fault { thread, address, access };
+        let fault = |address, access| Fault {
+            thread,
+            address,
+            access,
+        };
         match it.state {
             State::Faulting(address, access, false) => {
                 it.state = State::Faulting(address, access, true);
@@ -74,7 +97,10 @@ impl World {
                     cache.on_spin_loop(address);
                 }
                 let asks_to_write = self.send_home(node, None);
-                (self.machine).cover(CoveragePoint::MigratoryPredicted, may_predict && asks_to_write);
+                (self.machine).cover(
+                    CoveragePoint::MigratoryPredicted,
+                    may_predict && asks_to_write,
+                );
                 return Ok(());
             }
             State::Trapped => {}
@@ -83,7 +109,8 @@ impl World {
         }
         (it.state, it.is_spinning) = (State::Calling, false);
         let (address, expected) = it.futex;
-        let message = match it.program[it.position] {
+        let operation = it.program[it.position];
+        let message = match operation {
             Operation::Call(address, pages, claim) => Message::Call(id, address, pages, claim),
             Operation::Wake(address, count) => {
                 if count > 1 {
@@ -92,7 +119,7 @@ impl World {
                 Message::Wake(id, address, count)
             }
             _ if !cache.permits(address, Access::Read) => {
-                it.state = State::Fetching;
+                self.machine.threads[id].state = State::Fetching;
                 cache.on_fault(&self.machine, fault(address, Access::Read), now);
                 self.send_home(node, None);
                 return Ok(());
@@ -129,7 +156,10 @@ impl World {
                 asks_to_write |= access == Access::Write;
                 machine.cover(CoveragePoint::PagesPrefetched, pages.mask.count_ones() > 1);
             }
-            machine.cover(CoveragePoint::SliceBegun, message == ToDirectory::BeginSlice);
+            machine.cover(
+                CoveragePoint::SliceBegun,
+                message == ToDirectory::BeginSlice,
+            );
             self.send(node, Message::ToDirectory(message));
         }
         last.into_iter().for_each(|it| self.send(node, it));

@@ -29,7 +29,12 @@ pub(super) enum Operation {
 }
 
 /// Returns the program of one of `threads`. If `is_active` is not set, it has only barriers.
-pub(super) fn generate(plan: &mut Random, random: &mut Random, [thread, threads]: [u64; 2], is_active: bool) -> Vec<Operation> {
+pub(super) fn generate(
+    plan: &mut Random,
+    random: &mut Random,
+    [thread, threads]: [u64; 2],
+    is_active: bool,
+) -> Vec<Operation> {
     let (pages, length) = (plan.pick(&[3, 8, 40, 200, 1500]), plan.within(2..25));
     let weights = [8, 8, 2, 4, 4, 2, 3, 1].map(|it| it * plan.below(3));
     let mut program = Vec::new();
@@ -48,17 +53,30 @@ pub(super) fn generate(plan: &mut Random, random: &mut Random, [thread, threads]
 }
 
 /// Appends a pattern of accesses to the shared `pages`, or to the two from `private` on.
-fn extend(program: &mut Vec<Operation>, random: &mut Random, kind: usize, pages: u64, private: u64) {
+fn extend(
+    program: &mut Vec<Operation>,
+    random: &mut Random,
+    kind: usize,
+    pages: u64,
+    private: u64,
+) {
     let word = |page| page * PAGE_BYTES + DATA;
     let touch = |page, access| Operation::Access(word(page), 1, access);
     let (hot, any) = (random.below(3), random.below(pages - 1));
-    let (access, count) = (random.pick(&[Access::Read, Access::Write]), random.log_uniform(1..60));
+    let (access, count) = (
+        random.pick(&[Access::Read, Access::Write]),
+        random.log_uniform(1..60),
+    );
     let increment = [touch(hot, Access::Read), touch(hot, Access::Write)];
     match kind {
         0 => program.extend((0..count).map(|_| touch(random.below(pages.min(3 + hot)), access))),
         1 => program.extend(increment.repeat(count.min(8) as usize)),
         2 => program.push(Operation::Compute(random.log_uniform(1..2000))),
-        3 => program.push(Operation::Access(word(random.pick(&[hot.min(1), any])), 2, access)),
+        3 => program.push(Operation::Access(
+            word(random.pick(&[hot.min(1), any])),
+            2,
+            access,
+        )),
         4 => {
             let mutex = random.within(1..3) * PAGE_BYTES;
             program.push(Operation::Lock(mutex, random.chance(20)));
@@ -70,8 +88,15 @@ fn extend(program: &mut Vec<Operation>, random: &mut Random, kind: usize, pages:
             program.extend(sweep.take(3 * count as usize).map(|it| touch(it, access)));
         }
         6 => {
-            let (first, claim) = (random.pick(&[hot, any]), random.pick(&[Claim::Read, Claim::Write]));
-            program.push(Operation::Call(word(first), count.min(pages - first), claim));
+            let (first, claim) = (
+                random.pick(&[hot, any]),
+                random.pick(&[Claim::Read, Claim::Write]),
+            );
+            program.push(Operation::Call(
+                word(first),
+                count.min(pages - first),
+                claim,
+            ));
         }
         _ => program.extend([
             touch(private, access),
