@@ -156,7 +156,7 @@ pub struct Directory {
     /// The blocks whose queues may have a request that waits for the end of a slice.
     deferred: BTreeSet<u64>,
     /// The blocks whose queues may have a request that can start.
-    runnable: Vec<u64>,
+    runnable: VecDeque<u64>,
     commands: VecDeque<Command>,
     next_id: u64,
 }
@@ -165,11 +165,11 @@ impl Directory {
     /// Returns the next action for the driver.
     pub fn poll(&mut self) -> Option<Command> {
         while self.commands.is_empty()
-            && let Some(number) = self.runnable.pop()
+            && let Some(number) = self.runnable.pop_front()
         {
             let block = self.blocks.entry(number).or_default();
             if let Some(request) = block.next_request(&self.slices) {
-                self.runnable.push(number);
+                self.runnable.push_front(number);
                 self.start(request);
             } else if !block.queue.is_empty() && !self.slices.is_empty() {
                 self.deferred.insert(number);
@@ -236,7 +236,7 @@ impl Directory {
             let block = self.blocks.entry(number).or_default();
             block.pins.retain(|it| it.0 != id);
             (block.queue).retain(|it| it.requester != Requester::Memory(id));
-            self.runnable.push(number);
+            self.runnable.push_back(number);
         }
     }
 
@@ -303,7 +303,7 @@ impl Directory {
         let number = request.pages.block;
         let block = self.blocks.entry(number).or_default();
         block.queue.push_back(request);
-        self.runnable.push(number);
+        self.runnable.push_back(number);
     }
 
     /// Recalls the conflicting copies, and records the state that the pages will have afterwards.
@@ -375,7 +375,7 @@ impl Directory {
         }
         let Request { pages, access, .. } = transfer.request;
         self.blocks.entry(pages.block).or_default().busy &= !pages.mask;
-        self.runnable.push(pages.block);
+        self.runnable.push_back(pages.block);
         match transfer.request.requester {
             Requester::Node(node) => {
                 let grant = ToCache::Grant(Grant {

@@ -9,6 +9,7 @@ use crate::{Access, Contents, Micros, PAGE_BYTES, Pages};
 
 /// Maximum time from a read fault to the write fault that belongs to it.
 const UPGRADE_DELAY: Micros = 500;
+const CREDIT_MAX: u64 = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Migratory {
@@ -16,6 +17,10 @@ pub(super) struct Migratory {
     blocks: BTreeMap<u64, u64>,
     /// The page and the time of the latest read fault.
     last_read: Option<(Pages, Micros)>,
+    /// Number of consecutive read faults that were followed by a write, and of further ones for
+    /// which this is assumed, whatever their page.
+    streak: u64,
+    credit: u64,
     /// The pages that are writable due to a prediction, by address, with their initial checksums.
     predicted: BTreeMap<u64, Option<u64>>,
 }
@@ -25,14 +30,25 @@ impl Migratory {
     pub(super) fn on_fault(&mut self, fault: Fault, is_upgrade: bool, now: Micros) -> Access {
         let page = Pages::at(fault.address);
         let migratory = self.blocks.entry(page.block).or_default();
+        let last_read = self.last_read.take();
         if fault.access == Access::Write {
             let follows = |(read, at)| read == page && now < at + UPGRADE_DELAY;
-            *migratory |= page.mask * u64::from(is_upgrade && self.last_read.is_some_and(follows));
+            if is_upgrade && last_read.is_some_and(follows) {
+                *migratory |= page.mask;
+                self.streak += 1;
+                self.credit = (self.streak / 2 * 4).min(CREDIT_MAX);
+            }
             return Access::Write;
         }
-        if *migratory & page.mask == 0 || super::thrashing::x("XMIG", 1) == 0 {
-            self.last_read = Some((page, now));
-            return Access::Read;
+        if last_read.is_some() {
+            self.streak = 0;
+        }
+        if *migratory & page.mask == 0 {
+            if self.credit == 0 {
+                self.last_read = Some((page, now));
+                return Access::Read;
+            }
+            self.credit -= 1;
         }
         self.predicted.insert(page.start(), None);
         Access::Write
@@ -60,6 +76,7 @@ impl Migratory {
     }
 
     pub(super) fn forget(&mut self, page: Pages) {
+        (self.streak, self.credit) = (0, 0);
         *self.blocks.entry(page.block).or_default() &= !page.mask;
     }
 }

@@ -22,7 +22,10 @@ use thrashing::Thrashing;
 
 /// A node defers the recall of a page for this long after a thread has waited for it, so that the
 /// thread can repeat its access.
-const HOLD_WINDOW: Micros = 15;
+const READ_HOLD_WINDOW: Micros = 20;
+const WRITE_HOLD_WINDOW: Micros = 30;
+/// In a time slice of this length, a fault takes back all pages that the node had in the block.
+const LONG_SLICE: Micros = 500;
 /// A page is contended if the threads need it again after computing for less than this.
 const REFAULT: Micros = 30;
 /// Number of recent losses among which contended pages are looked for.
@@ -81,12 +84,13 @@ struct Block {
     readable: u64,
     writable: u64,
     requested: u64,
-    /// The pages that have ever been granted.
+    /// The pages that have ever been granted or declined.
     seen: u64,
     /// The pages that have ever been writable.
     written: u64,
-    /// The pages that were recalled in the given phase of the program.
-    lost: (u64, u64),
+    /// The pages that were recalled in one [phase](Cache::phase) of the program, and that phase.
+    lost: u64,
+    lost_in_phase: u64,
     /// The pages that the threads needed again as soon as they were lost. They are not prefetched.
     contended: u64,
     /// The contended pages that were needed only for reading. Their invalidation is delayed.
@@ -181,10 +185,9 @@ impl Cache {
     /// Notes that a thread has probably completed a barrier.
     pub fn on_barrier(&mut self) {
         self.phase += 1;
-        if self.thrashing.try_to_end_slice(true) {
+        if self.thrashing.on_barrier() {
             self.messages.push_back(ToDirectory::EndSlice);
         }
-        self.thrashing.on_barrier();
     }
 
     /// Requests the page of a fault, and others that the threads will probably access. The thread
@@ -201,42 +204,46 @@ impl Cache {
             return;
         }
         self.thrashing.on_message(now);
-        let recent = self
-            .thrashing
-            .useful()
-            .saturating_sub(thrashing::x("XREF", REFAULT));
-        let is_contended = self
-            .losses
-            .iter()
-            .any(|it| it.0.overlap(page) != 0 && it.1 >= recent);
-        block.contended = block.contended & !page.mask | page.mask * u64::from(is_contended);
-        if is_contended && fault.access == Access::Read {
-            block.lazy |= page.mask * thrashing::x("XLAZY", 1);
+        let recent = self.thrashing.useful().saturating_sub(REFAULT);
+        let is_recent = |(pages, at): &(Pages, Micros)| pages.overlap(page) != 0 && *at >= recent;
+        if self.losses.iter().any(is_recent) {
+            block.contended |= page.mask;
+            block.lazy |= if fault.access == Access::Read {
+                page.mask
+            } else {
+                0
+            };
+        } else {
+            block.contended &= !page.mask;
         }
-        let block = *block;
-        let is_upgrade = block.readable & page.mask != 0;
-        if self
-            .thrashing
-            .on_fault(block.lost.1 == self.phase && block.lost.0 & page.mask != 0)
-        {
+        let is_refault = block.lost_in_phase == self.phase && block.lost & page.mask != 0;
+        if self.thrashing.on_fault(is_refault) {
             self.messages.push_back(ToDirectory::BeginSlice);
         }
-        let mut access = self.migratory.on_fault(fault, is_upgrade, now);
-        // In a long slice, the node takes its working set back.
-        let is_exclusive = self
-            .thrashing
-            .slice()
-            .is_some_and(|it| it >= thrashing::x("XLONG", 2000));
-        if is_exclusive && block.written & page.mask != 0 && thrashing::x("XEW", 1) == 1 {
-            access = Access::Write;
-        }
-        if is_contended && !is_exclusive {
+        self.fetch(fault, &frames.mapping(fault.address), now);
+    }
+
+    /// Requests the page of `fault`, together with the predicted pages in its `mapping`.
+    fn fetch(&mut self, fault: Fault, mapping: &Range<u64>, now: Micros) {
+        let page = Pages::at(fault.address);
+        let block = self.blocks[&page.block];
+        let mut access = self
+            .migratory
+            .on_fault(fault, block.readable & page.mask != 0, now);
+        let is_exclusive = self.thrashing.slice().is_some_and(|it| it >= LONG_SLICE);
+        if !is_exclusive && block.contended & page.mask != 0 {
             return self.request(page, access, 0);
         }
+        if is_exclusive && block.written & page.mask != 0 {
+            access = Access::Write;
+        }
         let mut wanted = self.prefetcher.on_fault(page, access, now);
-        let unclaimed = self.prefetcher.is_busy(page, access).then_some(!block.seen);
         if is_exclusive {
-            wanted[0].mask |= [block.seen, block.written][access as usize];
+            wanted[0].mask |= if access == Access::Write {
+                block.written
+            } else {
+                block.seen
+            };
         }
         for next in self.strides.on_fault(fault.address, access).map(Pages::at) {
             match wanted.last_mut().filter(|it| it.block == next.block) {
@@ -244,17 +251,18 @@ impl Cache {
                 None => wanted.push(next),
             }
         }
-        let mapping = frames.mapping(fault.address);
-        for (index, pages) in wanted.into_iter().enumerate() {
-            let contended = self.blocks.get(&pages.block).map_or(0, |it| it.contended);
-            let allowed = Pages::within(pages.block, &mapping).mask
-                & (!contended | u64::MAX * u64::from(is_exclusive));
-            let optional = unclaimed.filter(|_| index == 0).unwrap_or(0) & allowed;
-            self.request(
-                pages.with(pages.mask & allowed | pages.overlap(page)),
-                access,
-                optional,
-            );
+        // Pages that no node has used yet are cheap to take, and spare many faults at the start.
+        let mut optional = if self.prefetcher.is_busy(page, access) {
+            !block.seen
+        } else {
+            0
+        };
+        for pages in wanted {
+            let block = self.blocks.get(&pages.block).filter(|_| !is_exclusive);
+            let allowed =
+                Pages::within(pages.block, mapping).mask & !block.map_or(0, |it| it.contended);
+            let pages = pages.with(pages.mask & allowed | pages.overlap(page));
+            self.request(pages, access, std::mem::take(&mut optional) & allowed);
         }
     }
 
@@ -286,9 +294,11 @@ impl Cache {
     }
 
     fn on_loss(&mut self, pages: Pages) {
-        let (lost, phase) = &mut self.blocks.entry(pages.block).or_default().lost;
-        *lost = *lost * u64::from(*phase == self.phase) | pages.mask;
-        *phase = self.phase;
+        let block = self.blocks.entry(pages.block).or_default();
+        if std::mem::replace(&mut block.lost_in_phase, self.phase) != self.phase {
+            block.lost = 0;
+        }
+        block.lost |= pages.mask;
         self.losses.push_front((pages, self.thrashing.useful()));
         self.losses.truncate(LOSSES);
         self.prefetcher.on_loss(pages);
@@ -347,15 +357,16 @@ impl Cache {
         activity: Activity,
     ) -> Result<Option<Micros>, F::Error> {
         self.thrashing.observe(activity, now);
-        if self.thrashing.try_to_end_slice(false) {
+        if self.thrashing.try_to_end_slice() {
             self.messages.push_back(ToDirectory::EndSlice);
         }
         let blocks = &self.blocks;
         self.held.retain(|_, (page, end)| {
-            let window = if blocks[&page.block].writable & page.mask != 0 {
-                thrashing::x("XHW", 30)
+            let is_writable = blocks[&page.block].writable & page.mask != 0;
+            let window = if is_writable {
+                WRITE_HOLD_WINDOW
             } else {
-                thrashing::x("XHR", 20)
+                READ_HOLD_WINDOW
             };
             *end.get_or_insert(now + window) > now && activity != Activity::Idle
         });
@@ -398,10 +409,7 @@ impl Cache {
         self.migratory.on_release(&contents);
         if recall.access == Access::Write {
             let [lazy, eager] = [block.lazy, !block.lazy].map(|it| pages.with(pages.mask & it));
-            (self.outdated).extend(
-                (lazy.mask != 0)
-                    .then_some((lazy, now + thrashing::x("XDELAY", INVALIDATION_DELAY))),
-            );
+            (self.outdated).extend((lazy.mask != 0).then_some((lazy, now + INVALIDATION_DELAY)));
             frames.evict(eager)?;
             block.readable &= !pages.mask;
         }

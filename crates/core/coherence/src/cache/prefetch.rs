@@ -1,20 +1,21 @@
 //! Predicts which pages to request together with a faulting page.
 //!
 //! - *Spatial:* once most of an aligned group of pages has been fetched recently, the rest follows.
-//! - *Sequential:* a fault next to a block that was just fetched completely fetches whole blocks.
+//! - *Sequential:* a run of fetched pages is doubled, and continues into whole blocks.
 //! - *Temporal:* an iterative program gets the pages that followed the same fault last time.
 
 use std::collections::BTreeMap;
 
 use crate::{Access, Micros, Pages};
 
-/// Fetches that are further apart than this belong to different sweeps over a block.
+/// Fetches that are further apart than this belong to different sweeps over a block, if a page was
+/// lost in between.
 const SWEEP: Micros = 20_000;
 /// A prefetched page causes no fault, so its use cannot be observed. After this many sweeps, the
 /// temporal prediction is therefore discarded and learned again.
 const RELEARN_AFTER: u32 = 16;
 /// Maximum number of blocks that a sequential sweep fetches ahead of the faulting one.
-const BLOCKS_AHEAD_MAX: u64 = 4;
+const BLOCKS_AHEAD_MAX: u64 = 8;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct History {
@@ -56,7 +57,7 @@ impl Prefetcher {
         let Some((step, streak)) = stream else {
             return vec![page.with(mask)];
         };
-        let distances = 0..=(streak / 4).min(BLOCKS_AHEAD_MAX);
+        let distances = 0..=(streak / 2).min(BLOCKS_AHEAD_MAX);
         let fetch = |distance: u64| {
             let block = page.block.checked_add_signed(step * distance as i64)?;
             let history = self.0.entry((block, access)).or_default();
@@ -80,7 +81,7 @@ impl Prefetcher {
     pub(super) fn is_busy(&self, page: Pages, access: Access) -> bool {
         self.0
             .get(&(page.block, access))
-            .is_some_and(|it| it.faults >= super::thrashing::x("XBUSY", 2) as u32)
+            .is_some_and(|it| it.faults >= 2)
     }
 
     /// If `page` continues a sequential sweep, returns the sweep's direction and length in blocks.
@@ -108,11 +109,10 @@ fn run_from(mask: u64, bit: u64) -> u64 {
     mask & !mask.wrapping_add(bit)
 }
 
-/// Returns as many bits from `bit` on as `mask` has consecutive ones directly below it.
+/// Returns `bit`, and as many bits above it as `mask` has consecutive ones directly below it.
 fn continue_run(mask: u64, bit: u64) -> u64 {
     let position = bit.trailing_zeros();
-    let length =
-        mask.unbounded_shl(64 - position).leading_ones() + super::thrashing::x("XRUN", 1) as u32;
+    let length = mask.unbounded_shl(64 - position).leading_ones() + 1;
     !u64::MAX.unbounded_shl(length) << position
 }
 

@@ -35,10 +35,7 @@ impl Strides {
             .iter()
             .position(|it| it.next.abs_diff(address) < PAGE_BYTES);
         let (stride, depth) = match continued.and_then(|it| streams.remove(it)) {
-            Some(stream) => (
-                stream.stride,
-                (2 * stream.depth).min(super::thrashing::x("XDEPTH", DEPTH_MAX as u64) as i64),
-            ),
+            Some(stream) => (stream.stride, (2 * stream.depth).min(DEPTH_MAX)),
             None => find_stride(faults, address).map_or((0, 0), |it| (it, 2)),
         };
         if depth == 0 {

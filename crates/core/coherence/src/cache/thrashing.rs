@@ -1,41 +1,28 @@
 //! Detects thrashing, and ends it with time slices.
 //!
 //! Nodes that share pages falsely, or share a busy lock, spend nearly all their time waiting for
-//! pages that they have just lost. They are faster if they take turns. A node that detects this
-//! starts a *time slice*, during which the directory defers the requests for its pages. This
+//! pages that they have just lost. They are faster if they alternate. A node that detects this
+//! begins a *time slice*, during which the directory defers the requests for its pages. This
 //! extends the per-page window of Mirage (Fleisch and Popek, SOSP 1989) to a working set.
 //!
-//! Slices grow while the thrashing continues, and shrink afterwards. A node ends its slice early
-//! once its threads block or spin, because they probably wait for a node that is deferred.
-
-use std::collections::BTreeMap;
+//! A slice should be long enough to amortize the transfer of the working set, but no longer,
+//! because the node may only be polling for the result of a node that is deferred. It ends early
+//! when the threads block, spin or complete a barrier.
 
 use super::Activity;
 use crate::Micros;
 
-pub(crate) fn x(n: &str, d: u64) -> u64 {
-    static M: std::sync::Mutex<BTreeMap<String, u64>> = std::sync::Mutex::new(BTreeMap::new());
-    let mut m = M.lock().unwrap();
-    if let Some(v) = m.get(n) {
-        return *v;
-    }
-    let v = std::env::var(n)
-        .ok()
-        .and_then(|it| it.parse().ok())
-        .unwrap_or(d);
-    m.insert(n.into(), v);
-    v
-} //XT
 /// A longer wait for a page is due to another node's slice, and a shorter sleep is due to a
 /// contended lock. Neither counts as useful or as wasted time.
 const WAIT_MAX: Micros = 500;
 /// Time that a node's threads lose when it handles a message, in addition to the handling.
 const SWITCH_COST: Micros = 10;
-/// A slice starts once the time wasted on refaults exceeds the useful time by this much.
+/// The [score](Thrashing::score) at which a slice begins, and its maximum.
 const THRESHOLD: Micros = 200;
+const SCORE_MAX: Micros = 2000;
 const SLICE_MIN: Micros = 100;
 const SLICE_MAX: Micros = 100_000;
-/// A slice grows until it is this many times as long as the transfers that it has needed.
+/// A slice grows until it is this many times as long as the transfers that it needs.
 const AMORTIZATION: Micros = 10;
 
 /// A node's own time, which stands still while the node is deferred.
@@ -64,13 +51,17 @@ pub(super) struct Thrashing {
     overhead: Micros,
     /// Whether the latest fault was on a page that the node has lost since the latest barrier.
     is_refault: bool,
-    /// Grows with the time wasted on refaults, and leaks with useful time.
+    /// Two leaky buckets of the time wasted on refaults. The score leaks quickly and triggers a
+    /// slice. The pressure leaks slowly and limits its length.
     score: Micros,
-    /// The length of the current or latest slice, its beginning, and its end once it has ended.
-    slice: Micros,
-    began: Clock,
-    ended: Clock,
-    is_in_slice: bool,
+    pressure: Micros,
+    /// The time that a recent slice has wasted, including the pause after it.
+    transfer_cost: Micros,
+    /// The clock at the latest barrier, and at the beginning of the latest slice.
+    phase_start: Clock,
+    slice_start: Clock,
+    /// The length of the current slice.
+    slice: Option<Micros>,
 }
 
 impl Thrashing {
@@ -79,20 +70,38 @@ impl Thrashing {
         let elapsed = now - std::mem::replace(&mut self.observed_at, now);
         let previous = std::mem::replace(&mut self.activity, activity);
         let short = elapsed.min(WAIT_MAX.saturating_sub(self.duration));
-        let overhead = elapsed.min(self.overhead);
         let (wasted, useful) = match previous {
             Activity::Stalled => (short, 0),
             Activity::Idle => (0, elapsed - short),
-            Activity::Running => (overhead, elapsed - overhead),
+            Activity::Running => {
+                let overhead = elapsed.min(self.overhead);
+                self.overhead -= overhead;
+                (overhead, elapsed - overhead)
+            }
         };
-        self.duration = (self.duration + elapsed) * Micros::from(previous == activity);
-        self.overhead -= overhead * Micros::from(previous == Activity::Running);
+        self.duration = if previous == activity {
+            self.duration + elapsed
+        } else {
+            0
+        };
         self.clock.wasted += wasted;
         self.clock.useful += useful;
-        let score = self.score + wasted * Micros::from(self.is_refault);
-        self.score = score
-            .saturating_sub(useful * x("XK", 15) / 10)
-            .min(2 * x("XTRIG", THRESHOLD));
+        let avoidable = if self.is_refault || self.slice.is_some() {
+            wasted
+        } else {
+            0
+        };
+        let relief = match (previous, self.slice) {
+            (Activity::Idle, _) => 0,
+            (_, Some(_)) => useful / AMORTIZATION,
+            (_, None) => useful / 2,
+        };
+        self.pressure = (self.pressure + avoidable)
+            .saturating_sub(relief)
+            .min(SLICE_MAX);
+        self.score = (self.score + avoidable)
+            .saturating_sub(useful * 2 / 3)
+            .min(SCORE_MAX);
     }
 
     /// Returns the useful time so far.
@@ -103,54 +112,58 @@ impl Thrashing {
     /// Counts the time until the next observation as wasted.
     pub(super) fn on_message(&mut self, now: Micros) {
         self.observe(Activity::Stalled, now);
-        (self.overhead, self.duration) = (x("XOVER", SWITCH_COST), 0);
+        (self.overhead, self.duration) = (SWITCH_COST, 0);
     }
 
-    /// Records a fault, and returns whether it starts a slice.
+    /// Records a fault, and returns whether it begins a slice.
     pub(super) fn on_fault(&mut self, is_refault: bool) -> bool {
         self.is_refault = is_refault;
-        if self.is_in_slice || !is_refault || self.score < x("XTRIG", THRESHOLD) {
+        if self.slice.is_some() || !is_refault || self.score < THRESHOLD {
             return false;
         }
-        let pause = self.clock.useful - self.ended.useful;
-        let used = self.ended.total() - self.began.total();
-        let limit = match pause / (self.slice / x("XDIV", 2) + THRESHOLD) {
-            0 => self.slice.max(2 * used),
-            halvings => self.slice.unbounded_shr(halvings.min(64) as u32),
-        };
-        let amortized = x("XAM", AMORTIZATION) * (self.clock.wasted - self.began.wasted);
-        self.slice = amortized.min(limit).clamp(SLICE_MIN, x("XMAX", SLICE_MAX));
-        (self.began, self.is_in_slice) = (self.clock, true);
+        let previous = std::mem::replace(&mut self.slice_start, self.clock);
+        self.transfer_cost = (self.clock.wasted - previous.wasted).max(self.transfer_cost / 2);
+        let phase = self.clock.total() - self.phase_start.total();
+        let length = self
+            .pressure
+            .min(phase)
+            .min(AMORTIZATION * self.transfer_cost);
+        self.slice = Some(length.max(SLICE_MIN));
         true
+    }
+
+    /// Records a barrier, and returns whether it ends a slice.
+    pub(super) fn on_barrier(&mut self) -> bool {
+        (self.score, self.is_refault, self.phase_start) = (0, false, self.clock);
+        self.slice.take().is_some()
     }
 
     /// Returns the length of the current slice.
     pub(super) fn slice(&self) -> Option<Micros> {
-        self.is_in_slice.then_some(self.slice)
+        self.slice
     }
 
-    /// Ends the slice if it is due or `is_forced`, and returns whether it has.
-    pub(super) fn try_to_end_slice(&mut self, is_forced: bool) -> bool {
-        let is_due = self.activity == Activity::Idle || self.remaining() == 0;
-        if !self.is_in_slice || !(is_due || is_forced) {
-            return false;
+    /// Ends the slice if it is over, and returns whether it has.
+    pub(super) fn try_to_end_slice(&mut self) -> bool {
+        let is_over = self
+            .remaining()
+            .is_some_and(|it| it == 0 || self.activity == Activity::Idle);
+        if is_over {
+            // If the thrashing continues, the next slice should begin soon.
+            (self.slice, self.score) = (None, self.score.max(THRESHOLD / 2));
         }
-        (self.ended, self.is_in_slice) = (self.clock, false);
-        self.score = x("XKEEP", THRESHOLD / 2);
-        true
+        is_over
     }
 
-    pub(super) fn on_barrier(&mut self) {
-        (self.score, self.is_refault) = (0, false);
-    }
-
-    fn remaining(&self) -> Micros {
-        (self.began.total() + self.slice).saturating_sub(self.clock.total())
+    fn remaining(&self) -> Option<Micros> {
+        Some((self.slice_start.total() + self.slice?).saturating_sub(self.clock.total()))
     }
 
     /// Returns when the slice ends. A node that waits for a page observes its arrival anyway.
     pub(super) fn deadline(&self) -> Option<Micros> {
-        (self.is_in_slice && self.activity == Activity::Running)
-            .then(|| self.observed_at + self.remaining())
+        let remaining = self
+            .remaining()
+            .filter(|_| self.activity == Activity::Running)?;
+        Some(self.observed_at + remaining)
     }
 }

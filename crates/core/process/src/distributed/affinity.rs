@@ -15,6 +15,8 @@ pub(super) struct Cpus {
     /// Identifies the running kernel, also across containers.
     boot_id: String,
     numbers: Vec<usize>,
+    /// Number of them that no other node uses.
+    pub(super) exclusive: usize,
 }
 
 impl Cpus {
@@ -24,6 +26,7 @@ impl Cpus {
         Self {
             boot_id: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
             numbers: Vec::from_iter((0..CpuSet::MAX_CPU).filter(|it| set.is_set(*it))),
+            exclusive: 0,
         }
     }
 
@@ -38,12 +41,9 @@ impl Cpus {
         };
         Self {
             boot_id: own.boot_id.clone(),
+            exclusive: if shares <= cpus { range.len() } else { 0 },
             numbers: own.numbers[range].to_vec(),
         }
-    }
-
-    pub(super) fn count(&self) -> usize {
-        self.numbers.len()
     }
 
     /// Restricts thread `tid` to these CPUs. Zero is the calling thread.
@@ -64,6 +64,7 @@ mod tests {
         let [a, b] = ["a", "b"].map(|it| Cpus {
             boot_id: it.to_owned(),
             numbers: vec![0, 2, 4],
+            exclusive: 0,
         });
         let shares = [0, 1, 2].map(|node| Cpus::share(&[&a, &b, &a], node).numbers);
         assert_eq!(shares, [vec![0], vec![0, 2, 4], vec![2, 4]]);

@@ -13,7 +13,7 @@ use super::wait;
 use crate::error::{Error, Result};
 use crate::image::monotonic_clocks;
 use crate::tracer::Events;
-use crate::{CpuFeatures, Namespaces, sys};
+use crate::{CpuFeatures, Namespaces};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of round trips of which the fastest synchronizes the clocks (Cristian, "Probabilistic
@@ -134,7 +134,6 @@ pub fn serve(
     connection
         .queue(&Handshake::Ready(Cpus::current()))
         .map_err(lost)?;
-    sys::prefer_low_latency();
     loop {
         while let Some((tid, stop)) = events.next_deferred() {
             node.on_event(tid, stop)?;

@@ -77,26 +77,3 @@ fn wait(fds: &mut [PollFd<'_>], deadline: Option<Micros>, may_poll: bool) -> Res
         std::thread::yield_now();
     }
 }
-
-//XT
-pub(crate) fn xt(f: impl FnOnce() -> String) {
-    use std::io::Write;
-    static F: OnceLock<Option<std::sync::Mutex<std::io::BufWriter<std::fs::File>>>> =
-        OnceLock::new();
-    if let Some(file) = F.get_or_init(|| {
-        std::env::var("XTRACE").ok().map(|_| {
-            std::sync::Mutex::new(std::io::BufWriter::with_capacity(
-                1 << 14,
-                std::fs::File::create(format!("/tmp/xt/{}", crate::image::monotonic_clocks()[0]))
-                    .unwrap(),
-            ))
-        })
-    }) {
-        let _ = writeln!(
-            file.lock().unwrap(),
-            "{} {}",
-            crate::image::monotonic_clocks()[0] / 1000,
-            f()
-        );
-    }
-}

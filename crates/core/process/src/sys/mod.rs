@@ -154,16 +154,15 @@ pub(crate) fn start_writeback(file: &File) {
 
 /// Asks the scheduler to run this thread promptly when an event or a timer wakes it, even if other
 /// threads keep all cores busy. Kernels before 6.12 ignore the request for a short time slice.
-pub(crate) fn prefer_low_latency() {
+///
+/// Returns the nice value for the program's threads. At equal priority, the scheduler would give a
+/// spinning thread half of the CPU, and page faults would wait for the timer tick.
+pub(crate) fn prefer_low_latency() -> i32 {
+    const NICE_DISTANCE: i32 = 20;
     const RESET_ON_FORK: u64 = 1;
     const SLICE_NANOSECONDS: u64 = 100_000;
-    let _ = rustix::process::setpriority_process(
-        None,
-        std::env::var("XNICE")
-            .ok()
-            .and_then(|it| it.parse().ok())
-            .unwrap_or(-20),
-    );
+    // This requires `CAP_SYS_NICE` or `RLIMIT_NICE`.
+    let _ = rustix::process::nice(-NICE_DISTANCE);
     let nice = rustix::process::getpriority_process(None).unwrap_or(0);
     // `struct sched_attr`: size and policy, flags, nice value, runtime, deadline and period.
     let attributes = [
@@ -177,6 +176,7 @@ pub(crate) fn prefer_low_latency() {
     // SAFETY: the kernel reads 48 bytes. A failure only costs speed.
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
     let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
+    (nice + NICE_DISTANCE).min(19)
 }
 
 /// Sends a signal to a process.

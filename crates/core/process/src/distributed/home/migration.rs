@@ -18,7 +18,7 @@ use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOINTR, ERESTARTSYS};
-use crate::sys::{self, Pid, stub};
+use crate::sys::{Pid, stub};
 use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
 
 /// Minimum time that gathered threads stay at home.
@@ -83,7 +83,6 @@ impl Home {
         }
         self.map(Layout::default().changes(&layout))?;
         self.layout = layout;
-        sys::prefer_low_latency();
         self.resume(process)
     }
 

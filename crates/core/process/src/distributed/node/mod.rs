@@ -9,15 +9,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
 
 use plurix_coherence::{Access, Cache, Fault, Grant, Micros, ToCache};
+use rustix::process::setpriority_process;
 
+use super::affinity::Cpus;
 use super::message::{Call, StoppedThread, ToHome, ToNode};
 use super::profile::Usage;
 use super::{earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::procfs;
-use crate::sys::Pid;
 use crate::sys::ptrace::{self, ERESTARTNOINTR, Registers, Stop};
+use crate::sys::{self, Pid};
 use crate::tracer::Events;
 use futex::Step;
 use profiler::Profiler;
@@ -53,6 +55,8 @@ struct Thread {
     is_in_first_call: bool,
     /// Whether the latest sample has found the thread in a spin loop, and it has not faulted since.
     is_spinning: bool,
+    /// The CPU time since which all samples have had the same registers.
+    unchanged_since: Option<u64>,
 }
 
 /// One node. Its threads are indexed by their ids in the shadow process.
@@ -75,8 +79,10 @@ pub(super) struct Node {
     sampling: Option<(Micros, Micros)>,
     /// The faults that may be in spin loops. They are examined once their requests are sent.
     suspects: Vec<Fault>,
-    /// Number of CPUs that the node may use.
+    /// Number of CPUs that no other node uses.
     cpus: usize,
+    /// The nice value for the threads, once the companion's own has been set.
+    thread_nice: Option<i32>,
     profiler: Option<Profiler>,
 }
 
@@ -95,7 +101,8 @@ impl Node {
             reported_at: 0,
             sampling: None,
             suspects: Vec::new(),
-            cpus: 1,
+            cpus: 0,
+            thread_nice: None,
             profiler: is_profiling.then(Profiler::default),
         })
     }
@@ -114,23 +121,6 @@ impl Node {
 
     /// Returns the next message for the home.
     pub(super) fn poll(&mut self) -> Option<ToHome> {
-        if let Some(ToHome::Pages(
-            m @ (plurix_coherence::ToDirectory::BeginSlice
-            | plurix_coherence::ToDirectory::EndSlice),
-        )) = self.messages.front()
-        {
-            super::xt(|| format!("{m:?}"));
-        } //XT
-        if let Some(ToHome::Pages(plurix_coherence::ToDirectory::Released { contents, .. })) =
-            self.messages.front()
-        {
-            super::xt(|| {
-                format!(
-                    "  released {:x}",
-                    contents.pages.addresses().next().unwrap_or(0)
-                )
-            });
-        } //XT
         self.messages.pop_front()
     }
 
@@ -169,27 +159,6 @@ impl Node {
     /// Handles a message from the home.
     pub(super) fn receive(&mut self, events: &mut Events, message: ToNode) -> Result<()> {
         self.account();
-        super::xt(|| match &message {
-            ToNode::Pages(ToCache::Grant(Grant {
-                pages: p,
-                access: a,
-                contents: c,
-                ..
-            })) => format!(
-                "  grant {:x}+{} {a:?} {}",
-                p.addresses().next().unwrap_or(0),
-                p.mask.count_ones(),
-                c.len()
-            ),
-            ToNode::Pages(ToCache::Recall(r)) => format!(
-                "  recall {:x}+{} {:?}",
-                r.pages.addresses().next().unwrap_or(0),
-                r.pages.mask.count_ones(),
-                r.access
-            ),
-            ToNode::Return(..) => "  return".into(),
-            _ => "  msg".into(),
-        }); //XT
         let find = |id| self.threads.iter().find(|it| it.1.id == id).map(|it| *it.0);
         if !matches!(message, ToNode::Pages(_)) {
             self.cache.synchronize(&mut self.shadow)?;
@@ -197,19 +166,7 @@ impl Node {
         match message {
             ToNode::Pages(message) => self.on_pages(message)?,
             ToNode::Reset(vdso, code) => self.shadow.reset(events, &vdso, &code)?,
-            ToNode::Bind(cpus) => {
-                let threads = [0, shadow::PID]
-                    .into_iter()
-                    .chain(self.spare.iter().copied());
-                threads.for_each(|tid| cpus.bind(tid));
-                self.cpus = cpus.count();
-                if let Ok(it) = std::env::var("XPOL") {
-                    std::process::Command::new("sh")
-                        .args(["-c", &format!("{it} {}", shadow::PID)])
-                        .status()
-                        .ok();
-                }
-            }
+            ToNode::Bind(cpus) => self.bind(&cpus),
             ToNode::Map(regions) => {
                 self.shadow.map(events, regions)?;
                 self.send(Some(ToHome::Mapped));
@@ -233,7 +190,21 @@ impl Node {
         Ok(())
     }
 
+    /// Sets the CPUs and the priorities of the companion and of the threads.
+    fn bind(&mut self, cpus: &Cpus) {
+        cpus.bind(0);
+        let nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
+        for tid in self.spare.iter().copied().chain([shadow::PID]) {
+            cpus.bind(tid);
+            // A failure only costs speed.
+            let _ = setpriority_process(rustix::process::Pid::from_raw(tid), nice);
+        }
+        self.cpus = cpus.exclusive;
+    }
+
     fn on_pages(&mut self, message: ToCache) -> Result<()> {
+        self.sampling = None;
+        (self.threads.values_mut()).for_each(|it| it.unchanged_since = None);
         let now = now();
         if let ToCache::Grant(Grant { contents, .. }) = &message {
             let bytes = contents.iter().map(|it| it.attachment().len() as u64);
@@ -255,18 +226,6 @@ impl Node {
         let now = self.account();
         for fault in self.shadow.userfault.faults().context("read page faults")? {
             self.usage.faults += 1;
-            super::xt(|| {
-                format!(
-                    "fault {:x} {:?} pc {:x}",
-                    fault.address,
-                    fault.access,
-                    if std::env::var_os("XPC").is_some() {
-                        self.shadow.instruction(fault.thread).unwrap_or(0)
-                    } else {
-                        0
-                    }
-                )
-            }); //XT
             if let Some(profiler) = &mut self.profiler {
                 profiler.on_fault(&self.shadow, fault, now);
             }
@@ -285,9 +244,8 @@ impl Node {
     pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         self.account();
         let killed = || Error::NodeLost("its threads were killed".to_owned());
-        let before = self.threads.get(&tid).ok_or_else(killed)?.registers;
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
-        let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(before, registers);
+        let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(tid, registers);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
         (thread.state, thread.registers) = (State::Stopped, registers);
         thread.is_spinning = is_spinning;
@@ -325,6 +283,7 @@ impl Node {
             id,
             is_in_first_call: is_calling,
             is_spinning: false,
+            unchanged_since: None,
             state: State::Running,
             registers: context.registers,
             cpu_time: cpu_time(tid),
@@ -341,14 +300,6 @@ impl Node {
     /// Starts the system call that the registers of a stopped thread describe.
     fn on_call(&mut self, tid: Pid) -> Result<()> {
         let Thread { id, registers, .. } = self.threads[&tid];
-        super::xt(|| {
-            format!(
-                "call {} {:x} {}",
-                registers.orig_rax,
-                registers.rdi,
-                registers.rsi & 0x7f
-            )
-        }); //XT
         let step = match registers.orig_rax {
             libc::SYS_futex => self.futex(tid, id, registers.arguments())?,
             libc::SYS_sched_yield => Step::Return(0),

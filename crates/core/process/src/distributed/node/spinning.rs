@@ -3,7 +3,7 @@
 
 use plurix_coherence::{Activity, Micros};
 
-use super::{ACTION, Node, State, Thread};
+use super::{ACTION, Node, State, Thread, cpu_time};
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Registers};
@@ -13,6 +13,7 @@ const INTERVAL_MIN: Micros = 20;
 const INTERVAL_MAX: Micros = 1000;
 /// Maximum distance of a spin loop's instructions from its `pause`, in bytes.
 const LOOP_BYTES: usize = 24;
+const UNCHANGED_NANOSECONDS: u64 = 30_000;
 const PAUSE: [u8; 2] = [0xf3, 0x90];
 
 impl Thread {
@@ -76,10 +77,18 @@ impl Node {
         }
     }
 
-    /// Guesses whether a thread is in a spin loop, from two samples. Such a loop has a `pause`
-    /// instruction, or changes no register.
-    pub(super) fn is_spin_loop(&self, before: Registers, after: Registers) -> bool {
-        before.has_same_values(&after) || self.has_pause(after.rip)
+    /// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a loop
+    /// has a `pause` instruction, or uses the CPU without changing a register.
+    pub(super) fn is_spin_loop(&mut self, tid: Pid, registers: Registers) -> bool {
+        let is_unchanged = self.threads.get_mut(&tid).is_some_and(|thread| {
+            let time = registers
+                .has_same_values(&thread.registers)
+                .then(|| cpu_time(tid));
+            thread.unchanged_since = time.map(|it| thread.unchanged_since.unwrap_or(it));
+            time.zip(thread.unchanged_since)
+                .is_some_and(|(now, since)| now > since + UNCHANGED_NANOSECONDS)
+        });
+        is_unchanged || self.has_pause(registers.rip)
     }
 
     fn has_pause(&self, instruction: u64) -> bool {
