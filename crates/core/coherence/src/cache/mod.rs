@@ -157,9 +157,11 @@ impl Cache {
         self.waiting.contains_key(&thread)
     }
 
-    /// Forgets the waiting threads, because they have left the node.
+    /// Forgets the waiting threads, because they have left the node. This ends a time slice, so
+    /// that an [idle](crate::Directory::is_idle) directory has no deferred requests.
     pub fn forget_threads(&mut self) {
         self.waiting.clear();
+        self.on_barrier();
     }
 
     /// Returns whether the cache delays another node, or delays news from one. The driver should
