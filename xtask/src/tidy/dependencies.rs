@@ -42,7 +42,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 26] = [
     ),
     // Examples may use only the public API.
     ("examples", "plurix"),
-    ("sim", "sys wire protocol coherence memory store server plurix"),
+    (
+        "sim",
+        "sys wire protocol coherence memory store server plurix",
+    ),
     ("chaos", "wire store plurix sim skip"),
     ("skip", ""),
     ("bench", "sys wire protocol memory store plurix apps sim"),

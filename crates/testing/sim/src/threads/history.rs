@@ -62,7 +62,7 @@ impl History {
         let versions = self.0.entry(address).or_default();
         require!(
             *index + 1 == versions.len() && versions[*index].loaded == time,
-            "version {index} of {address:#x} is overwritten at logical time {time}, before an access"
+            "version {index} of {address:#x} is overwritten too early, at time {time}"
         );
         let (value, stored, loaded) = (change(old), time, time);
         versions.push(Version {
