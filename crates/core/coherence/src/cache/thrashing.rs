@@ -71,7 +71,8 @@ impl Thrashing {
         let previous = std::mem::replace(&mut self.activity, activity);
         let short = elapsed.min(WAIT_MAX.saturating_sub(self.duration));
         let (wasted, useful) = match previous {
-            Activity::Stalled => (short, 0),
+            Activity::Stalled if elapsed > WAIT_MAX => (0, 0),
+Activity::Stalled => (elapsed, 0),
             Activity::Idle => (0, elapsed - short),
             Activity::Running => {
                 let overhead = elapsed.min(self.overhead);
