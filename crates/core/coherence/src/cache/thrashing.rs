@@ -72,7 +72,7 @@ impl Thrashing {
         let short = elapsed.min(WAIT_MAX.saturating_sub(self.duration));
         let (wasted, useful) = match previous {
             Activity::Stalled if elapsed > WAIT_MAX => (0, 0),
-Activity::Stalled => (elapsed, 0),
+            Activity::Stalled => (elapsed, 0),
             Activity::Idle => (0, elapsed - short),
             Activity::Running => {
                 let overhead = elapsed.min(self.overhead);

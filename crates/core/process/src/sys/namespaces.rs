@@ -204,6 +204,8 @@ pub(crate) struct Spawn<'a> {
     pub(crate) umask: u32,
     /// Whether the program gets the capability to create threads with given ids.
     pub(crate) grants_capability: bool,
+    /// Whether the process gets its own session.
+    pub(crate) starts_session: bool,
 }
 
 impl Spawn<'_> {
@@ -236,7 +238,9 @@ impl Spawn<'_> {
         arguments: &[*const c_char],
         environment: &[*const c_char],
     ) -> io::Result<std::convert::Infallible> {
-        process::setsid()?;
+        if self.starts_session {
+            process::setsid()?;
+        }
         process::fchdir(self.directory)?;
         process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
         // SAFETY: the call only sets the close-on-exec flags.

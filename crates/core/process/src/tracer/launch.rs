@@ -259,6 +259,7 @@ fn create(
             .collect::<Result<_>>()?,
         directory: skeleton.directory,
         umask: skeleton.umask,
+        starts_session: true,
         grants_capability: namespaces.is_unprivileged && skeleton.clock_shifts.is_some(),
     };
     start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())

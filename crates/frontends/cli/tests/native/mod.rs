@@ -2,6 +2,7 @@
 //!
 //! All programs run as an unprivileged user, unless they need several hosts.
 
+mod distributed;
 mod files;
 mod packages;
 mod process;
@@ -50,7 +51,11 @@ impl Sandbox {
     /// Creates a sandbox with one of the test programs. Returns `None` after reporting a skip.
     fn with_program(source: &str, flags: &str) -> Option<Self> {
         let (name, extension) = source.split_once('.').unwrap();
-        let compiler = if extension == "c" { "cc" } else { "gfortran" };
+        let compiler = match extension {
+            "c" => "cc",
+            "cc" => "c++",
+            _ => "gfortran",
+        };
         plurix_skip::require_program(compiler, &["--version"]).then_some(())?;
         let sandbox = Self::new();
         let source = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -105,8 +110,12 @@ impl Sandbox {
 
     /// Like [`start`](Self::start), for a program on three hosts that share the sandbox.
     fn start_on(&self, cluster: &Cluster, program: &str) -> Run<'_> {
+        self.spawn(self.command_on(cluster, HOSTS, program))
+    }
+
+    fn command_on(&self, cluster: &Cluster, hosts: &str, program: &str) -> Command {
         let (local, heap) = (self.shell("job", ""), self.0.join("heap"));
-        let line = format!("run --hosts {HOSTS} --dir {heap} --checkpoint-interval 50ms {program}");
+        let line = format!("run --hosts {hosts} --dir {heap} --checkpoint-interval 50ms {program}");
         let mut command = cluster.command(cluster.network.switch(), &line);
         command
             .current_dir(local.get_current_dir().unwrap())
@@ -116,7 +125,7 @@ impl Sandbox {
                 .get_envs()
                 .filter_map(|(name, value)| Some((name, value?))),
         );
-        self.spawn(command)
+        command
     }
 
     fn spawn(&self, mut command: Command) -> Run<'_> {

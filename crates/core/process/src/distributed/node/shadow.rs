@@ -48,6 +48,9 @@ impl Shadow {
     pub(super) fn new(events: &mut Events, clock_shifts: [i64; 2]) -> Result<Self> {
         let memory = File::from(memfd_create("plurix-pages", MemfdFlags::CLOEXEC).context(ACTION)?);
         let root = File::open("/").context(ACTION)?;
+        // Linux usually schedules each session as a group. In a session of their own, the threads
+        // yield to the companion, but not to other programs. The call fails if it is repeated.
+        let _ = rustix::process::setsid();
         let spawn = Spawn {
             pid: PID,
             // Any executable will do, because it is unmapped before its first instruction.
@@ -58,6 +61,7 @@ impl Shadow {
             directory: root.as_fd(),
             umask: 0,
             grants_capability: false,
+            starts_session: false,
         };
         drop(start_traced(&spawn, clock_shifts)?);
         while events.next(true)?.ok_or(Error::Gone)? != (PID, Stop::Executed) {

@@ -2,7 +2,7 @@
 ! scratch files.
 program stencil
   implicit none
-  integer, parameter :: n = 400, steps = 6000
+  integer, parameter :: n = 400, last_step = STEPS
   real(8) :: old(n, n), new(n, n), saved, total
   integer :: step, i, j, status
 
@@ -12,7 +12,7 @@ program stencil
   old = 0
   old(:, 1) = 1
   new = old
-  do step = 1, steps
+  do step = 1, last_step
     !$omp parallel do private(i)
     do j = 2, n - 1
       do i = 2, n - 1

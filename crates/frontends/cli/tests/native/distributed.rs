@@ -1,0 +1,153 @@
+//! Programs whose threads run on several stations.
+
+use std::fs;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{RESTORED, RUN, Run, Sandbox};
+use crate::common::{
+    all_processes, assert_contains, concurrently, proc_file, proc_status, wait_for,
+};
+use crate::launcher::sshd::Cluster;
+
+const STENCIL: &str = "-fopenmp -cpp -DSTEPS=200";
+
+/// Returns whether `pid` is a shadow process in which at least two threads have been started.
+fn runs_threads(pid: Pid) -> bool {
+    proc_file(pid, "comm").trim() == "plurix-threads" && proc_status(pid, "Threads:") > Some(2)
+}
+
+impl Run<'_> {
+    /// Waits until `count` stations of a local job run threads, and returns their shadow processes.
+    fn shadows(&mut self, count: usize) -> Vec<Pid> {
+        let plurix = self.sandbox.0.join("plurix");
+        let is_own = |pid: &Pid| {
+            let worker = proc_status(*pid, "PPid:").unwrap_or(0);
+            fs::read_link(format!("/proc/{worker}/exe")).is_ok_and(|it| it == *plurix)
+        };
+        wait_for("threads on every station", || {
+            assert!(!self.has_exited(), "{}", self.log());
+            let shadows = Vec::from_iter(
+                all_processes()
+                    .filter(is_own)
+                    .filter(|it| runs_threads(*it)),
+            );
+            (shadows.len() == count).then_some(shadows)
+        })
+    }
+}
+
+#[test]
+fn threads_roll_back_when_one_station_loses_its_memory() {
+    let cases = [
+        ("openmp.c", "-fopenmp", 0),
+        ("pipeline.cc", "-fopenmp", 1),
+        ("process.c", "-DSHARING=MAP_PRIVATE -static", 1),
+    ];
+    concurrently(cases, |(source, flags, victim)| {
+        let Some(sandbox) = Sandbox::with_program(source, flags) else {
+            return;
+        };
+        let program = format!("../{}", source.split('.').next().unwrap());
+        let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 {RUN} --stations 2 {program}"));
+        run.advance();
+        kill_process(run.shadows(2)[victim], Signal::KILL).unwrap();
+        run.wait_for_log(RESTORED);
+        sandbox.release(2);
+        let native = sandbox.native(&format!("OMP_NUM_THREADS=4 {program}"));
+        run.finish().assert_equals(&native);
+    });
+}
+
+#[test]
+fn threads_survive_kills_of_any_station_at_arbitrary_moments() {
+    concurrently(
+        [("openmp.c", "-fopenmp"), ("stencil.f90", STENCIL)],
+        |(source, flags)| {
+            let Some(sandbox) = Sandbox::with_program(source, flags) else {
+                return;
+            };
+            let program = format!("../{}", source.split('.').next().unwrap());
+            let kills = String::from_iter(
+                (1..=4).map(|it| format!(" --kill {}@{}ms", it % 4 + 1, it * 570)),
+            );
+            let prefix = "ulimit -s unlimited; OMP_NUM_THREADS=8";
+            let script = format!("{prefix} STEPS_DELAY=5000 {RUN} --stations 4 {kills} {program}");
+            let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+            outcome.assert_equals(&sandbox.native(&format!("{prefix} {program}")));
+        },
+    );
+}
+
+#[test]
+fn threads_survive_the_silent_loss_of_a_host() {
+    // Each case has the number of stations, and whether the host of the process itself is lost.
+    for (source, flags, stations, loses_home) in [
+        ("openmp.c", "-fopenmp", 4, true),
+        ("pipeline.cc", "-fopenmp", 2, false),
+        (
+            "stencil.f90",
+            &format!("{STENCIL} -fno-automatic -w"),
+            4,
+            false,
+        ),
+    ] {
+        let (Some(sandbox), Some(cluster)) =
+            (Sandbox::with_program(source, flags), Cluster::start(None))
+        else {
+            return;
+        };
+        let (program, threads) = (
+            format!("../{}", source.split('.').next().unwrap()),
+            2 * stations,
+        );
+        let line = format!("--stations {stations} {program}");
+        let mut command = sandbox.command_on(&cluster, "node0,node1,node2,node3", &line);
+        command.env("OMP_NUM_THREADS", threads.to_string());
+        let mut run = sandbox.spawn(command);
+        run.wait_for_remote_checkpoint(&cluster);
+        let victim = wait_for("threads on the host", || {
+            assert!(!run.has_exited(), "{}", run.log());
+            let program = run.program()?;
+            cluster.network.hosts().iter().position(|host| {
+                let processes = host.processes();
+                processes.contains(&program) == loses_home
+                    && processes.into_iter().any(runs_threads)
+            })
+        });
+        cluster.network.crash(victim);
+        (1..=2).for_each(|point| sandbox.release(point));
+        let outcome = run.finish();
+        outcome.assert_equals(&sandbox.native(&format!("OMP_NUM_THREADS={threads} {program}")));
+        assert_contains(&outcome.log, RESTORED);
+    }
+}
+
+#[test]
+fn atomics_have_no_forbidden_outcomes() {
+    let Some(sandbox) = Sandbox::with_program("litmus.c", "") else {
+        return;
+    };
+    let native = sandbox.native("../litmus");
+    assert_eq!(native.text().matches(": 0 forbidden").count(), 6);
+    for stations in [2, 4] {
+        let outcome = sandbox.native(&format!("$PLURIX run --stations {stations} ../litmus"));
+        outcome.assert_equals(&native);
+        assert!(!outcome.log.contains("one station"), "{}", outcome.log);
+    }
+}
+
+#[test]
+fn program_that_cannot_be_distributed_runs_on_one_station_with_a_warning() {
+    let Some(sandbox) = Sandbox::with_program("process.c", "") else {
+        return;
+    };
+    let outcome = sandbox.native("STEPS_DELAY=2000 $PLURIX run --stations 2 ../process");
+    assert_eq!(
+        outcome.text(),
+        sandbox.native("../process").text(),
+        "{}",
+        outcome.log
+    );
+    assert_contains(&outcome.log, "runs on one station while it maps");
+}
