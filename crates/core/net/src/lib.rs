@@ -31,6 +31,7 @@ pub use listener::{ListenError, Listener};
 pub use secret::{Secret, SecretError};
 pub use spinner::{SHM_POLLS_PER_SOCKET_POLL, Spinner};
 pub use tls::TlsError;
+pub use unix::can_use_abstract_sockets;
 
 /// Upper bound for timeouts. Longer durations are clamped to it, because adding them to an
 /// `Instant` could overflow.

@@ -26,6 +26,13 @@ use crate::address::SOCKET_PATH_MAX;
 /// The id that all unmapped users have inside a user namespace.
 const OVERFLOW_UID: u32 = 65534;
 
+/// Returns whether this process can use abstract sockets. The user `nobody` cannot, because its id
+/// does not identify a peer.
+#[must_use]
+pub fn can_use_abstract_sockets() -> bool {
+    rustix::process::geteuid().as_raw() != OVERFLOW_UID
+}
+
 /// Returns the name of the abstract socket that is the local alias of a TCP address.
 pub(crate) fn alias_path(host: IpAddr, port: u16) -> PathBuf {
     format!("@plurix-{}", SocketAddr::new(host, port)).into()

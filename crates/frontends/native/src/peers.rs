@@ -188,8 +188,8 @@ impl Connector {
     /// Connects to one worker, and watches it until it has failed.
     fn follow(&self, contact: &Contact) -> Result<()> {
         let is_alive = || self.is_alive(contact.incarnation);
+        let mut deadline = Instant::now() + CONNECT_TIMEOUT;
         while is_alive() {
-            let deadline = Instant::now() + CONNECT_TIMEOUT;
             let reason = match self
                 .endpoint
                 .connect(Some(&contact.address), deadline, is_alive)
@@ -218,6 +218,7 @@ impl Connector {
                 self.shared.heap.notify(tag::WARNING, &text)?;
                 self.report(None);
                 std::thread::sleep(RETRY_DELAY);
+                deadline = Instant::now() + CONNECT_TIMEOUT;
             }
             std::thread::sleep(POLL_PERIOD);
         }

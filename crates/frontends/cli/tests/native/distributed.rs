@@ -17,6 +17,20 @@ fn runs_threads(pid: Pid) -> bool {
     proc_file(pid, "comm").trim() == "plurix-threads" && proc_status(pid, "Threads:") > Some(2)
 }
 
+fn context_switches(pid: Pid) -> u64 {
+    let tasks = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()));
+    let count = |task: fs::DirEntry| {
+        let tid = Pid::from_raw(task.file_name().to_str()?.parse().ok()?)?;
+        proc_status(tid, "voluntary_ctxt_switches:")
+    };
+    tasks
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(count)
+        .sum()
+}
+
 impl Run<'_> {
     /// Waits until `count` stations of a local job run threads, and returns their shadow processes.
     fn shadows(&mut self, count: usize) -> Vec<Pid> {
@@ -25,6 +39,7 @@ impl Run<'_> {
             let worker = proc_status(*pid, "PPid:").unwrap_or(0);
             fs::read_link(format!("/proc/{worker}/exe")).is_ok_and(|it| it == *plurix)
         };
+        let mut before = u64::MAX;
         wait_for("threads on every station", || {
             assert!(!self.has_exited(), "{}", self.log());
             let shadows = Vec::from_iter(
@@ -32,7 +47,10 @@ impl Run<'_> {
                     .filter(is_own)
                     .filter(|it| runs_threads(*it)),
             );
-            (shadows.len() == count).then_some(shadows)
+            // The shadows also exist while the threads are gathered, but are idle then.
+            let activity = shadows.iter().map(|it| context_switches(*it)).sum();
+            let is_active = std::mem::replace(&mut before, activity) < activity;
+            (shadows.len() == count && is_active).then_some(shadows)
         })
     }
 }
@@ -49,7 +67,9 @@ fn threads_roll_back_when_one_station_loses_its_memory() {
             return;
         };
         let program = format!("../{}", source.split('.').next().unwrap());
-        let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 {RUN} --stations 2 {program}"));
+        let mut run = sandbox.start(&format!(
+            "OMP_NUM_THREADS=4 exec {RUN} --stations 2 {program}"
+        ));
         run.advance();
         kill_process(run.shadows(2)[victim], Signal::KILL).unwrap();
         run.wait_for_log(RESTORED);

@@ -148,6 +148,7 @@ impl Node {
         self.send(None);
         if self.messages.is_empty() {
             self.examine_suspects();
+            self.send(None);
         }
         Ok(if self.suspects.is_empty() {
             deadline

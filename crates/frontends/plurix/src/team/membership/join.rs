@@ -52,14 +52,20 @@ impl Endpoint {
             Some(route) => route.address().local_ip().map_err(TeamError::from)?,
             None => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
-        let address = match &team.listen {
-            Some(address) => address.clone(),
-            None if host.is_loopback() => {
+        let server = station.route.as_ref().map(|it| it.address());
+        let address = match (&team.listen, server) {
+            (Some(address), _) => address.clone(),
+            (None, _) if host.is_loopback() && plurix_net::can_use_abstract_sockets() => {
                 // The pair of cluster id and incarnation is unique.
                 let (cluster, incarnation_id) = (station.cluster(), station.incarnation());
                 Address::Unix(format!("@plurix-team-{cluster}-{incarnation_id}").into())
             }
-            None => SocketAddr::new(host, 0).into(),
+            // A socket file beside the page server's is protected by the same directory.
+            (None, Some(Address::Unix(path))) => {
+                let path = path.with_extension(station.incarnation().to_string());
+                Address::Unix(path).absolute()
+            }
+            (None, _) => SocketAddr::new(host, 0).into(),
         };
         // Within a task, join as the incarnation that claimed the task. If that incarnation has
         // ended, the station is then fenced.
