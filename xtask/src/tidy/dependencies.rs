@@ -13,7 +13,7 @@ use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &str); 26] = [
+const ALLOWED_DEPENDENCIES: [(&str, &str); 27] = [
     ("sys", ""),
     ("wire", ""),
     ("protocol", "wire"),
@@ -23,7 +23,8 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 26] = [
     ("backup", "wire store"),
     ("net", "sys wire net"),
     ("server", "sys wire protocol memory store net"),
-    ("process", ""),
+    ("coherence", "wire"),
+    ("process", "wire net coherence"),
     ("derive", ""),
     ("plurix", "sys wire derive protocol memory net server"),
     ("jobs", "plurix"),

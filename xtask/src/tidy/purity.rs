@@ -43,7 +43,12 @@ const EXCEPTIONS: [(&str, &str); 1] = [("crates/core/wire/src/mutant.rs", "threa
 
 /// Crates that must be deterministic, although some of them do file I/O. Each needs its own
 /// clippy.toml that bans clocks and randomness.
-const DETERMINISTIC_CRATES: [&str; 3] = ["core/protocol", "core/store", "testing/sim"];
+const DETERMINISTIC_CRATES: [&str; 4] = [
+    "core/protocol",
+    "core/coherence",
+    "core/store",
+    "testing/sim",
+];
 
 /// Checks all source files of the pure crates, including tests, and the clippy configuration of the
 /// deterministic crates.

@@ -14,8 +14,9 @@ use super::{stdin, to_app_error};
 const EXAMPLES: &str = "\
 Examples:
   plurix run --dir job pigz -k data.tar
-      (any executable runs unmodified, as one process)
-  plurix run --stations 4 ./fft -m20 -p4
+      (any executable runs unmodified, on one station)
+  OMP_NUM_THREADS=8 plurix run --hosts a,b,c,d --stations 4 ./solver
+      (its threads are distributed over four stations)
   plurix run --stations 2 --kill 2@1s ./barnes < input
   plurix run --stations 3 target/release/life 1024 2000
       (a Rust program that calls plurix::team::launch)
@@ -44,7 +45,7 @@ pub(crate) struct Options {
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct StartOptions {
     /// Consistency model: weak, tso, sequential or transactional. It applies to all regions of a
-    /// Rust program [default: as the program chooses]
+    /// Rust program. An unmodified executable is always sequential [default: as the program chooses]
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<Consistency>,
     /// Number of worker processes [default: one per station]

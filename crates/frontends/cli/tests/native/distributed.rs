@@ -4,7 +4,7 @@ use std::fs;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{RESTORED, RUN, Run, Sandbox};
+use super::{HOSTS, RESTORED, RUN, Run, Sandbox};
 use crate::common::{
     all_processes, assert_contains, concurrently, proc_file, proc_status, wait_for,
 };
@@ -32,6 +32,21 @@ fn context_switches(pid: Pid) -> u64 {
 }
 
 impl Run<'_> {
+    /// After the first checkpoint, makes a host that runs threads vanish: the one that has the
+    /// process itself if `is_home` is set, and otherwise another one.
+    fn crash_host_with_threads(&mut self, cluster: &Cluster, is_home: bool) {
+        self.wait_for_remote_checkpoint(cluster);
+        let victim = wait_for("threads on the host", || {
+            assert!(!self.has_exited(), "{}", self.log());
+            let program = self.program()?;
+            cluster.network.hosts().iter().position(|host| {
+                let processes = host.processes();
+                processes.contains(&program) == is_home && processes.into_iter().any(runs_threads)
+            })
+        });
+        cluster.network.crash(victim);
+    }
+
     /// Waits until `count` stations of a local job run threads, and returns their shadow processes.
     fn shadows(&mut self, count: usize) -> Vec<Pid> {
         let plurix = self.sandbox.0.join("plurix");
@@ -125,22 +140,30 @@ fn threads_survive_the_silent_loss_of_a_host() {
         let mut command = sandbox.command_on(&cluster, "node0,node1,node2,node3", &line);
         command.env("OMP_NUM_THREADS", threads.to_string());
         let mut run = sandbox.spawn(command);
-        run.wait_for_remote_checkpoint(&cluster);
-        let victim = wait_for("threads on the host", || {
-            assert!(!run.has_exited(), "{}", run.log());
-            let program = run.program()?;
-            cluster.network.hosts().iter().position(|host| {
-                let processes = host.processes();
-                processes.contains(&program) == loses_home
-                    && processes.into_iter().any(runs_threads)
-            })
-        });
-        cluster.network.crash(victim);
+        run.crash_host_with_threads(&cluster, loses_home);
         (1..=2).for_each(|point| sandbox.release(point));
         let outcome = run.finish();
         outcome.assert_equals(&sandbox.native(&format!("OMP_NUM_THREADS={threads} {program}")));
         assert_contains(&outcome.log, RESTORED);
     }
+}
+
+#[test]
+fn readme_example_prints_its_native_result_although_a_host_crashes() {
+    let source = "../../../../../../examples/openmp/nbody.c";
+    let (Some(sandbox), Some(cluster)) = (
+        Sandbox::with_program(source, "-fopenmp"),
+        Cluster::start(None),
+    ) else {
+        return;
+    };
+    let mut command = sandbox.command_on(&cluster, HOSTS, "--stations 3 ../nbody 2048 300");
+    command.env("OMP_NUM_THREADS", "6");
+    let mut run = sandbox.spawn(command);
+    run.crash_host_with_threads(&cluster, false);
+    let outcome = run.finish();
+    outcome.assert_equals(&sandbox.native("../nbody 2048 300"));
+    assert_contains(&outcome.log, RESTORED);
 }
 
 #[test]

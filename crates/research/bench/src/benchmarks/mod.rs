@@ -132,6 +132,7 @@ benchmarks! {
         "native-startup" native::startup: "added start-up and exit time"
         "native-checkpoints" native::checkpoints: "longest pause and peak memory with 1 GiB"
         "native-recovery" native::recovery: "time from a kill until the program computes again"
+        "native-threads" native::threads::run: "OpenMP operations across two stations"
     }
     "Startup and recovery" {
         "station-startup" station_startup::run: "time from spawning a station to its first commit"

@@ -1,5 +1,7 @@
 //! Unmodified executables under `plurix run`, against the same executables run natively.
 
+pub(crate) mod threads;
+
 use std::fs;
 use std::io::{BufRead as _, BufReader, Lines};
 use std::path::PathBuf;
@@ -15,7 +17,7 @@ use crate::measurement::{Measurement, Target, format_median};
 use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
 
-/// The compiled `workload.c`, which documents its arguments and its messages.
+/// A compiled C program, usually `workload.c`, which documents its arguments and its messages.
 struct Workload {
     directory: TempDir,
     plurix: PathBuf,
@@ -23,13 +25,14 @@ struct Workload {
 
 impl Workload {
     fn compile() -> Result<Self> {
+        Self::compile_source(include_str!("workload.c"), "-pthread")
+    }
+
+    fn compile_source(source: &str, flag: &str) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        fs::write(
-            directory.path().join("workload.c"),
-            include_str!("workload.c"),
-        )?;
+        fs::write(directory.path().join("workload.c"), source)?;
         let mut compiler = Command::new("cc");
-        compiler.args(["-O2", "-pthread", "-o", "workload", "workload.c"]);
+        compiler.args(["-O2", flag, "-o", "workload", "workload.c"]);
         let status = compiler.current_dir(&directory).status();
         ensure!(status.context("cannot run cc")?.success(), "cc failed");
         let plurix = find_executable()?;
