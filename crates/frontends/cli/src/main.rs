@@ -121,6 +121,7 @@ fn main() -> ExitCode {
     let exit = match command {
         Command::Run { app, options } => run::run(app, *options, &matches),
         Command::Agent(options) => run::hosts::agent::run(&options),
+        Command::Doctor(options) => run::hosts::doctor::run(&options),
         Command::PageServer(options) => page_server::run(&options, &matches),
         Command::Station(options) => station::run(&options),
         Command::Status(options) => status::run(&options),

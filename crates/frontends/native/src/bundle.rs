@@ -29,6 +29,8 @@ use crate::host_error;
 
 /// The index that the dynamic loader uses to find libraries.
 const LOADER_CACHE: &str = "/etc/ld.so.cache";
+/// The name of the in-memory copy of the dynamic loader.
+const LOADER_NAME: &str = "ld.so";
 
 /// An error while collecting the files of a program.
 #[derive(Debug, thiserror::Error)]
@@ -203,6 +205,8 @@ pub(crate) struct Bundle {
     unloaded: BTreeSet<usize>,
     /// The copy of the dynamic loader, which the copy of the executable refers to.
     loader: Option<File>,
+    /// The name of the copy of the executable.
+    executable_name: OsString,
 }
 
 impl Bundle {
@@ -225,6 +229,7 @@ impl Bundle {
             manifest,
             files: bundle.range(end..bundle.len()).ok_or_else(damaged)?,
             loader: None,
+            executable_name: OsString::new(),
         })
     }
 
@@ -243,9 +248,10 @@ impl Bundle {
 
     /// Returns a copy of the executable that uses a copy of the dynamic loader.
     pub(crate) fn executable(&mut self, station: &mut Station, path: &Path) -> Result<File> {
+        self.executable_name = path.file_name().unwrap_or_default().to_owned();
         let executable = self.fetch(station, path, self.manifest.executable.clone())?;
         if let Some((loader, name)) = self.manifest.loader.clone() {
-            let loader = self.fetch(station, Path::new("ld.so"), loader)?;
+            let loader = self.fetch(station, Path::new(LOADER_NAME), loader)?;
             let mut path = format!("/proc/1/fd/{}", loader.as_raw_fd()).into_bytes();
             // A loader with a very short path must exist on this host.
             if path.len() <= name.len() {
@@ -257,6 +263,28 @@ impl Bundle {
             self.loader = Some(loader);
         }
         Ok(executable)
+    }
+
+    /// Returns the contents of the in-memory file `name`, from which the program has mapped code.
+    pub(crate) fn contents(&self, station: &mut Station, name: &OsStr) -> Option<Vec<u8>> {
+        let Manifest {
+            executable,
+            loader,
+            libraries,
+            ..
+        } = &self.manifest;
+        let has_name = |it: &&(OsString, _)| Path::new(&it.0).file_name() == Some(name);
+        let range = match libraries.iter().find(has_name) {
+            Some((_, range)) => range,
+            None if name == LOADER_NAME => &loader.as_ref()?.0,
+            None if name == self.executable_name => executable,
+            None => return None,
+        };
+        let mut contents = Vec::new();
+        for chunk in station.read_chunks(self.files.range(range.clone())?) {
+            contents.extend_from_slice(&chunk.ok()?);
+        }
+        Some(contents)
     }
 
     /// Makes the dynamic loader find each library where it did on the submitting host.

@@ -70,6 +70,7 @@ pub(crate) fn prepare(
         umask: *umask,
         streams: [input.map_err(host_error)?, stdout.1, stderr.1],
         is_distributed,
+        is_profiling: is_distributed && bundle.manifest.options.is_profiling,
     };
     Ok((launch, [stdout.0, stderr.0]))
 }

@@ -24,10 +24,12 @@ mod launch;
 mod output;
 mod page_map;
 mod peers;
+mod profile;
 mod worker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};
 pub use client::{ClientError, Input, adopt_directory, clean_up};
+pub use plurix_process::{CpuFeatures, probe_host};
 pub use worker::run_worker;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -33,7 +33,7 @@ use crate::heap::Heap;
 use crate::input::Feeder;
 use crate::output::{self, ENTRY_BYTES, Irreproducible, Output};
 use crate::page_map::{PageMap, STATE, Source, TABLE};
-use crate::{host_error, launch, lock, peers};
+use crate::{host_error, launch, lock, peers, profile};
 
 /// Maximum delay of output, input and signals.
 const STREAM_PERIOD: Duration = Duration::from_millis(20);
@@ -526,27 +526,6 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit) -> Result<()> {
         Exit::Killed(_) => return Err(Error::Gone),
     };
     let shared = Arc::clone(&host.shared);
-    if host.bundle.manifest.options.is_profiling {
-        shared
-            .heap
-            .notify(tag::WARNING, &format!("{:?}", process.profile().nodes))?;
-        let mut p = process.profile().pages;
-        p.sort_by_key(|it| !it.waiting);
-        for it in p.iter().take(14) {
-            shared.heap.notify(
-                tag::WARNING,
-                &format!(
-                    "{:x} pc {:x} n {} us {} true {} false {}",
-                    it.address,
-                    it.instruction,
-                    it.faults,
-                    it.waiting,
-                    it.true_sharing,
-                    it.false_sharing
-                ),
-            )?;
-        }
-    }
     let mut unsynced = process.files().finish(host)?;
     // A job that is recorded as finished does not run again after a power failure.
     if !host.bundle.manifest.options.is_temporary {
@@ -556,6 +535,9 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit) -> Result<()> {
     lock(&shared.output).finish()?;
     while !lock(&shared.output).is_published() {
         output::publish(&shared.output, &shared.heap)?;
+    }
+    if host.bundle.manifest.options.is_profiling {
+        profile::print(&process.take_profile(), &host.bundle, &shared.heap)?;
     }
     shared.heap.update(|_, state| {
         let _: () = state.exit = exit;

@@ -44,7 +44,7 @@ use rustix::event::{PollFd, poll};
 use crate::error::{Context as _, Result};
 pub use home::{Home, HomeOptions};
 pub use link::{Link, Offer, check_host, serve};
-pub use profile::{PageProfile, Profile, Usage};
+pub use profile::{NodeProfile, PageProfile, Profile, Usage};
 
 /// Maximum time to poll for a reply instead of sleeping. Waking a sleeping core takes about as long
 /// as a round trip in a fast network.

@@ -1,7 +1,13 @@
 //! Measurements that explain the speed of a distributed program.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
+
 use plurix_coherence::Micros;
 use serde::{Deserialize, Serialize};
+
+use crate::Allocations;
 
 /// How the threads of one node have spent their time. Times are in microseconds, summed over the
 /// threads.
@@ -11,10 +17,17 @@ pub struct Usage {
     pub running: Micros,
     /// Time waiting for pages.
     pub faulting: Micros,
-    /// Time in futex calls, which implement locks, barriers and condition variables.
+    /// Time in futex calls that wake one thread, as unlocking does. In a [`Profile`], this includes
+    /// the waits that such a call ends.
+    pub locking: Micros,
+    /// Time in other futex calls, which implement barriers, condition variables and joins.
     pub synchronizing: Micros,
     /// Time in other system calls.
     pub calling: Micros,
+    /// Number of times that a running thread has been sampled, if profiling is enabled.
+    pub samples: u64,
+    /// Number of samples in spin loops.
+    pub spinning_samples: u64,
     /// Number of page faults.
     pub faults: u64,
     /// Number of page bytes received.
@@ -38,11 +51,26 @@ pub struct PageProfile {
     pub false_sharing: u64,
 }
 
+/// The measurements of one node.
+#[derive(Debug)]
+pub struct NodeProfile {
+    /// The name of the node.
+    pub name: String,
+    /// How its threads have spent their time.
+    pub usage: Usage,
+    /// Its faults, if [profiling](super::HomeOptions::is_profiling) is enabled.
+    pub pages: Vec<PageProfile>,
+}
+
 /// The measurements of all nodes since the program was last started or restored.
 #[derive(Debug, Default)]
 pub struct Profile {
-    /// The name and the usage of each node.
-    pub nodes: Vec<(String, Usage)>,
-    /// The faults, if [profiling](super::HomeOptions::is_profiling) is enabled.
-    pub pages: Vec<PageProfile>,
+    /// The nodes, starting with the home.
+    pub nodes: Vec<NodeProfile>,
+    /// The paths of the executable and the libraries, by their lowest address.
+    pub modules: BTreeMap<u64, PathBuf>,
+    /// The stack of the main thread.
+    pub main_stack: Range<u64>,
+    /// The large heap blocks and the other stacks.
+    pub allocations: Allocations,
 }

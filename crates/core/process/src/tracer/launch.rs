@@ -44,6 +44,8 @@ pub struct Launch {
     pub streams: [OwnedFd; 3],
     /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
     pub is_distributed: bool,
+    /// Whether to record the program's [allocations](super::Allocations).
+    pub is_profiling: bool,
 }
 
 /// The parts of a new process that depend on whether it is started or restored.
@@ -137,6 +139,7 @@ impl Process {
             cpu_time: Default::default(),
             loading: None,
             home: None,
+            allocations: Default::default(),
             held: Vec::new(),
             last_signal: (0, false),
             exit: None,
@@ -172,6 +175,7 @@ impl Process {
             cpu: CpuFeatures::of_host(),
             ..Executable::default()
         };
+        self.allocations = Default::default();
         self.executions += 1;
         Ok(())
     }
@@ -184,46 +188,83 @@ impl Process {
         adjusts_cpu_time: bool,
         last_pid: Pid,
     ) -> Result<()> {
-        let filter = seccomp::filter(
-            &self.executable.loader,
-            adjusts_cpu_time,
-            launch.is_distributed,
-        );
-        let mut batch = Batch::default();
-        let program = [filter.len() as u64, batch.put(&filter[..])];
-        let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-        let arguments = [
-            libc::SECCOMP_SET_MODE_FILTER.into(),
-            flags,
-            batch.put(&program),
-        ];
-        const ACTION: &str = "install a seccomp filter";
-        batch.call(
-            ACTION,
-            libc::SYS_prctl,
-            &[libc::PR_SET_NO_NEW_PRIVS as u64, 1],
-        );
-        batch.call(ACTION, libc::SYS_seccomp, &arguments);
-        self.events.run(Tracee::main(self.pid), &mut batch)?;
+        let filter = seccomp::filter(&self.executable.loader, adjusts_cpu_time, launch);
+        install_filter(&mut self.events, self.pid, &filter)?;
         let path = "/proc/sys/kernel/ns_last_pid";
         std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;
-        // Find out now whether the system calls that a checkpoint needs are permitted.
-        let probe = Tracee::main(self.pid).descriptor(-1).map(drop);
-        for result in [probe, sys::is_same_description(self.pid, -1, -1).map(drop)] {
-            if let Err(error) = result
-                && error.raw_os_error() != Some(libc::EBADF)
-            {
-                return Err(Error::Incompatible(format!(
-                    "cannot access the program's descriptors: {error}; allow the system calls kcmp \
-                     and pidfd_getfd, for example with --cap-add SYS_PTRACE for a container"
-                )));
-            }
-        }
+        check_descriptors(self.pid)?;
         // The companion changes files on the program's behalf, so it must have the same rights.
         if self.namespaces.is_unprivileged {
             namespaces::drop_capabilities().context("drop capabilities")?;
         }
         Ok(())
+    }
+}
+
+/// Installs a seccomp filter in all threads of a stopped process.
+pub(crate) fn install_filter(events: &mut Events, pid: Pid, filter: &[u64]) -> Result<()> {
+    let mut batch = Batch::default();
+    let program = [filter.len() as u64, batch.put(filter)];
+    let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+    let arguments = [
+        libc::SECCOMP_SET_MODE_FILTER.into(),
+        flags,
+        batch.put(&program),
+    ];
+    const ACTION: &str = "install a seccomp filter";
+    batch.call(
+        ACTION,
+        libc::SYS_prctl,
+        &[libc::PR_SET_NO_NEW_PRIVS as u64, 1],
+    );
+    batch.call(ACTION, libc::SYS_seccomp, &arguments);
+    events.run(Tracee::main(pid), &mut batch)
+}
+
+/// Checks that the system calls with which a checkpoint examines descriptors are permitted.
+pub(crate) fn check_descriptors(pid: Pid) -> Result<()> {
+    let probe = Tracee::main(pid).descriptor(-1).map(drop);
+    for result in [probe, sys::is_same_description(pid, -1, -1).map(drop)] {
+        if let Err(error) = result
+            && error.raw_os_error() != Some(libc::EBADF)
+        {
+            return Err(Error::Incompatible(format!(
+                "cannot access the program's descriptors: {error}; allow the system calls kcmp \
+                     and pidfd_getfd, for example with --cap-add SYS_PTRACE for a container"
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl Events {
+    /// Creates a stopped process that only makes system calls for the companion.
+    pub(crate) fn start_idle(
+        &mut self,
+        pid: Pid,
+        descriptors: Vec<(i32, OwnedFd)>,
+        clock_shifts: [i64; 2],
+    ) -> Result<Tracee> {
+        const ACTION: &str = "start a traced process";
+        let root = File::open("/").context(ACTION)?;
+        let spawn = Spawn {
+            pid,
+            // Any executable will do, because none of its instructions is executed.
+            path: c"/proc/self/exe".to_owned(),
+            arguments: vec![c"plurix-threads".to_owned()],
+            environment: Vec::new(),
+            descriptors,
+            directory: root.as_fd(),
+            umask: 0,
+            grants_capability: false,
+        };
+        drop(start_traced(&spawn, clock_shifts)?);
+        while self.next(true)?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
+            ptrace::resume(pid, 0, false).context(ACTION)?;
+        }
+        let main = Tracee::main(pid);
+        self.install_stub(main)?;
+        Ok(main)
     }
 }
 
@@ -266,7 +307,7 @@ fn create(
 
 /// Creates a traced process whose monotonic clocks are shifted by the given nanoseconds. It waits
 /// until the returned pipe is closed.
-pub(crate) fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<io::PipeWriter> {
+fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<io::PipeWriter> {
     // A separate thread creates the time namespace, because some kernels then forbid it to create
     // threads. A new process gets one too, so that an unsuitable host is found before a failure.
     let start = || {

@@ -1,5 +1,6 @@
 //! The companion's event loop, which follows the program's threads and child processes.
 
+mod allocations;
 mod inject;
 mod launch;
 mod pause;
@@ -27,9 +28,10 @@ use crate::sys::namespaces::Namespaces;
 use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::{self, Pid};
 use crate::{CpuFeatures, procfs};
+pub use allocations::{Allocations, Origin};
 pub(crate) use inject::{Batch, Events, RESERVED, VDSO};
 pub use launch::Launch;
-pub(crate) use launch::{FIRST_PID, Skeleton, set_limits, start_traced};
+pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
 use pause::TimedWait;
 pub(crate) use tracee::Tracee;
 
@@ -162,6 +164,8 @@ pub struct Process {
     pub(crate) loading: Option<Arc<Progress>>,
     /// Set if the threads may run on other hosts.
     pub(crate) home: Option<Box<Home>>,
+    /// Recorded only if the program is [profiled](Launch::is_profiling).
+    pub(crate) allocations: Allocations,
     /// Threads that wait until all pages are loaded, each with a signal to deliver or zero.
     held: Vec<(Pid, i32)>,
     /// The latest signal that the process has received, and whether it came from outside.

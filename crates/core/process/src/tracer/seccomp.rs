@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use libc::*;
 
+use super::{Allocations, Launch};
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -99,13 +100,8 @@ fn is_call(call: c_long) -> Condition {
 }
 
 /// Builds the filter. `loader` is the code of the dynamic loader, whose files are redirected.
-/// `adjusts_cpu_time` also selects the calls that read a CPU-time clock. `is_distributed` disables
-/// restartable sequences, which rely on all threads sharing one scheduler.
-pub(super) fn filter(
-    loader: &Range<u64>,
-    adjusts_cpu_time: bool,
-    is_distributed: bool,
-) -> Vec<u64> {
+/// `adjusts_cpu_time` also selects the calls that read a CPU-time clock.
+pub(super) fn filter(loader: &Range<u64>, adjusts_cpu_time: bool, launch: &Launch) -> Vec<u64> {
     let has = |index, bits: c_int| (argument(index), BPF_JSET, bits as u32, true);
     let equals = |index, value: c_int| (argument(index), BPF_JEQ, value as u32, true);
     let mut program = Program::default();
@@ -124,10 +120,14 @@ pub(super) fn filter(
     // The companion could not inspect an undumpable process, so the call succeeds without effect.
     let undumpable = [is_call(SYS_prctl), equals(0, PR_SET_DUMPABLE), equals(1, 0)];
     program.rule(&undumpable, SECCOMP_RET_ERRNO);
-    if is_distributed {
+    if launch.is_profiling {
+        (Allocations::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
+    }
+    // Restartable sequences rely on all threads sharing one scheduler.
+    if launch.is_distributed {
         program.rule(&[is_call(SYS_rseq)], SECCOMP_RET_ERRNO | ENOSYS as u32);
     }
-    if adjusts_cpu_time || is_distributed {
+    if adjusts_cpu_time || launch.is_distributed {
         program.trace(SYS_getrusage, &[]);
         program.trace(SYS_times, &[]);
         program.trace(SYS_clock_gettime, &[equals(0, CLOCK_PROCESS_CPUTIME_ID)]);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::inject::DATA;
-use super::{Batch, Host, Library, Process, RESERVED, Tracee, Writer};
+use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer};
 use crate::error::{Context as _, Result};
 use crate::files::{FileId, Outcome, Request, Write, without_backups};
 use crate::procfs;
@@ -57,6 +57,13 @@ impl Process {
             }
             libc::SYS_getdents64 => {
                 self.task(tracee.tid).pending = self.files.has_backups().then_some(call);
+                Outcome::Proceed
+            }
+            libc::SYS_mmap if call.arguments[3] as i32 & libc::MAP_SHARED != 0 => {
+                self.change_file(host, tracee, call)?
+            }
+            number if Allocations::CALLS.contains(&number) => {
+                self.task(tracee.tid).pending = is_program.then_some(call);
                 Outcome::Proceed
             }
             _ => self.change_file(host, tracee, call)?,
@@ -179,6 +186,10 @@ impl Process {
         let Some(call) = self.task(tracee.tid).pending.take().filter(|_| result >= 0) else {
             return Ok(());
         };
+        if Allocations::CALLS.contains(&call.number) {
+            self.allocations.record(tracee, &call, result as u64);
+            return Ok(());
+        }
         if call.number != libc::SYS_getdents64 {
             return self.add_cpu_time(tracee, &call).context(ACTION);
         }

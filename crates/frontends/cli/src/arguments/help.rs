@@ -7,7 +7,7 @@ use crate::run::Workload;
 
 /// The commands by heading, in the order in which they are documented.
 pub(super) const GROUPS: [(&str, &str); 5] = [
-    ("Running jobs", "run submit jobs logs cancel"),
+    ("Running jobs", "run submit jobs logs cancel doctor"),
     (
         "Operating a cluster",
         "page-server station witness members drain add-host keys checkpoint restore shutdown",

@@ -117,6 +117,8 @@ pub(crate) enum Command {
     Logs(jobs::LogsOptions),
     /// Cancel a running job.
     Cancel(jobs::CancelOptions),
+    /// Check the kernel features, limits and connectivity of hosts.
+    Doctor(run::hosts::doctor::Options),
     /// Print a shell completion script.
     Completions(man_and_completions::CompletionsOptions),
     /// Generate manual pages for all commands.

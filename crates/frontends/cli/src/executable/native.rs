@@ -10,7 +10,7 @@ use plurix_apps::AppError;
 use plurix_jobs::native::NativeState;
 use plurix_jobs::{OutputReader, Submission};
 pub(crate) use plurix_native::run_worker;
-use plurix_native::{BundleOptions, ClientError, Input};
+use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::StartOptions;
@@ -169,6 +169,16 @@ pub(super) fn warn_if_truncated(station: &mut Station, number: u64) -> plurix::R
 /// Deletes the hidden backups of the files of a job that will not be resumed.
 pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppError> {
     plurix_native::clean_up(station, number).map_err(to_app_error)
+}
+
+/// The name of a kernel feature, whether it is required, and the problem if it is missing.
+type Probe = (&'static str, bool, Option<String>);
+
+/// Tries the kernel's features, and returns the CPU's extensions. The process must exit afterwards.
+pub(crate) fn probe_host() -> (Vec<Probe>, CpuFeatures) {
+    let probes = plurix_native::probe_host().into_iter();
+    let probes = probes.map(|it| (it.name, it.is_required, it.problem));
+    (probes.collect(), CpuFeatures::of_host())
 }
 
 fn to_app_error(error: ClientError) -> AppError {

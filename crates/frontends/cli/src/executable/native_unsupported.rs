@@ -45,6 +45,14 @@ pub(crate) fn run_worker() -> ! {
     std::process::exit(plurix_jobs::EXIT_EXCLUDED)
 }
 
+/// The name of a kernel feature, whether it is required, and the problem if it is missing.
+type Probe = (&'static str, bool, Option<String>);
+
+pub(crate) fn probe_host() -> (Vec<Probe>, Vec<String>) {
+    let problem = format!("{UNSUPPORTED}; only Rust jobs can use this host");
+    (vec![("architecture", false, Some(problem))], Vec::new())
+}
+
 pub(super) fn acknowledge(_: &mut Station, _: &OutputReader) -> plurix::Result<()> {
     Ok(())
 }

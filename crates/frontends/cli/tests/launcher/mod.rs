@@ -2,6 +2,8 @@
 
 mod crashes;
 mod disk_loss;
+#[cfg(target_arch = "x86_64")]
+mod doctor;
 mod load;
 mod resize;
 mod shell;

@@ -5,6 +5,7 @@
 mod files;
 mod packages;
 mod process;
+mod profile;
 mod streams;
 
 use std::collections::BTreeMap;

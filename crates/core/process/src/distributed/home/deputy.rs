@@ -18,7 +18,7 @@ use crate::distributed::{earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, Stop};
 use crate::sys::{Pid, stub};
-use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
+use crate::tracer::{Allocations, Batch, Host, Process, RESERVED, Tracee};
 
 /// A call that has run for this long is assumed to block, and gives up pages that a node needs.
 const BLOCKING_AFTER: Micros = 200;
@@ -138,13 +138,17 @@ impl Home {
             }
             _ => syscalls::plan(number, registers.arguments(), memory),
         };
-        let Some(plan) = plan else {
+        let Some(mut plan) = plan else {
             self.gather((!syscalls::is_signal_call(number)).then(|| syscalls::describe(number)));
             return Ok(());
         };
         if let Some(result) = plan.result {
             self.park(process, tid)?;
             return self.finish(tid, result);
+        }
+        if self.options.is_profiling && Allocations::CALLS.contains(&number) {
+            let stack = Allocations::stack_range(registers.rsp);
+            plan.buffers.insert(0, (stack, Claim::Read));
         }
         let changes_layout =
             |(other, it): (&Pid, &Delegation)| *other != tid && it.plan.changes_layout;
@@ -272,6 +276,9 @@ impl Home {
     /// Completes an executed call, once the nodes know its effect on the mappings.
     fn on_result(&mut self, process: &mut Process, tid: Pid, result: i64) -> Result<()> {
         let it = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        if Allocations::CALLS.contains(&it.call.registers.orig_rax) {
+            (process.allocations).set_caller(result as u64, it.call.registers);
+        }
         if !it.plan.changes_layout {
             return self.finish(tid, result);
         }
@@ -351,7 +358,7 @@ impl Home {
         self.ranks.remove(&tid);
         let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
         self.send(thread.node, ToNode::Exit(tid))?;
-        self.wake(cleared, u32::MAX, 1).map(drop)
+        self.wake(cleared, u32::MAX, 1, false).map(drop)
     }
 
     /// Ends the call of a stopped deputy. If it was interrupted, returns how the kernel restarts it.

@@ -191,6 +191,7 @@ impl Home {
         let Some(reason) = self.gathering.take() else {
             return self.write_back(process, host, Claim::Read);
         };
+        self.collect_profile(process, host)?;
         self.write_back(process, host, Claim::Write)?;
         for (tid, thread) in std::mem::take(&mut self.threads) {
             let (pid, mut batch) = (process.pid, Batch::default());
@@ -213,13 +214,7 @@ impl Home {
 
     /// Lets thread `tid` end the process. The pages in the caches are no longer needed.
     fn exit(&mut self, process: &mut Process, host: &mut dyn Host, tid: Pid) -> Result<()> {
-        if self.options.is_profiling {
-            self.unconfirmed_stops = self.peers.len();
-            self.broadcast(|| ToNode::GetProfile)?;
-            self.run_until(process, host, None, |home, _| {
-                Ok(home.unconfirmed_stops == 0)
-            })?;
-        }
+        self.collect_profile(process, host)?;
         let mut registers = ptrace::registers(tid).context(ACTION)?;
         (registers.rax, registers.orig_rax) = (libc::SYS_exit_group, -1);
         registers.rip = RESERVED.start + stub::CALL;

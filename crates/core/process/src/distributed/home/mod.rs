@@ -3,6 +3,7 @@
 mod deputy;
 mod memory;
 mod migration;
+mod profile;
 mod syscalls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,7 @@ use super::affinity::Cpus;
 use super::layout::{Layout, Region};
 use super::message::{ToHome, ToNode};
 use super::node::Node;
-use super::{Link, Offer, PageProfile, Profile, Usage, earliest, now, wait};
+use super::{Link, Offer, PageProfile, Usage, earliest, now, wait};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::Pid;
@@ -27,6 +28,7 @@ use crate::sys::ptrace::{SignalInfo, Stop};
 use crate::tracer::{Events, Host, Process};
 use crate::{CpuFeatures, Image};
 use deputy::Delegation;
+use profile::Recorder;
 
 /// The configuration of a [`Home`].
 #[derive(Debug, Clone)]
@@ -35,7 +37,7 @@ pub struct HomeOptions {
     pub name: String,
     /// The expected number of threads, if it is known. Each node then gets consecutive threads.
     pub team_size: Option<NonZero<usize>>,
-    /// Whether the nodes record [`Profile::pages`]. This makes page faults slower.
+    /// Whether the nodes record their page faults. This makes page faults slower.
     pub is_profiling: bool,
 }
 
@@ -61,6 +63,22 @@ struct Peer {
     connection: Option<Connection>,
     cpus: Cpus,
     usage: Usage,
+    /// The time in futex waits that a wake-up of one thread has ended.
+    lock_waits: Micros,
+    pages: Vec<PageProfile>,
+}
+
+impl Peer {
+    fn new(name: String, connection: Option<Connection>, cpus: Cpus) -> Self {
+        Self {
+            name,
+            connection,
+            cpus,
+            usage: Usage::default(),
+            lock_waits: 0,
+            pages: Vec::new(),
+        }
+    }
 }
 
 /// A distributed thread.
@@ -129,7 +147,7 @@ pub struct Home {
     /// Whether the event loop must run again before it waits.
     has_work: bool,
     warnings: BTreeSet<String>,
-    pages: Vec<PageProfile>,
+    recorder: Recorder,
 }
 
 impl Home {
@@ -152,12 +170,7 @@ impl Home {
             offer.clock_shifts,
             offer.is_profiling,
         )?;
-        let own = Peer {
-            name: options.name.clone(),
-            connection: None,
-            cpus: Cpus::current(),
-            usage: Usage::default(),
-        };
+        let own = Peer::new(options.name.clone(), None, Cpus::current());
         Ok(Self {
             options,
             offer,
@@ -183,7 +196,7 @@ impl Home {
             unconfirmed_stops: 0,
             has_work: false,
             warnings: BTreeSet::new(),
-            pages: Vec::new(),
+            recorder: Recorder::default(),
         })
     }
 
@@ -242,6 +255,7 @@ impl Home {
     ) -> Result<()> {
         loop {
             let deadline = self.settle(process, host)?;
+            self.check_communication(host);
             if is_done(self, process)? {
                 return Ok(());
             }
@@ -400,6 +414,7 @@ impl Home {
                     _ => timeout.map(|it| now().saturating_add(it)),
                 };
                 (state.result, state.wait) = (None, Some(deadline));
+                self.recorder.on_wait(thread, is_repeated);
                 self.futexes.wait(
                     address,
                     Waiter {
@@ -415,7 +430,7 @@ impl Home {
                 bitset,
                 count,
             } => {
-                let woken = self.wake(address, bitset, count as usize)?;
+                let woken = self.wake(address, bitset, count as usize, count == 1)?;
                 self.reply(thread, woken as i64, false)?;
             }
             ToHome::Gather(reason) => self.gather(reason),
@@ -442,7 +457,7 @@ impl Home {
                 }
             }
             ToHome::Profile(pages) => {
-                self.pages.extend(pages);
+                self.peers[node].pages.extend(pages);
                 self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
             }
         }
@@ -450,8 +465,9 @@ impl Home {
     }
 
     /// Wakes up to `count` waiters of a futex, and returns their number.
-    fn wake(&mut self, address: u64, bitset: u32, count: usize) -> Result<usize> {
+    fn wake(&mut self, address: u64, bitset: u32, count: usize, is_lock: bool) -> Result<usize> {
         let woken = self.futexes.wake(address, bitset, count);
+        woken.iter().for_each(|it| self.on_woken(*it, is_lock));
         woken.iter().try_for_each(|it| self.reply(*it, 0, false))?;
         Ok(woken.len())
     }
@@ -486,13 +502,7 @@ impl Process {
         }: Link,
     ) {
         if let Some(home) = &mut self.home {
-            let (connection, usage) = (Some(connection), Usage::default());
-            home.joining.push(Peer {
-                name,
-                connection,
-                cpus,
-                usage,
-            });
+            home.joining.push(Peer::new(name, Some(connection), cpus));
             if home.phase != Phase::Local {
                 home.gather(None);
             }
@@ -514,16 +524,6 @@ impl Process {
             Phase::Paused => home.dispatch(process),
             _ => Ok(()),
         })
-    }
-
-    /// Returns the measurements of the nodes. Those of pages are available once the program exits.
-    #[must_use]
-    pub fn profile(&self) -> Profile {
-        let profile = |home: &Home| Profile {
-            nodes: Vec::from_iter(home.peers.iter().map(|it| (it.name.clone(), it.usage))),
-            pages: home.pages.clone(),
-        };
-        self.home.as_deref().map(profile).unwrap_or_default()
     }
 
     /// Calls a method of the home, if there is one.

@@ -146,6 +146,7 @@ impl Node {
         let activity = self.activity();
         let mut deadline = self.cache.advance(&mut self.shadow, now, activity)?;
         deadline = earliest(deadline, self.sample(now)?);
+        deadline = earliest(deadline, self.sample_for_profile(now)?);
         if self.is_stopping && !self.try_to_stop()? {
             deadline = earliest(deadline, Some(now + STOP_RETRY));
         }
@@ -226,7 +227,7 @@ impl Node {
             }
             ToNode::Stop => self.is_stopping = true,
             ToNode::GetProfile => {
-                let pages = self.profiler.take().map(Profiler::finish);
+                let pages = self.profiler.as_mut().map(Profiler::take);
                 self.send(Some(ToHome::Profile(pages.unwrap_or_default())));
             }
         }
@@ -288,9 +289,12 @@ impl Node {
         let before = self.threads.get(&tid).ok_or_else(killed)?.registers;
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(before, registers);
+        let is_sample = stop == Stop::Interrupted && self.count_sample(tid, is_spinning);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
         (thread.state, thread.registers) = (State::Stopped, registers);
-        thread.is_spinning = is_spinning;
+        if !is_sample {
+            thread.is_spinning = is_spinning;
+        }
         match stop {
             Stop::Syscall => {
                 thread.registers.rax = -ERESTARTNOINTR;
@@ -433,6 +437,7 @@ impl Node {
             let total = match thread.state {
                 _ if self.cache.is_waiting(*tid) => &mut self.usage.faulting,
                 State::Running => &mut self.usage.running,
+                _ if thread.is_waking_one() => &mut self.usage.locking,
                 _ if thread.registers.orig_rax == libc::SYS_futex => &mut self.usage.synchronizing,
                 _ => &mut self.usage.calling,
             };

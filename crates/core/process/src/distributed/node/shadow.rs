@@ -8,7 +8,6 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
 use libc::*;
@@ -19,11 +18,9 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::distributed::layout::{Layout, Region};
 use crate::error::{Context as _, Error, Result};
 use crate::image::{ADDRESS_END, Vdso, clear_address_space};
-use crate::sys::namespaces::Spawn;
-use crate::sys::ptrace::{self, Stop};
 use crate::sys::userfault::{MODE_MISSING, MODE_WRITE_PROTECT, SHARED_MEMORY, Userfault};
 use crate::sys::{self, Pid};
-use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee, start_traced};
+use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee};
 use crate::{PAGE_BYTES, procfs};
 
 /// The id of the process. Its main thread only makes system calls for the companion.
@@ -47,24 +44,8 @@ impl Shadow {
     /// Creates a process without threads, whose monotonic clocks are shifted by `clock_shifts`.
     pub(super) fn new(events: &mut Events, clock_shifts: [i64; 2]) -> Result<Self> {
         let memory = File::from(memfd_create("plurix-pages", MemfdFlags::CLOEXEC).context(ACTION)?);
-        let root = File::open("/").context(ACTION)?;
-        let spawn = Spawn {
-            pid: PID,
-            // Any executable will do, because it is unmapped before its first instruction.
-            path: c"/proc/self/exe".to_owned(),
-            arguments: vec![c"plurix-threads".to_owned()],
-            environment: Vec::new(),
-            descriptors: vec![(0, memory.try_clone().context(ACTION)?.into())],
-            directory: root.as_fd(),
-            umask: 0,
-            grants_capability: false,
-        };
-        drop(start_traced(&spawn, clock_shifts)?);
-        while events.next(true)?.ok_or(Error::Gone)? != (PID, Stop::Executed) {
-            ptrace::resume(PID, 0, false).context(ACTION)?;
-        }
-        let main = Tracee::main(PID);
-        events.install_stub(main)?;
+        let descriptors = vec![(0, memory.try_clone().context(ACTION)?.into())];
+        let main = events.start_idle(PID, descriptors, clock_shifts)?;
         let mut kernel_vdso = Vdso::find(main)?;
         let mut batch = clear_address_space(PID, &mut kernel_vdso)?;
         let name = batch.put(b"plurix-threads\0");

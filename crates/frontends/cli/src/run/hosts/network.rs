@@ -21,12 +21,14 @@ use crate::threads::spawn;
 
 /// Ports for page servers. They are below Linux's ephemeral range, so that an outgoing connection
 /// cannot take the port while a page server restarts.
-const PORTS: Range<u16> = 20_000..32_000;
+pub(super) const PORTS: Range<u16> = 20_000..32_000;
 const BIND_ATTEMPTS_MAX: usize = 100;
 /// Deadline for testing an address. It allows for a retransmitted SYN.
 const REACH_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Additional time to wait for further addresses after every host has been reached at one address.
 const REACH_GRACE: Duration = Duration::from_millis(100);
+/// Number of connections of which the fastest gives the round-trip time.
+const ROUND_TRIP_SAMPLES: usize = 5;
 
 /// Where a host may be reachable.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -156,6 +158,22 @@ pub(super) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec
         }
     }
     Ok(reached)
+}
+
+/// Returns the shortest time to connect to each endpoint, at the first address that reaches it.
+pub(super) fn round_trips(endpoints: &[Endpoint]) -> io::Result<Vec<Option<Duration>>> {
+    let measure = |(endpoint, reached): (&Endpoint, Vec<IpAddr>)| {
+        let address = endpoint.addresses.iter().find(|it| reached.contains(it))?;
+        let address = SocketAddr::new(*address, endpoint.port);
+        let connect = |_| {
+            let start = Instant::now();
+            let stream = TcpStream::connect_timeout(&address, REACH_TIMEOUT);
+            stream.ok().map(|_| start.elapsed())
+        };
+        (0..ROUND_TRIP_SAMPLES).map_while(connect).min()
+    };
+    let reached = reach(endpoints, false)?;
+    Ok(endpoints.iter().zip(reached).map(measure).collect())
 }
 
 fn read_token(address: SocketAddr) -> io::Result<u64> {

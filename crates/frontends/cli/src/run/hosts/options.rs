@@ -29,26 +29,18 @@ impl Hosts {
     /// defaults that depend on the hosts.
     pub(in crate::run) fn resolve(options: &mut Options) -> anyhow::Result<Option<Self>> {
         let given = &options.hosts;
-        let ssh = Shell::Ssh(given.ssh.clone());
-        let (listed, shell) = if let Some(file) = &given.hostfile {
-            (read_hostfile(file)?, ssh)
-        } else if !given.hosts.is_empty() {
-            (given.hosts.clone(), ssh)
-        } else if given.ssh.is_some() {
-            return Err(UsageError("--ssh needs --hosts or --hostfile".to_owned()).into());
-        } else if let Some(nodes) = slurm_nodes()? {
-            (nodes, Shell::Slurm)
-        } else if given.shard_servers.is_some() {
-            return Err(UsageError::new("--shard-servers needs --hosts or --hostfile").into());
-        } else {
+        let hostfile = given.hostfile.as_deref();
+        let Some(mut hosts) = Self::listed(&given.hosts, hostfile, given.ssh.clone())? else {
+            if given.shard_servers.is_some() {
+                return Err(UsageError::new("--shard-servers needs --hosts or --hostfile").into());
+            }
             return Ok(None);
         };
-        reject_local_options(options, &shell)?;
-        let (names, slots) = distinct(listed)?;
+        reject_local_options(options, &hosts.shell)?;
         if !options.forwarded.has_stations {
-            options.stations = slots.len() as u32;
+            options.stations = hosts.slots.len() as u32;
         }
-        let (servers, count) = (options.page_servers, names.len());
+        let (servers, count) = (options.page_servers, hosts.names.len());
         if !options.forwarded.has_page_servers {
             options.page_servers = default_page_servers(count);
         } else if servers as usize > count {
@@ -64,11 +56,33 @@ impl Hosts {
             ))
             .into());
         }
+        hosts.dir = options.dir.take().as_deref().map(normalize).transpose()?;
+        Ok(Some(hosts))
+    }
+
+    /// Returns the hosts that `--hosts`, `--hostfile` or the Slurm allocation lists, if any.
+    pub(super) fn listed(
+        hosts: &[String],
+        hostfile: Option<&Path>,
+        ssh: Option<String>,
+    ) -> anyhow::Result<Option<Self>> {
+        let (listed, shell) = if let Some(file) = hostfile {
+            (read_hostfile(file)?, Shell::Ssh(ssh))
+        } else if !hosts.is_empty() {
+            (hosts.to_vec(), Shell::Ssh(ssh))
+        } else if ssh.is_some() {
+            return Err(UsageError("--ssh needs --hosts or --hostfile".to_owned()).into());
+        } else if let Some(nodes) = slurm_nodes()? {
+            (nodes, Shell::Slurm)
+        } else {
+            return Ok(None);
+        };
+        let (names, slots) = distinct(listed)?;
         Ok(Some(Self {
             names,
             slots,
             shell,
-            dir: options.dir.take().as_deref().map(normalize).transpose()?,
+            dir: None,
         }))
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use plurix::net::Address;
 use serde::{Deserialize, Serialize};
 
+use super::doctor::Findings;
 use super::keys::JobKeys;
 use super::layout::{HostState, Layout};
 use super::network::Endpoint;
@@ -31,6 +32,8 @@ pub(super) enum Request {
         endpoints: Vec<Endpoint>,
         is_thorough: bool,
     },
+    /// Run the checks of `plurix doctor`, including the connections to these hosts.
+    Examine { endpoints: Vec<Endpoint> },
     /// Run the job as host number `host`. For the job that already runs, this only updates
     /// [`Job::is_committed`].
     Start { job: Box<Job>, host: usize },
@@ -47,6 +50,7 @@ pub(super) enum Reply {
     Prepared(HostInfo),
     /// The reachable addresses of each endpoint.
     Reached(Vec<Vec<IpAddr>>),
+    Examined(Findings),
     /// Confirms that the agent runs the job and has set `Job::is_committed`.
     Committed,
     /// A line of a member's output.

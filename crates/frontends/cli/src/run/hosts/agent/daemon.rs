@@ -14,6 +14,7 @@ use anyhow::Context;
 use super::members::Members;
 use super::{is_same_user, replicas};
 use crate::run::clock::ActiveClock;
+use crate::run::hosts::doctor::examine;
 use crate::run::hosts::network::{Responder, reach};
 use crate::run::hosts::protocol::{HostInfo, Reply, Request, spawn_writer};
 use crate::signals;
@@ -186,6 +187,9 @@ impl Daemon {
                 endpoints,
                 is_thorough,
             } => self.reply(number, Reply::Reached(reach(&endpoints, is_thorough)?)),
+            Request::Examine { endpoints } => {
+                self.reply(number, Reply::Examined(examine(&endpoints)?));
+            }
             Request::Start { job, host } => {
                 let is_committed = job.is_committed;
                 if self.members.as_ref().is_none_or(|it| it.job.id != job.id) {

@@ -1,0 +1,158 @@
+//! Collects the measurements of the nodes, and warns if the threads mostly communicate.
+
+use std::collections::BTreeMap;
+
+use plurix_coherence::Micros;
+
+use super::{Home, Peer};
+use crate::distributed::message::ToNode;
+use crate::distributed::{NodeProfile, Profile, now};
+use crate::error::Result;
+use crate::procfs::{self, Vma};
+use crate::sys::Pid;
+use crate::tracer::{Host, Process};
+
+/// Length of the intervals in which the share of communication is measured.
+const WINDOW: Micros = 3_000_000;
+/// This much of a futex wait counts as communication. A thread that waits longer is idle.
+const LATENCY_MAX: Micros = 1000;
+
+#[derive(Debug, Default)]
+pub(super) struct Recorder {
+    /// When each thread that waits on a futex has started to wait.
+    waits: BTreeMap<Pid, Micros>,
+    /// The sum of the futex waits, each limited to [`LATENCY_MAX`].
+    latency: Micros,
+    /// The start of the current window, and the total running and communication time by then.
+    window: (Micros, [Micros; 2]),
+    has_warned: bool,
+    /// The program's mappings when its threads were last distributed.
+    maps: Vec<Vma>,
+}
+
+impl Recorder {
+    pub(super) fn on_wait(&mut self, tid: Pid, is_repeated: bool) {
+        if !is_repeated || !self.waits.contains_key(&tid) {
+            self.waits.insert(tid, now());
+        }
+    }
+
+    /// Ends the current window, given the total running and communication time. Returns the
+    /// percentage of communication if it is the first one to deserve a warning.
+    fn end_window(&mut self, now: Micros, totals: [Micros; 2]) -> Option<u64> {
+        let (start, before) = std::mem::replace(&mut self.window, (now, totals));
+        let [running, waiting] = [0, 1].map(|it| totals[it].saturating_sub(before[it]));
+        // Communication does not slow down a program that is mostly idle.
+        let is_slow = waiting > running && waiting > (now - start) / 2;
+        (is_slow && !std::mem::replace(&mut self.has_warned, true))
+            .then(|| 100 * waiting / (running + waiting))
+    }
+}
+
+impl Home {
+    /// Accounts for the futex wait of a thread that another one wakes.
+    pub(super) fn on_woken(&mut self, tid: Pid, is_lock: bool) {
+        let time = self.recorder.waits.remove(&tid).map_or(0, |it| now() - it);
+        self.recorder.latency += time.min(LATENCY_MAX);
+        if let Some(thread) = self.threads.get(&tid).filter(|_| is_lock) {
+            self.peers[thread.node].lock_waits += time;
+        }
+    }
+
+    /// Warns, at most once, if the threads have recently spent most of their time communicating.
+    pub(super) fn check_communication(&mut self, host: &mut dyn Host) {
+        let now = now();
+        if now < self.recorder.window.0 + WINDOW {
+            return;
+        }
+        let usages = || self.peers.iter().map(|it| it.usage);
+        let running = usages().map(|it| it.running).sum();
+        let waiting = usages().map(|it| it.faulting + it.locking).sum::<Micros>();
+        let totals = [running, waiting + self.recorder.latency];
+        if let Some(share) = (self.recorder.end_window(now, totals))
+            && !self.options.is_profiling
+        {
+            host.warn(format!(
+                "the program's active threads spend {share}% of their time waiting for pages or \
+                 for other stations; use --profile to see which data they share, or fewer stations"
+            ));
+        }
+    }
+
+    /// Fetches the page faults that the stopped nodes have recorded.
+    pub(super) fn collect_profile(
+        &mut self,
+        process: &mut Process,
+        host: &mut dyn Host,
+    ) -> Result<()> {
+        if !self.options.is_profiling {
+            return Ok(());
+        }
+        self.recorder.maps = procfs::maps(process.pid)?;
+        self.unconfirmed_stops = self.peers.len();
+        self.broadcast(|| ToNode::GetProfile)?;
+        self.run_until(process, host, None, |home, _| {
+            Ok(home.unconfirmed_stops == 0)
+        })
+    }
+}
+
+impl Peer {
+    fn take_profile(&mut self) -> NodeProfile {
+        let mut usage = self.usage;
+        // Only the home knows how a wait has ended.
+        let lock_waits = self.lock_waits.min(usage.synchronizing);
+        usage.synchronizing -= lock_waits;
+        usage.locking += lock_waits;
+        NodeProfile {
+            name: self.name.clone(),
+            usage,
+            pages: std::mem::take(&mut self.pages),
+        }
+    }
+}
+
+impl Process {
+    /// Returns the measurements of a program that has ended.
+    pub fn take_profile(&mut self) -> Profile {
+        let Some(home) = &mut self.home else {
+            return Profile::default();
+        };
+        let maps = &home.recorder.maps;
+        let is_code = |it: &&Vma| it.inode != 0 && it.protection & libc::PROT_EXEC != 0;
+        let modules = maps.iter().filter(is_code).filter_map(|code| {
+            let first = maps.iter().find(|it| it.name == code.name)?;
+            let path = procfs::strip_deleted(&first.name).unwrap_or(&first.name);
+            Some((first.range.start, path.to_owned()))
+        });
+        let stack = maps.iter().find(|it| it.is_named("[stack]"));
+        // The stack may have grown only in the caches.
+        let stack = stack.and_then(|it| home.layout.find(it.range.end - 1));
+        Profile {
+            nodes: home.peers.iter_mut().map(Peer::take_profile).collect(),
+            modules: modules.collect(),
+            main_stack: stack.map_or(0..0, |it| it.range.clone()),
+            allocations: std::mem::take(&mut self.allocations),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_window_of_mostly_communication_is_reported() {
+        let (mut recorder, mut totals) = (Recorder::default(), [0; 2]);
+        let windows = [
+            ([4_000_000, 2_000_000], None),
+            ([1000, 100_000], None),
+            ([1_500_000, 4_500_000], Some(75)),
+            ([0, 6_000_000], None),
+        ];
+        for (number, (times, share)) in (1..).zip(windows) {
+            totals = [0, 1].map(|it| totals[it] + times[it]);
+            assert_eq!(recorder.end_window(number * WINDOW, totals), share);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Tries the kernel features that running and distributing a program needs, for `plurix doctor`.
+
+use std::fs::File;
+
+use rustix::process::{getppid, setpriority_process};
+
+use crate::distributed::check_host;
+use crate::error::{Context as _, Error, Result};
+use crate::sys::Pid;
+use crate::sys::userfault::{self, ASYNC_WRITE_PROTECTION, Query};
+use crate::tracer::{Events, FIRST_PID, check_descriptors, install_filter};
+use crate::{PAGE_BYTES, enter_namespaces};
+
+const PID: Pid = FIRST_PID as Pid;
+
+/// The outcome of trying one feature.
+#[derive(Debug)]
+pub struct Probe {
+    /// The name of the feature.
+    pub name: &'static str,
+    /// `false` if Plurix is only slower without the feature.
+    pub is_required: bool,
+    /// Why the feature is not available, and the remedy.
+    pub problem: Option<String>,
+}
+
+/// Tries each feature, except those that depend on a missing one. The process must have one thread,
+/// [becomes a companion](enter_namespaces), and should exit afterwards.
+#[must_use]
+pub fn probe_host() -> Vec<Probe> {
+    let mut probes = Vec::new();
+    let mut add = |name, is_required, error: Option<&Error>| {
+        probes.push(Probe {
+            name,
+            is_required,
+            problem: error.map(Error::to_string),
+        });
+    };
+    let namespaces = enter_namespaces(rustix::process::Pid::as_raw(getppid()));
+    add("user and PID namespaces", true, namespaces.as_ref().err());
+    if let Ok(namespaces) = namespaces {
+        let events = &mut Events::default();
+        let started = events.start_idle(PID, Vec::new(), [0; 2]);
+        add("ptrace, time namespaces", true, started.as_ref().err());
+        if started.is_ok() {
+            add(
+                "kcmp, pidfd_getfd",
+                true,
+                check_descriptors(PID).err().as_ref(),
+            );
+            add("PAGEMAP_SCAN", false, try_tracking(events).err().as_ref());
+            add("seccomp", true, try_seccomp(events).err().as_ref());
+            add("userfaultfd", true, check_host(&namespaces).err().as_ref());
+        }
+        add("scheduling priority", false, try_priority().err().as_ref());
+    }
+    probes
+}
+
+fn try_tracking(events: &mut Events) -> Result<()> {
+    let pagemap = File::open(format!("/proc/{PID}/pagemap")).context("open /proc")?;
+    let can_scan = userfault::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}).is_ok();
+    if can_scan && events.userfault(PID, ASYNC_WRITE_PROTECTION)?.is_some() {
+        return Ok(());
+    }
+    let text = "every checkpoint reads all of the program's memory while it is paused; use Linux \
+                6.7 or later, and a container that allows userfaultfd";
+    Err(Error::Incompatible(text.to_owned()))
+}
+
+fn try_seccomp(events: &mut Events) -> Result<()> {
+    let allow_all = u64::from(libc::BPF_RET) | u64::from(libc::SECCOMP_RET_ALLOW) << 32;
+    install_filter(events, PID, &[allow_all]).map_err(|error| {
+        Error::Incompatible(format!(
+            "{error}; use a kernel with CONFIG_SECCOMP_FILTER, and a container that allows seccomp"
+        ))
+    })
+}
+
+fn try_priority() -> Result<()> {
+    setpriority_process(None, -20).map_err(|_| {
+        let text = "page faults are faster if Plurix may serve them at nice -20; allow that with \
+                    'ulimit -e 40' (nice in /etc/security/limits.conf) or CAP_SYS_NICE";
+        Error::Incompatible(text.to_owned())
+    })
+}

@@ -1,0 +1,118 @@
+//! Records the call stacks at which a profiled program gets memory from the kernel. An allocator
+//! does that for each large block, so the program needs no instrumentation.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use libc::*;
+
+use super::{RESERVED, Tracee};
+use crate::sys::ptrace::{self, Registers, Syscall};
+use crate::{PAGE_BYTES, sys};
+
+/// Number of bytes of the caller's stack that are copied.
+const STACK_BYTES: u64 = 2048;
+/// Maximum number of recorded allocations.
+const COUNT_MAX: usize = 1 << 16;
+/// By this much glibc extends the heap beyond the requested block, for later small blocks.
+const TOP_PAD: u64 = (128 << 10) + PAGE_BYTES;
+
+/// Why a range of memory was allocated.
+#[derive(Debug)]
+pub enum Origin {
+    /// It is the stack of the thread with this number. Stacks are numbered from 1, in the order of
+    /// their allocation.
+    Stack(usize),
+    /// It is one block, which was allocated in this state.
+    Block {
+        /// The instruction pointer, the stack pointer and the frame pointer.
+        registers: [u64; 3],
+        /// The memory from the stack pointer on.
+        stack: Vec<u8>,
+    },
+}
+
+/// The most recent allocation at each address.
+#[derive(Debug, Default)]
+pub struct Allocations {
+    /// The end and the origin of each range, by its start.
+    ranges: BTreeMap<u64, (u64, Origin)>,
+    stacks: usize,
+    /// The end of the heap, once it is known.
+    program_break: Option<u64>,
+}
+
+impl Allocations {
+    /// The system calls to record.
+    pub(crate) const CALLS: [c_long; 3] = [SYS_mmap, SYS_mremap, SYS_brk];
+
+    /// Returns the memory that is copied for a thread with the given stack pointer.
+    pub(crate) fn stack_range(pointer: u64) -> Range<u64> {
+        pointer..pointer.saturating_add(STACK_BYTES)
+    }
+
+    /// Returns the origin of the allocation that contains `address`.
+    #[must_use]
+    pub fn find(&self, address: u64) -> Option<&Origin> {
+        let (_, (end, origin)) = self.ranges.range(..=address).next_back()?;
+        (address < *end).then_some(origin)
+    }
+
+    /// Records one of the [`CALLS`](Self::CALLS), which has returned `result`.
+    pub(super) fn record(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
+        let [_, length, third, flags, ..] = call.arguments;
+        let range = match call.number {
+            SYS_brk => self.program_break.replace(result).unwrap_or(result)..result,
+            SYS_mremap => result..result + third,
+            _ => result..result + length,
+        };
+        if range.is_empty() {
+            return;
+        }
+        self.forget(range.clone());
+        let (end, origin) = match call.number {
+            SYS_brk => (range.end.saturating_sub(TOP_PAD), block(tracee)),
+            SYS_mmap if flags as c_int & MAP_STACK != 0 => {
+                self.stacks += 1;
+                (range.end, Some(Origin::Stack(self.stacks)))
+            }
+            // Allocators reserve their arenas like this.
+            SYS_mmap if third as c_int == PROT_NONE => return,
+            _ => (range.end, block(tracee)),
+        };
+        if let Some(origin) = origin.filter(|_| end > range.start && self.ranges.len() < COUNT_MAX)
+        {
+            self.ranges.insert(range.start, (end, origin));
+        }
+    }
+
+    /// Corrects the instruction pointer of a call that a deputy has made for a thread with the
+    /// given registers.
+    pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
+        // `brk` returns the end of the new memory, and the other calls return its start.
+        let address = result.saturating_sub(u64::from(caller.orig_rax == SYS_brk));
+        let found = self.ranges.range_mut(..=address).next_back();
+        if let Some((_, (_, Origin::Block { registers, .. }))) = found
+            && RESERVED.contains(&registers[0])
+        {
+            *registers = [caller.rip, caller.rsp, caller.rbp];
+        }
+    }
+
+    fn forget(&mut self, range: Range<u64>) {
+        if let Some((_, (end, _))) = self.ranges.range_mut(..range.start).next_back() {
+            *end = range.start.min(*end);
+        }
+        self.ranges.extract_if(range, |_, _| true).for_each(drop);
+    }
+}
+
+fn block(tracee: Tracee) -> Option<Origin> {
+    let it = ptrace::registers(tracee.tid).ok()?;
+    let mut stack = vec![0; STACK_BYTES as usize];
+    let ranges = [Allocations::stack_range(it.rsp)];
+    let length = sys::read_memory(tracee.tid, &ranges, &mut stack).ok()?;
+    stack.truncate(length);
+    let registers = [it.rip, it.rsp, it.rbp];
+    Some(Origin::Block { registers, stack })
+}

@@ -1,0 +1,96 @@
+//! The checks that run on each host.
+
+use std::collections::BTreeSet;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
+
+use rustix::process::{Resource, getrlimit};
+use serde::{Deserialize, Serialize};
+
+use super::{Check, Status};
+use crate::executable::native::probe_host;
+use crate::output;
+use crate::run::hosts::link::OWN_EXECUTABLE;
+use crate::run::hosts::network::{Endpoint, round_trips};
+
+/// Recommended hard limit of open files. Plurix raises its soft limit automatically.
+const OPEN_FILES_MIN: u64 = 4096;
+
+/// What a host has found out about itself.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(in crate::run::hosts) struct Findings {
+    pub(super) checks: Vec<Check>,
+    /// The instruction set extensions of the CPU.
+    pub(super) cpu: BTreeSet<String>,
+    /// The round-trip time to each endpoint that it has reached.
+    pub(super) round_trips: Vec<Option<Duration>>,
+    /// The host's time at the end of the examination.
+    pub(super) time: SystemTime,
+}
+
+/// Examines this host and its connections to the `endpoints`.
+pub(in crate::run::hosts) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
+    // The probe enters namespaces and installs filters, so it needs a process of its own.
+    let mut command = Command::new(OWN_EXECUTABLE);
+    command.arg0("plurix").args(["doctor", "--probe"]);
+    let probe = command.stdin(Stdio::null()).output()?;
+    let (mut checks, cpu) = serde_json::from_slice(&probe.stdout).unwrap_or_else(|_| {
+        let text = format!(
+            "the test process has failed ({}); run 'plurix doctor --probe' there to see why",
+            probe.status
+        );
+        let check = Check::new("kernel", Status::Failed, text);
+        (vec![check], BTreeSet::new())
+    });
+    checks.extend(limits());
+    Ok(Findings {
+        checks,
+        cpu,
+        round_trips: round_trips(endpoints)?,
+        time: SystemTime::now(),
+    })
+}
+
+/// Tries the kernel's features in this process, and prints the results for [`examine`].
+pub(super) fn probe() -> anyhow::Result<()> {
+    let (probes, cpu) = probe_host();
+    let checks = probes.into_iter().map(|(name, is_required, problem)| {
+        let status = match problem {
+            None => Status::Ok,
+            Some(_) if is_required => Status::Failed,
+            Some(_) => Status::Warning,
+        };
+        Check::new(name, status, problem.unwrap_or_default())
+    });
+    output::print_line(serde_json::to_string(&(Vec::from_iter(checks), cpu))?);
+    Ok(())
+}
+
+fn limits() -> [Check; 3] {
+    let unlimited = |name, resource, option| match getrlimit(resource).current {
+        None => Check::new(name, Status::Ok, "unlimited"),
+        Some(bytes) => {
+            let text = format!(
+                "limited to {bytes} bytes, so a program's threads cannot run on several stations; \
+                 use 'ulimit {option} unlimited'"
+            );
+            Check::new(name, Status::Failed, text)
+        }
+    };
+    let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    let files = if files < OPEN_FILES_MIN {
+        let text = format!(
+            "limited to {files}, which a large job can exceed; raise 'ulimit -Hn' to \
+             {OPEN_FILES_MIN} or more (nofile in /etc/security/limits.conf)"
+        );
+        Check::new("open files", Status::Warning, text)
+    } else {
+        Check::new("open files", Status::Ok, files.to_string())
+    };
+    [
+        files,
+        unlimited("address space", Resource::As, "-v"),
+        unlimited("file size", Resource::Fsize, "-f"),
+    ]
+}
