@@ -25,7 +25,8 @@ Time in seconds, summed over each station's threads:
   computation  page faults  sync faults    locks  barriers  spin loops  system calls  station";
 const TIMES_LEGEND: &str = "\
 Sync faults are page faults in OpenMP and pthreads functions. Locks are waits that end by waking one
-thread; barriers are all others, such as joins and idle threads. Spin loops are sampled.
+thread; barriers are all other waits, including joins and idle threads. Spin loops are sampled, and
+count as computation if they have no pause instruction.
 
 Data with the most page transfers:
    faults  seconds  sharing  data, and the code that faults on it";
@@ -177,9 +178,9 @@ fn data_rows(profile: &Profile, symbols: &Symbols<'_>) -> Vec<String> {
             Object::Named(name) => name,
             Object::Site(call) => format!("heap allocated in {}", symbols.describe(call)),
         }));
-        for (line, (cost, _)) in largest(pages, LINES_MAX, &mut line) {
-            rows.push(cost.row(&format!("    {line}")));
-        }
+        let lines = largest(pages, LINES_MAX, &mut line).into_iter();
+        let frequent = lines.filter(|(_, (it, _))| it.faults > (cost.faults / 20).max(2));
+        rows.extend(frequent.map(|(line, (cost, _))| cost.row(&format!("    {line}"))));
     }
     rows
 }

@@ -289,7 +289,7 @@ impl Node {
         let before = self.threads.get(&tid).ok_or_else(killed)?.registers;
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(before, registers);
-        let is_sample = stop == Stop::Interrupted && self.count_sample(tid, is_spinning);
+        let is_sample = stop == Stop::Interrupted && self.count_sample(tid, registers.rip);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
         (thread.state, thread.registers) = (State::Stopped, registers);
         if !is_sample {

@@ -29,7 +29,7 @@ pub(super) struct Profiler {
     /// The faults by page and instruction.
     entries: BTreeMap<(u64, u64), PageProfile>,
     /// The faults that wait for their page, each with its instruction and its start.
-    pending: Vec<(Fault, u64, Micros)>,
+    pending: Vec<(Fault, Option<u64>, Micros)>,
     /// The contents of pages when they were recalled, by address.
     copies: BTreeMap<u64, Box<Page>>,
     next_sample_at: Micros,
@@ -39,7 +39,7 @@ pub(super) struct Profiler {
 
 impl Profiler {
     pub(super) fn on_fault(&mut self, shadow: &Shadow, fault: Fault, now: Micros) {
-        let instruction = shadow.instruction(fault.thread).unwrap_or(0);
+        let instruction = shadow.instruction(fault.thread);
         self.pending.retain(|it| it.0.thread != fault.thread);
         self.pending.push((fault, instruction, now));
     }
@@ -69,11 +69,14 @@ impl Profiler {
                 return Ok(());
             }
         };
-        let is_granted = |(fault, ..): &mut (Fault, u64, Micros)| {
+        let is_granted = |(fault, ..): &mut (Fault, _, _)| {
             let page = Pages::at(fault.address);
             page.block == pages.block && page.mask & pages.mask != 0
         };
         for (fault, instruction, start) in self.pending.extract_if(.., is_granted) {
+            // The thread may not have blocked yet when its fault was reported.
+            let instruction = instruction.or_else(|| shadow.instruction(fault.thread));
+            let instruction = instruction.unwrap_or(0);
             let page = fault.address & !(PAGE_BYTES - 1);
             if self.entries.len() >= ENTRIES_MAX && !self.entries.contains_key(&(page, instruction))
             {
@@ -136,10 +139,10 @@ impl Node {
     }
 
     /// Returns whether a thread has been interrupted for the profile, and counts the sample.
-    pub(super) fn count_sample(&mut self, tid: Pid, is_spinning: bool) -> bool {
+    pub(super) fn count_sample(&mut self, tid: Pid, instruction: u64) -> bool {
         let is_sample = (self.profiler.as_mut()).is_some_and(|it| it.sampled.remove(&tid));
         self.usage.samples += u64::from(is_sample);
-        self.usage.spinning_samples += u64::from(is_sample && is_spinning);
+        self.usage.spinning_samples += u64::from(is_sample && self.has_pause(instruction));
         is_sample
     }
 }

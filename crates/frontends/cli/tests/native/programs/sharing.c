@@ -7,8 +7,9 @@
 #define ROUNDS 100
 #define PAGE __attribute__((aligned(4096)))
 
-PAGE volatile long per_thread[512];
-PAGE volatile long total[512];
+/* The arrays are large, so that a fault on one does not prefetch the other. */
+PAGE volatile long per_thread[1 << 17];
+PAGE volatile long total[1 << 17];
 PAGE pthread_barrier_t barrier;
 static volatile long *early, *late;
 
