@@ -26,7 +26,7 @@ pub struct Usage {
     pub calling: Micros,
     /// Number of times that a running thread has been sampled, if profiling is enabled.
     pub samples: u64,
-    /// Number of samples near a `pause` instruction, which marks a spin loop.
+    /// Number of samples in spin loops.
     pub spinning_samples: u64,
     /// Number of page faults.
     pub faults: u64,

@@ -25,8 +25,7 @@ Time in seconds, summed over each station's threads:
   computation  page faults  sync faults    locks  barriers  spin loops  system calls  station";
 const TIMES_LEGEND: &str = "\
 Sync faults are page faults in OpenMP and pthreads functions. Locks are waits that end by waking one
-thread; barriers are all other waits, including joins and idle threads. Spin loops are sampled, and
-count as computation if they have no pause instruction.
+thread; barriers are all other waits, including joins and idle threads. Spin loops are sampled.
 
 Data with the most page transfers:
    faults  seconds  sharing  data, and the code that faults on it";

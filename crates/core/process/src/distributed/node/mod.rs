@@ -247,7 +247,7 @@ impl Node {
         let killed = || Error::NodeLost("its threads were killed".to_owned());
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(tid, registers);
-        let is_sample = stop == Stop::Interrupted && self.count_sample(tid, registers.rip);
+        let is_sample = stop == Stop::Interrupted && self.count_sample(tid, is_spinning);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
         (thread.state, thread.registers) = (State::Stopped, registers);
         if !is_sample {

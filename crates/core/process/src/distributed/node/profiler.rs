@@ -139,10 +139,10 @@ impl Node {
     }
 
     /// Returns whether a thread has been interrupted for the profile, and counts the sample.
-    pub(super) fn count_sample(&mut self, tid: Pid, instruction: u64) -> bool {
+    pub(super) fn count_sample(&mut self, tid: Pid, is_spinning: bool) -> bool {
         let is_sample = (self.profiler.as_mut()).is_some_and(|it| it.sampled.remove(&tid));
         self.usage.samples += u64::from(is_sample);
-        self.usage.spinning_samples += u64::from(is_sample && self.has_pause(instruction));
+        self.usage.spinning_samples += u64::from(is_sample && is_spinning);
         is_sample
     }
 }

@@ -91,7 +91,7 @@ impl Node {
         is_unchanged || self.has_pause(registers.rip)
     }
 
-    pub(super) fn has_pause(&self, instruction: u64) -> bool {
+    fn has_pause(&self, instruction: u64) -> bool {
         let start = instruction.saturating_sub(LOOP_BYTES as u64);
         let code = self.shadow.peek::<[u8; 2 * LOOP_BYTES]>(start);
         code.is_ok_and(|it| it.windows(2).any(|it| it == PAUSE))
