@@ -257,6 +257,7 @@ impl Events {
             directory: root.as_fd(),
             umask: 0,
             grants_capability: false,
+            starts_session: false,
         };
         drop(start_traced(&spawn, clock_shifts)?);
         while self.next(true)?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
@@ -300,6 +301,7 @@ fn create(
             .collect::<Result<_>>()?,
         directory: skeleton.directory,
         umask: skeleton.umask,
+        starts_session: true,
         grants_capability: namespaces.is_unprivileged && skeleton.clock_shifts.is_some(),
     };
     start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())

@@ -44,6 +44,9 @@ impl Shadow {
     /// Creates a process without threads, whose monotonic clocks are shifted by `clock_shifts`.
     pub(super) fn new(events: &mut Events, clock_shifts: [i64; 2]) -> Result<Self> {
         let memory = File::from(memfd_create("plurix-pages", MemfdFlags::CLOEXEC).context(ACTION)?);
+        // Linux usually schedules each session as a group. In a session of their own, the threads
+        // yield to the companion, but not to other programs. The call fails if it is repeated.
+        let _ = rustix::process::setsid();
         let descriptors = vec![(0, memory.try_clone().context(ACTION)?.into())];
         let main = events.start_idle(PID, descriptors, clock_shifts)?;
         let mut kernel_vdso = Vdso::find(main)?;
