@@ -26,8 +26,8 @@ use crate::common::{
 };
 use crate::launcher::sshd::Cluster;
 
-/// The id of an unprivileged user. Workers do not trust a peer with the overflow id, 65534.
-const NOBODY: u32 = 65533;
+/// The id of the user `nobody`.
+const NOBODY: u32 = 65534;
 const HOSTS: &str = "node0,node1,node2";
 /// The options for a job that can be resumed, and takes checkpoints often.
 const RUN: &str = "$PLURIX run --dir ../heap --checkpoint-interval 50ms";
