@@ -16,6 +16,8 @@ use std::ops::Range;
 
 use plurix_wire::mutant::{self, Mutant};
 
+use serde::{Deserialize, Serialize};
+
 use crate::{Access, Contents, Grant, Micros, Pages, Recall, ThreadId, ToCache, ToDirectory};
 use migratory::Migratory;
 use prefetch::Prefetcher;
@@ -34,6 +36,18 @@ const REFAULT: Micros = 30;
 const LOSSES: usize = 16;
 /// Maximum time for which a node reads a page that it has given up.
 const INVALIDATION_DELAY: Micros = 1000;
+
+/// When a node stops reading a page that it has given up. It affects only the speed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Invalidation {
+    /// Delayed for the pages that threads keep reading, except in spin loops.
+    #[default]
+    Adaptive,
+    /// Before the other node can write the page.
+    Immediate,
+    /// When the node next receives data or waits, or after a millisecond.
+    Delayed,
+}
 
 /// What a node's threads are doing. It affects only the speed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -111,6 +125,7 @@ impl Block {
 /// The cache of one node. It is initially empty, and evicts only pages that are recalled.
 #[derive(Debug, Default)]
 pub struct Cache {
+    invalidation: Invalidation,
     blocks: BTreeMap<u64, Block>,
     /// The page that each faulting thread waits for.
     waiting: BTreeMap<ThreadId, Pages>,
@@ -132,6 +147,15 @@ pub struct Cache {
 }
 
 impl Cache {
+    /// Creates an empty cache.
+    #[must_use]
+    pub fn new(invalidation: Invalidation) -> Self {
+        Self {
+            invalidation,
+            ..Self::default()
+        }
+    }
+
     /// Returns the next message for the directory.
     pub fn poll(&mut self) -> Option<ToDirectory> {
         self.messages.pop_front()
@@ -415,7 +439,12 @@ impl Cache {
         let contents = early.unwrap_or_else(|| frames.read(pages.with(recall.supply)))?;
         self.migratory.on_release(&contents);
         if recall.access == Access::Write {
-            let [lazy, eager] = [block.lazy, !block.lazy].map(|it| pages.with(pages.mask & it));
+            let lazy = match self.invalidation {
+                Invalidation::Adaptive => block.lazy,
+                Invalidation::Immediate => 0,
+                Invalidation::Delayed => !0,
+            };
+            let [lazy, eager] = [lazy, !lazy].map(|it| pages.with(pages.mask & it));
             (self.outdated).extend((lazy.mask != 0).then_some((lazy, now + INVALIDATION_DELAY)));
             frames.evict(eager)?;
             block.readable &= !pages.mask;

@@ -33,7 +33,10 @@ impl Layout {
         let (mut regions, mut previous_end) = (Vec::new(), 0);
         for mut vma in procfs::maps(pid)? {
             if vma.is_shared && (vma.protection != libc::PROT_READ || !is_system_file(&vma)) {
-                let name = vma.name.display();
+                let name = match vma.is_named("/dev/zero") {
+                    true => "memory".to_owned(),
+                    false => vma.name.display().to_string(),
+                };
                 return Err(Error::Unsupported(format!("maps {name} with MAP_SHARED")));
             }
             if vma.is_named("[stack]") {

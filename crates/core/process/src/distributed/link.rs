@@ -8,8 +8,8 @@ use rustix::event::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
 
 use super::affinity::Cpus;
-use super::node::Node;
-use super::wait;
+use super::node::{Node, Shadow};
+use super::{Invalidation, wait};
 use crate::error::{Error, Result};
 use crate::image::monotonic_clocks;
 use crate::tracer::Events;
@@ -25,6 +25,7 @@ const CLOCK_SAMPLES: usize = 16;
 pub struct Offer {
     pub(super) cpu: CpuFeatures,
     pub(super) is_profiling: bool,
+    pub(super) invalidation: Invalidation,
     /// By how many nanoseconds the program's monotonic clocks are ahead of the home's companion.
     pub(super) clock_shifts: [i64; 2],
 }
@@ -116,7 +117,7 @@ fn accept_offer(connection: &mut Connection) -> Result<Offer> {
 /// # Errors
 /// [`Error::Incompatible`], with the remedy, if it cannot.
 pub fn check_host(_: &Namespaces) -> Result<()> {
-    Node::new(&mut Events::default(), [0; 2], false).map(drop)
+    Shadow::new(&mut Events::default(), [0; 2]).map(drop)
 }
 
 /// Runs threads for the home at the other end of `connection`, until either side fails.
@@ -130,7 +131,7 @@ pub fn serve(
 ) -> Result<std::convert::Infallible> {
     let offer = accept_offer(&mut connection)?;
     let events = &mut Events::default();
-    let mut node = Node::new(events, offer.clock_shifts, offer.is_profiling)?;
+    let mut node = Node::new(events, &offer)?;
     connection
         .queue(&Handshake::Ready(Cpus::current()))
         .map_err(lost)?;

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use plurix::team::Consistency;
 use plurix::{Station, Transaction};
 use plurix_apps::AppError;
 use plurix_jobs::native::NativeState;
 use plurix_jobs::{OutputReader, Submission};
 pub(crate) use plurix_native::run_worker;
-use plurix_native::{BundleOptions, ClientError, Input};
+use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input, Invalidation};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::StartOptions;
@@ -54,6 +55,11 @@ impl Native {
             holds_output: start.hold_output,
             is_temporary: start.is_temporary,
             is_profiling: start.profile,
+            invalidation: match start.model {
+                Some(Consistency::Weak) => Invalidation::Delayed,
+                Some(_) => Invalidation::Immediate,
+                None => Invalidation::Adaptive,
+            },
         };
         let bundle =
             executable.map(|it| plurix_native::bundle(&submission.path, it, &input, options));
@@ -169,6 +175,16 @@ pub(super) fn warn_if_truncated(station: &mut Station, number: u64) -> plurix::R
 /// Deletes the hidden backups of the files of a job that will not be resumed.
 pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppError> {
     plurix_native::clean_up(station, number).map_err(to_app_error)
+}
+
+/// The name of a kernel feature, whether it is required, and the problem if it is missing.
+type Probe = (&'static str, bool, Option<String>);
+
+/// Tries the kernel's features, and returns the CPU's extensions. The process must exit afterwards.
+pub(crate) fn probe_host() -> (Vec<Probe>, CpuFeatures) {
+    let probes = plurix_native::probe_host().into_iter();
+    let probes = probes.map(|it| (it.name, it.is_required, it.problem));
+    (probes.collect(), CpuFeatures::of_host())
 }
 
 fn to_app_error(error: ClientError) -> AppError {

@@ -45,7 +45,8 @@ pub(crate) struct Options {
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct StartOptions {
     /// Consistency model: weak, tso, sequential or transactional. It applies to all regions of a
-    /// Rust program. An unmodified executable is always sequential [default: as the program chooses]
+    /// Rust program [default: as the program chooses]. For an unmodified executable, weak delays
+    /// every invalidation and sequential none [default: chosen for each page]
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<Consistency>,
     /// Number of worker processes [default: one per station]
@@ -74,9 +75,14 @@ impl StartOptions {
     /// Rejects options that are not supported for programs in `language`.
     fn check(&self, language: Language) -> Result<(), AppError> {
         let text = match language {
-            Language::Native if self.model.is_some_and(|it| it != Consistency::Sequential) => {
-                "an unmodified executable supports only --model sequential, because Plurix cannot \
-                 observe its atomic operations; omit --model"
+            Language::Native
+                if !matches!(
+                    self.model,
+                    None | Some(Consistency::Weak | Consistency::Sequential)
+                ) =>
+            {
+                "--model of an unmodified executable must be weak or sequential; omit it to let Plurix \
+                 choose for each page"
             }
             Language::Rust if self.profile => {
                 "--profile applies only to executables that are not linked with Plurix; use \

@@ -173,11 +173,21 @@ fn atomics_have_no_forbidden_outcomes() {
     };
     let native = sandbox.native("../litmus");
     assert_eq!(native.text().matches(": 0 forbidden").count(), 6);
-    for stations in [2, 4] {
-        let outcome = sandbox.native(&format!("$PLURIX run --stations {stations} ../litmus"));
+    for options in ["2", "4", "2 --model weak", "2 --model sequential"] {
+        let outcome = sandbox.native(&format!("$PLURIX run --stations {options} ../litmus"));
         outcome.assert_equals(&native);
         assert!(!outcome.log.contains("one station"), "{}", outcome.log);
     }
+}
+
+#[test]
+fn interrupted_writes_and_cpu_timers_behave_as_in_a_native_run() {
+    let Some(sandbox) = Sandbox::with_program("deputies.c", "") else {
+        return;
+    };
+    let outcome = sandbox.native("$PLURIX run --stations 2 --checkpoint none ../deputies");
+    outcome.assert_equals(&sandbox.native("../deputies"));
+    assert_contains(&outcome.log, "has a timer for CPU time");
 }
 
 #[test]
@@ -192,5 +202,5 @@ fn program_that_cannot_be_distributed_runs_on_one_station_with_a_warning() {
         "{}",
         outcome.log
     );
-    assert_contains(&outcome.log, "runs on one station while it maps");
+    assert_contains(&outcome.log, "runs on one station while it maps memory");
 }

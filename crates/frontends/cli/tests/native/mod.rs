@@ -6,6 +6,7 @@ mod distributed;
 mod files;
 mod packages;
 mod process;
+mod profile;
 mod streams;
 
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use crate::distributed::{earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, Stop};
 use crate::sys::{Pid, stub};
-use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
+use crate::tracer::{Allocations, Batch, Host, Process, RESERVED, Tracee};
 
 /// A call that has run for this long is assumed to block, and gives up pages that a node needs.
 const BLOCKING_AFTER: Micros = 200;
@@ -49,6 +49,9 @@ pub(super) struct Delegation {
     pins: Vec<PinId>,
     /// Whether the deputy's registers describe the call.
     is_loaded: bool,
+    /// Number of bytes that a `write` had written when it was last interrupted. The registers in
+    /// `call` describe the rest.
+    written: i64,
 }
 
 impl Home {
@@ -59,6 +62,7 @@ impl Home {
             plan: Plan::default(),
             pins: Vec::new(),
             is_loaded: false,
+            written: 0,
         };
         self.calls.insert(tid, delegation);
     }
@@ -138,13 +142,17 @@ impl Home {
             }
             _ => syscalls::plan(number, registers.arguments(), memory),
         };
-        let Some(plan) = plan else {
+        let Some(mut plan) = plan else {
             self.gather((!syscalls::is_signal_call(number)).then(|| syscalls::describe(number)));
             return Ok(());
         };
         if let Some(result) = plan.result {
             self.park(process, tid)?;
             return self.finish(tid, result);
+        }
+        if self.options.is_profiling && Allocations::CALLS.contains(&number) {
+            let stack = Allocations::stack_range(registers.rsp);
+            plan.buffers.insert(0, (stack, Claim::Read));
         }
         let changes_layout =
             |(other, it): (&Pid, &Delegation)| *other != tid && it.plan.changes_layout;
@@ -251,6 +259,7 @@ impl Home {
             Some(Stage::Executing(_)) => {
                 let registers = ptrace::registers(tid).context(ACTION)?;
                 let result = match registers.rip {
+                    RETURN if self.continue_write(tid, registers.rax) => return Ok(()),
                     RETURN if !registers.is_restarting() => registers.rax,
                     CALL | RETURN => {
                         self.set_stage(tid, Stage::Waiting(now() + BACKOFF));
@@ -269,9 +278,33 @@ impl Home {
         }
     }
 
+    /// Schedules the rest of a `write` that an interruption has ended with `result`, so that the
+    /// program does not see a short count. Returns `false` for any other call.
+    fn continue_write(&mut self, tid: Pid, result: i64) -> bool {
+        let is_short = |it: &&mut Delegation| {
+            let registers = it.call.registers;
+            registers.orig_rax == libc::SYS_write && (1..registers.rdx as i64).contains(&result)
+        };
+        let Some(it) = self.calls.get_mut(&tid).filter(is_short) else {
+            return false;
+        };
+        it.call.registers.rsi += result as u64;
+        it.call.registers.rdx -= result as u64;
+        (it.written, it.is_loaded) = (it.written + result, false);
+        self.set_stage(tid, Stage::Waiting(now() + BACKOFF));
+        true
+    }
+
     /// Completes an executed call, once the nodes know its effect on the mappings.
     fn on_result(&mut self, process: &mut Process, tid: Pid, result: i64) -> Result<()> {
         let it = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
+        if Allocations::CALLS.contains(&it.call.registers.orig_rax) {
+            (process.allocations).set_caller(result as u64, it.call.registers);
+        }
+        if it.written > 0 {
+            let total = it.written + result.max(0);
+            return self.finish(tid, total);
+        }
         if !it.plan.changes_layout {
             return self.finish(tid, result);
         }
@@ -351,14 +384,19 @@ impl Home {
         self.ranks.remove(&tid);
         let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
         self.send(thread.node, ToNode::Exit(tid))?;
-        self.wake(cleared, u32::MAX, 1).map(drop)
+        self.wake(cleared, u32::MAX, 1, false).map(drop)
     }
 
     /// Ends the call of a stopped deputy. If it was interrupted, returns how the kernel restarts it.
     pub(super) fn cancel_call(&mut self, tid: Pid) -> Result<Option<i64>> {
         self.set_stage(tid, Stage::Waiting(0));
-        if !self.calls.remove(&tid).is_some_and(|it| it.is_loaded) {
-            return Ok(None);
+        match self.calls.remove(&tid) {
+            Some(it) if it.written > 0 => {
+                (self.threads.entry(tid)).and_modify(|thread| thread.result = Some(it.written));
+                return Ok(None);
+            }
+            Some(it) if it.is_loaded => {}
+            _ => return Ok(None),
         }
         let registers = ptrace::registers(tid).context(ACTION)?;
         Ok((registers.rip == RETURN).then_some(registers.rax))

@@ -17,6 +17,7 @@ use crate::distributed::message::ToNode;
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
+use crate::procfs;
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOINTR, ERESTARTSYS};
 use crate::sys::{Pid, stub};
 use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
@@ -68,6 +69,9 @@ impl Home {
         check(process)?;
         process.pause_locally(host)?;
         let layout = check(process)?;
+        if has_cpu_timer(process)? {
+            return Err(Error::Unsupported("has a timer for CPU time".to_owned()));
+        }
         let contexts = contexts(process)?;
         if contexts.iter().any(|it| it.1.uses_tiles()) {
             return Err(Error::Unsupported("uses the AMX tile registers".to_owned()));
@@ -190,6 +194,7 @@ impl Home {
         let Some(reason) = self.gathering.take() else {
             return self.write_back(process, host, Claim::Read);
         };
+        self.collect_profile(process, host)?;
         self.write_back(process, host, Claim::Write)?;
         for (tid, thread) in std::mem::take(&mut self.threads) {
             let (pid, mut batch) = (process.pid, Batch::default());
@@ -212,13 +217,7 @@ impl Home {
 
     /// Lets thread `tid` end the process. The pages in the caches are no longer needed.
     fn exit(&mut self, process: &mut Process, host: &mut dyn Host, tid: Pid) -> Result<()> {
-        if self.options.is_profiling {
-            self.unconfirmed_stops = self.peers.len();
-            self.broadcast(|| ToNode::GetProfile)?;
-            self.run_until(process, host, None, |home, _| {
-                Ok(home.unconfirmed_stops == 0)
-            })?;
-        }
+        self.collect_profile(process, host)?;
         let mut registers = ptrace::registers(tid).context(ACTION)?;
         (registers.rax, registers.orig_rax) = (libc::SYS_exit_group, -1);
         registers.rip = RESERVED.start + stub::CALL;
@@ -244,6 +243,19 @@ impl Home {
         }
         Ok(())
     }
+}
+
+/// Returns whether a paused process has a timer that would stand still while its deputies sleep.
+fn has_cpu_timer(process: &mut Process) -> Result<bool> {
+    let mut batch = Batch::default();
+    let timers = [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF]
+        .map(|it| batch.query::<[u64; 4]>(libc::SYS_getitimer, &[it as u64], 1));
+    process.events.run(Tracee::main(process.pid), &mut batch)?;
+    // The ids of CPU-time clocks are negative.
+    Ok(timers
+        .into_iter()
+        .any(|it| batch.get::<[u64; 4]>(it)[2..] != [0, 0])
+        || procfs::read_text(process.pid, "timers")?.contains("ClockID: -"))
 }
 
 /// Reads the registers of all threads of a paused process.

@@ -21,6 +21,16 @@ pub(super) enum Step {
     Unsupported,
 }
 
+/// Explains an [unsupported](Step::Unsupported) `operation`, phrased to follow "the program".
+pub(super) fn describe(operation: u64) -> String {
+    match operation as i32 & !(FUTEX_PRIVATE_FLAG | FUTEX_CLOCK_REALTIME) {
+        FUTEX_LOCK_PI..=FUTEX_TRYLOCK_PI | FUTEX_WAIT_REQUEUE_PI.. => {
+            "waits for a priority-inheritance mutex".to_owned()
+        }
+        command => format!("uses futex operation {command}"),
+    }
+}
+
 impl Node {
     /// Evaluates a futex call of the program's `thread`, which runs as `tid`.
     pub(super) fn futex(&mut self, tid: Pid, thread: Pid, arguments: [u64; 6]) -> Result<Step> {

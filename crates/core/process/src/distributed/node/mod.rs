@@ -14,7 +14,7 @@ use rustix::process::setpriority_process;
 use super::affinity::Cpus;
 use super::message::{Call, StoppedThread, ToHome, ToNode};
 use super::profile::Usage;
-use super::{earliest, now};
+use super::{Offer, earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::procfs;
@@ -23,7 +23,7 @@ use crate::sys::{self, Pid};
 use crate::tracer::Events;
 use futex::Step;
 use profiler::Profiler;
-use shadow::Shadow;
+pub(super) use shadow::Shadow;
 
 /// Interval between two [reports](ToHome::Report).
 const REPORT_PERIOD: Micros = 100_000;
@@ -87,15 +87,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(events: &mut Events, shifts: [i64; 2], is_profiling: bool) -> Result<Self> {
+    pub(super) fn new(events: &mut Events, offer: &Offer) -> Result<Self> {
         Ok(Self {
-            shadow: Shadow::new(events, shifts)?,
-            cache: Cache::default(),
+            shadow: Shadow::new(events, offer.clock_shifts)?,
+            cache: Cache::new(offer.invalidation),
             threads: BTreeMap::new(),
             spare: BTreeSet::new(),
             is_stopping: false,
             messages: VecDeque::new(),
-            clock_shift: shifts[0],
+            clock_shift: offer.clock_shifts[0],
             usage: Usage::default(),
             accounted_at: 0,
             reported_at: 0,
@@ -103,7 +103,7 @@ impl Node {
             suspects: Vec::new(),
             cpus: 0,
             thread_nice: None,
-            profiler: is_profiling.then(Profiler::default),
+            profiler: offer.is_profiling.then(Profiler::default),
         })
     }
 
@@ -136,6 +136,7 @@ impl Node {
         let activity = self.activity();
         let mut deadline = self.cache.advance(&mut self.shadow, now, activity)?;
         deadline = earliest(deadline, self.sample(now)?);
+        deadline = earliest(deadline, self.sample_for_profile(now)?);
         if self.is_stopping && !self.try_to_stop()? {
             deadline = earliest(deadline, Some(now + STOP_RETRY));
         }
@@ -184,7 +185,7 @@ impl Node {
             }
             ToNode::Stop => self.is_stopping = true,
             ToNode::GetProfile => {
-                let pages = self.profiler.take().map(Profiler::finish);
+                let pages = self.profiler.as_mut().map(Profiler::take);
                 self.send(Some(ToHome::Profile(pages.unwrap_or_default())));
             }
         }
@@ -247,9 +248,12 @@ impl Node {
         let killed = || Error::NodeLost("its threads were killed".to_owned());
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(tid, registers);
+        let is_sample = stop == Stop::Interrupted && self.count_sample(tid, is_spinning);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
         (thread.state, thread.registers) = (State::Stopped, registers);
-        thread.is_spinning = is_spinning;
+        if !is_sample {
+            thread.is_spinning = is_spinning;
+        }
         match stop {
             Stop::Syscall => {
                 thread.registers.rax = -ERESTARTNOINTR;
@@ -330,7 +334,7 @@ impl Node {
                 (State::Fetching, None)
             }
             Step::Unsupported => {
-                let reason = format!("uses futex operation {}", registers.rsi & 0x7f);
+                let reason = futex::describe(registers.rsi);
                 (State::Stopped, Some(ToHome::Gather(Some(reason))))
             }
         };
@@ -385,6 +389,7 @@ impl Node {
             let total = match thread.state {
                 _ if self.cache.is_waiting(*tid) => &mut self.usage.faulting,
                 State::Running => &mut self.usage.running,
+                _ if thread.is_waking_one() => &mut self.usage.locking,
                 _ if thread.registers.orig_rax == libc::SYS_futex => &mut self.usage.synchronizing,
                 _ => &mut self.usage.calling,
             };
