@@ -32,7 +32,7 @@ pub use allocations::{Allocations, Origin};
 pub(crate) use inject::{Batch, Events, RESERVED, VDSO};
 pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
-use pause::TimedWait;
+pub(crate) use pause::TimedWait;
 pub(crate) use tracee::Tracee;
 
 /// If events follow each other within this time, the companion polls for the next one instead of

@@ -183,7 +183,11 @@ impl Home {
             ptrace::set_registers(tid, loaded).context(ACTION)?;
         }
         it.stage = Stage::Executing(now());
-        process.task(tid).is_paused = false;
+        let (task, thread) = (process.task(tid), self.threads.get_mut(&tid));
+        task.timed_wait = task
+            .timed_wait
+            .or(thread.and_then(|it| it.timed_wait.take()));
+        task.is_paused = false;
         process.resume_task(tid, 0)
     }
 
@@ -205,7 +209,11 @@ impl Home {
         (registers.rip, registers.orig_rax) = (RESERVED.start + stub::END, -1);
         ptrace::set_registers(tid, registers).context(ACTION)?;
         let task = process.task(tid);
-        (task.is_paused, task.timed_wait) = (false, None);
+        task.is_paused = false;
+        if let Some(thread) = self.threads.get_mut(&tid) {
+            let timed_wait = task.timed_wait.take().filter(|_| thread.result.is_none());
+            thread.timed_wait = timed_wait.or(thread.timed_wait);
+        }
         process.resume_task(tid, 0)
     }
 
@@ -337,7 +345,7 @@ impl Home {
     /// it `is_urgent`, so that the thread handles its signals before it continues.
     pub(super) fn reply(&mut self, tid: Pid, result: i64, is_urgent: bool) -> Result<()> {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-        (thread.result, thread.wait) = (Some(result), None);
+        (thread.result, thread.wait, thread.timed_wait) = (Some(result), None, None);
         let node = thread.node;
         match self.gathering.is_none() || is_urgent {
             true => self.send(node, ToNode::Return(tid, result)),

@@ -102,6 +102,11 @@ impl Home {
                 // The kernel would continue to wait on its own futex.
                 if registers.orig_rax == libc::SYS_futex {
                     registers.rax = -ERESTARTNOINTR;
+                    // The rest of a relative timeout is unknown, and repeating all of it could
+                    // prevent it forever. The caller must expect a spurious wake-up anyway.
+                    if registers.rsi as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAIT {
+                        (registers.rax, registers.orig_rax) = (0, -1);
+                    }
                 }
             }
             let node = self.place(tid);
@@ -197,6 +202,8 @@ impl Home {
         self.collect_profile(process, host)?;
         self.write_back(process, host, Claim::Write)?;
         for (tid, thread) in std::mem::take(&mut self.threads) {
+            let task = process.task(tid);
+            task.timed_wait = task.timed_wait.or(thread.timed_wait);
             let (pid, mut batch) = (process.pid, Batch::default());
             for info in &thread.signals {
                 let arguments = [pid as u64, tid as u64, info[0] as u64, batch.put(info)];

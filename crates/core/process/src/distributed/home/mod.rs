@@ -25,7 +25,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::Pid;
 use crate::sys::ptrace::{SignalInfo, Stop};
-use crate::tracer::{Events, Host, Process};
+use crate::tracer::{Events, Host, Process, TimedWait};
 use crate::{CpuFeatures, Image};
 use deputy::Delegation;
 use profile::Recorder;
@@ -91,6 +91,8 @@ struct Thread {
     result: Option<i64>,
     /// Set while it waits on a futex, to the deadline if there is one.
     wait: Option<Option<Micros>>,
+    /// The state of an interrupted call with a timeout, while the deputy is parked.
+    timed_wait: Option<TimedWait>,
     /// Its registers, once its node has stopped it.
     context: Option<Context>,
     /// The signals that its deputy has received. They are delivered after gathering.
@@ -103,6 +105,7 @@ impl Thread {
             node,
             result: None,
             wait: None,
+            timed_wait: None,
             context: None,
             signals: Vec::new(),
         }

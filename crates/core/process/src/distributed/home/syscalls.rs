@@ -224,6 +224,7 @@ pub(super) fn describe(number: c_long) -> String {
         SYS_mmap => "maps memory with MAP_SHARED",
         SYS_open | SYS_openat | SYS_stat | SYS_newfstatat => "loads a library",
         SYS_exit => "ends its main thread, or a thread that holds a robust mutex",
+        SYS_timer_create..=SYS_timer_delete | SYS_getitimer | SYS_setitimer => "uses a timer",
         SYS_socket..=SYS_getsockopt => "uses a socket",
         _ => return format!("makes system call {number}"),
     }
