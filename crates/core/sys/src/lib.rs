@@ -6,9 +6,11 @@
 //! - [`mapping`]: the raw memory beneath both, and beneath a station's heap and views.
 //! - [`peer_uid`]: the user at the other end of a Unix socket.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
+//! - [`exit_immediately`]: process exit without exit handlers.
 //! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
 
 mod error;
+mod exit;
 mod malloc_tuning;
 mod mapped_file;
 pub mod mapping;
@@ -20,6 +22,7 @@ mod ring;
 mod scheduler;
 
 pub use error::Error;
+pub use exit::exit_immediately;
 pub use malloc_tuning::{release_freed_memory, retain_freed_memory};
 pub use mapped_file::MappedFile;
 pub use peer_credentials::peer_uid;

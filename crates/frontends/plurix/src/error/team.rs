@@ -226,6 +226,17 @@ pub enum TeamError {
         "mismatched collective operation; all workers must make the same calls in the same order"
     )]
     CollectiveMismatch,
+    /// A worker has lost its [external state](crate::team::ExternalState), for the given reason.
+    /// When a phase returns this error, the team rolls back to its latest checkpoint. On plain
+    /// threads, which take no checkpoints, the program ends.
+    #[error("a worker has lost its external state: {0}")]
+    ExternalStateLost(Arc<dyn std::error::Error + Send + Sync>),
+    /// The worker has no [external state](crate::team::ExternalState) of the named type.
+    #[error("the worker has no external state of type {0}; register it in Program::restore")]
+    ExternalStateMissing(&'static str),
+    /// The [external state](crate::team::ExternalState) of the named type is already borrowed.
+    #[error("the external state {0} is already borrowed; drop the earlier borrow first")]
+    ExternalStateBorrowed(&'static str),
     /// A worker of this station failed.
     #[error("another worker of this station has failed")]
     WorkerFailed,
@@ -271,6 +282,7 @@ impl TeamError {
             Self::PeerFailed { .. }
                 | Self::CheckpointLost(_)
                 | Self::ReplayIncomplete
+                | Self::ExternalStateLost(_)
                 | Self::Protocol(ProtocolError::Diverged { .. })
         )
     }

@@ -142,6 +142,7 @@ pub(super) fn restart_code(reason: &TeamError) -> Option<i32> {
         | UnreachableAddress(_)
         | AddressTooLong(_)
         | JoinTimeout(_)
+        | ExternalStateLost(_)
         | RestartLimit { .. } => Some(EXIT_RETRY),
         Excluded { .. } | CheckpointUnavailable(_) | IncompatibleCheckpoint(_) => {
             Some(EXIT_EXCLUDED)

@@ -98,9 +98,10 @@ pub use statistics::{
 };
 pub use threads::run_on_threads;
 pub use threads::trace::{Event, TraceSink, run_traced};
-pub use worker::{LockGuard, Worker};
+pub use worker::{ExternalState, LockGuard, Registry, Worker};
 
-/// An SPMD program. All state that outlives a phase must be in the heap.
+/// An SPMD program. All state that outlives a phase must be in the heap, or be registered as
+/// [`ExternalState`].
 pub trait Program: Sync {
     /// The data that [`setup`](Self::setup) stores in the heap for the workers, such as regions,
     /// pointers and sizes.
@@ -111,6 +112,13 @@ pub trait Program: Sync {
     /// Allocates the program's data. Setup takes effect once per team, but it runs in a transaction
     /// and may be retried.
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Self::Data>;
+
+    /// Creates a worker's [`ExternalState`] from the contents of the regions. It runs before the
+    /// worker's first phase, when the regions are zero, and again after each rollback. Either all
+    /// workers of a team register state, or none does, which is the default.
+    fn restore(&self, _worker: &Worker<'_>, _data: &Self::Data) -> Result<Registry> {
+        Ok(Registry::new())
+    }
 
     /// Runs one phase of one worker. All workers must reach the same barriers and return
     /// [`Phase::Done`] in the same phase.

@@ -12,6 +12,7 @@ macro_rules! assert_team_error {
 }
 
 mod data_races;
+mod external_state;
 mod foreign_api;
 mod lifecycle;
 mod litmus;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use super::process::Process;
 use crate::error::{Error, Result};
-use crate::team::{Phase, Program, Setup, TeamError, Worker};
+use crate::team::{Phase, Program, Registry, Setup, TeamError, Worker};
 use crate::threading::MutexExt as _;
 
 /// A read that `main` asks worker 0 to perform.
@@ -78,6 +78,8 @@ impl<P: Program + Debug + Send> Adapter<P> {
     /// Waits until all workers have finished, and then lets worker 0 execute the region reads that
     /// `main` requests.
     fn finish(&self, worker: &mut Worker<'_>) -> Result<()> {
+        // Release devices now, because `main` may exit while a driver is still cleaning up.
+        worker.register(Registry::new())?;
         let (slot, incarnation) = self.process.map_or((0, 0), Process::identity);
         let all = worker.gather([FINISHED, slot, incarnation])?;
         if all.iter().any(|[word, ..]| *word != FINISHED) {
@@ -116,6 +118,14 @@ impl<P: Program + Debug + Send> Program for Adapter<P> {
         match self.process {
             Some(process) => process.end_setup(data),
             None => data,
+        }
+    }
+
+    fn restore(&self, worker: &Worker<'_>, data: &P::Data) -> Result<Registry> {
+        let registry = self.program.restore(worker, data);
+        match self.process {
+            Some(process) => process.check(registry),
+            None => registry,
         }
     }
 

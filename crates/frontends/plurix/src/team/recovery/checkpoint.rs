@@ -44,6 +44,8 @@ pub(crate) struct Checkpoints {
     costs: CostModel,
     /// Set if the next checkpoint should be taken without waiting for the interval to expire.
     is_urgent: bool,
+    /// Time that the workers took to save their external state for the latest checkpoint.
+    save_time: Duration,
     /// Number of the latest [checkpoint request](super::request) seen in the heap, or `None` before
     /// the first poll.
     seen_request: Option<u64>,
@@ -83,6 +85,7 @@ impl Checkpoints {
             saved_at: Instant::now(),
             costs: CostModel::default(),
             is_urgent: false,
+            save_time: Duration::ZERO,
             seen_request: None,
             open_request: 0,
             served_request: 0,
@@ -150,6 +153,18 @@ impl Checkpoints {
     /// message log is nearly full.
     pub(crate) fn request_early(&mut self) {
         self.is_urgent |= !self.chain.is_in_progress();
+    }
+
+    /// Makes the next barrier a checkpoint barrier, even if the saved pages have lengthened the
+    /// interval. The `time` that saving took counts toward the cost of the checkpoint.
+    pub(crate) fn on_external_state_saved(&mut self, time: Duration) {
+        (self.is_urgent, self.save_time) = (true, time);
+    }
+
+    /// Restarts the interval without a checkpoint, because a worker could not save its external
+    /// state.
+    pub(crate) fn postpone(&mut self) {
+        self.interval_start = Instant::now();
     }
 
     /// Records the number of the latest request in the heap. A new request makes a checkpoint due.
@@ -255,7 +270,7 @@ impl Checkpoints {
         let pending = self.pending.remove(&barrier.ordinal);
         self.pending.retain(|ordinal, _| *ordinal > barrier.ordinal);
         let Some(pending) = pending else { return };
-        let cost = number.map(|_| pending.started.elapsed());
+        let cost = number.map(|_| pending.started.elapsed() + self.save_time);
         self.costs.record(cost, pending.pages);
         if number.is_some() {
             self.committed_phase = self.committed_phase.max(pending.phase);

@@ -27,7 +27,9 @@ use super::recovery::schedule::CheckpointPolicy;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
 use super::worker::{CurrentSection, Memory, PageBackend, select_synchronizer};
-use super::{Program, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional};
+use super::{
+    Program, Registry, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional,
+};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;
@@ -256,7 +258,9 @@ impl Station {
             restarts += 1;
             let has_checkpoint = engine.with(|core| core.checkpoints.taken > 0);
             quick_restarts += 1;
-            if has_checkpoint || formed.elapsed() > QUICK_RESTART {
+            // A device that always fails at the same point may take long to get there.
+            let is_lost = matches!(error.team(), Some(TeamError::ExternalStateLost(_)));
+            if has_checkpoint || (formed.elapsed() > QUICK_RESTART && !is_lost) {
                 quick_restarts = 0;
             }
             log = engine.with(|core| core.peer.take_message_log());
@@ -379,6 +383,7 @@ fn run_workers(
             count,
             waits,
             memory: Memory::Pages(pages),
+            external: Registry::new(),
         };
         run_worker(program, worker, engine, (first_phase, phases))
     };
@@ -421,9 +426,11 @@ fn run_worker(
             std::panic::resume_unwind(panic);
         }
     };
-    if result.is_err() {
+    match result.as_ref().map_err(Error::team) {
+        Ok(_) => {}
+        Err(Some(lost @ TeamError::ExternalStateLost(_))) => engine.report_failure(lost.clone()),
         // Release the workers that are waiting for this one.
-        engine.abort(TeamError::WorkerFailed);
+        Err(_) => engine.abort(TeamError::WorkerFailed),
     }
     result
 }

@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError, RwLock};
 
 use crate::error::{OrCorrupt as _, Result};
 use crate::team::record::lifecycle::Block;
-use crate::team::{Phase, Program, Report, Setup, Worker};
+use crate::team::{Phase, Program, Registry, Report, Setup, Worker};
 use crate::threading::MutexExt as _;
 use crate::transaction::Transaction;
 
@@ -22,6 +22,9 @@ pub(crate) trait ErasedProgram: Sync {
 
     /// Loads the program's data from the heap root `name`.
     fn load_data(&self, tx: &Transaction<'_>, name: &str) -> Result<()>;
+
+    /// Creates the external state of a worker.
+    fn restore(&self, worker: &Worker<'_>) -> Result<Registry>;
 
     /// Runs one phase of a worker.
     fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>>;
@@ -45,6 +48,11 @@ impl<'p, P: Program> TypedProgram<'p, P> {
             data: RwLock::new(None),
             outputs: Mutex::new(BTreeMap::new()),
         }
+    }
+
+    fn data(&self) -> Result<P::Data> {
+        let data = *self.data.read().unwrap_or_else(PoisonError::into_inner);
+        data.or_corrupt("team")
     }
 
     fn set_data(&self, data: P::Data) {
@@ -90,9 +98,12 @@ impl<P: Program> ErasedProgram for TypedProgram<'_, P> {
         Ok(())
     }
 
+    fn restore(&self, worker: &Worker<'_>) -> Result<Registry> {
+        self.program.restore(worker, &self.data()?)
+    }
+
     fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>> {
-        let data = *self.data.read().unwrap_or_else(PoisonError::into_inner);
-        let data = data.or_corrupt("team")?;
+        let data = self.data()?;
         let Phase::Done(output) = self.program.phase(worker, &data, phase)? else {
             return Ok(Phase::Continue);
         };

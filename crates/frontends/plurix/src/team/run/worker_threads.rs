@@ -44,6 +44,7 @@ pub(crate) fn run_phases(
     first: u64,
     phases: &AtomicU64,
 ) -> Result<OutputHandle> {
+    worker.register(program.restore(worker)?)?;
     for phase in worker.sync().first_phase(first)?.. {
         let outcome = program.phase(worker, phase)?;
         if !worker.end_phase(phase, matches!(outcome, Phase::Done(_)))? {

@@ -13,7 +13,7 @@ use super::run::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
 use super::run::worker_threads::{run_phases, values_or_root_cause};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::{Memory, ThreadBackend, ThreadSync};
-use super::{Consistency, Program, Setup, TeamError, Worker};
+use super::{Consistency, Program, Registry, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
 use crate::threading::join_scoped;
 use trace::TraceSink;
@@ -100,6 +100,7 @@ fn run_erased(
             count: workers,
             waits,
             memory: Memory::Threads(memory),
+            external: Registry::new(),
         };
         let result = catch_unwind(AssertUnwindSafe(|| {
             run_phases(program, &mut worker, 0, &phases)

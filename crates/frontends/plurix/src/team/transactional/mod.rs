@@ -41,7 +41,7 @@ use super::run::{Finish, data_name, set_up};
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::Memory;
-use super::{Phase, Report, TeamError, TeamOptions, Worker, record};
+use super::{Phase, Registry, Report, TeamError, TeamOptions, Worker, record};
 use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
 use crate::threading::MutexExt as _;
@@ -268,6 +268,7 @@ fn run_phase(
                 waits,
                 side: Some(side),
             }),
+            external: Registry::new(),
         };
         let outcome = program.phase(&mut handle, phase);
         let Memory::Heap(memory) = handle.memory else {

@@ -32,23 +32,40 @@ impl Worker<'_> {
     }
 
     /// Runs the barrier at the end of a phase, which may become a checkpoint barrier unless the
-    /// phase was the last. Returns whether all workers agree on `is_done`.
+    /// phase was the last. Returns whether all workers agree on `is_done`, and on whether they
+    /// have external state.
     pub(in crate::team) fn end_phase(&mut self, phase: u64, is_done: bool) -> Result<bool> {
         const IS_DONE: u64 = 1;
         const WANTS_CHECKPOINT: u64 = 2;
-        let next_phase = (!is_done).then_some(phase + 1);
+        const HAS_EXTERNAL_STATE: u64 = 4;
+        const MUST_SAVE: u64 = 8;
+        let mut next_phase = (!is_done).then_some(phase + 1);
         let mut status = if is_done { IS_DONE } else { 0 };
         if self.sync().wants_checkpoint() {
             status |= WANTS_CHECKPOINT;
         }
+        if !self.external.is_empty() {
+            // The state is not saved yet, so this barrier only announces that a checkpoint is due.
+            status |= HAS_EXTERNAL_STATE;
+            if next_phase.take().is_some() && self.checkpoint_due() {
+                status |= MUST_SAVE;
+            }
+        }
         let all = self.gather_at(status, next_phase)?;
+        let agrees = |other: &u64| (other ^ status) & (IS_DONE | HAS_EXTERNAL_STATE) == 0;
+        if !all.iter().all(agrees) {
+            return Ok(false);
+        }
+        if all.iter().any(|status| status & MUST_SAVE != 0) {
+            self.checkpoint_external_state(phase + 1)?;
+        }
         if let Memory::Pages(pages) = &self.memory {
             pages.wait_for_checkpoint()?;
             if all.iter().any(|status| status & WANTS_CHECKPOINT != 0) {
                 pages.engine.with(|core| core.checkpoints.request_early());
             }
         }
-        Ok(all.iter().all(|it| it & IS_DONE == status & IS_DONE))
+        Ok(true)
     }
 
     fn gather_at<T: Plain>(&mut self, value: T, next_phase: Option<u64>) -> Result<Vec<T>> {

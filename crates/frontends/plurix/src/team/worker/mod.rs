@@ -1,6 +1,7 @@
 //! The [`Worker`] API: work partitioning, access to regions, and synchronization.
 
 mod barrier;
+mod external;
 mod locks;
 mod mixed;
 mod pages;
@@ -26,6 +27,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;
+pub use external::{ExternalState, Registry};
 pub use locks::LockGuard;
 pub(super) use mixed::CurrentSection;
 pub(super) use pages::PageBackend;
@@ -50,6 +52,7 @@ pub struct Worker<'t> {
     pub(super) count: usize,
     pub(super) waits: WaitClock<'t>,
     pub(super) memory: Memory<'t>,
+    pub(super) external: Registry,
 }
 
 /// The memory backend of a worker.
@@ -404,6 +407,7 @@ impl<'t> Worker<'t> {
                     count: self.count,
                     waits: memory.waits,
                     memory: Memory::Heap(memory),
+                    external: Registry::new(),
                 };
                 let result = section(&worker);
                 let Memory::Heap(memory) = worker.memory else {
