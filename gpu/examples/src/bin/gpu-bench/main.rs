@@ -1,0 +1,116 @@
+//! Compares the three strategies with each other and with plain wgpu. `cargo xtask gpu --bench`
+//! runs it, and puts its table into the guide.
+
+mod baseline;
+mod jobs;
+mod textures;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use clap::Parser;
+use plurix_gpu::{StoreOptions, Strategy};
+use plurix_gpu_examples::heat::Heat;
+
+/// Width and height of the heat grid.
+const SIZE: u32 = 2048;
+/// Number of checkpoints that are measured for a strategy that treats them all alike.
+const CHECKPOINTS: usize = 8;
+
+#[derive(Parser)]
+enum Task {
+    /// Run all jobs with this `plurix` executable, and print a Markdown table.
+    Table { plurix: PathBuf },
+    /// The job that measures the speed without checkpoints.
+    Speed { strategy: Strategy },
+    /// The job that measures checkpoints and a recovery.
+    Recovery { strategy: Strategy },
+}
+
+fn main() -> Result<()> {
+    let heat = |strategy| Heat {
+        size: SIZE,
+        steps: u64::MAX,
+        strategy,
+        out: None,
+    };
+    match Task::parse() {
+        Task::Table { plurix } => print_table(&std::path::absolute(plurix)?),
+        Task::Speed {
+            strategy: Strategy::Reupload,
+        } => {
+            let texels = textures::texels();
+            jobs::speed(textures::Textures, || baseline::Textures::new(&texels))
+        }
+        Task::Speed { strategy } => {
+            let grid = heat(strategy).initial_rows(0..SIZE as usize + 2);
+            jobs::speed(heat(strategy), || {
+                baseline::Heat::new(SIZE, bytemuck::cast_slice(&grid))
+            })
+        }
+        Task::Recovery { strategy } => match strategy {
+            Strategy::Reupload => jobs::recovery(textures::Textures, CHECKPOINTS),
+            Strategy::ReadBack => jobs::recovery(heat(strategy), CHECKPOINTS),
+            Strategy::Journal => {
+                jobs::recovery(heat(strategy), StoreOptions::new(0).read_back_interval)
+            }
+        },
+    }
+}
+
+fn print_table(plurix: &Path) -> Result<()> {
+    println!("| Strategy | Workload | Speed | Pause | Bytes per checkpoint | Recovery |");
+    println!("|---|---|--:|--:|--:|--:|");
+    for strategy in Strategy::ALL {
+        let [speed, startup, copy] = run_job(plurix, "1h", "speed", strategy)?;
+        let [pause, bytes, recovery] = run_job(plurix, "250ms", "recovery", strategy)?;
+        let (workload, pause_ratio) = match strategy {
+            Strategy::Reupload => ("256 MiB of textures", String::new()),
+            _ => ("`gpu-heat`, 32 MiB", format!(" ({:.2} ×)", pause / copy)),
+        };
+        println!(
+            "| {strategy} | {workload} | {speed:.2} | {:.1} ms{pause_ratio} | {:.0} KiB | \
+             {recovery:.2} s ({:.1} ×) |",
+            pause * 1e3,
+            (bytes / 1024.0).ceil(),
+            recovery / startup
+        );
+    }
+    Ok(())
+}
+
+/// Runs this executable as a job, and returns the three figures that it prints.
+fn run_job(plurix: &Path, interval: &str, task: &str, strategy: Strategy) -> Result<[f64; 3]> {
+    let dir = std::env::temp_dir().join(format!("gpu-bench-{}", std::process::id()));
+    fs::create_dir(&dir)?;
+    let output = Command::new(plurix)
+        .args([
+            "run",
+            "--stations=1",
+            "--timeout=10m",
+            "--checkpoint-interval",
+            interval,
+        ])
+        .arg(std::env::current_exe()?)
+        .args([task, &strategy.to_string()])
+        .current_dir(&dir)
+        .stdin(Stdio::null())
+        .output();
+    fs::remove_dir_all(&dir)?;
+    let output = output.with_context(|| format!("cannot start {}", plurix.display()))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "the {task} job of {strategy} failed: {errors}"
+    );
+    let text = String::from_utf8(output.stdout)?;
+    let figures: Vec<f64> = text
+        .split_whitespace()
+        .map(str::parse)
+        .collect::<Result<_, _>>()?;
+    figures
+        .try_into()
+        .map_err(|_| anyhow!("expected three figures, found {text}"))
+}

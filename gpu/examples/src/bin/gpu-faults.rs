@@ -1,0 +1,108 @@
+//! Runs an example with one injected fault, for `crates/frontends/cli/tests/gpu.rs`.
+//!
+//! With blocking checkpoints and a short interval, a checkpoint precedes every phase up to the
+//! fault. The fault strikes the last worker at the end of a phase, when all devices are ahead of
+//! the checkpoint.
+
+use std::fmt::Debug;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Parser;
+use plurix::team::{Phase, Program, Registry, Setup, Worker, launch};
+use plurix_gpu::Gpu;
+use plurix_gpu_examples::heat::Heat;
+use plurix_gpu_examples::render::{self, Render};
+
+const FAULT_PHASE: u64 = 3;
+
+#[derive(Parser)]
+struct Arguments {
+    fault: Fault,
+    /// The file that the victim creates, with its process id, when it injects the fault.
+    marker: PathBuf,
+    #[command(subcommand)]
+    example: Example,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum Fault {
+    /// Wait until the test kills the process or its host.
+    Stall,
+    /// Destroy the device.
+    Destroy,
+}
+
+#[derive(clap::Subcommand)]
+enum Example {
+    Heat(Heat),
+    Render(render::Arguments),
+}
+
+#[derive(Debug)]
+struct Faulty<P>(P, Fault, PathBuf);
+
+impl<P: Program> Program for Faulty<P> {
+    type Data = P::Data;
+    type Output = P::Output;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<P::Data> {
+        self.0.setup(setup)
+    }
+
+    fn restore(&self, worker: &Worker<'_>, data: &P::Data) -> plurix::Result<Registry> {
+        self.0.restore(worker, data)
+    }
+
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        data: &P::Data,
+        phase: u64,
+    ) -> plurix::Result<Phase<P::Output>> {
+        let Self(program, fault, marker) = self;
+        let has_failed = marker.exists();
+        assert!(
+            !has_failed || phase >= FAULT_PHASE,
+            "rolled back to phase {phase}"
+        );
+        let outcome = program.phase(worker, data, phase)?;
+        if has_failed {
+            return Ok(outcome);
+        }
+        while worker.index() == 0 && !worker.checkpoint_due() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        worker.barrier()?;
+        if phase == FAULT_PHASE && worker.index() == worker.count() - 1 {
+            let written = fs::write(marker, std::process::id().to_string());
+            written.map_err(|error| worker.abort(error))?;
+            match fault {
+                Fault::Stall => loop {
+                    std::thread::park();
+                },
+                Fault::Destroy => Gpu::of(worker)?.device().destroy(),
+            }
+        }
+        Ok(outcome)
+    }
+}
+
+fn main() -> anyhow::Result<()> {
+    let Arguments {
+        fault,
+        marker,
+        example,
+    } = Arguments::parse();
+    match example {
+        Example::Heat(heat) => {
+            let done = launch(Faulty(heat, fault, marker))?;
+            done.program.0.write_output(&done)
+        }
+        Example::Render(args) => {
+            let done = launch(Faulty(Render::new(args)?, fault, marker))?;
+            done.program.0.write_output(&done)
+        }
+    }
+}
