@@ -3,22 +3,17 @@
 use std::io;
 use std::ops::Range;
 use std::ptr::NonNull;
-use std::sync::Arc;
 
 use plurix_sys::mapping::Allocation;
 
 use super::AccessControl;
 use crate::view::Access;
 #[cfg(not(all(target_os = "linux", not(miri))))]
-use crate::view::{FixedAddresses, Mechanism};
+use crate::view::Mechanism;
 
 /// Allocates the memory of a view. Only [`Mechanism::Emulated`] is supported.
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub(super) fn view(
-    bytes: usize,
-    mechanism: Mechanism,
-    _placement: Option<&FixedAddresses>,
-) -> io::Result<Box<dyn AccessControl>> {
+pub(super) fn view(bytes: usize, mechanism: Mechanism) -> io::Result<Box<dyn AccessControl>> {
     match mechanism {
         Mechanism::Emulated => emulated_view(bytes),
         Mechanism::Userfault | Mechanism::Mprotect => Err(io::ErrorKind::Unsupported.into()),
@@ -27,11 +22,11 @@ pub(super) fn view(
 
 /// Allocates the memory of an emulated view, which has no hardware protection.
 pub(super) fn emulated_view(bytes: usize) -> io::Result<Box<dyn AccessControl>> {
-    Ok(Box::new(Arc::new(Allocation::new(bytes)?)))
+    Ok(Box::new(Allocation::new(bytes)?))
 }
 
-/// The backend of emulated views. The `Arc` lets several views in one process share an allocation.
-impl AccessControl for Arc<Allocation> {
+/// The backend of emulated views.
+impl AccessControl for Allocation {
     fn bases(&self) -> [NonNull<u8>; 2] {
         [self.base(); 2]
     }

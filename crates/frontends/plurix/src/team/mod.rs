@@ -71,7 +71,7 @@ mod worker;
 
 use std::time::Duration;
 
-pub use plurix_memory::{Cell, FixedAddresses, LockWord, Mechanism, Number};
+pub use plurix_memory::{Cell, Mechanism, Number};
 use plurix_net::Address;
 pub use plurix_protocol::Span;
 pub use plurix_protocol::team::{Consistency, InvalidSetting, Placement, Settings};
@@ -151,8 +151,6 @@ pub struct Setup<'a, 's> {
     regions: Vec<RegionRecord>,
     /// Number of pages allocated so far when there is no heap. Page 0 is reserved.
     pages: u64,
-    /// Bit `n` is set if region `n` was adopted.
-    adopted: u64,
     /// The heap block that holds the program's data, once it is allocated.
     data: Option<record::lifecycle::Block>,
 }
@@ -176,7 +174,6 @@ impl<'a, 's> Setup<'a, 's> {
             block_size: None,
             regions: Vec::new(),
             pages: 1,
-            adopted: 0,
             data: None,
         }
     }
@@ -236,28 +233,6 @@ impl<'a, 's> Setup<'a, 's> {
         Ok(options)
     }
 
-    /// Registers previously allocated memory as a region, so that a program can know its region
-    /// addresses before the team forms. The memory must be all zeros, and no transaction may modify
-    /// it afterwards.
-    ///
-    /// # Errors
-    /// [`TeamError::EmptyAdoptedMemory`] if `memory` is empty; otherwise as
-    /// [`region_with`](Self::region_with).
-    pub fn adopt(
-        &mut self,
-        memory: Ptr<[[u8; PAGE_BYTES]]>,
-        options: &RegionOptions,
-    ) -> Result<()> {
-        if memory.is_empty() {
-            return Err(TeamError::EmptyAdoptedMemory(memory.offset()).into());
-        }
-        let options = self.effective_options(options)?;
-        let region = RegionRecord::new(memory.offset(), memory.len() as u64, &options);
-        self.adopted |= 1 << self.regions.len();
-        self.regions.push(region);
-        Ok(())
-    }
-
     /// Returns the setup transaction, for allocating heap data other than regions.
     ///
     /// # Errors
@@ -294,12 +269,6 @@ pub struct TeamOptions {
     /// Connect stations on the same host through shared-memory rings instead of sockets. Default:
     /// on.
     pub shm_transport: bool,
-    /// Allows the team to map the same physical memory into all stations, so that stores are
-    /// visible immediately and no pages are sent. If a station is on another host or a region is
-    /// [sequential](Consistency::Sequential), the team logs a warning and transfers pages instead.
-    /// Cannot be combined with [`consistency`](Self::consistency) or
-    /// [`message_logging`](Self::message_logging). Default: off.
-    pub share_host_memory: bool,
     /// Tuning parameters of the page and lock protocols, with a switch for each heuristic. A
     /// transactional team does not use these protocols.
     pub tuning: Settings,
@@ -333,9 +302,6 @@ pub struct TeamOptions {
     /// If set, the surviving stations take over the workers of a failed station and continue
     /// immediately. By default they wait for a replacement station.
     pub shrink_on_failure: bool,
-    /// Fixed virtual addresses for the regions, for programs that access them through raw pointers.
-    /// If `None`, the kernel chooses.
-    pub addresses: Option<FixedAddresses>,
     /// Called with the cause when the team fails, before workers continue on invalid memory. It
     /// runs on the thread that detects the failure, and may exit the process.
     pub on_failure: Option<fn(&TeamError)>,
@@ -371,7 +337,6 @@ impl TeamOptions {
             spin: Duration::from_millis(2),
             join_timeout: Duration::from_secs(30),
             shm_transport: true,
-            share_host_memory: false,
             tuning: Settings::default(),
             consistency: None,
             block_size: None,
@@ -380,7 +345,6 @@ impl TeamOptions {
             message_logging: None,
             exit_after_failure: None,
             shrink_on_failure: false,
-            addresses: None,
             on_failure: None,
             progress: None,
             fingerprint: None,
@@ -418,9 +382,6 @@ impl TeamOptions {
         } else if is_logging && self.shrink_on_failure {
             "--message-logging cannot be combined with --on-failure shrink, which restarts the \
              surviving workers; remove one of them"
-        } else if self.share_host_memory && (is_logging || self.consistency.is_some()) {
-            "share_host_memory cannot be combined with message_logging or consistency, which \
-             require stations to exchange pages; remove one of them"
         } else {
             return Ok(());
         };

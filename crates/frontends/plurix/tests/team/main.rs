@@ -13,7 +13,6 @@ macro_rules! assert_team_error {
 
 mod data_races;
 mod external_state;
-mod foreign_api;
 mod lifecycle;
 mod litmus;
 mod local_recovery;
@@ -293,8 +292,6 @@ fn misuse(fails: bool) -> impl Program<Output = ()> {
         assert_team_error!(region, InvalidBlockSize(3000));
         let region = setup.region_with::<u8>(1, &options.placement(Placement::Cyclic(0)));
         assert_team_error!(region, EmptyStripe);
-        let adopted = setup.adopt(Ptr::slice_at(4096, 0), &options);
-        assert_team_error!(adopted, EmptyAdoptedMemory(4096));
         setup.region::<u32>(100)
     };
     program(setup, move |worker, data, _| {
@@ -332,7 +329,7 @@ fn invalid_or_incomplete_team_is_rejected() {
     mistuned.tuning.cluster_pages = 0;
     assert_team_error!(run(&mistuned), InvalidSetting(_));
     let mut logged = TeamOptions::new("logged");
-    (logged.share_host_memory, logged.message_logging) = (true, Some(1 << 20));
+    (logged.shrink_on_failure, logged.message_logging) = (true, Some(1 << 20));
     assert_team_error!(run(&logged), IncompatibleOptions(_));
     let mut incomplete = TeamOptions::new("alone").stations(2);
     incomplete.join_timeout = Duration::from_millis(50);

@@ -369,7 +369,7 @@ fn run_workers(
         first_phase,
     };
     let work = |index, waits: WaitClock<'_>| {
-        let sync = select_synchronizer(engine, parked, (index, count), &local_workers, waits);
+        let sync = select_synchronizer(engine, parked, index, &local_workers, waits);
         let pages = PageBackend {
             engine,
             view: handle.clone(),
@@ -450,8 +450,8 @@ pub(super) fn set_up(
         }
         let mut setup = Setup::new(tx, team);
         program.set_up(&mut setup, &data_name(name))?;
-        let (regions, data, adopted) = (setup.regions, setup.data, setup.adopted);
-        lifecycle::set_up(tx, name, data.or_corrupt("team")?, adopted)?;
+        let (regions, data) = (setup.regions, setup.data);
+        lifecycle::set_up(tx, name, data.or_corrupt("team")?)?;
         extra_setup(tx)?;
         statistics::set_up(tx, name, team.stations, regions.len())?;
         record::set_up(tx, name, &regions)
