@@ -84,10 +84,10 @@ impl DeviceState {
             return Ok(());
         }
         if let Some(previous) = &previous {
-            eprintln!(
-                "warning: worker {index} resumes on the adapter {current}, but ran on {previous}; \
-                 its results may differ from those of a run without failures"
-            );
+            plurix::team::warn(format_args!(
+                "worker {index} resumes on the adapter {current}, but ran on {previous}; its \
+                 results may differ from those of a run without failures"
+            ));
         }
         self.statistics.previous_adapter = previous;
         let entry = Entry::Adapter(current.clone());

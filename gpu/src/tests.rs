@@ -5,6 +5,7 @@ use bytemuck::cast_slice;
 use plurix::team::{ExternalState, Phase, Program, Registry, Setup, Worker, run_on_threads};
 use wgpu::{BufferUsages, TextureFormat, TextureUsages};
 
+use crate::store::Entry;
 use crate::*;
 
 const WORDS: usize = 64;
@@ -284,6 +285,20 @@ fn textures_that_the_device_writes_are_saved() {
                 rig.gpu().read_texture(texture)?,
                 [255, 0, 0, 255, 255, 255, 255, 255]
             );
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_different_adapter_is_reported_once() {
+    run(StoreOptions::new(0), |rig| {
+        let entry = Entry::Adapter("other".to_owned());
+        (rig.0.external::<DeviceState>()?.partition).append(rig.0, "", &entry, 0)?;
+        for expected in [Some("other"), None] {
+            rig.recover();
+            let found = rig.gpu().statistics().previous_adapter;
+            assert_eq!(found.as_deref(), expected);
         }
         Ok(())
     });

@@ -42,20 +42,25 @@ const BANNED: [(&str, &str); 5] = [
     ("userfaultfd", "needs libclang; use rustix's ioctl"),
 ];
 
-/// Reports the violations of every package in the resolved dependency graph.
+/// Reports the violations of every package in the dependency graphs of both workspaces.
 pub(crate) fn run(root: &Path) -> anyhow::Result<()> {
-    let packages = crate::metadata(root)?.packages;
-    let mut violations: Vec<_> = packages.iter().flat_map(check_package).collect();
+    let mut violations = Vec::new();
+    for workspace in ["", "gpu/"] {
+        let lock_file = format!("{workspace}Cargo.lock");
+        for package in crate::metadata(&root.join(workspace))?.packages {
+            violations.extend(check_package(&lock_file, &package));
+        }
+    }
     violations.sort();
     report("licenses", &violations)
 }
 
-fn check_package(package: &Package) -> Vec<Violation> {
+fn check_package(lock_file: &str, package: &Package) -> Vec<Violation> {
     let name = package.name.as_str();
     let mut violations = Vec::new();
     let mut reject = |message: &str, remedy: &str| {
         let message = format!("{name} {} {message}", package.version);
-        violations.push(Violation::new("Cargo.lock", 1, message, remedy));
+        violations.push(Violation::new(lock_file, 1, message, remedy));
     };
     if let Err(message) = check_license(package.license.as_deref()) {
         reject(&message, "replace the crate");
@@ -132,14 +137,15 @@ mod tests {
 
     #[test]
     fn each_rule_rejects_a_violating_package() {
-        assert_eq!(check_package(&package("name", json!("good"))), []);
+        assert_eq!(check_package("", &package("name", json!("good"))), []);
         for (field, value) in [
             ("license", json!("GPL-3.0-only")),
             ("source", json!("git+https://example.org/bad")),
             ("links", json!("ssl")),
             ("name", json!("bindgen")),
         ] {
-            assert_eq!(check_package(&package(field, value)).len(), 1, "{field}");
+            let violations = check_package("", &package(field, value));
+            assert_eq!(violations.len(), 1, "{field}");
         }
     }
 }

@@ -5,6 +5,7 @@ mod check;
 mod compare;
 mod doc_commands;
 mod fuzz;
+mod gpu;
 mod licenses;
 mod loom;
 mod markdown;
@@ -60,6 +61,14 @@ enum Task {
     Loom,
     /// Build a local S3 server and run the backup tests against it.
     S3,
+    /// Lint and test the separate workspace in gpu/, which needs a Vulkan driver.
+    Gpu,
+    /// Run the GPU benchmark, and update its table in docs/guide/how-to/gpu.md.
+    GpuBench {
+        /// Cargo profile. `dev` reuses the build of `cargo xtask gpu`, but is not optimized.
+        #[arg(long, default_value = "release")]
+        profile: String,
+    },
     /// Format the sources and apply clippy's suggestions.
     Fix,
     /// Run coverage-guided fuzzing (libFuzzer) on one or all targets.
@@ -119,6 +128,8 @@ fn run(task: Task) -> Result<()> {
         Task::Bench { profile, arguments } => runners::bench(&root, &profile, &arguments),
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
+        Task::Gpu => gpu::check(&root),
+        Task::GpuBench { profile } => gpu::bench(&root, &profile),
         Task::Fix => verify::fix(&root),
         Task::Fuzz(options) => fuzz::fuzz(&root, &options),
         Task::Sim { arguments } => runners::simulator(&root, "dev", &arguments),

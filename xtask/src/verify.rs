@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 
 use crate::shell::{self, run_checked};
-use crate::{licenses, tidy};
+use crate::{gpu, licenses, tidy};
 
 /// One of the checks that `cargo xtask verify` runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -49,12 +49,15 @@ pub(crate) fn verify(root: &Path, steps: &[Step]) -> Result<()> {
 pub(crate) fn fix(root: &Path) -> Result<()> {
     let suggestions = "clippy --fix --allow-dirty --allow-staged --workspace --all-targets";
     cargo(root, suggestions)?;
-    cargo(root, "fmt --all")
+    cargo(root, "fmt --all")?;
+    cargo(root, gpu::FORMAT)
 }
 
 fn run(root: &Path, step: Step) -> Result<()> {
     match step {
-        Step::Format => cargo(root, "fmt --all --check"),
+        Step::Format => ["fmt --all", gpu::FORMAT]
+            .iter()
+            .try_for_each(|format| cargo(root, &format!("{format} --check"))),
         Step::Tidy => tidy::run(root),
         Step::Licenses => licenses::run(root),
         Step::Lints => cargo(root, "clippy --workspace --all-targets -- -D warnings"),

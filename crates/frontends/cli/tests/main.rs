@@ -18,6 +18,7 @@ mod compare;
 mod deploy;
 mod disk_full;
 mod file_descriptors;
+mod gpu;
 mod guide;
 mod hostile_peers;
 mod introspection;

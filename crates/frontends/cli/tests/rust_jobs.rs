@@ -43,6 +43,7 @@ fn fault(point: &str) -> Result<(), &'static str> {
                 }
             }
             Some("stop") if is_first() => kill_process(getpid(), Signal::STOP).unwrap(),
+            Some("warn") => team::warn("injected warning"),
             Some("panic") => panic!("injected panic"),
             Some("error") => return Err("injected error"),
             Some("exit75") => std::process::exit(75),
@@ -194,6 +195,15 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
         println!("{options}");
         assert_complete(run(options, "5", faults), 5);
     }
+}
+
+#[test]
+fn warnings_of_a_repeated_phase_are_not_dropped() {
+    let faults = "warn@phase1-worker1 kill@phase3-worker1";
+    let run = run("--checkpoint-interval 1h", "3", faults);
+    let warnings = run.stderr.matches("injected warning").count();
+    assert_eq!(warnings, 2, "{}", run.stderr);
+    assert_complete(run, 3);
 }
 
 #[test]

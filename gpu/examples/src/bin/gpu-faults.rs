@@ -1,8 +1,7 @@
 //! Runs an example with one injected fault, for `crates/frontends/cli/tests/gpu.rs`.
 //!
-//! With blocking checkpoints and a short interval, a checkpoint precedes every phase up to the
-//! fault. The fault strikes the last worker at the end of a phase, when all devices are ahead of
-//! the checkpoint.
+//! Up to the fault, each phase waits until a checkpoint is due, so a checkpoint precedes the next
+//! one. The last worker fails at the end of a phase, when all devices are ahead of the checkpoint.
 
 use std::fmt::Debug;
 use std::fs;

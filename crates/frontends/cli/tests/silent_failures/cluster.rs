@@ -22,15 +22,15 @@ pub(super) enum Outage {
 }
 
 /// The page servers run on the first hosts. The station on host N has the number N.
-pub(super) struct Cluster {
-    pub(super) network: Network,
+pub(crate) struct Cluster {
+    pub(crate) network: Network,
     servers: usize,
     children: Vec<KillOnDrop>,
 }
 
 impl Cluster {
     /// Starts `servers` page servers and two stations. One more host is left for a spare station.
-    pub(super) fn start(servers: usize) -> Option<Self> {
+    pub(crate) fn start(servers: usize) -> Option<Self> {
         let mut cluster = Self {
             network: Network::new(servers + 3)?,
             servers,
@@ -53,7 +53,7 @@ impl Cluster {
     }
 
     /// The hosts of the first two stations.
-    pub(super) fn workers(&self) -> [usize; 2] {
+    pub(crate) fn workers(&self) -> [usize; 2] {
         [self.servers, self.servers + 1]
     }
 
@@ -98,13 +98,13 @@ impl Cluster {
     }
 
     /// A client command, such as `status`, with further `arguments`.
-    pub(super) fn client(&self, command: &str, arguments: &str) -> Command {
+    pub(crate) fn client(&self, command: &str, arguments: &str) -> Command {
         let line = format!("{command} --join {} {arguments}", self.addresses());
         self.network.switch().plurix_with_keys(&line)
     }
 
     /// The JSON output of a client command, which is retried during an election.
-    pub(super) fn query(&self, command: &str) -> Value {
+    pub(crate) fn query(&self, command: &str) -> Value {
         wait_for(command, || {
             let output = self.client(command, "--json").output().unwrap();
             serde_json::from_slice(&output.stdout).ok()

@@ -1,6 +1,6 @@
 //! Hosts that fail without closing their connections, with real processes, TLS and default
 //! settings. Every scenario must end with the result of an undisturbed run.
 
-mod cluster;
+pub(crate) mod cluster;
 mod jobs;
 mod teams;

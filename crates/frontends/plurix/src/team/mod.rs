@@ -84,7 +84,7 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 pub use engine::Counts;
-pub use launch::{Finished, launch};
+pub use launch::{Finished, launch, warn};
 use record::REGIONS_MAX;
 pub use record::lifecycle::remove;
 pub use recovery::request::request_checkpoint;

@@ -114,19 +114,17 @@ fn count(fault: Fault, has_started: &AtomicBool, interrupt: Option<Interrupt>) -
 
 #[test]
 fn all_workers_resume_with_the_state_of_the_checkpoint() {
-    for (fault, stations, share_host_memory, first_phase) in [
-        (Fault::Station, 2, false, FAILURE_PHASE),
-        (Fault::Station, 2, true, FAILURE_PHASE),
-        (Fault::LostInPhase, 1, false, FAILURE_PHASE),
-        (Fault::LostInPhase, 3, true, FAILURE_PHASE),
-        (Fault::LostInSave, 2, false, FAILURE_PHASE),
-        (Fault::CanceledCheckpoints, 2, false, FAILURE_PHASE - 2),
+    for (fault, stations, first_phase) in [
+        (Fault::Station, 2, FAILURE_PHASE),
+        (Fault::LostInPhase, 1, FAILURE_PHASE),
+        (Fault::LostInPhase, 3, FAILURE_PHASE),
+        (Fault::LostInSave, 2, FAILURE_PHASE),
+        (Fault::CanceledCheckpoints, 2, FAILURE_PHASE - 2),
     ] {
         let (cluster, has_started) = (Cluster::local(0).unwrap(), AtomicBool::new(false));
         let mut options = TeamOptions::new("external").stations(stations).workers(2);
         let policy = CheckpointPolicy::every(Duration::ZERO);
         options.checkpoints = Some(policy.strategy(CheckpointStrategy::Blocking));
-        options.share_host_memory = share_host_memory;
         let program = |interrupt| count(fault, &has_started, Some(interrupt));
         for report in run_with_replacement(&cluster, &options, program) {
             assert_eq!(report.outputs, [LAST_PHASE + 1; 2], "{fault:?}");

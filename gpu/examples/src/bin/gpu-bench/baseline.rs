@@ -20,7 +20,7 @@ pub(crate) trait Baseline: Send {
     }
 }
 
-fn open() -> Result<(Device, Queue)> {
+pub(crate) fn open() -> Result<(Device, Queue)> {
     let instance = wgpu::Instance::default();
     let adapter = block_on(instance.request_adapter(&wgpu::RequestAdapterOptions {
         power_preference: wgpu::PowerPreference::HighPerformance,

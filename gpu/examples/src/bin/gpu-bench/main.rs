@@ -1,4 +1,4 @@
-//! Compares the three strategies with each other and with plain wgpu. `cargo xtask gpu --bench`
+//! Compares the three strategies with each other and with plain wgpu. `cargo xtask gpu-bench`
 //! runs it, and puts its table into the guide.
 
 mod baseline;
@@ -61,6 +61,15 @@ fn main() -> Result<()> {
 }
 
 fn print_table(plurix: &Path) -> Result<()> {
+    let (device, _) = baseline::open()?;
+    let (adapter, cpus) = (device.adapter_info(), std::thread::available_parallelism()?);
+    let build = if cfg!(debug_assertions) {
+        "An unoptimized"
+    } else {
+        "An optimized"
+    };
+    println!("{build} build with one station, on {cpus} CPUs.");
+    println!("Adapter: {}.\n", adapter.name);
     println!("| Strategy | Workload | Speed | Pause | Bytes per checkpoint | Recovery |");
     println!("|---|---|--:|--:|--:|--:|");
     for strategy in Strategy::ALL {

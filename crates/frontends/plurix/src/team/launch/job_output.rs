@@ -23,6 +23,8 @@ use crate::team::job::{Chunk, OUTPUT_BYTES_MAX, Position, State};
 
 /// Maximum size of a chunk, well below the limit of a transaction.
 const CHUNK_BYTES: u64 = 1 << 20;
+/// The stream number of standard error.
+const STDERR: u64 = 1;
 /// Time after which `main` is assumed to hold the lock of standard output.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -36,7 +38,10 @@ pub(super) struct Console {
 }
 
 fn streams() -> [(u64, BorrowedFd<'static>); 2] {
-    [(0, rustix::stdio::stdout()), (1, rustix::stdio::stderr())]
+    [
+        (0, rustix::stdio::stdout()),
+        (STDERR, rustix::stdio::stderr()),
+    ]
 }
 
 fn system(error: impl Into<io::Error>) -> ErrorKind {
@@ -98,7 +103,7 @@ impl Console {
                     stream,
                     offset,
                 };
-                self.append(station, writer, position, &bytes[..count])?;
+                self.append(station, Some((writer, position)), stream, &bytes[..count])?;
             }
             ftruncate(file, 0).map_err(system)?;
             // With `--coherence invalidate`, committed data stays on this station. Write the output
@@ -108,11 +113,20 @@ impl Console {
         Ok(())
     }
 
+    /// Publishes `text` as standard error, even if the current phase has run before.
+    pub(super) fn warn(&self, station: &mut Station, text: &str) -> Result<()> {
+        self.append(station, None, STDERR, text.as_bytes())?;
+        station.shared.driver().write_back_all();
+        Ok(())
+    }
+
+    /// Appends a chunk to the job's output, unless its `origin`, a writer and its position, shows
+    /// that it is a duplicate.
     fn append(
         &self,
         station: &mut Station,
-        writer: usize,
-        position: Position,
+        origin: Option<(usize, Position)>,
+        stream: u64,
         bytes: &[u8],
     ) -> Result<()> {
         station.transaction(|tx| {
@@ -122,19 +136,21 @@ impl Console {
             if !tx.is_alive(self.incarnation) {
                 return Err(TeamError::Fenced.into());
             }
-            if position < tx.get(at)?.published[writer] {
-                return Ok(());
+            if let Some((writer, position)) = origin {
+                if position < tx.get(at)?.published[writer] {
+                    return Ok(());
+                }
+                tx.get_mut(at)?.published[writer] = Position {
+                    offset: position.offset + CHUNK_BYTES,
+                    ..position
+                };
             }
             let state = tx.get_mut(at)?;
-            state.published[writer] = Position {
-                offset: position.offset + CHUNK_BYTES,
-                ..position
-            };
             state.bytes += bytes.len() as u64;
             if state.bytes > OUTPUT_BYTES_MAX {
                 return Err(TeamError::TooMuchOutput(OUTPUT_BYTES_MAX >> 20).into());
             }
-            let (chunks, stream) = (state.chunks, position.stream);
+            let chunks = state.chunks;
             let bytes = tx.alloc_slice_from(bytes)?;
             chunks.push(tx, Chunk { stream, bytes }).map(drop)
         })

@@ -29,6 +29,7 @@ use crate::plain::Plain;
 use crate::threading::spawn_named;
 use adapter::{Adapter, Request};
 use process::Process;
+pub use process::warn;
 
 /// Sets the number of threads of a program that is run directly.
 const WORKERS: &str = "PLURIX_WORKERS";

@@ -14,6 +14,7 @@
 
 use std::env::{var, var_os};
 use std::error::Error as StdError;
+use std::fmt::Display;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
@@ -46,6 +47,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The writer index for output that is the same in all processes: before `launch`, and in setup.
 const STARTUP: usize = TEAM_SIZE_MAX as usize;
 
+/// Set if this process is a worker of a job.
+static PROCESS: OnceLock<Process> = OnceLock::new();
 /// The cause of the team's failure. Once it is set, the team's memory is invalid.
 static FAILURE: OnceLock<TeamError> = OnceLock::new();
 /// Set after the last phase. From then on, a team failure restarts this process only if it still
@@ -104,7 +107,6 @@ impl Environment {
 impl Process {
     /// Joins the job that this process was started for. Returns `None` if it was started directly.
     pub(super) fn start() -> Result<Option<&'static Self>> {
-        static PROCESS: OnceLock<Process> = OnceLock::new();
         let refused = |reason: &str| Err(TeamError::Launch(reason.to_owned()).into());
         if var_os(environment::TEAM).is_none() {
             return Ok(None);
@@ -251,6 +253,18 @@ impl Process {
                 restart(EXIT_RESTART, &error.to_string());
             }
         }
+    }
+}
+
+/// Prints `warning: {message}` to standard error.
+///
+/// A job drops the ordinary output of a phase that runs again after a rollback. This function
+/// prints immediately and every time, so it suits messages about the recovery itself.
+pub fn warn(message: impl Display) {
+    let text = format!("warning: {message}\n");
+    let publish = |process: &Process| process.console.warn(&mut process.side(), &text).is_ok();
+    if !PROCESS.get().is_some_and(publish) {
+        eprint!("{text}");
     }
 }
 

@@ -14,7 +14,7 @@ use super::{Memory, Worker};
 use crate::error::{Result, is_station_error};
 #[cfg(doc)]
 use crate::team::Program;
-use crate::team::TeamError;
+use crate::team::{TeamError, warn};
 use crate::threading::MutexExt as _;
 
 /// State of one worker that outlives a phase but is not in a region, such as the buffers of a CUDA
@@ -195,11 +195,11 @@ impl Worker<'_> {
         }
         let message = error.to_string();
         if self.external.last_error.as_ref() != Some(&message) {
-            eprintln!(
-                "warning: checkpoint canceled, because worker {} cannot save its external state: \
+            warn(format_args!(
+                "checkpoint canceled, because worker {} cannot save its external state: \
                  {message}; a failure would roll the team back to the previous checkpoint",
                 self.index
-            );
+            ));
         }
         self.external.last_error = Some(message);
         Ok(false)
