@@ -131,13 +131,13 @@ impl DeviceState {
         let name = desc.name(label);
         let mut object = self.objects.create(&self.device, &name, &desc)?;
         let entry = Entry::Object(name.clone(), Box::new(desc));
-        match &mut object {
-            Object::Resource(it) if it.strategy.is_some() => {
-                it.contents = self
-                    .partition
-                    .append(worker, &name, &entry, it.memory.len())?;
-            }
-            _ => drop(self.partition.append(worker, &name, &entry, 0)?),
+        let len = match &object {
+            Object::Resource(it) if it.strategy.is_some() => it.memory.len(),
+            _ => 0,
+        };
+        let contents = self.partition.append(worker, &name, &entry, len)?;
+        if let Object::Resource(resource) = &mut object {
+            resource.contents = contents;
         }
         Ok(self.objects.push(object))
     }

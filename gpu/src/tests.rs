@@ -381,7 +381,7 @@ fn invalid_commands_give_typed_errors_and_have_no_effect() {
         let mut encoder = CommandEncoder::new();
         encoder.copy_buffer_to_buffer(constant, 0, journaled, 0, 4);
         encoder.copy_buffer_to_buffer(constant, 0, journaled, 256, 4);
-        assert_error!(gpu.submit(encoder), Invalid, "'data'");
+        assert_error!(gpu.submit(encoder), Invalid, "commands");
         let target = gpu.create_attachment(&texture(TextureFormat::R8Unorm, [1, 1, 1]))?;
         let view = gpu.create_view(target, &Default::default())?;
         assert_error!(
