@@ -11,13 +11,14 @@ use std::collections::BTreeSet;
 use plurix_coherence::{Claim, Micros, NodeId};
 
 use super::{Home, Phase, Thread};
+use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::ToNode;
 use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOINTR, ERESTARTSYS};
-use crate::sys::{self, Pid, stub};
+use crate::sys::{Pid, stub};
 use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
 
 /// Minimum time that gathered threads stay at home.
@@ -76,9 +77,12 @@ impl Home {
         let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
         (Tracee::main(process.pid).read_bytes(vdso.range.start, &mut code)).context(ACTION)?;
         self.broadcast(|| ToNode::Reset(vdso.clone(), code.clone()))?;
+        for node in 0..self.peers.len() {
+            let nodes = Vec::from_iter(self.peers.iter().map(|it| &it.cpus));
+            self.send(node, ToNode::Bind(Cpus::share(&nodes, node)))?;
+        }
         self.map(Layout::default().changes(&layout))?;
         self.layout = layout;
-        sys::prefer_low_latency();
         self.resume(process)
     }
 

@@ -3,20 +3,23 @@
 mod futex;
 mod profiler;
 mod shadow;
+mod spinning;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
 
-use plurix_coherence::{Cache, Micros, ToCache};
+use plurix_coherence::{Access, Cache, Fault, Grant, Micros, ToCache};
+use rustix::process::setpriority_process;
 
+use super::affinity::Cpus;
 use super::message::{Call, StoppedThread, ToHome, ToNode};
 use super::profile::Usage;
 use super::{earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::procfs;
-use crate::sys::Pid;
 use crate::sys::ptrace::{self, ERESTARTNOINTR, Registers, Stop};
+use crate::sys::{self, Pid};
 use crate::tracer::Events;
 use futex::Step;
 use profiler::Profiler;
@@ -50,6 +53,10 @@ struct Thread {
     cpu_time: u64,
     /// Whether the thread is still in the system call with which it was started.
     is_in_first_call: bool,
+    /// Whether the latest sample has found the thread in a spin loop, and it has not faulted since.
+    is_spinning: bool,
+    /// The CPU time since which all samples have had the same registers.
+    unchanged_since: Option<u64>,
 }
 
 /// One node. Its threads are indexed by their ids in the shadow process.
@@ -68,6 +75,14 @@ pub(super) struct Node {
     usage: Usage,
     accounted_at: Micros,
     reported_at: Micros,
+    /// Since when the threads have been running in a time slice, and when to sample them next.
+    sampling: Option<(Micros, Micros)>,
+    /// The faults that may be in spin loops. They are examined once their requests are sent.
+    suspects: Vec<Fault>,
+    /// Number of CPUs that no other node uses.
+    cpus: usize,
+    /// The nice value for the threads, once the companion's own has been set.
+    thread_nice: Option<i32>,
     profiler: Option<Profiler>,
 }
 
@@ -84,6 +99,10 @@ impl Node {
             usage: Usage::default(),
             accounted_at: 0,
             reported_at: 0,
+            sampling: None,
+            suspects: Vec::new(),
+            cpus: 0,
+            thread_nice: None,
             profiler: is_profiling.then(Profiler::default),
         })
     }
@@ -93,9 +112,11 @@ impl Node {
         tid == shadow::PID || self.threads.contains_key(&tid) || self.spare.contains(&tid)
     }
 
-    /// Returns whether a thread waits for a page, which will arrive soon.
-    pub(super) fn expects_reply(&self) -> bool {
-        self.cache.waiting_threads() > 0
+    /// Returns whether the companion can poll for messages without taking a CPU from a thread.
+    pub(super) fn may_poll(&self) -> bool {
+        let is_running =
+            |it: &(&Pid, &Thread)| it.1.state == State::Running && !self.cache.is_waiting(*it.0);
+        !self.threads.is_empty() && self.threads.iter().filter(is_running).count() < self.cpus
     }
 
     /// Returns the next message for the home.
@@ -112,14 +133,9 @@ impl Node {
     /// Does the work that is due, and returns when to call this again.
     pub(super) fn advance(&mut self) -> Result<Option<Micros>> {
         let now = self.account();
-        let mut running = self
-            .threads
-            .iter()
-            .filter(|it| it.1.state == State::Running);
-        let is_stalled = running.all(|(tid, _)| self.cache.is_waiting(*tid));
-        let mut deadline = self
-            .cache
-            .serve_recalls(&mut self.shadow, now, is_stalled)?;
+        let activity = self.activity();
+        let mut deadline = self.cache.advance(&mut self.shadow, now, activity)?;
+        deadline = earliest(deadline, self.sample(now)?);
         if self.is_stopping && !self.try_to_stop()? {
             deadline = earliest(deadline, Some(now + STOP_RETRY));
         }
@@ -130,16 +146,28 @@ impl Node {
             deadline = earliest(deadline, Some(self.reported_at + REPORT_PERIOD));
         }
         self.send(None);
-        Ok(deadline)
+        if self.messages.is_empty() {
+            self.examine_suspects();
+            self.send(None);
+        }
+        Ok(if self.suspects.is_empty() {
+            deadline
+        } else {
+            Some(now)
+        })
     }
 
     /// Handles a message from the home.
     pub(super) fn receive(&mut self, events: &mut Events, message: ToNode) -> Result<()> {
         self.account();
         let find = |id| self.threads.iter().find(|it| it.1.id == id).map(|it| *it.0);
+        if !matches!(message, ToNode::Pages(_)) {
+            self.cache.synchronize(&mut self.shadow)?;
+        }
         match message {
             ToNode::Pages(message) => self.on_pages(message)?,
             ToNode::Reset(vdso, code) => self.shadow.reset(events, &vdso, &code)?,
+            ToNode::Bind(cpus) => self.bind(&cpus),
             ToNode::Map(regions) => {
                 self.shadow.map(events, regions)?;
                 self.send(Some(ToHome::Mapped));
@@ -163,9 +191,23 @@ impl Node {
         Ok(())
     }
 
+    /// Sets the CPUs and the priorities of the companion and of the threads.
+    fn bind(&mut self, cpus: &Cpus) {
+        cpus.bind(0);
+        let nice = *self.thread_nice.get_or_insert_with(sys::prefer_low_latency);
+        for tid in self.spare.iter().copied().chain([shadow::PID]) {
+            cpus.bind(tid);
+            // A failure only costs speed.
+            let _ = setpriority_process(rustix::process::Pid::from_raw(tid), nice);
+        }
+        self.cpus = cpus.exclusive;
+    }
+
     fn on_pages(&mut self, message: ToCache) -> Result<()> {
+        self.sampling = None;
+        (self.threads.values_mut()).for_each(|it| it.unchanged_since = None);
         let now = now();
-        if let ToCache::Grant(_, _, contents) = &message {
+        if let ToCache::Grant(Grant { contents, .. }) = &message {
             let bytes = contents.iter().map(|it| it.attachment().len() as u64);
             self.usage.received_bytes += bytes.sum::<u64>();
         }
@@ -188,7 +230,13 @@ impl Node {
             if let Some(profiler) = &mut self.profiler {
                 profiler.on_fault(&self.shadow, fault, now);
             }
-            self.cache.on_fault(&mut self.shadow, fault, now);
+            self.cache.on_fault(&self.shadow, fault, now);
+            let thread = self.threads.get_mut(&fault.thread);
+            if thread.is_some_and(|it| std::mem::take(&mut it.is_spinning)) {
+                self.cache.on_spin_loop(fault.address);
+            } else if self.cache.is_contended(fault.address) && fault.access == Access::Read {
+                self.suspects.push(fault);
+            }
         }
         Ok(())
     }
@@ -197,9 +245,11 @@ impl Node {
     pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> Result<()> {
         self.account();
         let killed = || Error::NodeLost("its threads were killed".to_owned());
+        let registers = ptrace::registers(tid).map_err(|_| killed())?;
+        let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(tid, registers);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
-        thread.registers = ptrace::registers(tid).map_err(|_| killed())?;
-        thread.state = State::Stopped;
+        (thread.state, thread.registers) = (State::Stopped, registers);
+        thread.is_spinning = is_spinning;
         match stop {
             Stop::Syscall => {
                 thread.registers.rax = -ERESTARTNOINTR;
@@ -233,6 +283,8 @@ impl Node {
         let thread = Thread {
             id,
             is_in_first_call: is_calling,
+            is_spinning: false,
+            unchanged_since: None,
             state: State::Running,
             registers: context.registers,
             cpu_time: cpu_time(tid),
@@ -274,7 +326,7 @@ impl Node {
             Step::Return(result) => return self.finish(tid, result),
             Step::Send(message) => (State::Calling, Some(message)),
             Step::Fetch(fault) => {
-                self.cache.on_fault(&mut self.shadow, fault, now());
+                self.cache.on_fault(&self.shadow, fault, now());
                 (State::Fetching, None)
             }
             Step::Unsupported => {
