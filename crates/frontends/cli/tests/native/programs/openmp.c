@@ -1,4 +1,4 @@
-/* Uses every common OpenMP construct in each step, and prints results that depend on all of them. */
+/* Uses every common OpenMP construct repeatedly, and prints results that depend on all of them. */
 #include "steps.h"
 
 #include <omp.h>
