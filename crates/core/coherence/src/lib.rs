@@ -30,7 +30,7 @@ mod futex;
 mod message;
 mod pages;
 
-pub use cache::{Activity, Cache, Fault, Frames, Invalidation};
+pub use cache::{Cache, Fault, Frames, Invalidation, NodeState};
 pub use directory::{Claim, Command, Directory, PinId};
 pub use futex::{Futexes, Waiter};
 pub use message::{Access, Grant, NodeId, Recall, ToCache, ToDirectory};

@@ -1,7 +1,7 @@
 //! The heap state of a *native* job, which runs an unmodified executable.
 //!
-//! Worker 0, a `plurix native-worker` process, runs the executable as its child. Any further workers
-//! run some of its threads, each on another station; the job continues without them.
+//! Worker 0, a `plurix native-worker` process, runs the executable as its child. Any further
+//! workers run some of its threads, each on another station; the job continues without them.
 //! Everything that crosses the boundary of that process goes through a [`Journal`], so that it
 //! survives the loss of the host.
 

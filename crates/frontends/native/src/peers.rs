@@ -113,8 +113,8 @@ struct Connector {
     main: MainThread,
 }
 
-/// Starts to connect to the other `workers`, now and whenever one is replaced. Returns the outcomes,
-/// each of which wakes the `main` thread.
+/// Starts to connect to the other `workers`, now and whenever one is replaced. Returns the
+/// outcomes, each of which wakes the `main` thread.
 pub(crate) fn connect(
     shared: &Arc<Shared>,
     main: &MainThread,

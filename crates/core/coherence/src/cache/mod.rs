@@ -51,7 +51,7 @@ pub enum Invalidation {
 
 /// What a node's threads are doing. It affects only the speed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Activity {
+pub enum NodeState {
     /// All are blocked or in spin loops.
     #[default]
     Idle,
@@ -189,7 +189,7 @@ impl Cache {
     }
 
     /// Returns whether the cache delays another node, or delays news from one. The driver should
-    /// then look for threads in spin loops, and report them as [`Activity::Idle`].
+    /// then look for threads in spin loops, and report them as [`NodeState::Idle`].
     #[must_use]
     pub fn is_delaying(&self) -> bool {
         self.thrashing.slice().is_some() || !self.outdated.is_empty()
@@ -378,14 +378,14 @@ impl Cache {
     }
 
     /// Does the work that is due, and returns when to call this again. Also call it whenever the
-    /// `activity` changes.
+    /// `node_state` changes.
     pub fn advance<F: Frames>(
         &mut self,
         frames: &mut F,
         now: Micros,
-        activity: Activity,
+        node_state: NodeState,
     ) -> Result<Option<Micros>, F::Error> {
-        self.thrashing.observe(activity, now);
+        self.thrashing.observe(node_state, now);
         if self.thrashing.try_to_end_slice() {
             self.messages.push_back(ToDirectory::EndSlice);
         }
@@ -397,7 +397,7 @@ impl Cache {
             } else {
                 READ_HOLD_WINDOW
             };
-            *end.get_or_insert(now + window) > now && activity != Activity::Idle
+            *end.get_or_insert(now + window) > now && node_state != NodeState::Idle
         });
         let mut deadlines = Vec::from_iter(self.thrashing.deadline());
         for recall in std::mem::take(&mut self.deferred) {
@@ -413,7 +413,7 @@ impl Cache {
                 None => self.release(frames, recall, now)?,
             }
         }
-        if activity == Activity::Idle || self.outdated.first().is_some_and(|it| it.1 <= now) {
+        if node_state == NodeState::Idle || self.outdated.first().is_some_and(|it| it.1 <= now) {
             self.synchronize(frames)?;
         }
         deadlines.extend(self.outdated.first().map(|it| it.1));

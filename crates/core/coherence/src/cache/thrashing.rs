@@ -9,7 +9,7 @@
 //! because the node may only be polling for the result of a node that is deferred. It ends early
 //! when the threads block, spin or complete a barrier.
 
-use super::Activity;
+use super::NodeState;
 use crate::Micros;
 
 /// A longer wait for a page is due to another node's slice, and a shorter sleep is due to a
@@ -43,8 +43,8 @@ impl Clock {
 #[derive(Debug, Default)]
 pub(super) struct Thrashing {
     clock: Clock,
-    /// The activity since `observed_at`, and for how long it had been the same by then.
-    activity: Activity,
+    /// The state since `observed_at`, and for how long it had been the same by then.
+    node_state: NodeState,
     observed_at: Micros,
     duration: Micros,
     /// The remaining part of [`SWITCH_COST`].
@@ -65,22 +65,22 @@ pub(super) struct Thrashing {
 }
 
 impl Thrashing {
-    /// Advances the clock, and records the activity from `now` on.
-    pub(super) fn observe(&mut self, activity: Activity, now: Micros) {
+    /// Advances the clock, and records the state from `now` on.
+    pub(super) fn observe(&mut self, node_state: NodeState, now: Micros) {
         let elapsed = now - std::mem::replace(&mut self.observed_at, now);
-        let previous = std::mem::replace(&mut self.activity, activity);
+        let previous = std::mem::replace(&mut self.node_state, node_state);
         let short = elapsed.min(WAIT_MAX.saturating_sub(self.duration));
         let (wasted, useful) = match previous {
-            Activity::Stalled if elapsed > WAIT_MAX => (0, 0),
-            Activity::Stalled => (elapsed, 0),
-            Activity::Idle => (0, elapsed - short),
-            Activity::Running => {
+            NodeState::Stalled if elapsed > WAIT_MAX => (0, 0),
+            NodeState::Stalled => (elapsed, 0),
+            NodeState::Idle => (0, elapsed - short),
+            NodeState::Running => {
                 let overhead = elapsed.min(self.overhead);
                 self.overhead -= overhead;
                 (overhead, elapsed - overhead)
             }
         };
-        self.duration = if previous == activity {
+        self.duration = if previous == node_state {
             self.duration + elapsed
         } else {
             0
@@ -93,7 +93,7 @@ impl Thrashing {
             0
         };
         let relief = match (previous, self.slice) {
-            (Activity::Idle, _) => 0,
+            (NodeState::Idle, _) => 0,
             (_, Some(_)) => useful / AMORTIZATION,
             (_, None) => useful / 2,
         };
@@ -112,7 +112,7 @@ impl Thrashing {
 
     /// Counts the time until the next observation as wasted.
     pub(super) fn on_message(&mut self, now: Micros) {
-        self.observe(Activity::Stalled, now);
+        self.observe(NodeState::Stalled, now);
         (self.overhead, self.duration) = (SWITCH_COST, 0);
     }
 
@@ -148,7 +148,7 @@ impl Thrashing {
     pub(super) fn try_to_end_slice(&mut self) -> bool {
         let is_over = self
             .remaining()
-            .is_some_and(|it| it == 0 || self.activity == Activity::Idle);
+            .is_some_and(|it| it == 0 || self.node_state == NodeState::Idle);
         if is_over {
             // If the thrashing continues, the next slice should begin soon.
             (self.slice, self.score) = (None, self.score.max(THRESHOLD / 2));
@@ -164,7 +164,7 @@ impl Thrashing {
     pub(super) fn deadline(&self) -> Option<Micros> {
         let remaining = self
             .remaining()
-            .filter(|_| self.activity == Activity::Running)?;
+            .filter(|_| self.node_state == NodeState::Running)?;
         Some(self.observed_at + remaining)
     }
 }

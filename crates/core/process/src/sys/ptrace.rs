@@ -57,7 +57,8 @@ impl Registers {
         [self.rdi, self.rsi, self.rdx, self.r10, r8, r9]
     }
 
-    /// Returns whether the integer registers equal those of `other`, apart from `rip` and the flags.
+    /// Returns whether the integer registers equal those of `other`, apart from `rip` and the
+    /// flags.
     pub(crate) fn has_same_values(&self, other: &Self) -> bool {
         let values = ..std::mem::offset_of!(Self, orig_rax);
         self.as_bytes()[values] == other.as_bytes()[values]

@@ -63,8 +63,8 @@ impl Run<'_> {
                     .filter(|it| runs_threads(*it)),
             );
             // The shadows also exist while the threads are gathered, but are idle then.
-            let activity = shadows.iter().map(|it| context_switches(*it)).sum();
-            let is_active = std::mem::replace(&mut before, activity) < activity;
+            let switches = shadows.iter().map(|it| context_switches(*it)).sum();
+            let is_active = std::mem::replace(&mut before, switches) < switches;
             (shadows.len() == count && is_active).then_some(shadows)
         })
     }

@@ -1,6 +1,6 @@
 //! Drives the caches in the same way as `distributed/node` in `plurix-process`.
 
-use plurix_coherence::{Access, Activity, Fault, Grant, NodeId, ThreadId, ToCache, ToDirectory};
+use plurix_coherence::{Access, Fault, Grant, NodeId, NodeState, ThreadId, ToCache, ToDirectory};
 
 use super::machine::State;
 use super::program::Operation;
@@ -28,8 +28,8 @@ impl World {
                 self.machine.threads[id].state = State::Stopped;
             }
         }
-        let (now, activity) = (self.machine.now, self.activity(node, &threads));
-        let deadline = self.caches[node].advance(&mut self.machine, now, activity)?;
+        let (now, node_state) = (self.machine.now, self.node_state(node, &threads));
+        let deadline = self.caches[node].advance(&mut self.machine, now, node_state)?;
         let due = &mut self.machine.hosts[node].due;
         *due = deadline.into_iter().chain(*due).min();
         if is_stopping {
@@ -133,7 +133,7 @@ impl World {
         Ok(())
     }
 
-    fn activity(&self, node: NodeId, threads: &[usize]) -> Activity {
+    fn node_state(&self, node: NodeId, threads: &[usize]) -> NodeState {
         let threads = threads.iter().map(|it| &self.machine.threads[*it]);
         let running = threads.filter(|it| match it.state {
             State::Running(_) | State::Trapped | State::Faulting(.., false) => !it.is_spinning,
@@ -141,9 +141,9 @@ impl World {
             _ => false,
         });
         match (running.count(), self.caches[node].waiting_threads()) {
-            (0, 0) => Activity::Idle,
-            (running, waiting) if running > waiting => Activity::Running,
-            _ => Activity::Stalled,
+            (0, 0) => NodeState::Idle,
+            (running, waiting) if running > waiting => NodeState::Running,
+            _ => NodeState::Stalled,
         }
     }
 

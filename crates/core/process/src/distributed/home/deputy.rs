@@ -395,7 +395,8 @@ impl Home {
         self.wake(cleared, u32::MAX, 1, false).map(drop)
     }
 
-    /// Ends the call of a stopped deputy. If it was interrupted, returns how the kernel restarts it.
+    /// Ends the call of a stopped deputy. If it was interrupted, returns how the kernel restarts
+    /// it.
     pub(super) fn cancel_call(&mut self, tid: Pid) -> Result<Option<i64>> {
         self.set_stage(tid, Stage::Waiting(0));
         match self.calls.remove(&tid) {

@@ -179,8 +179,8 @@ impl Home {
         Ok(())
     }
 
-    /// Stops the distributed threads for a checkpoint. Returns `false` if they run at home, possibly
-    /// because they had to be gathered meanwhile.
+    /// Stops the distributed threads for a checkpoint. Returns `false` if they run at home,
+    /// possibly because they had to be gathered meanwhile.
     pub(crate) fn pause(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<bool> {
         if self.phase == Phase::Distributed {
             self.bring_home(process, host)?;

@@ -133,8 +133,8 @@ impl Node {
     /// Does the work that is due, and returns when to call this again.
     pub(super) fn advance(&mut self) -> Result<Option<Micros>> {
         let now = self.account();
-        let activity = self.activity();
-        let mut deadline = self.cache.advance(&mut self.shadow, now, activity)?;
+        let node_state = self.node_state();
+        let mut deadline = self.cache.advance(&mut self.shadow, now, node_state)?;
         deadline = earliest(deadline, self.sample(now)?);
         deadline = earliest(deadline, self.sample_for_profile(now)?);
         if self.is_stopping && !self.try_to_stop()? {

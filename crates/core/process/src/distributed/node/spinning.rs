@@ -1,7 +1,7 @@
 //! Finds out whether threads are in spin loops, by sampling their registers. A node needs this to
 //! end a time slice, or a delayed invalidation, while it only waits for another node.
 
-use plurix_coherence::{Activity, Micros};
+use plurix_coherence::{Micros, NodeState};
 
 use super::{ACTION, Node, State, Thread, cpu_time};
 use crate::error::{Context as _, Result};
@@ -37,17 +37,17 @@ impl Node {
         (running, self.cache.waiting_threads())
     }
 
-    pub(super) fn activity(&self) -> Activity {
+    pub(super) fn node_state(&self) -> NodeState {
         match self.busy_threads() {
-            (0, 0) => Activity::Idle,
-            (running, waiting) if running > waiting => Activity::Running,
-            _ => Activity::Stalled,
+            (0, 0) => NodeState::Idle,
+            (running, waiting) if running > waiting => NodeState::Running,
+            _ => NodeState::Stalled,
         }
     }
 
     /// Interrupts the running threads if a sample is due, and returns when the next one is.
     pub(super) fn sample(&mut self, now: Micros) -> Result<Option<Micros>> {
-        if !self.cache.is_delaying() || self.activity() != Activity::Running {
+        if !self.cache.is_delaying() || self.node_state() != NodeState::Running {
             self.sampling = None;
             return Ok(None);
         }
@@ -77,8 +77,8 @@ impl Node {
         }
     }
 
-    /// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a loop
-    /// has a `pause` instruction, or uses the CPU without changing a register.
+    /// Guesses whether a thread is in a spin loop, from a new sample of its `registers`. Such a
+    /// loop has a `pause` instruction, or uses the CPU without changing a register.
     pub(super) fn is_spin_loop(&mut self, tid: Pid, registers: Registers) -> bool {
         let is_unchanged = self.threads.get_mut(&tid).is_some_and(|thread| {
             let time = registers
