@@ -107,7 +107,7 @@ impl Image {
     /// Checks that this host's CPU can run the process.
     ///
     /// # Errors
-    /// [`Error::Incompatible`] if it cannot.
+    /// [`crate::Error::Incompatible`] if it cannot.
     pub fn check_cpu(&self) -> Result<()> {
         self.cpu().check_host()
     }
@@ -139,7 +139,7 @@ impl Process {
     /// files must be synced before the checkpoint commits.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if the program holds a resource that cannot be restored.
+    /// [`crate::Error::Unsupported`] if the program holds a resource that cannot be restored.
     pub fn capture(
         &mut self,
         host: &mut dyn Host,
@@ -193,7 +193,7 @@ impl Process {
     /// continue without it.
     ///
     /// # Errors
-    /// [`Error::Incompatible`] if this host lacks a file or a feature that the program needs.
+    /// [`crate::Error::Incompatible`] if this host lacks a file or a feature that the program needs.
     pub fn restore(
         namespaces: Namespaces,
         launch: &Launch,

@@ -191,6 +191,23 @@ fn interrupted_writes_and_cpu_timers_behave_as_in_a_native_run() {
 }
 
 #[test]
+fn only_a_hard_limit_on_the_address_space_prevents_distribution() {
+    let sandbox = Sandbox::new();
+    for (option, warns) in [("-Sv", false), ("-v", true)] {
+        let outcome = sandbox.native(&format!(
+            "ulimit {option} 8000000; $PLURIX run --stations 2 echo ok"
+        ));
+        assert_eq!(outcome.text(), "ok\n", "{}", outcome.log);
+        assert_eq!(
+            outcome.log.contains("runs on one station"),
+            warns,
+            "{}",
+            outcome.log
+        );
+    }
+}
+
+#[test]
 fn program_that_cannot_be_distributed_runs_on_one_station_with_a_warning() {
     let Some(sandbox) = Sandbox::with_program("process.c", "") else {
         return;

@@ -13,11 +13,13 @@ use std::os::unix::fs::FileExt;
 use libc::*;
 use plurix_coherence::{Access, Contents, Frames, Pages};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
+use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::distributed::layout::{Layout, Region};
 use crate::error::{Context as _, Error, Result};
 use crate::image::{ADDRESS_END, Vdso, clear_address_space};
+use crate::sys::ptrace::Stop;
 use crate::sys::userfault::{MODE_MISSING, MODE_WRITE_PROTECT, SHARED_MEMORY, Userfault};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee};
@@ -47,8 +49,25 @@ impl Shadow {
         // Linux usually schedules each session as a group. In a session of their own, the threads
         // yield to the companion, but not to other programs. The call fails if it is repeated.
         let _ = rustix::process::setsid();
+        // The process maps a file that is as large as the address space.
+        for resource in [Resource::As, Resource::Fsize] {
+            let mut limit = getrlimit(resource);
+            limit.current = limit.maximum;
+            setrlimit(resource, limit).context(ACTION)?;
+        }
         let descriptors = vec![(0, memory.try_clone().context(ACTION)?.into())];
         let main = events.start_idle(PID, descriptors, clock_shifts)?;
+        Self::prepare(events, main, memory).inspect_err(|_| {
+            // Reap the process, or its end would be mistaken for that of the program.
+            let _ = sys::kill(PID, SIGKILL);
+            while let Ok(Some((tid, stop))) = events.next(true)
+                && !(tid == PID && matches!(stop, Stop::Killed(_) | Stop::Exited(_)))
+            {}
+        })
+    }
+
+    /// Replaces the address space of the new process with a mapping of `memory`.
+    fn prepare(events: &mut Events, main: Tracee, memory: File) -> Result<Self> {
         let mut kernel_vdso = Vdso::find(main)?;
         let mut batch = clear_address_space(PID, &mut kernel_vdso)?;
         let name = batch.put(b"plurix-threads\0");
