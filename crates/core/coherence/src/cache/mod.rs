@@ -265,12 +265,14 @@ impl Cache {
         if is_exclusive && block.written & page.mask != 0 {
             access = Access::Write;
         }
-        let working_set = match access {
-            _ if !is_exclusive => 0,
-            Access::Read => block.seen,
-            Access::Write => block.written,
-        };
-        let mut wanted = self.prefetcher.on_fault(page, access, working_set, now);
+        let mut wanted = self.prefetcher.on_fault(page, access, now);
+        if is_exclusive {
+            wanted[0].mask |= if access == Access::Write {
+                block.written
+            } else {
+                block.seen
+            };
+        }
         for next in self.strides.on_fault(fault.address, access).map(Pages::at) {
             match wanted.last_mut().filter(|it| it.block == next.block) {
                 Some(last) => last.mask |= next.mask,

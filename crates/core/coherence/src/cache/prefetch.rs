@@ -35,15 +35,8 @@ struct History {
 pub(super) struct Prefetcher(BTreeMap<(u64, Access), History>);
 
 impl Prefetcher {
-    /// Returns the pages to fetch for a fault on `page`, starting with those in its block. They
-    /// include the mask `extra`.
-    pub(super) fn on_fault(
-        &mut self,
-        page: Pages,
-        access: Access,
-        extra: u64,
-        now: Micros,
-    ) -> Vec<Pages> {
+    /// Returns the pages to fetch for a fault on `page`, starting with those in its block.
+    pub(super) fn on_fault(&mut self, page: Pages, access: Access, now: Micros) -> Vec<Pages> {
         let stream = self.stream(page, access, now);
         let history = self.0.entry((page.block, access)).or_default();
         if (history.current & page.mask != 0)
@@ -55,7 +48,7 @@ impl Prefetcher {
             history.previous = history.current * u64::from(is_trusted);
             history.current = 0;
         }
-        let mut mask = extra | run_from(history.previous | page.mask, page.mask);
+        let mut mask = run_from(history.previous | page.mask, page.mask);
         mask |= dense_group(history.current | page.mask, page.mask);
         mask |= continue_run(history.current, page.mask);
         history.current |= mask;
@@ -144,7 +137,7 @@ mod tests {
         for address in pages.map(|it| it * PAGE_BYTES) {
             if !cached.contains(&address) {
                 faults += 1;
-                let fetched = prefetcher.on_fault(Pages::at(address), Access::Read, 0, 1);
+                let fetched = prefetcher.on_fault(Pages::at(address), Access::Read, 1);
                 cached.extend(fetched.into_iter().flat_map(Pages::addresses));
             }
         }
