@@ -29,7 +29,7 @@ use thrashing::Thrashing;
 const READ_HOLD_WINDOW: Micros = 20;
 const WRITE_HOLD_WINDOW: Micros = 30;
 /// In a time slice of this length, a fault takes back all pages that the node had in the block.
-const LONG_SLICE: Micros = 500;
+const LONG_SLICE: Micros = 2000;
 /// A page is contended if the threads need it again after computing for less than this.
 const REFAULT: Micros = 30;
 /// Number of recent losses among which contended pages are looked for.

@@ -101,7 +101,7 @@ impl Thrashing {
             .saturating_sub(relief)
             .min(SLICE_MAX);
         self.score = (self.score + avoidable)
-            .saturating_sub(useful * 2 / 3)
+            .saturating_sub(useful * 3 / 2)
             .min(SCORE_MAX);
     }
 
