@@ -254,6 +254,13 @@ impl Directory {
         })
     }
 
+    /// Returns the number of pages whose contents in main memory are out of date.
+    #[must_use]
+    pub fn modified_pages(&self) -> u64 {
+        let counts = self.blocks.values().map(|it| it.stale.count_ones());
+        counts.map(u64::from).sum()
+    }
+
     /// Returns whether no pages are in transit. Without pins and slices, no request waits either.
     #[must_use]
     pub fn is_idle(&self) -> bool {

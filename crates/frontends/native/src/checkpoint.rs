@@ -11,6 +11,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -148,7 +149,8 @@ impl Checkpointer {
                 .shared
                 .heap
                 .read(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
-            let resident = resident_pages(pid);
+            let resident =
+                resident_pages(pid).max(self.shared.modified_pages.load(Ordering::Relaxed));
             let expected = resident.saturating_sub(self.previous_pages.0) + self.previous_pages.1;
             let is_overdue = obstacle.as_ref().is_some_and(|it| it.is_reported);
             let journal_bytes = state.undo.end

@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -50,6 +50,8 @@ pub(crate) struct Shared {
     pub(crate) heap: Heap,
     pub(crate) output: Mutex<Output>,
     pub(crate) input: Mutex<Option<Feeder>>,
+    /// Number of modified pages that are in the caches of the stations, and not in the process.
+    pub(crate) modified_pages: Arc<AtomicU64>,
     /// Held while output is being published.
     publisher: Mutex<()>,
     /// Set while `plurix run` is far behind with printing.
@@ -296,6 +298,7 @@ fn run(
         )?),
         heap,
         input: Mutex::default(),
+        modified_pages: Arc::default(),
         publisher: Mutex::default(),
         is_backlogged: AtomicBool::new(false),
         wake_streams: Waker::new()?,
@@ -391,6 +394,7 @@ fn create_home(
     let options = HomeOptions {
         name: peers::name(0),
         team_size,
+        modified_pages: Arc::clone(&host.shared.modified_pages),
         is_profiling: host.bundle.manifest.options.is_profiling,
         invalidation: host.bundle.manifest.options.invalidation,
     };

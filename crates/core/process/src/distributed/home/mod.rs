@@ -9,6 +9,8 @@ mod syscalls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use plurix_coherence::{Command, Directory, Futexes, Micros, NodeId, PinId, Waiter};
@@ -30,6 +32,9 @@ use crate::{CpuFeatures, Image};
 use deputy::Delegation;
 use profile::Recorder;
 
+/// Minimum interval between two updates of [`HomeOptions::modified_pages`].
+const COUNT_PERIOD: Micros = 50_000;
+
 /// The configuration of a [`Home`].
 #[derive(Debug, Clone)]
 pub struct HomeOptions {
@@ -41,6 +46,8 @@ pub struct HomeOptions {
     pub is_profiling: bool,
     /// When the nodes stop reading pages that they have given up.
     pub invalidation: Invalidation,
+    /// Is set periodically to the number of modified pages that only the nodes have.
+    pub modified_pages: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,6 +137,8 @@ pub struct Home {
     is_frozen: bool,
     /// The earliest time at which threads that run at home are distributed.
     retry_at: Micros,
+    /// When [`HomeOptions::modified_pages`] was last set.
+    counted_at: Micros,
     /// Set if the threads must be gathered, with the reason to show to the user.
     gathering: Option<Option<String>>,
     /// The thread that has called `exit_group`.
@@ -183,6 +192,7 @@ impl Home {
             phase: Phase::Local,
             is_frozen: false,
             retry_at: 0,
+            counted_at: 0,
             gathering: None,
             exiting: None,
             threads: BTreeMap::new(),
@@ -449,6 +459,11 @@ impl Home {
                 self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
             }
             ToHome::Report(usage, times) => {
+                if now() >= self.counted_at + COUNT_PERIOD {
+                    self.counted_at = now();
+                    (self.options.modified_pages)
+                        .store(self.directory.modified_pages(), Ordering::Relaxed);
+                }
                 self.peers[node].usage = usage;
                 for (tid, time) in times {
                     process.cpu_time[0].add_user(time);
