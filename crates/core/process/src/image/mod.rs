@@ -193,7 +193,8 @@ impl Process {
     /// continue without it.
     ///
     /// # Errors
-    /// [`crate::Error::Incompatible`] if this host lacks a file or a feature that the program needs.
+    /// [`crate::Error::Incompatible`] if this host lacks a file or a feature that the program
+    /// needs.
     pub fn restore(
         namespaces: Namespaces,
         launch: &Launch,
