@@ -24,6 +24,8 @@ static void on_tick(int signal) { ticks++; }
 int main(void) {
     pthread_t reader;
     CHECK(pipe(ends) == 0 && pthread_create(&reader, NULL, drain, NULL) == 0);
+    /* The companion handles these calls, so it has distributed the threads before the next ones. */
+    for (int i = 0; i < 100; i++) CHECK(write(ends[1], "", 1) == 1);
     for (int i = 0; i < 5; i++) printf("%zd\n", write(ends[1], shared.bytes, sizeof shared.bytes));
 
     signal(SIGPROF, on_tick);
