@@ -23,7 +23,14 @@ const POLL_PERIOD: Duration = Duration::from_millis(10);
 /// Larger clock offsets are reported. The measurement includes the latency of the remote shell.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1);
 
+const EXAMPLES: &str = "\
+Examples:
+  plurix doctor
+      (checks this host)
+  plurix doctor --hosts a,b,c";
+
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     /// Check these hosts, over SSH [default: the nodes of the Slurm allocation, or else only this
     /// machine].
