@@ -133,6 +133,7 @@ mod tests {
         let repository = Repository::from_files([
             (path, source),
             ("crates/core/protocol/clippy.toml", LINTS),
+            ("crates/core/coherence/clippy.toml", LINTS),
             ("crates/core/store/clippy.toml", LINTS),
             ("crates/testing/sim/clippy.toml", LINTS),
         ]);
@@ -144,6 +145,7 @@ mod tests {
         let lax = "allow-unwrap-in-tests = true";
         let repository = Repository::from_files([
             ("crates/core/protocol/clippy.toml", LINTS),
+            ("crates/core/coherence/clippy.toml", LINTS),
             ("crates/core/store/clippy.toml", lax),
         ]);
         let found: Vec<_> = check(&repository).into_iter().map(|v| v.path).collect();

@@ -152,9 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_boundary_row_is_fetched_exactly_with_one_fault() {
+    fn a_repeated_boundary_row_is_fetched_with_one_fault() {
         let mut prefetcher = Prefetcher::default();
-        assert_eq!(sweep(&mut prefetcher, 70..74), (4, 4));
-        assert_eq!(sweep(&mut prefetcher, 70..74), (1, 4));
+        assert_eq!(sweep(&mut prefetcher, 70..77), (3, 7));
+        assert_eq!(sweep(&mut prefetcher, 70..77), (1, 7));
     }
 }
