@@ -261,6 +261,14 @@ impl Directory {
         counts.map(u64::from).sum()
     }
 
+    /// Returns the number of pages that are in a cache.
+    #[must_use]
+    pub fn cached_pages(&self) -> u64 {
+        let copies = |it: &Block| it.cached.iter().fold(0, |all, mask| all | mask);
+        let counts = self.blocks.values().map(|it| copies(it).count_ones());
+        counts.map(u64::from).sum()
+    }
+
     /// Returns whether no pages are in transit. Without pins and slices, no request waits either.
     #[must_use]
     pub fn is_idle(&self) -> bool {

@@ -32,7 +32,7 @@ mod pages;
 
 pub use cache::{Cache, Fault, Frames, Invalidation, NodeState};
 pub use directory::{Claim, Command, Directory, PinId};
-pub use futex::{Futexes, Waiter};
+pub use futex::{Futexes, NodeFutexes, Waiter, Wake};
 pub use message::{Access, Grant, NodeId, Recall, ToCache, ToDirectory};
 pub use pages::{BLOCK_BYTES, Contents, PAGE_BYTES, Pages};
 

@@ -275,6 +275,8 @@ mutants! {
         SkipRecall = "skip-recall", one in 20;
         /// A cache does not request a declined optional page for which a thread waits.
         ForgetDeclined = "forget-declined", one in 1;
+        /// The home ignores that a node has woken a futex waiter that it has woken itself.
+        LoseCrossedWake = "lose-crossed-wake", one in 1;
         /// A node sends a futex waiter after later messages of its cache.
         LateWaiter = "late-waiter", one in 1;
         /// A write-back skips modified pages that are no longer writable.

@@ -57,6 +57,8 @@ pub struct BundleOptions {
     pub is_temporary: bool,
     /// Whether to print a profile of the distributed threads when the program exits.
     pub is_profiling: bool,
+    /// Whether threads stay distributed even if one station would be faster.
+    pub always_distributes: bool,
     /// The protocol for the pages of distributed threads.
     pub invalidation: Invalidation,
 }

@@ -396,6 +396,7 @@ fn create_home(
         team_size,
         modified_pages: Arc::clone(&host.shared.modified_pages),
         is_profiling: host.bundle.manifest.options.is_profiling,
+        always_distributes: host.bundle.manifest.options.always_distributes,
         invalidation: host.bundle.manifest.options.invalidation,
     };
     match Home::new(options, saved.map(|it| &it.image)) {

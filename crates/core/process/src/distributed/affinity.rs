@@ -46,6 +46,16 @@ impl Cpus {
         }
     }
 
+    /// Returns the number of CPUs of `nodes[0]`, divided among the nodes that may use them.
+    pub(super) fn capacity(nodes: &[&Self]) -> f64 {
+        nodes[0].numbers.len() as f64 / nodes.iter().filter(|it| **it == nodes[0]).count() as f64
+    }
+
+    /// Returns the number of CPUs.
+    pub(super) fn count(&self) -> usize {
+        self.numbers.len()
+    }
+
     /// Restricts thread `tid` to these CPUs. Zero is the calling thread.
     pub(super) fn bind(&self, tid: Pid) {
         let mut set = CpuSet::new();

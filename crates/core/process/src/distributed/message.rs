@@ -1,7 +1,7 @@
 //! The messages between the home and a node. Threads are named by the ids of their deputies.
 
 use bytes::Bytes;
-use plurix_coherence::{Contents, Grant, Micros, ToCache, ToDirectory};
+use plurix_coherence::{Contents, Grant, Micros, ToCache, ToDirectory, Waiter, Wake};
 use plurix_wire::Error;
 use plurix_wire::frame::Message;
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,8 @@ pub(super) enum ToNode {
     Start(Pid, Box<Context>),
     /// Completes a thread's system call with a result.
     Return(Pid, i64),
+    /// Completes a futex wait with a result, unless the node has already done so.
+    Woken(Waiter, i64),
     /// Removes a thread that has exited.
     Exit(Pid),
     /// Removes all threads. The node answers with [`ToHome::Stopped`].
@@ -44,20 +46,13 @@ pub(super) enum ToHome {
     Call(Pid, Box<Call>),
     /// A thread waits on a futex whose word has the expected value.
     Wait {
-        thread: Pid,
-        address: u64,
-        bitset: u32,
+        waiter: Waiter,
         timeout: Option<Micros>,
         /// Whether the thread was already in this call when it was started.
         is_repeated: bool,
     },
-    /// A thread wakes up to `count` waiters, and waits for their number.
-    Wake {
-        thread: Pid,
-        address: u64,
-        bitset: u32,
-        count: u32,
-    },
+    /// A thread wakes waiters. If the node had too few, the thread waits for their total number.
+    Wake(Pid, Wake),
     /// A thread can continue only at home. The text is phrased to follow "the program", and is
     /// absent if the thread has raised a signal.
     Gather(Option<String>),

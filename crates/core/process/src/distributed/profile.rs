@@ -15,6 +15,8 @@ use crate::Allocations;
 pub struct Usage {
     /// Time in which a thread could run. This includes spin loops.
     pub running: Micros,
+    /// CPU time outside spin loops.
+    pub computing: Micros,
     /// Time waiting for pages.
     pub faulting: Micros,
     /// Time in futex calls that wake one thread, as unlocking does. In a [`Profile`], this includes
@@ -24,7 +26,7 @@ pub struct Usage {
     pub synchronizing: Micros,
     /// Time in other system calls.
     pub calling: Micros,
-    /// Number of times that a running thread has been sampled, if profiling is enabled.
+    /// Number of times that a running thread has been sampled.
     pub samples: u64,
     /// Number of samples in spin loops.
     pub spinning_samples: u64,

@@ -208,6 +208,14 @@ impl App for JobApp {
                          the original command to resume it, or use a new --dir"
                     )));
                 }
+                if is_resumable && usize::from(self.submission.workers) > job.workers {
+                    let _ = writeln!(
+                        io::stderr().lock(),
+                        "warning: the job was started for {} station(s), and uses the others only \
+                         as spares; use a new --dir to run it on more",
+                        job.workers
+                    );
+                }
                 if let Some(native) = &mut self.native {
                     native.resume(station, number, &self.submission.directory)?;
                 }

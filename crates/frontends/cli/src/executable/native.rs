@@ -55,6 +55,7 @@ impl Native {
             holds_output: start.hold_output,
             is_temporary: start.is_temporary,
             is_profiling: start.profile,
+            always_distributes: start.always_distribute || start.profile || start.model.is_some(),
             invalidation: match start.model {
                 Some(Consistency::Weak) => Invalidation::Delayed,
                 Some(_) => Invalidation::Immediate,

@@ -60,6 +60,10 @@ pub(crate) struct StartOptions {
     /// their time on each station, and which data has moved between the stations
     #[arg(long)]
     pub(crate) profile: bool,
+    /// Unmodified executables only: leave the threads on all stations, even while they communicate
+    /// so much that one station would be faster. Implied by --model and --profile
+    #[arg(long)]
+    pub(crate) always_distribute: bool,
     /// The value of `--stations`, if it was given.
     #[arg(skip)]
     pub(crate) stations: Option<u16>,
@@ -87,6 +91,9 @@ impl StartOptions {
             Language::Rust if self.profile => {
                 "--profile applies only to executables that are not linked with Plurix; use \
                  'plurix top' for a Rust job"
+            }
+            Language::Rust if self.always_distribute => {
+                "--always-distribute applies only to executables that are not linked with Plurix"
             }
             Language::Rust if self.hold_output => {
                 "--hold-output applies only to executables that are not linked with Plurix"

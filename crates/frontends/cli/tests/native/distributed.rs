@@ -10,6 +10,8 @@ use crate::common::{
 };
 use crate::launcher::sshd::Cluster;
 
+/// Most programs here communicate so much that their threads would soon return to one station.
+const ON: &str = "--always-distribute --stations";
 const STENCIL: &str = "-fopenmp -cpp -DSTEPS=200";
 
 /// Returns whether `pid` is a shadow process in which at least two threads have been started.
@@ -82,9 +84,7 @@ fn threads_roll_back_when_one_station_loses_its_memory() {
             return;
         };
         let program = format!("../{}", source.split('.').next().unwrap());
-        let mut run = sandbox.start(&format!(
-            "OMP_NUM_THREADS=4 exec {RUN} --stations 2 {program}"
-        ));
+        let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 {program}"));
         run.advance();
         kill_process(run.shadows(2)[victim], Signal::KILL).unwrap();
         run.wait_for_log(RESTORED);
@@ -107,7 +107,7 @@ fn threads_survive_kills_of_any_station_at_arbitrary_moments() {
                 (1..=4).map(|it| format!(" --kill {}@{}ms", it % 4 + 1, it * 570)),
             );
             let prefix = "ulimit -s unlimited; OMP_NUM_THREADS=8";
-            let script = format!("{prefix} STEPS_DELAY=5000 {RUN} --stations 4 {kills} {program}");
+            let script = format!("{prefix} STEPS_DELAY=5000 {RUN} {ON} 4 {kills} {program}");
             let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
             outcome.assert_equals(&sandbox.native(&format!("{prefix} {program}")));
         },
@@ -136,7 +136,7 @@ fn threads_survive_the_silent_loss_of_a_host() {
             format!("../{}", source.split('.').next().unwrap()),
             2 * stations,
         );
-        let line = format!("--stations {stations} {program}");
+        let line = format!("{ON} {stations} {program}");
         let mut command = sandbox.command_on(&cluster, "node0,node1,node2,node3", &line);
         command.env("OMP_NUM_THREADS", threads.to_string());
         let mut run = sandbox.spawn(command);
@@ -157,7 +157,7 @@ fn readme_example_prints_its_native_result_although_a_host_crashes() {
     ) else {
         return;
     };
-    let mut command = sandbox.command_on(&cluster, HOSTS, "--stations 3 ../nbody 2048 300");
+    let mut command = sandbox.command_on(&cluster, HOSTS, &format!("{ON} 3 ../nbody 2048 300"));
     command.env("OMP_NUM_THREADS", "6");
     let mut run = sandbox.spawn(command);
     run.crash_host_with_threads(&cluster, false);
@@ -174,7 +174,7 @@ fn atomics_have_no_forbidden_outcomes() {
     let native = sandbox.native("../litmus");
     assert_eq!(native.text().matches(": 0 forbidden").count(), 6);
     for options in ["2", "4", "2 --model weak", "2 --model sequential"] {
-        let outcome = sandbox.native(&format!("$PLURIX run --stations {options} ../litmus"));
+        let outcome = sandbox.native(&format!("$PLURIX run {ON} {options} ../litmus"));
         outcome.assert_equals(&native);
         assert!(!outcome.log.contains("one station"), "{}", outcome.log);
     }
@@ -185,9 +185,22 @@ fn interrupted_writes_and_cpu_timers_behave_as_in_a_native_run() {
     let Some(sandbox) = Sandbox::with_program("deputies.c", "") else {
         return;
     };
-    let outcome = sandbox.native("$PLURIX run --stations 2 --checkpoint none ../deputies");
+    let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 --checkpoint none ../deputies"));
     outcome.assert_equals(&sandbox.native("../deputies"));
     assert_contains(&outcome.log, "has a timer for CPU time");
+}
+
+#[test]
+fn threads_that_mostly_communicate_return_to_one_station() {
+    let Some(sandbox) = Sandbox::with_program("sharing.c", "-DROUNDS=1000") else {
+        return;
+    };
+    for (options, returns) in [("--stations", true), (ON, false)] {
+        let outcome = sandbox.native(&format!("$PLURIX run {options} 2 ../sharing"));
+        assert_eq!(outcome.text(), "8000\n", "{}", outcome.log);
+        let is_reported = outcome.log.contains("one station is faster");
+        assert_eq!(is_reported, returns, "{}", outcome.log);
+    }
 }
 
 #[test]

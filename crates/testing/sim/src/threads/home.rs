@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use plurix_coherence::{
-    Claim, Command, Directory, Futexes, Micros, NodeId, PAGE_BYTES, Pages, PinId, Waiter,
+    Claim, Command, Directory, Futexes, Micros, NodeId, PAGE_BYTES, Pages, PinId,
 };
 
 use super::machine::{Page, decode, encode};
@@ -50,23 +50,16 @@ impl World {
         let home = &mut self.home;
         match (message, &mut home.phase) {
             (Message::ToDirectory(message), _) => home.directory.receive(node, message),
-            (Message::Wait(id, address), _) => {
-                let (thread, bitset, deadline) = (id as _, !0, None);
-                home.futexes.wait(
-                    address,
-                    Waiter {
-                        thread,
-                        bitset,
-                        deadline,
-                    },
-                );
-            }
-            (Message::Wake(id, address, count), _) => {
-                for waiter in home.futexes.wake(address, !0, count) {
+            (Message::Wait(waiter), _) => home.futexes.wait(waiter, None),
+            (Message::Wake(id, wake), _) => {
+                for waiter in home.futexes.wake(&wake) {
                     self.machine.cover(CoveragePoint::WaiterWoken, true);
-                    self.reply(waiter as usize, 0);
+                    let node = self.machine.threads[waiter.thread as usize].node;
+                    self.send(node, Message::Woken(waiter));
                 }
-                self.reply(id, 1);
+                if wake.remaining > 0 {
+                    self.reply(id, 1);
+                }
             }
             (Message::Call(id, address, pages, claim), _) => {
                 let (pin, is_pinned, due) = (None, false, Some(self.machine.now));

@@ -15,7 +15,9 @@ mod program;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use plurix_coherence::{Cache, Claim, Micros, NodeId, ToCache, ToDirectory};
+use plurix_coherence::{
+    Cache, Claim, Micros, NodeFutexes, NodeId, ToCache, ToDirectory, Waiter, Wake,
+};
 use plurix_protocol::Time;
 use plurix_wire::mutant;
 
@@ -39,9 +41,10 @@ enum Message {
     Stop,
     /// Lets a thread continue this many operations further on.
     Return(usize, usize),
+    Woken(Waiter),
     ToDirectory(ToDirectory),
-    Wait(usize, u64),
-    Wake(usize, u64, usize),
+    Wait(Waiter),
+    Wake(usize, Wake),
     Call(usize, u64, u64, Claim),
     Stopped,
 }
@@ -50,7 +53,7 @@ impl Message {
     fn is_for_node(&self) -> bool {
         matches!(
             self,
-            Self::ToCache(_) | Self::Start | Self::Stop | Self::Return(..)
+            Self::ToCache(_) | Self::Start | Self::Stop | Self::Return(..) | Self::Woken(_)
         )
     }
 }
@@ -82,6 +85,7 @@ enum Event {
 struct World {
     machine: Machine,
     caches: Vec<Cache>,
+    futexes: Vec<NodeFutexes>,
     home: Home,
     /// The messages in flight, by their arrival time and the order in which they were sent.
     messages: BTreeMap<(Micros, u64), (NodeId, Message)>,
@@ -157,6 +161,7 @@ impl World {
                 progressed_at: 0,
             },
             caches: Vec::new(),
+            futexes: Vec::new(),
             home: Home::default(),
             messages: BTreeMap::new(),
             arrivals: BTreeMap::new(),
@@ -176,6 +181,7 @@ impl World {
         (self.home, self.messages) = Default::default();
         (self.home.memory, self.machine.history) = (memory, history);
         self.caches = Vec::from_iter((0..nodes).map(|_| Cache::default()));
+        self.futexes = Vec::from_iter((0..nodes).map(|_| NodeFutexes::default()));
         self.machine.hosts = Vec::from_iter((0..nodes).map(|_| Host::default()));
         for (id, it) in self.machine.threads.iter_mut().enumerate() {
             (it.node, it.state, it.position) = (id % nodes, State::Stopped, positions[id]);

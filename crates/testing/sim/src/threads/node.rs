@@ -34,6 +34,7 @@ impl World {
         *due = deadline.into_iter().chain(*due).min();
         if is_stopping {
             self.caches[node].forget_threads();
+            self.futexes[node].clear();
         }
         self.send_home(node, is_stopping.then_some(Message::Stopped));
         Ok(())
@@ -72,6 +73,9 @@ impl World {
             // The thread has stopped if this message has crossed `Message::Stopped`.
             Message::Return(id, count) if machine.threads[id].state == State::Calling => {
                 machine.complete(id, count, 0)
+            }
+            Message::Woken(waiter) if self.futexes[node].on_woken(waiter) => {
+                machine.complete(waiter.thread as usize, 0, 0)
             }
             _ => Ok(()),
         }
@@ -116,7 +120,14 @@ impl World {
                 if count > 1 {
                     cache.on_barrier();
                 }
-                Message::Wake(id, address, count)
+                let wake = self.futexes[node].wake(address, !0, count);
+                for waiter in &wake.woken {
+                    self.machine.complete(waiter.thread as usize, 0, 0)?;
+                }
+                if wake.remaining == 0 {
+                    self.machine.complete(id, 1, 0)?;
+                }
+                Message::Wake(id, wake)
             }
             _ if !cache.permits(address, Access::Read) => {
                 self.machine.threads[id].state = State::Fetching;
@@ -127,7 +138,7 @@ impl World {
             _ if self.machine.access(node, address, None::<fn(_) -> _>)? != expected => {
                 return self.machine.complete(id, 0, 0);
             }
-            _ => Message::Wait(id, address),
+            _ => Message::Wait(self.futexes[node].wait(thread, address, !0)),
         };
         self.send_home(node, Some(message));
         Ok(())

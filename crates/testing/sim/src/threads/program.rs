@@ -38,7 +38,8 @@ pub(super) fn generate(
     let (pages, length) = (plan.pick(&[3, 8, 40, 200, 1500]), plan.within(2..25));
     let weights = [8, 8, 2, 4, 4, 2, 3, 1].map(|it| it * plan.below(3));
     let mut program = Vec::new();
-    for phase in 1..plan.within(2..6) {
+    let phases = plan.within(2..6);
+    for phase in 1..phases {
         for _ in 0..length * u64::from(is_active) {
             let kind = random.weighted(&weights);
             extend(&mut program, random, kind, pages, pages + 2 * thread);
@@ -49,6 +50,15 @@ pub(super) fn generate(
             Operation::Await(phase * threads, random.chance(30)),
         ]);
     }
+    // In the last barrier, each thread that spins wakes one that sleeps. Unlike with a mutex, no
+    // later wake-up makes up for a lost one.
+    let is_waker = thread < threads.div_ceil(2);
+    program.extend([
+        Operation::Arrive(phases * threads),
+        Operation::Compute(1),
+        Operation::Await(phases * threads, is_waker),
+    ]);
+    program.extend(is_waker.then_some(Operation::Wake(BARRIER, 1)));
     program
 }
 

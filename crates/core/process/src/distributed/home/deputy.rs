@@ -8,10 +8,10 @@
 //!      └────────────────────────┘
 //! ```
 
-use plurix_coherence::{Claim, Micros, Pages, PinId};
+use plurix_coherence::{Claim, Micros, NodeId, Pages, PinId};
 
 use super::syscalls::{self, Plan};
-use super::{Home, Phase, Thread};
+use super::{Home, Phase, Thread, memory};
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
 use crate::distributed::{earliest, now};
@@ -309,6 +309,15 @@ impl Home {
         if Allocations::CALLS.contains(&it.call.registers.orig_rax) {
             (process.allocations).set_caller(result as u64, it.call.registers);
         }
+        let is_open = matches!(
+            it.call.registers.orig_rax,
+            libc::SYS_open | libc::SYS_openat
+        );
+        let descriptor = || format!("/proc/{}/fd/{result}", process.pid);
+        if is_open && memory::is_memory_file(descriptor().as_ref()) {
+            self.gather(None);
+            return self.finish(tid, result);
+        }
         if it.written > 0 {
             let total = it.written + result.max(0);
             return self.finish(tid, total);
@@ -344,13 +353,18 @@ impl Home {
     /// Sends the result of a call. While the threads are being gathered, it is only recorded unless
     /// it `is_urgent`, so that the thread handles its signals before it continues.
     pub(super) fn reply(&mut self, tid: Pid, result: i64, is_urgent: bool) -> Result<()> {
-        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-        (thread.result, thread.wait, thread.timed_wait) = (Some(result), None, None);
-        let node = thread.node;
+        let node = self.set_result(tid, result)?;
         match self.gathering.is_none() || is_urgent {
             true => self.send(node, ToNode::Return(tid, result)),
             false => Ok(()),
         }
+    }
+
+    /// Records the result of a thread's call, and returns the thread's node.
+    pub(super) fn set_result(&mut self, tid: Pid, result: i64) -> Result<NodeId> {
+        let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+        (thread.result, thread.wait, thread.timed_wait) = (Some(result), None, None);
+        Ok(thread.node)
     }
 
     /// Starts the thread that the deputy `parent` has just created.
@@ -392,7 +406,8 @@ impl Home {
         self.ranks.remove(&tid);
         let thread = self.threads.remove(&tid).ok_or(Error::Gone)?;
         self.send(thread.node, ToNode::Exit(tid))?;
-        self.wake(cleared, u32::MAX, 1, false).map(drop)
+        let joiners = self.futexes.wake_all(cleared);
+        joiners.into_iter().try_for_each(|it| self.end_wait(it, 0))
     }
 
     /// Ends the call of a stopped deputy. If it was interrupted, returns how the kernel restarts

@@ -2,13 +2,29 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use plurix_coherence::{Contents, Pages};
 
 use crate::distributed::layout::Layout;
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Error, Result};
 use crate::tracer::{Process, Tracee};
 use crate::{PAGE_BYTES, sys};
+
+/// Returns whether the link to a `descriptor` in `/proc` refers to the memory of a process.
+pub(super) fn is_memory_file(descriptor: &Path) -> bool {
+    std::fs::read_link(descriptor).is_ok_and(|it| it.starts_with("/proc") && it.ends_with("mem"))
+}
+
+/// Fails if the program could access its memory through a descriptor, which bypasses the caches.
+pub(super) fn check_descriptors(process: &Process) -> Result<()> {
+    let entries = std::fs::read_dir(format!("/proc/{}/fd", process.pid));
+    let mut descriptors = entries.into_iter().flatten().flatten();
+    match descriptors.any(|it| is_memory_file(&it.path())) {
+        true => Err(Error::Unsupported("has /proc/self/mem open".to_owned())),
+        false => Ok(()),
+    }
+}
 
 /// Reads pages. Those that are not mapped are zero; a node may prefetch them during an `munmap`.
 pub(super) fn load(process: &Process, pages: Pages) -> Result<Contents> {

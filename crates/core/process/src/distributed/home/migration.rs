@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use plurix_coherence::{Claim, Micros, NodeId};
 
-use super::{Home, Phase, Thread};
+use super::{Home, Phase, Thread, memory};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::ToNode;
@@ -55,6 +55,7 @@ impl Home {
         // Check before stopping the threads, which the program can notice.
         let check = |process: &Process| {
             process.check_children()?;
+            memory::check_descriptors(process)?;
             if process.executable.has_main_exited {
                 return Err(Error::Unsupported("has no main thread".to_owned()));
             }
@@ -95,6 +96,7 @@ impl Home {
         let contexts = contexts(process)?;
         self.ranks.retain(|tid, _| process.tasks.contains_key(tid));
         (self.phase, self.is_frozen) = (Phase::Distributed, true);
+        self.balance.restart(now(), self.totals());
         for (tid, mut context) in contexts {
             let registers = &mut context.registers;
             if registers.is_restarting() && registers.rax == -ERESTART_RESTARTBLOCK {
@@ -218,7 +220,7 @@ impl Home {
             self.warn(host, text);
         }
         (self.phase, self.directory) = (Phase::Local, Default::default());
-        self.retry_at = now() + STAY_MIN.max(STAY_FACTOR * (now() - start));
+        self.retry_at = (self.retry_at).max(now() + STAY_MIN.max(STAY_FACTOR * (now() - start)));
         process.resume()
     }
 

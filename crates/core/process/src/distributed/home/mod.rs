@@ -1,6 +1,8 @@
 //! The part of the companion that coordinates the nodes, and its event loop.
 
+mod balance;
 mod deputy;
+mod futex;
 mod memory;
 mod migration;
 mod profile;
@@ -13,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use plurix_coherence::{Command, Directory, Futexes, Micros, NodeId, PinId, Waiter};
+use plurix_coherence::{Command, Directory, Futexes, Micros, NodeId, PinId};
 use plurix_net::{Connection, NetError};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -29,6 +31,7 @@ use crate::sys::Pid;
 use crate::sys::ptrace::{SignalInfo, Stop};
 use crate::tracer::{Events, Host, Process, TimedWait};
 use crate::{CpuFeatures, Image};
+use balance::Balance;
 use deputy::Delegation;
 use profile::Recorder;
 
@@ -44,6 +47,8 @@ pub struct HomeOptions {
     pub team_size: Option<NonZero<usize>>,
     /// Whether the nodes record their page faults. This makes page faults slower.
     pub is_profiling: bool,
+    /// Whether the threads stay distributed even if the home alone would be faster.
+    pub always_distributes: bool,
     /// When the nodes stop reading pages that they have given up.
     pub invalidation: Invalidation,
     /// Is set periodically to the number of modified pages that only the nodes have.
@@ -162,6 +167,7 @@ pub struct Home {
     has_work: bool,
     warnings: BTreeSet<String>,
     recorder: Recorder,
+    balance: Balance,
 }
 
 impl Home {
@@ -209,6 +215,7 @@ impl Home {
             has_work: false,
             warnings: BTreeSet::new(),
             recorder: Recorder::default(),
+            balance: Balance::default(),
         })
     }
 
@@ -267,6 +274,7 @@ impl Home {
     ) -> Result<()> {
         loop {
             let deadline = self.settle(process, host)?;
+            self.check_balance(host);
             self.check_communication(host);
             if is_done(self, process)? {
                 return Ok(());
@@ -311,8 +319,8 @@ impl Home {
             while let Some(message) = self.node.as_mut().and_then(Node::poll) {
                 self.receive(process, 0, message)?;
             }
-            for tid in self.futexes.expire(now()) {
-                self.reply(tid, -i64::from(libc::ETIMEDOUT), false)?;
+            for waiter in self.futexes.expire(now()) {
+                self.end_wait(waiter, -i64::from(libc::ETIMEDOUT))?;
             }
             deadline = earliest(deadline, self.advance_calls(process)?);
             self.run_directory(process)?;
@@ -413,38 +421,11 @@ impl Home {
                 self.on_call(tid, *call);
             }
             ToHome::Wait {
-                thread,
-                address,
-                bitset,
+                waiter,
                 timeout,
                 is_repeated,
-            } => {
-                let state = self.threads.get_mut(&thread).ok_or(Error::Gone)?;
-                let deadline = match state.wait {
-                    // A relative timeout must not start again after every checkpoint.
-                    Some(deadline) if is_repeated => deadline,
-                    _ => timeout.map(|it| now().saturating_add(it)),
-                };
-                (state.result, state.wait) = (None, Some(deadline));
-                self.recorder.on_wait(thread, is_repeated);
-                self.futexes.wait(
-                    address,
-                    Waiter {
-                        thread,
-                        bitset,
-                        deadline,
-                    },
-                );
-            }
-            ToHome::Wake {
-                thread,
-                address,
-                bitset,
-                count,
-            } => {
-                let woken = self.wake(address, bitset, count as usize, count == 1)?;
-                self.reply(thread, woken as i64, false)?;
-            }
+            } => self.on_wait(waiter, timeout, is_repeated)?,
+            ToHome::Wake(caller, wake) => self.on_wake(caller, &wake)?,
             ToHome::Gather(reason) => self.gather(reason),
             ToHome::Stopped(threads) => {
                 for stopped in threads {
@@ -479,14 +460,6 @@ impl Home {
             }
         }
         Ok(())
-    }
-
-    /// Wakes up to `count` waiters of a futex, and returns their number.
-    fn wake(&mut self, address: u64, bitset: u32, count: usize, is_lock: bool) -> Result<usize> {
-        let woken = self.futexes.wake(address, bitset, count);
-        woken.iter().for_each(|it| self.on_woken(*it, is_lock));
-        woken.iter().try_for_each(|it| self.reply(*it, 0, false))?;
-        Ok(woken.len())
     }
 
     /// Schedules the return of all threads to the home.

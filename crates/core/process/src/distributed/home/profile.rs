@@ -1,10 +1,12 @@
-//! Collects the measurements of the nodes, and warns if the threads mostly communicate.
+//! Collects the measurements of the nodes, and reacts if the threads mostly communicate.
 
 use std::collections::BTreeMap;
 
 use plurix_coherence::Micros;
 
-use super::{Home, Peer};
+use super::balance::Totals;
+use super::{Home, Peer, Phase};
+use crate::distributed::affinity::Cpus;
 use crate::distributed::message::ToNode;
 use crate::distributed::{NodeProfile, Profile, now};
 use crate::error::Result;
@@ -16,6 +18,8 @@ use crate::tracer::{Host, Process};
 const WINDOW: Micros = 3_000_000;
 /// This much of a futex wait counts as communication. A thread that waits longer is idle.
 const LATENCY_MAX: Micros = 1000;
+/// A node's threads wait by spinning if more than one in this many samples is in a spin loop.
+const SPINNING_ONE_IN: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
@@ -37,6 +41,11 @@ impl Recorder {
         }
     }
 
+    /// Accounts for a futex wait of length `time` that the home has ended.
+    pub(super) fn add_latency(&mut self, time: Micros) {
+        self.latency += time.min(LATENCY_MAX);
+    }
+
     /// Ends the current window, given the total running and communication time. Returns the
     /// percentage of communication if it is the first one to deserve a warning.
     fn end_window(&mut self, now: Micros, totals: [Micros; 2]) -> Option<u64> {
@@ -50,12 +59,52 @@ impl Recorder {
 }
 
 impl Home {
-    /// Accounts for the futex wait of a thread that another one wakes.
-    pub(super) fn on_woken(&mut self, tid: Pid, is_lock: bool) {
+    /// Accounts for the futex wait of a thread that another one wakes, and returns its length.
+    pub(super) fn account_wait(&mut self, tid: Pid, is_lock: bool) -> Micros {
         let time = self.recorder.waits.remove(&tid).map_or(0, |it| now() - it);
-        self.recorder.latency += time.min(LATENCY_MAX);
         if let Some(thread) = self.threads.get(&tid).filter(|_| is_lock) {
             self.peers[thread.node].lock_waits += time;
+        }
+        time
+    }
+
+    /// Returns the times that the nodes have reported so far.
+    pub(super) fn totals(&self) -> Totals {
+        let usages = || self.peers.iter().map(|it| it.usage);
+        let waiting = usages().map(|it| it.faulting + it.locking).sum::<Micros>();
+        Totals {
+            computing: usages().map(|it| it.computing).sum(),
+            communicating: waiting + self.recorder.latency,
+        }
+    }
+
+    /// Returns whether threads would spin at home while those that they wait for have no core.
+    fn would_spin_at_home(&self) -> bool {
+        let spins = |it: &Peer| it.usage.spinning_samples * SPINNING_ONE_IN > it.usage.samples;
+        self.threads.len() > self.peers[0].cpus.count() && self.peers.iter().any(spins)
+    }
+
+    /// Gathers the threads if the home alone would be faster.
+    pub(super) fn check_balance(&mut self, host: &mut dyn Host) {
+        let is_movable = !self.options.always_distributes
+            && self.phase == Phase::Distributed
+            && self.gathering.is_none();
+        if !is_movable || !self.balance.is_due(now()) {
+            return;
+        }
+        // A checkpoint competes for the cores and the network, and would also slow down the home.
+        if self.is_frozen || self.would_spin_at_home() {
+            return self.balance.restart(now(), self.totals());
+        }
+        let cpus = Cpus::capacity(&Vec::from_iter(self.peers.iter().map(|it| &it.cpus)));
+        let (totals, pages) = (self.totals(), self.directory.cached_pages());
+        if let Some(stay) = self.balance.update(now(), totals, cpus, pages) {
+            self.retry_at = now() + stay;
+            self.gather(None);
+            let text = "the program's threads communicate so much that one station is faster, so \
+                        they run there while that lasts; use --profile to see which data they \
+                        share, or --always-distribute";
+            self.warn(host, text.to_owned());
         }
     }
 
@@ -65,10 +114,8 @@ impl Home {
         if now < self.recorder.window.0 + WINDOW {
             return;
         }
-        let usages = || self.peers.iter().map(|it| it.usage);
-        let running = usages().map(|it| it.running).sum();
-        let waiting = usages().map(|it| it.faulting + it.locking).sum::<Micros>();
-        let totals = [running, waiting + self.recorder.latency];
+        let running = self.peers.iter().map(|it| it.usage.running).sum();
+        let totals = [running, self.totals().communicating];
         if let Some(share) = (self.recorder.end_window(now, totals))
             && !self.options.is_profiling
         {

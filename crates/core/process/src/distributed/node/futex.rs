@@ -1,4 +1,4 @@
-//! Translates `futex(2)` calls to messages for the home's wait queues.
+//! Executes `futex(2)` calls with the wait queues of the node and of the home.
 
 use libc::*;
 use plurix_coherence::{Access, Fault};
@@ -48,12 +48,7 @@ impl Node {
             if value as i32 > 1 {
                 self.cache.on_barrier();
             }
-            return Ok(Step::Send(ToHome::Wake {
-                thread,
-                address,
-                bitset,
-                count: (value as i32).max(1) as u32,
-            }));
+            return self.wake(thread, address, bitset, (value as i32).max(1) as usize);
         }
         let timespec = [timeout, timeout.wrapping_add(15)]
             .into_iter()
@@ -90,12 +85,20 @@ impl Node {
         });
         let is_repeated = self.threads[&tid].is_in_first_call;
         Ok(Step::Send(ToHome::Wait {
-            thread,
-            address,
-            bitset,
+            waiter: self.futexes.wait(thread, address, bitset),
             timeout,
             is_repeated,
         }))
+    }
+
+    fn wake(&mut self, thread: Pid, address: u64, bitset: u32, count: usize) -> Result<Step> {
+        let wake = self.futexes.wake(address, bitset, count);
+        (wake.woken.iter()).try_for_each(|it| self.finish_by_id(it.thread, 0))?;
+        if wake.remaining > 0 {
+            return Ok(Step::Send(ToHome::Wake(thread, wake)));
+        }
+        self.send(Some(ToHome::Wake(thread, wake)));
+        Ok(Step::Return(count as i64))
     }
 
     /// Returns the present time on the scale of a wait's timeout, in nanoseconds.

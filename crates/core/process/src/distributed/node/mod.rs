@@ -8,7 +8,7 @@ mod spinning;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
 
-use plurix_coherence::{Access, Cache, Fault, Grant, Micros, ToCache};
+use plurix_coherence::{Access, Cache, Fault, Grant, Micros, NodeFutexes, ToCache};
 use rustix::process::setpriority_process;
 
 use super::affinity::Cpus;
@@ -24,9 +24,10 @@ use crate::tracer::Events;
 use futex::Step;
 use profiler::Profiler;
 pub(super) use shadow::Shadow;
+use spinning::Sampler;
 
 /// Interval between two [reports](ToHome::Report).
-const REPORT_PERIOD: Micros = 100_000;
+const REPORT_PERIOD: Micros = 20_000;
 /// Interval between attempts to stop a thread outside the vDSO.
 const STOP_RETRY: Micros = 50;
 const ACTION: &str = "control a thread";
@@ -64,6 +65,7 @@ struct Thread {
 pub(super) struct Node {
     shadow: Shadow,
     cache: Cache,
+    futexes: NodeFutexes,
     threads: BTreeMap<Pid, Thread>,
     /// Stopped threads of the shadow process that can be used again.
     spare: BTreeSet<Pid>,
@@ -84,6 +86,7 @@ pub(super) struct Node {
     /// The nice value for the threads, once the companion's own has been set.
     thread_nice: Option<i32>,
     profiler: Option<Profiler>,
+    sampler: Sampler,
 }
 
 impl Node {
@@ -91,6 +94,7 @@ impl Node {
         Ok(Self {
             shadow: Shadow::new(events, offer.clock_shifts)?,
             cache: Cache::new(offer.invalidation),
+            futexes: NodeFutexes::default(),
             threads: BTreeMap::new(),
             spare: BTreeSet::new(),
             is_stopping: false,
@@ -103,6 +107,7 @@ impl Node {
             suspects: Vec::new(),
             cpus: 0,
             thread_nice: None,
+            sampler: Sampler::default(),
             profiler: offer.is_profiling.then(Profiler::default),
         })
     }
@@ -136,7 +141,7 @@ impl Node {
         let node_state = self.node_state();
         let mut deadline = self.cache.advance(&mut self.shadow, now, node_state)?;
         deadline = earliest(deadline, self.sample(now)?);
-        deadline = earliest(deadline, self.sample_for_profile(now)?);
+        deadline = earliest(deadline, self.sample_for_usage(now)?);
         if self.is_stopping && !self.try_to_stop()? {
             deadline = earliest(deadline, Some(now + STOP_RETRY));
         }
@@ -161,7 +166,6 @@ impl Node {
     /// Handles a message from the home.
     pub(super) fn receive(&mut self, events: &mut Events, message: ToNode) -> Result<()> {
         self.account();
-        let find = |id| self.threads.iter().find(|it| it.1.id == id).map(|it| *it.0);
         if !matches!(message, ToNode::Pages(_)) {
             self.cache.synchronize(&mut self.shadow)?;
         }
@@ -174,10 +178,14 @@ impl Node {
                 self.send(Some(ToHome::Mapped));
             }
             ToNode::Start(id, context) => self.start(events, id, *context)?,
-            // The thread is unknown if this message has crossed `ToHome::Stopped`.
-            ToNode::Return(id, result) => find(id).map_or(Ok(()), |it| self.finish(it, result))?,
+            ToNode::Return(id, result) => self.finish_by_id(id, result)?,
+            ToNode::Woken(waiter, result) => {
+                if self.futexes.on_woken(waiter) {
+                    self.finish_by_id(waiter.thread, result)?;
+                }
+            }
             ToNode::Exit(id) => {
-                if let Some(tid) = find(id) {
+                if let Some(tid) = self.find(id) {
                     self.report();
                     self.threads.remove(&tid);
                     self.spare.insert(tid);
@@ -343,6 +351,17 @@ impl Node {
         Ok(())
     }
 
+    /// Returns the shadow thread that runs the program's thread `id`.
+    fn find(&self, id: Pid) -> Option<Pid> {
+        self.threads.iter().find(|it| it.1.id == id).map(|it| *it.0)
+    }
+
+    /// Lets the program's thread `id` continue after its system call. The thread is unknown if the
+    /// result has crossed [`ToHome::Stopped`].
+    fn finish_by_id(&mut self, id: Pid, result: i64) -> Result<()> {
+        self.find(id).map_or(Ok(()), |it| self.finish(it, result))
+    }
+
     /// Lets a thread continue after its system call.
     fn finish(&mut self, tid: Pid, result: i64) -> Result<()> {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
@@ -375,6 +394,7 @@ impl Node {
                 self.spare.insert(tid);
             }
             self.cache.forget_threads();
+            self.futexes.clear();
             self.is_stopping = false;
             self.send(Some(ToHome::Stopped(stopped)));
         }
@@ -403,8 +423,10 @@ impl Node {
             let before = std::mem::replace(&mut thread.cpu_time, cpu_time(*tid));
             (thread.id, thread.cpu_time.saturating_sub(before))
         });
-        let report = ToHome::Report(self.usage, times.collect());
-        self.send(Some(report));
+        let times = Vec::from_iter(times);
+        let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
+        self.usage.computing += self.sampler.without_spin_loops(total);
+        self.send(Some(ToHome::Report(self.usage, times)));
         self.reported_at = now();
     }
 }

@@ -4,19 +4,16 @@
 //! lost the page, and due to *false sharing* if only other words have changed (after Dubois et al.,
 //! "The detection and elimination of useless misses in multiprocessors", ISCA 1993).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use plurix_coherence::{Access, Fault, Grant, Micros, Pages, ToCache};
 
+use super::Thread;
 use super::shadow::Shadow;
-use super::{ACTION, Node, State, Thread};
 use crate::PAGE_BYTES;
 use crate::distributed::PageProfile;
-use crate::error::{Context as _, Result};
-use crate::sys::{Pid, ptrace};
+use crate::error::Result;
 
-/// Interval between two samples of the running threads.
-const SAMPLE_PERIOD: Micros = 2000;
 /// Maximum number of lost pages whose contents are kept for comparison.
 const COPIES_MAX: usize = 16 << 10;
 /// Maximum number of entries in a node's profile.
@@ -32,9 +29,6 @@ pub(super) struct Profiler {
     pending: Vec<(Fault, Option<u64>, Micros)>,
     /// The contents of pages when they were recalled, by address.
     copies: BTreeMap<u64, Box<Page>>,
-    next_sample_at: Micros,
-    /// The threads that have been interrupted for a sample.
-    sampled: BTreeSet<Pid>,
 }
 
 impl Profiler {
@@ -115,34 +109,5 @@ impl Thread {
         let [_, operation, count, ..] = self.registers.arguments().map(|it| it as i32);
         self.registers.orig_rax == libc::SYS_futex
             && (operation & 0x7f, count) == (libc::FUTEX_WAKE, 1)
-    }
-}
-
-impl Node {
-    /// Interrupts the running threads if a sample for the profile is due, and returns when the next
-    /// one is. The samples measure the time in spin loops.
-    pub(super) fn sample_for_profile(&mut self, now: Micros) -> Result<Option<Micros>> {
-        let Some(profiler) = self.profiler.as_mut().filter(|_| !self.threads.is_empty()) else {
-            return Ok(None);
-        };
-        if now >= profiler.next_sample_at {
-            profiler.next_sample_at = now + SAMPLE_PERIOD;
-            profiler.sampled.clear();
-            for (tid, thread) in &self.threads {
-                if thread.state == State::Running && !self.cache.is_waiting(*tid) {
-                    ptrace::interrupt(*tid).context(ACTION)?;
-                    profiler.sampled.insert(*tid);
-                }
-            }
-        }
-        Ok(Some(profiler.next_sample_at))
-    }
-
-    /// Returns whether a thread has been interrupted for the profile, and counts the sample.
-    pub(super) fn count_sample(&mut self, tid: Pid, is_spinning: bool) -> bool {
-        let is_sample = (self.profiler.as_mut()).is_some_and(|it| it.sampled.remove(&tid));
-        self.usage.samples += u64::from(is_sample);
-        self.usage.spinning_samples += u64::from(is_sample && is_spinning);
-        is_sample
     }
 }

@@ -1,6 +1,7 @@
 /* System calls that behave differently if another thread executes them on the caller's behalf. */
 #include "steps.h"
 
+#include <fcntl.h>
 #include <pthread.h>
 #include <signal.h>
 #include <sys/time.h>
@@ -28,9 +29,18 @@ int main(void) {
     for (int i = 0; i < 100; i++) CHECK(write(ends[1], "", 1) == 1);
     for (int i = 0; i < 5; i++) printf("%zd\n", write(ends[1], shared.bytes, sizeof shared.bytes));
 
+    /* The kernel reads the memory at home, so the threads must be there while this file is open. */
+    int memory = open("/proc/self/mem", O_RDONLY);
+    for (volatile long i = 0; i < 300; i++) {
+        long copy;
+        CHECK(pread(memory, &copy, sizeof copy, (off_t)&i) == sizeof copy && copy == i);
+        usleep(2000);
+    }
+    close(memory);
+
     signal(SIGPROF, on_tick);
     CHECK(setitimer(ITIMER_PROF, &(struct itimerval){{0, 100000}, {0, 100000}}, NULL) == 0);
-    while (ticks < 5) {}
+    while (ticks < 8) {}
     CHECK(setitimer(ITIMER_PROF, &(struct itimerval){0}, NULL) == 0);
 
     close(ends[1]);

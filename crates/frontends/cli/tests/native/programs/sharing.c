@@ -4,7 +4,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#ifndef ROUNDS
 #define ROUNDS 100
+#endif
 #define PAGE __attribute__((aligned(4096)))
 
 /* The arrays are large, so that a fault on one does not prefetch the other. */

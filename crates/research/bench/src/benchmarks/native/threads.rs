@@ -19,7 +19,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     };
     let mut rounds: [Vec<(f64, f64)>; 4] = Default::default();
     for _ in 0..plan.scale.choose(1, 3, 7) {
-        let (values, mut baselines) = (measure(Some("--stations 2"))?, measure(None)?);
+        let (values, mut baselines) = (
+            measure(Some("--stations 2 --always-distribute"))?,
+            measure(None)?,
+        );
         baselines[..2].fill(round_trip(&workload, plan)?);
         for (rounds, round) in rounds.iter_mut().zip(values.into_iter().zip(baselines)) {
             rounds.push(round);

@@ -1,0 +1,120 @@
+//! Decides whether distributing the threads is faster than running all of them at home.
+//!
+//! The nodes measure how much their threads compute. From that, the balance estimates how long the
+//! home alone would have taken. The threads are gathered once distribution has lost as much time as
+//! moving them costs (the ski rental rule of Karlin et al., "Competitive snoopy caching",
+//! Algorithmica 1988). They are distributed again after a much longer time, because the program may
+//! have entered another phase.
+
+use plurix_coherence::Micros;
+
+/// Length of the intervals whose gain or loss is estimated.
+const WINDOW: Micros = 40_000;
+/// The loss that is always tolerated, and the cost of moving a cached page there and back.
+const LOSS_MIN: f64 = 50_000.0;
+const PAGE_COST: f64 = 5.0;
+/// Maximum gain of earlier phases that makes up for the loss of a later one.
+const GAIN_MAX: f64 = 5_000_000.0;
+/// Bounds of the ratio between the stay at home and the time that the last attempt has lost.
+const STAY_FACTOR_MIN: Micros = 32;
+const STAY_FACTOR_MAX: Micros = 256;
+
+/// Times that are summed over all threads.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Totals {
+    /// CPU time outside spin loops.
+    pub(super) computing: Micros,
+    /// Time waiting for pages, and for messages that end a futex call.
+    pub(super) communicating: Micros,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Balance {
+    /// The start of the current window, and the totals by then.
+    window: (Micros, Totals),
+    /// The time that distribution has saved, in microseconds. A loss is negative.
+    gain: f64,
+    /// The ratio of the latest stay, or zero if distribution has paid since.
+    stay_factor: Micros,
+}
+
+impl Balance {
+    /// Starts a window, so that the time before `now` does not count.
+    pub(super) fn restart(&mut self, now: Micros, totals: Totals) {
+        self.window = (now, totals);
+    }
+
+    /// Returns whether it is time to call [`update`](Self::update).
+    pub(super) fn is_due(&self, now: Micros) -> bool {
+        now >= self.window.0 + WINDOW
+    }
+
+    /// Ends the current window. The home has `cpus` cores, and the nodes cache `pages`. If the
+    /// threads should be gathered, returns for how long.
+    pub(super) fn update(
+        &mut self,
+        now: Micros,
+        totals: Totals,
+        cpus: f64,
+        pages: u64,
+    ) -> Option<Micros> {
+        let (start, before) = std::mem::replace(&mut self.window, (now, totals));
+        let elapsed = (now - start) as f64;
+        let computing = (totals.computing - before.computing) as f64;
+        let communicating = (totals.communicating - before.communicating) as f64;
+        // At home, the threads that communicate here would compute too.
+        let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
+        // The rest of the window is idle time, which the home would have as well.
+        let gain = (computing / parallelism - elapsed).max(-communicating);
+        self.gain = (self.gain + gain).min(GAIN_MAX);
+        let tolerance = LOSS_MIN + PAGE_COST * pages as f64;
+        if self.gain > tolerance {
+            self.stay_factor = 0;
+        }
+        if self.gain > -tolerance {
+            return None;
+        }
+        self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
+        Some(self.stay_factor * -std::mem::take(&mut self.gain) as Micros)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs phases of `(windows, computing threads, communicating threads)`, and returns the stays.
+    fn stays(cpus: f64, pages: u64, phases: &[(usize, f64, f64)]) -> Vec<Micros> {
+        let (mut balance, mut totals, mut now) = (Balance::default(), Totals::default(), 0);
+        let windows = phases.iter().flat_map(|it| std::iter::repeat_n(it, it.0));
+        let stays = windows.filter_map(|(_, computing, communicating)| {
+            now += WINDOW;
+            totals.computing += (computing * WINDOW as f64) as Micros;
+            totals.communicating += (communicating * WINDOW as f64) as Micros;
+            balance.update(now, totals, cpus, pages)
+        });
+        stays.collect()
+    }
+
+    #[test]
+    fn threads_stay_distributed_unless_the_home_alone_is_faster() {
+        let (idle, serial, faster) = ((999, 0.0, 0.0), (999, 1.0, 0.0), (999, 20.0, 44.0));
+        assert_eq!(stays(16.0, 0, &[idle, serial, faster]), []);
+        assert_ne!(stays(16.0, 0, &[(10, 8.0, 56.0)]), []);
+    }
+
+    #[test]
+    fn cold_caches_and_short_phases_are_tolerated() {
+        let (slow, fast) = ((10, 0.0, 2.0), (20, 2.0, 0.0));
+        assert_eq!(stays(1.0, 100_000, &[slow, fast]), []);
+        assert_eq!(stays(1.0, 0, &[fast, slow, fast, slow]), []);
+    }
+
+    #[test]
+    fn stays_grow_until_distribution_pays() {
+        let (slow, fast) = ((2, 0.0, 2.0), (2, 2.0, 0.0));
+        let stays = stays(1.0, 0, &[(10, 0.0, 2.0), fast, slow, slow]);
+        let factors = stays.iter().map(|it| it / (2 * WINDOW));
+        assert_eq!(Vec::from_iter(factors), [32, 64, 128, 256, 256, 32]);
+    }
+}
