@@ -75,7 +75,9 @@ impl Balance {
             return None;
         }
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
-        Some(self.stay_factor * -std::mem::take(&mut self.gain) as Micros)
+        // A single long stall, as during a network outage, says little about the program.
+        let loss = (-std::mem::take(&mut self.gain)).min(2.0 * tolerance);
+        Some(self.stay_factor * loss as Micros)
     }
 }
 
