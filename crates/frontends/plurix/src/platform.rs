@@ -106,6 +106,11 @@ pub trait Link: fmt::Debug + Send {
     /// Whether a closed connection proves that the peer's process has exited, as it does within one
     /// host.
     fn close_proves_failure(&self) -> bool;
+
+    /// Returns the number of bytes sent and received so far, or zero if they are not counted.
+    fn bytes_exchanged(&self) -> u64 {
+        0
+    }
 }
 
 /// Keeps a station's session alive while its program computes: it answers heartbeats and queues
@@ -141,6 +146,10 @@ impl Service {
 }
 
 impl Link for Connection {
+    fn bytes_exchanged(&self) -> u64 {
+        self.traffic().sent + self.traffic().received
+    }
+
     fn queue(&mut self, message: &ToLeader) -> Result<(), NetError> {
         Self::queue(self, message)
     }

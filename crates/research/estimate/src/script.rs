@@ -15,7 +15,7 @@ pub(crate) const MICROSECOND: u64 = 1_000_000;
 /// Compute time per cache line if the trace has no timing, in picoseconds.
 const DEFAULT_CACHE_LINE_TIME: u64 = 1000;
 
-/// A memory access within one page.
+/// A memory access.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) range: Range<u64>,
@@ -33,11 +33,13 @@ impl Access {
 /// One action of a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Access memory, then compute for this many picoseconds.
+    /// Access memory within one page, then compute for this many picoseconds.
     Access(Access, u64),
     /// Compute for this many picoseconds.
     Work(u64),
-    /// A synchronization event: any event except reads, writes and work.
+    /// Obtain access to all pages of a range. The accesses to its pages follow.
+    Prefault(Access),
+    /// Any event except reads, writes and work.
     Other(Event),
 }
 
@@ -91,6 +93,8 @@ pub(crate) struct Script<'e> {
     events: &'e [Event],
     /// Bytes of the first event that have already been accessed.
     offset: u64,
+    /// Set if the first event's [`Action::Prefault`] has been returned.
+    has_prefaulted: bool,
     rates: Rc<[WorkRate]>,
     /// Index in `rates` of the current trace segment.
     segment: usize,
@@ -101,6 +105,7 @@ impl<'e> Script<'e> {
         Self {
             events,
             offset: 0,
+            has_prefaulted: false,
             rates: work_rates(events).into(),
             segment: 0,
         }
@@ -119,6 +124,14 @@ impl Iterator for Script<'_> {
         let rate = self.rates.get(self.segment);
         let action = match event {
             Event::Read(_, 0) | Event::Write(_, 0) => Action::Work(0),
+            Event::Read(at, bytes) | Event::Write(at, bytes)
+                if !self.has_prefaulted && rest.first() == Some(&Event::Prefault) =>
+            {
+                self.has_prefaulted = true;
+                let (range, is_write) = (at..at + bytes, matches!(event, Event::Write(..)));
+                return Some(Action::Prefault(Access { range, is_write }));
+            }
+            Event::Region(..) | Event::Prefault => Action::Work(0),
             Event::Read(at, bytes) | Event::Write(at, bytes) => {
                 let first = at + self.offset;
                 let range = first..(first + 1).next_multiple_of(PAGE_BYTES).min(at + bytes);
@@ -134,7 +147,7 @@ impl Iterator for Script<'_> {
             other => Action::Other(other),
         };
         if self.offset == 0 {
-            self.events = rest;
+            (self.events, self.has_prefaulted) = (rest, false);
         }
         Some(action)
     }

@@ -2,7 +2,7 @@
 //! worker.
 //!
 //! ```text
-//!  {"plurix_trace":1,"bytes":…,"workers":[{"events":…,"length":…},…]}\n
+//!  {"plurix_trace":2,"bytes":…,"workers":[{"events":…,"length":…},…]}\n
 //!  worker 0, `length` bytes ┐
 //!  worker 1                 ├─ decompressed: per event, a tag byte followed by its operands
 //!  …                        ┘
@@ -20,6 +20,9 @@ use plurix::team::Event;
 use serde::{Deserialize, Serialize};
 
 use crate::PAGE_BYTES;
+
+/// The version of the format. Version 1 lacks the events with tags from 11 on.
+const VERSION: u32 = 2;
 
 /// Maximum total compute time of all workers: 100 days, in microseconds. The simulator must be able
 /// to represent twice this time in 64 bits.
@@ -76,7 +79,7 @@ impl Trace {
             length: body.len() as u64,
         });
         let header = Header {
-            plurix_trace: 1,
+            plurix_trace: VERSION,
             bytes: self.bytes,
             by_page: self.is_page_granular,
             workers: headers.collect(),
@@ -104,7 +107,8 @@ impl Trace {
             let body = rest.split_off(..usize::try_from(worker.length).ok()?)?;
             workers.push(inflate(body, worker.events)?);
         }
-        let is_complete = header.plurix_trace == 1 && rest.is_empty() && !workers.is_empty();
+        let is_complete =
+            (1..=VERSION).contains(&header.plurix_trace) && rest.is_empty() && !workers.is_empty();
         is_complete.then_some(Self {
             bytes: header.bytes,
             is_page_granular: header.by_page,
@@ -130,6 +134,10 @@ impl Trace {
                 end.is_some_and(|end| end <= self.bytes) && is_aligned(offset) && is_aligned(bytes)
             }
             Event::RacyAccess(offset) => offset.is_multiple_of(8) && offset < self.bytes,
+            Event::Prefetch(offset, bytes) | Event::Region(offset, bytes, _) => offset
+                .checked_add(bytes)
+                .is_some_and(|end| end <= self.bytes),
+            Event::Changed { page, .. } => u64::from(page) < self.bytes / PAGE_BYTES as u64,
             _ => true,
         };
         self.workers.iter().all(|events| {
@@ -168,6 +176,14 @@ fn deflate(events: &[Event]) -> Vec<u8> {
             Event::WaitFlag(flag, min) => (8, &[flag.into(), min]),
             Event::FetchAdd(counter, value) => (9, &[counter.into(), value]),
             Event::Compute(microseconds) => (10, &[microseconds]),
+            Event::Region(offset, bytes, block) => (11, &[offset, bytes, block.into()]),
+            Event::Prefetch(offset, bytes) => (12, &[offset, bytes]),
+            Event::Prefault => (13, &[]),
+            Event::Changed {
+                page,
+                cache_lines,
+                bytes,
+            } => (14, &[page.into(), cache_lines, bytes.into()]),
         };
         raw.push(kind);
         operands.iter().for_each(|it| write_varint(&mut raw, *it));
@@ -179,8 +195,8 @@ fn deflate(events: &[Event]) -> Vec<u8> {
 
 fn inflate(body: &[u8], count: u64) -> Option<Vec<Event>> {
     let mut raw = Vec::new();
-    // An encoded event is at most 21 bytes long.
-    let max_bytes = 21 * count.min(MAX_EVENTS);
+    // An encoded event is at most 26 bytes long.
+    let max_bytes = 26 * count.min(MAX_EVENTS);
     let mut decoder = ZlibDecoder::new(body).take(max_bytes + 1);
     decoder.read_to_end(&mut raw).ok()?;
     let mut rest = &raw[..];
@@ -209,6 +225,14 @@ fn inflate(body: &[u8], count: u64) -> Option<Vec<Event>> {
             8 => Event::WaitFlag(next()?.try_into().ok()?, next()?),
             9 => Event::FetchAdd(next()?.try_into().ok()?, next()?),
             10 => Event::Compute(next()?),
+            11 => Event::Region(next()?, next()?, next()?.try_into().ok()?),
+            12 => Event::Prefetch(next()?, next()?),
+            13 => Event::Prefault,
+            14 => Event::Changed {
+                page: next()?.try_into().ok()?,
+                cache_lines: next()?,
+                bytes: next()?.try_into().ok()?,
+            },
             _ => return None,
         });
     }
@@ -264,6 +288,14 @@ mod tests {
             Event::SetFlag(1, u64::MAX),
             Event::EndPhase,
             Event::FetchAdd(3, 1),
+            Event::Region(4096, 4096, 4096),
+            Event::Prefetch(0, 9),
+            Event::Prefault,
+            Event::Changed {
+                page: 1,
+                cache_lines: u64::MAX,
+                bytes: 4100,
+            },
             Event::EndPhase,
         ];
         let other = vec![Event::WaitFlag(1, 9), Event::EndPhase, Event::EndPhase];
@@ -279,7 +311,7 @@ mod tests {
         let trace = trace();
         let encoded = trace.encode();
         assert_eq!(Trace::decode(&encoded).unwrap(), trace);
-        assert_eq!((trace.events(), trace.phases()), (14, 2));
+        assert_eq!((trace.events(), trace.phases()), (18, 2));
         for length in 0..encoded.len() {
             assert!(Trace::decode(&encoded[..length]).is_err(), "{length} bytes");
         }

@@ -213,7 +213,7 @@ impl Driver {
         let silent = self.machine.tick(now);
         let is_timed_out = self.should_disconnect(now, silent);
         let sent = self.connection.as_mut().map_or(Ok(()), |connection| {
-            send(&mut self.machine, &mut **connection)
+            send(&mut self.machine, &mut **connection, &mut self.metrics)
         });
         let waiting = matches!(self.machine.state(), State::Disconnected);
         if exchanged.and(sent).is_err() || is_timed_out || waiting {
@@ -301,10 +301,16 @@ impl Driver {
         self.send_pending();
     }
 
+    /// Returns the messages of all connections so far, and the bytes of the current one.
+    pub(crate) fn traffic(&self) -> (u64, u64) {
+        let bytes = self.connection.as_ref().map(|it| it.bytes_exchanged());
+        (self.metrics.messages, bytes.unwrap_or(0))
+    }
+
     /// Sends pending messages without receiving. The next read reports any error.
     pub(crate) fn send_pending(&mut self) {
         if let Some(connection) = &mut self.connection {
-            let _ = send(&mut self.machine, &mut **connection);
+            let _ = send(&mut self.machine, &mut **connection, &mut self.metrics);
         }
     }
 
@@ -446,7 +452,7 @@ impl Driver {
             return Ok(());
         };
         // Receive even if sending fails: the leader may have sent a rejection before closing.
-        let sent = send(&mut self.machine, &mut **connection);
+        let sent = send(&mut self.machine, &mut **connection, &mut self.metrics);
         let received = match received {
             true => Ok(true),
             false => connection.poll_input(),
@@ -457,6 +463,7 @@ impl Driver {
             self.machine.reset_leader_timeout(now);
         }
         while let Some(message) = connection.next()? {
+            self.metrics.messages += 1;
             if let ToStation::Rejected(refusal @ SessionRejection::RolledBack { .. }) = message {
                 self.rolled_back = Some(refusal);
             }
@@ -571,12 +578,13 @@ impl Driver {
     }
 }
 
-fn send(machine: &mut Machine, connection: &mut dyn Link) -> Result<(), NetError> {
+fn send(machine: &mut Machine, link: &mut dyn Link, metrics: &mut Metrics) -> Result<(), NetError> {
     while let Some(message) = machine.poll() {
-        connection.queue(message)?;
+        metrics.messages += 1;
+        link.queue(message)?;
     }
-    if connection.is_sending() {
-        connection.flush()?;
+    if link.is_sending() {
+        link.flush()?;
     }
     Ok(())
 }

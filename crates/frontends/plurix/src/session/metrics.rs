@@ -14,6 +14,8 @@ pub(crate) struct Metrics {
     waited: Duration,
     /// Duration of the most recently completed wait.
     last_wait: Duration,
+    /// Number of messages sent to and received from the leader.
+    pub(super) messages: u64,
 }
 
 impl Metrics {

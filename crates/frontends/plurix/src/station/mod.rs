@@ -4,6 +4,7 @@ mod durable;
 mod fairness;
 mod heap;
 mod pipeline;
+pub(crate) mod recovery;
 mod tasks;
 mod transaction_loop;
 mod waiting;
@@ -48,6 +49,8 @@ pub struct Station {
     pub(crate) route: Option<LeaderLocator>,
     /// Called with each transaction's write set before it commits.
     pub(crate) write_hook: Option<WriteHook>,
+    /// See [`on_recovery`](Self::on_recovery).
+    pub(crate) recovery_observer: Option<recovery::Observer>,
 }
 
 /// A callback that observes write sets; see [`Station::write_hook`].
@@ -144,6 +147,7 @@ impl Station {
             random_state,
             route: None,
             write_hook: None,
+            recovery_observer: None,
         };
         station.transaction(crate::heap::open)?;
         Ok(station)
@@ -174,6 +178,12 @@ impl Station {
     /// The id of the cluster that the station has joined.
     pub(crate) fn cluster(&self) -> ClusterId {
         self.shared.driver().cluster()
+    }
+
+    /// Returns the number and size of the messages exchanged with the page server, in both
+    /// directions. The size restarts at zero with each connection.
+    pub(crate) fn traffic(&self) -> (u64, u64) {
+        self.shared.driver().traffic()
     }
 
     /// How the page server snoops on page transfers between the stations of a team.

@@ -82,6 +82,7 @@ pub use crate::error::TeamError;
 use crate::error::{ErrorKind, Result};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
+pub use crate::station::recovery::Recovery;
 use crate::transaction::Transaction;
 pub use engine::Counts;
 pub use launch::{Finished, launch, warn};
@@ -92,6 +93,7 @@ pub use recovery::schedule::{CheckpointPolicy, Schedule};
 use region::RegionRecord;
 pub use region::{Region, RegionOptions};
 pub use run::{Report, run};
+pub use statistics::costs::Costs;
 pub use statistics::region_counts::RegionCounts;
 pub use statistics::{
     RegionStatistics, StationSample, StationStatistics, TeamStatistics, names, statistics,

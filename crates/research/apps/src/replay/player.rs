@@ -114,7 +114,11 @@ fn play_access(worker: &Worker<'_>, memory: WorkerMemory, event: &Event) -> Resu
                 "cannot replay a trace that acquires a lock or synchronizes while holding a lock";
             return Err(worker.abort(reason));
         }
+        Event::Prefetch(offset, bytes) => {
+            worker.prefetch(memory.region, offset as usize..(offset + bytes) as usize)?;
+        }
         Event::EndPhase | Event::Unlock(_) | Event::Compute(_) => {}
+        Event::Region(..) | Event::Prefault | Event::Changed { .. } => {}
     }
     Ok(())
 }

@@ -360,10 +360,15 @@ fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationRepo
         .with("retries", sum(|station| station.retries))
         .with("messages", sum(|station| station.messages))
         .with("bytes", sum(|station| station.bytes))
+        .with("wire_messages", sum(|station| station.wire_messages))
+        .with("wire_bytes", sum(|station| station.wire_bytes))
         .with("phases_not_repeated", sum(|it| it.preserved_phases))
         .with("checkpoints", max(|station| station.checkpoints))
         .with("checkpoint_pages", sum(|station| station.checkpoint_pages))
         .with("snooped_pages", sum(|station| station.snooped_pages))
+        // The stations wait for each other, so the one that loses the most time delays the team.
+        .with("checkpoint_seconds", seconds(max(|it| it.checkpointing_ns)))
+        .with("logging_seconds", seconds(max(|it| it.logging_ns)))
 }
 
 /// Converts nanoseconds to seconds, truncated to microseconds.

@@ -83,7 +83,11 @@ pub(super) struct StationReport {
     pub(super) retries: u64,
     /// Number of phases that the workers did not have to repeat after another station failed.
     pub(super) preserved_phases: u64,
-    reserved: [u64; 4],
+    /// The station's [`Costs`](plurix::team::Costs). Zero in reports of earlier versions.
+    pub(super) wire_messages: u64,
+    pub(super) wire_bytes: u64,
+    pub(super) checkpointing_ns: u64,
+    pub(super) logging_ns: u64,
 }
 
 impl TeamRecord {
@@ -183,7 +187,10 @@ impl StationReport {
             first_phase: report.first_phase,
             retries: counts.restarts,
             preserved_phases: report.preserved_phases,
-            reserved: [0; 4],
+            wire_messages: report.costs.messages,
+            wire_bytes: report.costs.bytes,
+            checkpointing_ns: ns(report.costs.checkpointing),
+            logging_ns: ns(report.costs.logging),
         }
     }
 }

@@ -1,11 +1,26 @@
-//! Tracks which bytes of a page a worker has written. A trace has no values, so every written byte
-//! counts as changed.
+//! Tracks which bytes of a page a worker has changed.
 
 use std::ops::Range;
 
 use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE};
 
-/// A bitmap of the written bytes of one page, with one word per cache line.
+/// Size of the header of a run of bytes in a commit.
+const RUN_HEADER_BYTES: usize = 4;
+
+/// Returns byte ranges that stand for an [`Event::Changed`](plurix::team::Event::Changed): one in
+/// each of its `cache_lines`, and together as large in a commit as its `bytes`.
+pub(super) fn changed_ranges(cache_lines: u64, bytes: u16) -> impl Iterator<Item = Range<usize>> {
+    let (count, bytes) = (cache_lines.count_ones() as usize, usize::from(bytes));
+    let lines = (0..CACHE_LINES_PER_PAGE).filter(move |line| cache_lines >> line & 1 == 1);
+    lines.enumerate().map(move |(index, line)| {
+        let share = (bytes + index) / count;
+        let length = share.saturating_sub(RUN_HEADER_BYTES);
+        let start = line * CACHE_LINE_BYTES;
+        start..start + length.clamp(1, CACHE_LINE_BYTES)
+    })
+}
+
+/// A bitmap of the changed bytes of one page, with one word per cache line.
 #[derive(Debug, Clone)]
 pub(super) struct DirtyBytes([u64; CACHE_LINES_PER_PAGE]);
 

@@ -11,9 +11,9 @@
 //! requests queue at a hot spot.
 //!
 //! Effects outside the state machines are not modeled. A station serves requests immediately, as if
-//! on a dedicated processor, and protocol processing has only a per-message and a per-byte cost. A
-//! trace has no values, so every store changes all of its bytes. CPU cache behavior is that of the
-//! recording, although partitioning the data over stations would improve it.
+//! on a dedicated processor, and protocol processing has only a per-message and a per-byte cost. If a
+//! trace does not record what has changed, every store changes all of its bytes. CPU cache behavior
+//! is that of the recording, although partitioning the data over stations would improve it.
 
 mod dirty_bytes;
 mod heap;
@@ -24,6 +24,7 @@ use std::ops::Range;
 
 use plurix::team::Event;
 use plurix_wire::PageNumber;
+use plurix_wire::message::PageRange;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -145,6 +146,39 @@ fn page_and_range(access: &Access) -> (PageNumber, Range<usize>) {
     (page, at(access.range.start)..at(access.range.end))
 }
 
+/// Returns the pages that overlap a range of bytes.
+fn pages_of(bytes: &Range<u64>) -> PageRange {
+    let first = bytes.start / PAGE_BYTES;
+    let count = bytes.end.div_ceil(PAGE_BYTES) - first;
+    PageRange::new(PageNumber(first as u32), count as u32)
+}
+
+/// What a trace shows about the program's memory.
+struct Layout {
+    pages: u32,
+    /// The pages of each region and its block size in pages. Empty if they were not recorded.
+    regions: Vec<(PageRange, u32)>,
+    /// Whether [`Event::Changed`] describes the effect of the writes.
+    has_changes: bool,
+}
+
+impl Layout {
+    fn of(workers: &[Vec<Event>]) -> Result<Self, Error> {
+        let region = |event: &Event| match *event {
+            Event::Region(at, bytes, block) => {
+                Some((pages_of(&(at..at + bytes)), block / PAGE_BYTES as u32))
+            }
+            _ => None,
+        };
+        let events = || workers.iter().flatten();
+        Ok(Self {
+            pages: validate_and_count_pages(workers)?,
+            regions: events().filter_map(region).collect(),
+            has_changes: events().any(|it| matches!(it, Event::Changed { .. })),
+        })
+    }
+}
+
 /// Returns the total compute time of all workers, in seconds.
 #[must_use]
 pub fn total_work(workers: &[Vec<Event>]) -> f64 {
@@ -167,8 +201,8 @@ pub fn simulate(
     cluster: Cluster,
     on_phase_end: &dyn Fn(),
 ) -> Result<Speed, Error> {
-    let (stations, pages) = (workers.len() as u64, validate_and_count_pages(workers)?);
-    let bytes = stations.saturating_mul(model.bytes_per_station(stations, pages.into()));
+    let (stations, layout) = (workers.len() as u64, Layout::of(workers)?);
+    let bytes = stations.saturating_mul(model.bytes_per_station(stations, layout.pages.into()));
     if bytes > BYTES_MAX {
         let gibibytes = bytes >> 30;
         return Err(Error::TooLarge { gibibytes });
@@ -178,7 +212,7 @@ pub fn simulate(
         Model::Weak | Model::Sequential => team::run,
         Model::Transactional | Model::Invalidate => heap::run,
     };
-    let speed = run(scripts, pages, model, cluster, on_phase_end)?;
+    let speed = run(scripts, &layout, model, cluster, on_phase_end)?;
     let speed_up = total_work(workers) / speed.seconds;
     Ok(Speed { speed_up, ..speed })
 }
@@ -191,9 +225,10 @@ fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
         let mut held = Vec::new();
         for event in events {
             match *event {
-                Event::Read(at, bytes) | Event::Write(at, bytes) => {
-                    end = end.max(at.saturating_add(bytes))
-                }
+                Event::Read(at, bytes)
+                | Event::Write(at, bytes)
+                | Event::Prefetch(at, bytes)
+                | Event::Region(at, bytes, _) => end = end.max(at.saturating_add(bytes)),
                 Event::RacyAccess(at) => end = end.max(at.saturating_add(8)),
                 Event::Lock(lock) => held.push(lock),
                 Event::Unlock(lock) if held.extract_if(.., |it| *it == lock).count() == 0 => {

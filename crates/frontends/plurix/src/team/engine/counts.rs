@@ -2,6 +2,7 @@
 
 use super::Core;
 use crate::plain;
+use crate::team::statistics::costs::Costs;
 use crate::team::statistics::region_counts::RegionCounts;
 
 /// The protocol counters of one station in a team.
@@ -55,6 +56,14 @@ impl Core {
                 .sum(),
             ..Counts::default()
         })
+    }
+
+    /// Returns the costs of a station that runs `workers` workers.
+    pub(in crate::team) fn costs(&self, workers: usize) -> Costs {
+        let streams = self.links.iter().flatten().map(|it| it.traffic().sent);
+        let bytes = streams.chain(self.datagrams.as_ref().map(|it| it.bytes_sent));
+        let traffic = (self.counts.messages, bytes.sum());
+        Costs::new(traffic, self.checkpoints.lost, workers)
     }
 
     /// Returns the station's cumulative counters for each region.

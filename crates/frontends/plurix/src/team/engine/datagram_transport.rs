@@ -35,6 +35,8 @@ pub(crate) struct DatagramTransport {
     /// By rank: the peer's datagram address, once it is known, and the framing state of the
     /// connection.
     peers: Vec<(Option<UdpAddress>, SnoopFraming)>,
+    /// Total size of the pages sent as datagrams.
+    pub(super) bytes_sent: u64,
 }
 
 impl DatagramTransport {
@@ -85,6 +87,7 @@ impl DatagramTransport {
                 order: VecDeque::new(),
             },
             peers: links.iter().map(|_| Default::default()).collect(),
+            bytes_sent: 0,
         }))
     }
 
@@ -106,6 +109,7 @@ impl DatagramTransport {
         for (page, bytes) in pages.iter() {
             if let Some(bytes) = bytes {
                 self.sender.send(*address, to, page, bytes);
+                self.bytes_sent += bytes.len() as u64;
             }
         }
         // Send the pages' digests without waking the peer, which cannot use them until `message`

@@ -12,6 +12,7 @@
 //! itself. It also disarms itself when it wakes the service thread. The thread that releases the
 //! driver lock arms it again.
 
+mod access_timer;
 mod counts;
 pub(super) mod datagram_transport;
 mod monitor;
@@ -35,6 +36,7 @@ use super::recovery::checkpoint::Checkpoints;
 use super::statistics::region_counts::RegionTable;
 use super::statistics::wait_time::ns;
 use crate::team::TeamError;
+pub(super) use access_timer::AccessTimer;
 pub use counts::Counts;
 use datagram_transport::DatagramTransport;
 use monitor::{Monitor, StateMachine};
@@ -265,12 +267,10 @@ pub(super) fn at_barrier(
 }
 
 impl Core {
-    /// Resumes from the checkpoint that rank 0 broadcast in the previous barrier, if there is one.
-    /// Returns the phase to run next.
-    pub(super) fn resume_from_checkpoint(&mut self) -> Result<u64, TeamError> {
-        let contributions = self.peer.contributions().first().and_then(Option::as_ref);
-        let Some((epoch, checkpoint)) = contributions.and_then(|bytes| bytes.split_first_chunk())
-        else {
+    /// Resumes from the checkpoint that rank 0 has described in `bytes`, if there is one. Returns
+    /// the phase to run next.
+    pub(super) fn resume_from_checkpoint(&mut self, bytes: &[u8]) -> Result<u64, TeamError> {
+        let Some((epoch, checkpoint)) = bytes.split_first_chunk() else {
             return Ok(0);
         };
         self.checkpoints.begin_epoch(u64::from_le_bytes(*epoch));
@@ -421,6 +421,7 @@ impl Core {
             Some(datagrams) => datagrams.receive(from, link)?,
             None => link.next::<ToPeer>().map_err(lost)?,
         } {
+            self.checkpoints.before_input();
             self.peer.handle(from, message)?;
             has_message = true;
         }
@@ -452,6 +453,7 @@ impl Core {
                     }
                 }
                 Command::OpenBarrier => {
+                    self.checkpoints.before_input();
                     self.peer.open_barrier()?;
                     barrier_released = true;
                 }

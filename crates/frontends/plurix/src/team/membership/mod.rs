@@ -17,12 +17,13 @@ use std::ops::Range;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use plurix_protocol::team::Consistency;
 use plurix_wire::Incarnation;
 use tracing::{info, warn};
 
-use super::engine::{Core, Engine, ParkedWorkers};
+use super::engine::{Engine, ParkedWorkers};
 use super::record::{self, Epoch};
 use super::recovery::checkpoint_client::CheckpointConnector;
 use super::recovery::checkpoint_thread::CheckpointDriver;
@@ -31,6 +32,7 @@ use super::region::{RegionRecord, any_region_is};
 use super::run::type_erasure::ErasedProgram;
 use super::run::worker_threads::Supervisor;
 use super::run::{data_name, set_up};
+use super::statistics::recovery_timer::RecoveryTimer;
 use super::{TeamError, TeamOptions};
 use crate::error::{
     Error, ErrorKind, OrCorrupt as _, Result, corrupt_if, is_checkpoint_unavailable,
@@ -49,6 +51,7 @@ pub(super) struct Membership<'t> {
     pub(super) epoch: Epoch,
     /// Number of times that the team has re-formed.
     pub(super) restarts: &'t mut u32,
+    pub(super) timer: &'t RecoveryTimer,
     /// Set if the team has transactional regions.
     pub(super) is_mixed: bool,
     /// State that the workers share if message logging is enabled.
@@ -61,9 +64,18 @@ pub(super) struct Membership<'t> {
     watchdog: Option<Sender<()>>,
 }
 
+/// Where a team resumes in a new epoch.
+#[derive(Clone, Copy)]
+struct Start {
+    /// The first phase to run.
+    phase: u64,
+    /// The highest [`RecoveryTimer::frontier`] of the stations.
+    frontier: u64,
+}
+
 impl<'t> Membership<'t> {
     pub(super) fn new(
-        (team, program): (&'t TeamOptions, &'t dyn ErasedProgram),
+        (team, program, timer): (&'t TeamOptions, &'t dyn ErasedProgram, &'t RecoveryTimer),
         endpoint: &'t mut Endpoint,
         engine: &'t Arc<Engine>,
         epoch: Epoch,
@@ -75,6 +87,7 @@ impl<'t> Membership<'t> {
             engine,
             epoch,
             restarts,
+            timer,
             is_mixed: false,
             parked: None,
             endpoint,
@@ -96,8 +109,10 @@ impl<'t> Membership<'t> {
 
     /// Prepares the station for its workers. Returns the phase at which the team resumes.
     pub(super) fn start(&mut self, station: &mut Station) -> Result<u64> {
+        let formed = Instant::now();
         self.service = Some(self.spawn("plurix-team", Engine::serve)?);
-        let phase = self.start_epoch(station)?;
+        let Start { phase, frontier } = self.start_epoch(station)?;
+        self.timer.start(formed, phase, frontier);
         if self.engine.with(|core| core.peer.message_log().is_some()) {
             self.parked = Some(Arc::new(ParkedWorkers::new(self.local_workers())));
         }
@@ -146,9 +161,8 @@ impl<'t> Membership<'t> {
         }
     }
 
-    /// Starts this station's participation in a membership epoch. Returns the phase at which the
-    /// team resumes.
-    fn start_epoch(&mut self, station: &mut Station) -> Result<u64> {
+    /// Starts this station's participation in a membership epoch.
+    fn start_epoch(&mut self, station: &mut Station) -> Result<Start> {
         let (team, epoch) = (self.team, &self.epoch);
         let (rank, size) = (epoch.rank, epoch.size());
         info!(target: "plurix::team", team = team.name, rank, size, "team formed");
@@ -164,34 +178,35 @@ impl<'t> Membership<'t> {
                 move |engine: &Engine| CheckpointDriver::new(engine, mailbox, &connector).run();
             self.threads.push(self.spawn("plurix-ckpt", run_client)?);
         }
-        let (phase, regions) = self.init_regions(station, connector.as_ref())?;
+        let (start, regions) = self.init_regions(station, connector.as_ref())?;
         self.is_mixed = any_region_is(&regions, Consistency::Transactional);
-        message_logging::exchange_determinants(self.engine, phase, size, self.local_workers())?;
-        Ok(phase)
+        let workers = self.local_workers();
+        message_logging::exchange_determinants(self.engine, start.phase, size, workers)?;
+        Ok(start)
     }
 
     /// Runs the program's setup if necessary, and registers the regions and the checkpoint to
-    /// restore with the protocol. Returns the phase at which the team resumes, and the regions.
+    /// restore with the protocol. Returns where the team resumes, and the regions.
     fn init_regions(
         &self,
         station: &mut Station,
         connector: Option<&CheckpointConnector>,
-    ) -> Result<(u64, Vec<RegionRecord>)> {
+    ) -> Result<(Start, Vec<RegionRecord>)> {
         let (team, program, engine, epoch) = (self.team, self.program, self.engine, &self.epoch);
         let name = &team.name;
-        let mut checkpoint = None;
+        // Every station contributes its frontier. Rank 0 appends the checkpoint.
+        let mut bytes = self.timer.frontier().to_le_bytes().to_vec();
         if epoch.rank == 0 {
             // Only rank 0 asks the page server for the latest checkpoint, so that all stations use
             // the same one even if the page server fails in between.
             if let Some((epoch, found)) =
                 connector.map(CheckpointConnector::get_latest).transpose()?
             {
-                let mut bytes = epoch.to_le_bytes().to_vec();
+                bytes.extend_from_slice(&epoch.to_le_bytes());
                 if let Some(found) = found {
                     bytes.extend_from_slice(&found.number.0.to_le_bytes());
                     bytes.extend_from_slice(&found.state);
                 }
-                checkpoint = Some(bytes);
             }
             if station
                 .transaction(|tx| record::regions(tx, name))?
@@ -201,14 +216,18 @@ impl<'t> Membership<'t> {
             }
             set_up(station, team, program, &|_| Ok(()))?;
         }
-        engine.station_barrier(checkpoint)?;
+        let contributions = engine.station_barrier(Some(bytes))?;
+        let parts = (contributions.iter().flatten()).filter_map(|bytes| bytes.split_first_chunk());
+        let (frontiers, checkpoints): (Vec<&[u8; 8]>, Vec<&[u8]>) = parts.unzip();
+        let frontiers = frontiers.into_iter().copied().map(u64::from_le_bytes);
+        let frontier = frontiers.max().unwrap_or(0);
         station.latest()?;
         let regions = station.transaction(|tx| {
             let regions = record::regions(tx, name)?;
             program.load_data(tx, &data_name(name))?;
             regions.or_corrupt("team")
         })?;
-        let phase = engine.with(Core::resume_from_checkpoint)?;
+        let phase = engine.with(|core| core.resume_from_checkpoint(&checkpoints.concat()))?;
         let are_disjoint = engine.with(|core| {
             let limits = core.checkpoints.buffer_limits();
             core.peer.limit_checkpoint_buffer(limits);
@@ -219,7 +238,7 @@ impl<'t> Membership<'t> {
             })
         });
         corrupt_if(!are_disjoint, "team")?;
-        Ok((phase, regions))
+        Ok((Start { phase, frontier }, regions))
     }
 
     /// Re-forms the team while the local workers are suspended, and starts replaying their logs.

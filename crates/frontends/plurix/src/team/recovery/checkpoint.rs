@@ -14,6 +14,7 @@ use tracing::debug;
 use super::checkpoint_client::Mailbox;
 use super::local::LocalPages;
 use super::schedule::{CheckpointPolicy, CostModel};
+use crate::team::statistics::costs::LostTime;
 
 /// Time for which a full copy-on-write buffer may block the workers while a shard store accepts
 /// no pages. The checkpoint is then abandoned.
@@ -69,6 +70,11 @@ pub(crate) struct Checkpoints {
     pub(crate) pages: u64,
     /// Number of contributed pages that the page server had already snooped.
     pub(crate) snooped: u64,
+    /// Number of page ranges that have arrived from the checkpoint that the team resumed from.
+    pub(crate) loads: u64,
+    pub(crate) lost: LostTime,
+    /// When the protocol was last given input that can open a barrier.
+    last_input: Instant,
     /// The phase that follows the last committed checkpoint.
     pub(crate) committed_phase: u64,
     /// The unfinished checkpoints by barrier ordinal. There are several if rank 0 learned of a
@@ -97,6 +103,9 @@ impl Checkpoints {
             taken: 0,
             pages: 0,
             snooped: 0,
+            loads: 0,
+            lost: LostTime::default(),
+            last_input: Instant::now(),
             committed_phase: 0,
             pending: BTreeMap::new(),
         }
@@ -105,6 +114,23 @@ impl Checkpoints {
     /// Takes over the counters of the previous epoch.
     pub(crate) fn inherit_counts(&mut self, previous: &Self) {
         (self.taken, self.pages, self.snooped) = (previous.taken, previous.pages, previous.snooped);
+        self.lost = LostTime {
+            loading: Duration::ZERO,
+            ..previous.lost
+        };
+    }
+
+    /// Must be called before the protocol gets input that can open a barrier, in order to measure
+    /// how long it takes to start a checkpoint.
+    pub(crate) fn before_input(&mut self) {
+        if self.policy.is_some() {
+            self.last_input = Instant::now();
+        }
+    }
+
+    /// Returns whether a checkpoint has started in this epoch, which has write-protected pages.
+    pub(crate) fn has_started(&self) -> bool {
+        self.taken > 0 || self.has_failed || self.chain.is_in_progress()
     }
 
     /// Starts an epoch, with the number that the page server assigned to it.
@@ -159,6 +185,7 @@ impl Checkpoints {
     /// interval. The `time` that saving took counts toward the cost of the checkpoint.
     pub(crate) fn on_external_state_saved(&mut self, time: Duration) {
         (self.is_urgent, self.save_time) = (true, time);
+        self.lost.checkpointing += time;
     }
 
     /// Restarts the interval without a checkpoint, because a worker could not save its external
@@ -231,6 +258,7 @@ impl Checkpoints {
     ) {
         self.interval_start = Instant::now();
         self.is_urgent = false;
+        self.lost.at_barriers += self.interval_start.duration_since(self.last_input);
         let pending = Pending {
             pages,
             phase: self.chain.phase(),

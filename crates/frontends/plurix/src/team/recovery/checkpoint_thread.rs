@@ -80,6 +80,7 @@ impl<'e> CheckpointDriver<'e> {
                     // Ignore a failure of the team, which the workers report.
                     let _ = self.engine.wait(|core| {
                         core.checkpoints.retained += u64::from(pages.range.count);
+                        core.checkpoints.loads += 1;
                         Ok(Some(core.peer.on_pages_loaded(&pages)?))
                     });
                 }
@@ -136,7 +137,10 @@ impl<'e> CheckpointDriver<'e> {
                 Event::Rewrite(ranges) => self.engine.with(|core| core.peer.rewrite(ranges)),
                 Event::Loaded(pages) => {
                     // Ignore a failure of the team, which the workers report.
-                    let _ = self.engine.with_peer(|peer| peer.on_pages_loaded(&pages));
+                    let _ = self.engine.wait(|core| {
+                        core.checkpoints.loads += 1;
+                        Ok(Some(core.peer.on_pages_loaded(&pages)?))
+                    });
                 }
                 Event::Finished(barrier, commit, snooped) => {
                     self.engine.end_checkpoint(barrier, commit, snooped);

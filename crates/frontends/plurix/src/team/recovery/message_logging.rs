@@ -5,6 +5,7 @@
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use plurix_protocol::team::message_log::{Event, EventResult, MessageLog, ReplayAction};
 use plurix_wire::SyncId;
@@ -137,8 +138,10 @@ impl<'t> Recorder<'t> {
         let mut response = None;
         self.engine.wait_for_worker(|core| {
             if let Some(event) = request.take() {
+                let start = Instant::now();
                 core.peer
                     .submit(worker, event, &mut self.parked.borrows(worker));
+                core.checkpoints.lost.logging += start.elapsed();
             }
             if response.is_none() {
                 replay_next(core, &self.parked.local_workers, worker)?;

@@ -5,7 +5,7 @@
 pub(super) mod type_erasure;
 pub(super) mod worker_threads;
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use plurix_protocol::team::message_log::MessageLog;
 use plurix_wire::{PageNumber, Rank, TeamId};
 use tracing::warn;
 
-use super::engine::{Counts, Engine};
+use super::engine::{AccessTimer, Counts, Engine};
 use super::membership::join;
 use super::membership::watchdog::Warnings;
 use super::membership::{Membership, is_recoverable};
@@ -24,6 +24,8 @@ use super::record::fingerprint::Fingerprint;
 use super::record::lifecycle;
 use super::recovery::local::LocalPages;
 use super::recovery::schedule::CheckpointPolicy;
+use super::statistics::costs::Costs;
+use super::statistics::recovery_timer::RecoveryTimer;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
 use super::worker::{CurrentSection, Memory, PageBackend, select_synchronizer};
@@ -66,6 +68,8 @@ pub struct Report<T> {
     pub waited: Vec<Duration>,
     /// The protocol counters of this station.
     pub counts: Counts,
+    /// The traffic of this station, and the time that fault tolerance took from its workers.
+    pub costs: Costs,
     /// The mechanism that intercepted page faults, or `None` for a transactional team.
     pub mechanism: Option<Mechanism>,
     /// Number of times that the team re-formed after a station failure.
@@ -95,6 +99,7 @@ impl<T> Report<T> {
             elapsed: Duration::ZERO,
             waited: Vec::new(),
             counts: Counts::default(),
+            costs: Costs::default(),
             mechanism: None,
             restarts: 0,
             checkpoints: 0,
@@ -115,6 +120,7 @@ impl<T> Report<T> {
             elapsed: self.elapsed,
             waited: self.waited.clone(),
             counts: self.counts,
+            costs: self.costs,
             mechanism: self.mechanism,
             restarts: self.restarts,
             checkpoints: self.checkpoints,
@@ -240,13 +246,14 @@ impl Station {
         let mut endpoint = join::Endpoint::open(self, team)?;
         let (mut restarts, mut quick_restarts, mut previous) = (0, 0, None);
         let mut log = team.message_logging.map(MessageLog::new);
+        let timer = RecoveryTimer::new(self);
         loop {
             let (engine, epoch) = join::create_engine(self, team, &mut endpoint, previous.take())?;
             let (engine, formed) = (Arc::new(engine), Instant::now());
             if let Some(log) = log.take() {
                 engine.with(|core| core.peer.enable_message_log(log));
             }
-            let job = (team, program);
+            let job = (team, program, &timer);
             let mut member = Membership::new(job, &mut endpoint, &engine, epoch, &mut restarts);
             let result = run_member(self, &mut member, finish);
             member.finish(result.as_ref().err());
@@ -319,6 +326,7 @@ fn run_member(
         elapsed,
         waited,
         counts: core.counts(),
+        costs: core.costs(member.local_workers().len()),
         mechanism: Some(core.peer.view().mechanism()),
         restarts: *member.restarts,
         checkpoints: core.checkpoints.taken,
@@ -368,6 +376,13 @@ fn run_workers(
         phases,
         first_phase,
     };
+    let timer = member.timer;
+    let on_phase_end = |completed| {
+        // Concurrent stores are harmless: after the barrier, all workers store the same count.
+        phases.store(completed, Ordering::Relaxed);
+        let loading = || engine.with(|core| core.checkpoints.lost.loading);
+        timer.on_phase_end(completed, || loading() / local_workers.len() as u32);
+    };
     let work = |index, waits: WaitClock<'_>| {
         let sync = select_synchronizer(engine, parked, index, &local_workers, waits);
         let pages = PageBackend {
@@ -385,7 +400,7 @@ fn run_workers(
             memory: Memory::Pages(pages),
             external: Registry::new(),
         };
-        run_worker(program, worker, engine, (first_phase, phases))
+        run_worker(program, worker, engine, (first_phase, &on_phase_end))
     };
     worker_threads::run(station, local_workers.clone(), &reporter, member, &work)
 }
@@ -409,10 +424,10 @@ fn run_worker(
     program: &dyn ErasedProgram,
     mut worker: Worker<'_>,
     engine: &Engine,
-    (first, phases): (u64, &AtomicU64),
+    (first, on_phase_end): (u64, &dyn Fn(u64)),
 ) -> Result<WorkerResult> {
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        with_fault_stack(|| run_phases(program, &mut worker, first, phases))
+        with_fault_stack(|| run_phases(program, &mut worker, first, on_phase_end))
     }));
     let result = match caught {
         Ok(Ok(result)) => result.map(|output| (output, worker.waited())),
@@ -469,20 +484,20 @@ struct EngineFaultHandler(Weak<Engine>);
 impl FaultHandler for EngineFaultHandler {
     fn fault(&self, page: PageNumber, access: Access) {
         if let Some(engine) = self.0.upgrade() {
-            let (start, mut is_new) = (Instant::now(), true);
+            let mut timer = AccessTimer::start();
             let resolved = engine.wait_for_worker(|core| {
-                let is_first = std::mem::take(&mut is_new);
+                let is_first = timer.is_new();
                 if is_first {
                     core.counts.faults += 1;
                     core.regions.record_fault(page, access);
                 }
-                let ready = core.peer.access(page, access)?;
-                if ready {
-                    core.regions.record_wait(page, ns(start.elapsed()));
+                let waited = timer.attempt(core, access, |core| core.peer.access(page, access))?;
+                if let Some(waited) = waited {
+                    core.regions.record_wait(page, ns(waited));
                 } else if is_first {
                     core.pending_fault = Some(page);
                 }
-                Ok(ready.then_some(()))
+                Ok(waited)
             });
             if resolved.is_err() {
                 // The team has failed. The worker continues, and gets the error later.

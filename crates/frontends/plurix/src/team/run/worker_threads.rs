@@ -1,7 +1,6 @@
 //! Spawns a station's worker threads, and supervises them from the station's own thread.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -37,12 +36,13 @@ pub(crate) trait Supervisor {
     fn abort(&mut self);
 }
 
-/// Runs the phases of one worker from `first` on, and counts the completed ones in `phases`.
+/// Runs the phases of one worker from `first` on, and passes the number of completed phases to
+/// `on_phase_end` after each.
 pub(crate) fn run_phases(
     program: &dyn ErasedProgram,
     worker: &mut Worker<'_>,
     first: u64,
-    phases: &AtomicU64,
+    on_phase_end: &dyn Fn(u64),
 ) -> Result<OutputHandle> {
     worker.register(program.restore(worker)?)?;
     for phase in worker.sync().first_phase(first)?.. {
@@ -50,8 +50,7 @@ pub(crate) fn run_phases(
         if !worker.end_phase(phase, matches!(outcome, Phase::Done(_)))? {
             return Err(TeamError::CollectiveMismatch.into());
         }
-        // Concurrent stores are harmless: after the barrier, all workers store the same count.
-        phases.store(phase + 1, Ordering::Relaxed);
+        on_phase_end(phase + 1);
         if let Phase::Done(output) = outcome {
             return Ok(output);
         }

@@ -1,6 +1,8 @@
 //! Live statistics of a team, stored in the heap for monitoring. Each station writes its own
 //! cache-line-aligned slot, so that updates never conflict.
 
+pub(super) mod costs;
+pub(super) mod recovery_timer;
 pub(super) mod region_counts;
 pub(super) mod reporter;
 pub(super) mod wait_time;

@@ -92,6 +92,11 @@ impl RegionTable {
         }
     }
 
+    /// Returns the total time that workers have waited for pages.
+    pub(crate) fn waited(&self) -> Duration {
+        Duration::from_nanos(self.0.iter().map(|(_, counts)| counts.waited_ns).sum())
+    }
+
     /// Records a transaction's cache miss on `page`, which took `time`.
     pub(crate) fn record_load(&mut self, page: PageNumber, time: Duration) {
         if let Some(counts) = self.counts_for(page) {

@@ -1,12 +1,14 @@
 //! Runs a team program on local threads with ordinary memory. This is the baseline for benchmarks,
 //! and an easy way to test a program.
 
+pub(super) mod changes;
 pub(super) mod trace;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::AtomicU64;
+use std::sync::Mutex;
 
 use plurix_memory::{Mechanism, View};
+use plurix_wire::PAGE_BYTES;
 
 use super::region::any_region_is;
 use super::run::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
@@ -16,7 +18,7 @@ use super::worker::{Memory, ThreadBackend, ThreadSync};
 use super::{Consistency, Program, Registry, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
 use crate::threading::join_scoped;
-use trace::TraceSink;
+use trace::{Event, TraceSink};
 
 /// Runs `program` on `workers` threads of this process, without a cluster. Returns the output of
 /// each worker.
@@ -84,8 +86,14 @@ fn run_erased(
     // An emulated view is ordinary memory, so no page faults need to be handled.
     let handle = view.map_err(ErrorKind::system)?.handle();
     let (sync, waits) = (ThreadSync::new(workers), WaitTimes::new(workers));
-    let phases = AtomicU64::new(0);
     let serialize_sections = any_region_is(&setup.regions, Consistency::Transactional);
+    if let Some(sink) = sink {
+        for region in &setup.regions {
+            let block_bytes = region.to_protocol().block_pages * PAGE_BYTES as u32;
+            let offset = region.range().first.offset();
+            sink(0, Event::Region(offset, region.bytes(), block_bytes));
+        }
+    }
     let run_worker = |worker, waits: WaitClock<'_>| {
         let memory = ThreadBackend {
             view: handle.clone(),
@@ -94,6 +102,7 @@ fn run_erased(
             waits,
             serialize_sections,
             sink,
+            changes: Mutex::default(),
         };
         let mut worker = Worker {
             index: worker,
@@ -103,7 +112,7 @@ fn run_erased(
             external: Registry::new(),
         };
         let result = catch_unwind(AssertUnwindSafe(|| {
-            run_phases(program, &mut worker, 0, &phases)
+            run_phases(program, &mut worker, 0, &|_| ())
         }));
         if !matches!(result, Ok(Ok(_))) {
             sync.fail();

@@ -35,6 +35,34 @@ pub enum Event {
     /// CPU time in microseconds since the worker's last barrier, lock or flag operation, or since
     /// it started.
     Compute(u64),
+    /// A region: offset, length and block size in bytes. Worker 0 starts with all regions.
+    Region(u64, u64, u32),
+    /// A request to fetch memory in the background: offset and length in bytes.
+    Prefetch(u64, u64),
+    /// The previous read or write obtains all of its pages before it accesses any.
+    Prefault,
+    /// What the worker has changed in one page since its last barrier, lock or flag operation.
+    /// Protocols send only changed bytes, which may be few of the mutably borrowed ones.
+    Changed {
+        /// The offset of the page divided by the page size.
+        page: u32,
+        /// Bit `i` is set if cache line `i` of the page has changed.
+        cache_lines: u64,
+        /// Size of the changes in a commit: their bytes, plus a header for each run of bytes.
+        bytes: u16,
+    },
+}
+
+impl Event {
+    /// Returns whether the event is a barrier, lock or flag operation.
+    #[must_use]
+    pub fn is_sync(self) -> bool {
+        use Event::{Barrier, EndPhase, Lock, SetFlag, Unlock, WaitFlag};
+        matches!(
+            self,
+            Barrier | EndPhase | Lock(_) | Unlock(_) | SetFlag(..) | WaitFlag(..)
+        )
+    }
 }
 
 /// A callback that receives each traced event with the index of its worker.
@@ -51,10 +79,8 @@ pub fn run_traced<P: Program>(
     program: &P,
     sink: TraceSink<'_>,
 ) -> Result<(u64, Vec<P::Output>)> {
-    let timed_sink = |worker, event| {
-        use Event::{FetchAdd, RacyAccess, Read, Write};
-        let is_nonblocking = matches!(event, Read(..) | Write(..) | RacyAccess(_) | FetchAdd(..));
-        let work = if is_nonblocking { 0 } else { take_cpu_time() };
+    let timed_sink = |worker, event: Event| {
+        let work = if event.is_sync() { take_cpu_time() } else { 0 };
         if work > 0 {
             sink(worker, Event::Compute(work));
         }
@@ -63,12 +89,26 @@ pub fn run_traced<P: Program>(
     run_with_sink(workers, program, Some(&timed_sink))
 }
 
+thread_local! {
+    /// The CPU time of this thread that has been reported or excluded, in nanoseconds.
+    static REPORTED_NANOS: Cell<u64> = const { Cell::new(0) };
+}
+
+fn cpu_nanos() -> u64 {
+    let total = clock_gettime(ClockId::ThreadCPUTime);
+    total.tv_sec as u64 * 1_000_000_000 + total.tv_nsec as u64
+}
+
 /// Returns this thread's CPU time since the previous call, in microseconds.
 pub(crate) fn take_cpu_time() -> u64 {
-    thread_local! {
-        static REPORTED_MICROS: Cell<u64> = const { Cell::new(0) };
-    }
-    let total = clock_gettime(ClockId::ThreadCPUTime);
-    let total = total.tv_sec as u64 * 1_000_000 + total.tv_nsec as u64 / 1000;
-    total - REPORTED_MICROS.replace(total)
+    let total = cpu_nanos();
+    total / 1000 - REPORTED_NANOS.replace(total) / 1000
+}
+
+/// Runs `action`, and excludes its CPU time from the trace.
+pub(crate) fn untimed<R>(action: impl FnOnce() -> R) -> R {
+    let start = cpu_nanos();
+    let result = action();
+    REPORTED_NANOS.set(REPORTED_NANOS.get() + cpu_nanos() - start);
+    result
 }

@@ -38,6 +38,7 @@ use super::record::lifecycle::take_root;
 use super::run::type_erasure::{ErasedProgram, OutputHandle};
 use super::run::worker_threads::{self, WorkerResult};
 use super::run::{Finish, data_name, set_up};
+use super::statistics::recovery_timer::RecoveryTimer;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::Memory;
@@ -51,6 +52,7 @@ pub(super) use phase::PhaseTransaction;
 use progress::ProgressTable;
 use side_session::SideSession;
 use takeover::run_with_takeover;
+use worker_sessions::Reported;
 
 /// Runs `program` as one station of a transactional team until all workers have finished.
 pub(super) fn run(
@@ -66,6 +68,8 @@ pub(super) fn run(
         report.outputs.extend(other.outputs);
         report.waited.extend(other.waited);
         report.counts = report.counts.merge(&other.counts);
+        report.costs.messages += other.costs.messages;
+        report.costs.bytes += other.costs.bytes;
     }
     station.transaction(|tx| {
         finish(tx, &report)?;
@@ -81,6 +85,7 @@ fn run_rank(
     program: &dyn ErasedProgram,
     rank: u16,
 ) -> Result<Report<OutputHandle>> {
+    let (timer, formed) = (RecoveryTimer::new(station), Instant::now());
     let own = record::workers_of(rank, team.stations, team.total_workers());
     let local = claim_workers(station, team, program, rank, &own)?;
     info!(target: "plurix::team", team = team.name, rank, "joined the team");
@@ -106,8 +111,16 @@ fn run_rank(
         first_phase,
     };
     let start = Instant::now();
+    // Workers that resume lose only the phase that they were running.
+    let frontier = if first_phase > 0 { first_phase + 1 } else { 0 };
+    timer.start(formed, first_phase, frontier);
+    let workers = own.len() as u32;
+    let on_phase_end = |completed| {
+        phases.fetch_max(completed, Ordering::Relaxed);
+        timer.on_phase_end(completed, || local.sessions.regions().waited() / workers);
+    };
     let work = |worker, waits: WaitClock<'_>| {
-        let body = AssertUnwindSafe(|| run_worker(program, (&local, worker), waits, &phases));
+        let body = AssertUnwindSafe(|| run_worker(program, (&local, worker), waits, &on_phase_end));
         let result = catch_unwind(body);
         if !matches!(result, Ok(Ok(_))) {
             // Release the local workers that are waiting for this one.
@@ -130,6 +143,7 @@ fn run_rank(
         elapsed,
         waited,
         counts: local.sessions.counts(),
+        costs: local.sessions.costs(),
         mechanism: None,
         restarts: 0,
         checkpoints: 0,
@@ -200,10 +214,10 @@ fn run_worker(
     program: &dyn ErasedProgram,
     (local, worker): (&Arc<LocalWorkers>, usize),
     waits: WaitClock<'_>,
-    phases: &AtomicU64,
+    on_phase_end: &dyn Fn(u64),
 ) -> Result<WorkerResult> {
     let mut station = local.sessions.join()?;
-    let mut reported = station.statistics();
+    let mut reported = Reported::of(&station);
     let side = Mutex::new(SideSession::new(Arc::clone(local), worker));
     let slot = local.table.slot(worker)?;
     large_phase::apply_journal(&mut station, local, worker)?;
@@ -234,8 +248,9 @@ fn run_worker(
         waits.stop();
         local.sessions.add_statistics(&station, &mut reported);
         phase += 1;
-        phases.fetch_max(phase, Ordering::Relaxed);
+        on_phase_end(phase);
         if let Phase::Done(output) = outcome {
+            side.lock_unpoisoned().add_statistics();
             return Ok((output, waits.waited()));
         }
     }

@@ -16,8 +16,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use super::large_phase::chunks;
 use super::local::LocalWorkers;
 use super::progress::{EntryKey, JournalKind};
+use super::worker_sessions::Reported;
 use crate::error::Result;
-use crate::station::{Station, Statistics};
+use crate::station::Station;
 use crate::team::TeamError;
 use crate::transaction::Transaction;
 
@@ -32,9 +33,7 @@ pub(super) struct SideSession {
     sections: u64,
     barriers: u64,
     /// Opened on first use.
-    station: Option<Station>,
-    /// The session's statistics when they were last added to the team's counters.
-    reported: Statistics,
+    station: Option<(Station, Reported)>,
 }
 
 /// A wait condition is not met yet. Contains the worker that is being waited for, if it is known.
@@ -49,24 +48,29 @@ impl SideSession {
             sections: 0,
             barriers: 0,
             station: None,
-            reported: Statistics::default(),
         }
     }
 
     /// Resets the journal positions at the start of each attempt of `phase`.
     pub(super) fn begin(&mut self, phase: u64) {
         (self.phase, self.sections, self.barriers) = (phase, 0, 0);
-        if let Some(station) = &self.station {
-            let sessions = &self.local.sessions;
-            sessions.add_statistics(station, &mut self.reported);
+        self.add_statistics();
+    }
+
+    /// Adds the session's recent activity to the team's counters.
+    pub(super) fn add_statistics(&mut self) {
+        if let Some((station, reported)) = &mut self.station {
+            self.local.sessions.add_statistics(station, reported);
         }
     }
 
     fn station(&mut self) -> Result<&mut Station> {
         if self.station.is_none() {
-            self.station = Some(self.local.sessions.join()?);
+            let station = self.local.sessions.join()?;
+            let reported = Reported::of(&station);
+            self.station = Some((station, reported));
         }
-        Ok(self.station.as_mut().expect("the session was opened above"))
+        Ok(&mut self.station.as_mut().expect("the session is open").0)
     }
 
     fn entry(&self, kind: JournalKind, index: u64) -> EntryKey {

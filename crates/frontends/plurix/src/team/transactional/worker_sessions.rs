@@ -9,6 +9,7 @@ use crate::error::Result;
 use crate::session::{Interrupt, Options};
 use crate::station::{Station, Statistics, WriteHook};
 use crate::team::run::worker_threads::Supervisor;
+use crate::team::statistics::costs::{Costs, LostTime};
 use crate::team::statistics::region_counts::RegionTable;
 use crate::team::{Counts, TeamError, TeamOptions};
 use crate::threading::MutexExt as _;
@@ -46,7 +47,24 @@ pub(super) struct WorkerSessions {
     joined: Mutex<OpenSessions>,
     /// Counters summed over all sessions.
     counts: Mutex<Counts>,
+    /// Messages and bytes exchanged with the page server, summed over all sessions.
+    traffic: Mutex<(u64, u64)>,
     regions: Mutex<RegionTable>,
+}
+
+/// The counters of a session when they were last added to those of all sessions.
+pub(super) struct Reported {
+    statistics: Statistics,
+    traffic: (u64, u64),
+}
+
+impl Reported {
+    pub(super) fn of(session: &Station) -> Self {
+        Self {
+            statistics: session.statistics(),
+            traffic: session.traffic(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -62,6 +80,7 @@ impl WorkerSessions {
             config: JoinConfig::for_station(station, team)?,
             joined: Mutex::default(),
             counts: Mutex::default(),
+            traffic: Mutex::default(),
             regions: Mutex::default(),
         })
     }
@@ -88,10 +107,13 @@ impl WorkerSessions {
         joined.interrupts.iter().for_each(Interrupt::interrupt);
     }
 
-    /// Adds to the counters what `session` has done since its statistics were `before`, and updates
-    /// `before`.
-    pub(super) fn add_statistics(&self, session: &Station, before: &mut Statistics) {
-        let now = session.statistics();
+    /// Adds to the counters what `session` has done since it was `reported`, and updates `reported`.
+    pub(super) fn add_statistics(&self, session: &Station, reported: &mut Reported) {
+        let previous = std::mem::replace(reported, Reported::of(session));
+        let mut traffic = self.traffic.lock_unpoisoned();
+        traffic.0 += reported.traffic.0 - previous.traffic.0;
+        traffic.1 += reported.traffic.1.saturating_sub(previous.traffic.1);
+        let (now, before) = (reported.statistics, previous.statistics);
         let (commits, misses) = (now.commits - before.commits, now.misses - before.misses);
         let mut counts = self.counts.lock_unpoisoned();
         counts.faults += misses;
@@ -100,7 +122,10 @@ impl WorkerSessions {
         counts.messages += commits + misses;
         counts.bytes += now.bytes - before.bytes;
         counts.restarts += now.restarts - before.restarts;
-        *before = now;
+    }
+
+    pub(super) fn costs(&self) -> Costs {
+        Costs::new(*self.traffic.lock_unpoisoned(), LostTime::default(), 1)
     }
 
     pub(super) fn counts(&self) -> Counts {

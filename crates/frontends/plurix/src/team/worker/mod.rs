@@ -216,6 +216,9 @@ impl<'t> Worker<'t> {
         match (self.backing(region)?, region.pages(&range)) {
             (Backing::Pages(memory), Some(pages)) => memory.prefetch(pages)?,
             (Backing::Heap(slices), Some(_)) => slices.prefetch(offset, count * size_of::<T>()),
+            (Backing::Threads(threads), Some(_)) => {
+                threads.trace(Event::Prefetch(offset, bytes_of::<T>(count)));
+            }
             _ => {}
         }
         Ok(())
@@ -295,6 +298,10 @@ impl<'t> Worker<'t> {
     ) -> Result<()> {
         match (self.backing(region)?, region.pages(range)) {
             (Backing::Pages(memory), Some(pages)) => memory.prefault(pages, access),
+            (Backing::Threads(threads), Some(_)) => {
+                threads.trace(Event::Prefault);
+                Ok(())
+            }
             _ => Ok(()),
         }
     }

@@ -1,12 +1,14 @@
 //! The worker backend for page-based regions (weak, sequential and total store order).
 
+use std::time::Instant;
+
 use plurix_memory::{Access, Cell, Exclusive, Number, Shared, ViewHandle};
 use plurix_wire::message::PageRange;
 
 use super::{CurrentSection, Synchronizer};
 use crate::error::Result;
 use crate::plain::Plain;
-use crate::team::engine::{Core, Engine};
+use crate::team::engine::{AccessTimer, Core, Engine};
 use crate::team::statistics::wait_time::WaitClock;
 
 /// A worker's handle to its station's engine and memory view.
@@ -46,8 +48,11 @@ impl PageBackend<'_> {
 
     /// Waits until `pages` can be accessed without a page fault.
     pub(super) fn prefault(&self, pages: PageRange, access: Access) -> Result<()> {
-        let is_ready = |core: &mut Core| Ok(core.peer.access_range(pages, access)?.then_some(()));
-        Ok(self.engine.wait_for_worker(is_ready)?)
+        let mut timer = AccessTimer::start();
+        self.engine.wait_for_worker(|core| {
+            Ok(timer.attempt(core, access, |core| core.peer.access_range(pages, access))?)
+        })?;
+        Ok(())
     }
 
     pub(super) fn publish(&self, mut pages: Option<PageRange>) -> Result<()> {
@@ -71,7 +76,16 @@ impl PageBackend<'_> {
     /// Waits for the current checkpoint to complete, if checkpoints are blocking.
     pub(super) fn wait_for_checkpoint(&self) -> Result<()> {
         if self.waits_for_checkpoints {
-            let is_done = |core: &mut Core| Ok((!core.checkpoints.blocks_workers()).then_some(()));
+            let mut start = None;
+            let is_done = |core: &mut Core| {
+                if core.checkpoints.blocks_workers() {
+                    start.get_or_insert_with(Instant::now);
+                    return Ok(None);
+                }
+                let waited = start.take().map(|start| start.elapsed());
+                core.checkpoints.lost.checkpointing += waited.unwrap_or_default();
+                Ok(Some(()))
+            };
             self.waits.time(|| self.engine.wait_for_worker(is_done))?;
         }
         Ok(())

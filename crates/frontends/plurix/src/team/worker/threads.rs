@@ -12,11 +12,15 @@ use super::Synchronizer;
 use crate::error::Result;
 use crate::team::TeamError;
 use crate::team::statistics::wait_time::WaitClock;
-use crate::team::threads::trace::{Event, TraceSink, take_cpu_time};
+use crate::team::threads::changes::Changes;
+use crate::team::threads::trace::{Event, TraceSink, take_cpu_time, untimed};
 use crate::threading::MutexExt as _;
 
 /// Spin iterations at a barrier before the worker sleeps, about 20 µs.
 const BARRIER_SPINS: u32 = 10_000;
+
+/// Size in bytes below which saving a before-image is cheaper than measuring its CPU time.
+const UNTIMED_BYTES_MIN: u64 = 4096;
 
 /// The state of one worker thread.
 pub(in super::super) struct ThreadBackend<'t> {
@@ -29,6 +33,8 @@ pub(in super::super) struct ThreadBackend<'t> {
     pub(in super::super) serialize_sections: bool,
     /// Receives the worker's trace events.
     pub(in super::super) sink: Option<TraceSink<'t>>,
+    /// What the worker has written since it last synchronized, if it is traced.
+    pub(in super::super) changes: Mutex<Changes>,
 }
 
 /// The barrier, locks, flags and counters that the worker threads share.
@@ -92,11 +98,24 @@ impl ThreadSync {
 }
 
 impl ThreadBackend<'_> {
-    /// Passes `event` to the trace sink, if there is one.
+    /// Passes `event` to the trace sink, if there is one. A write must be traced before it starts.
     pub(super) fn trace(&self, event: Event) {
-        if let Some(sink) = self.sink {
-            sink(self.worker, event);
+        let Some(sink) = self.sink else {
+            return;
+        };
+        let mut changes = self.changes.lock_unpoisoned();
+        if let Event::Write(offset, bytes) = event {
+            let mut save = || changes.before_write(&self.view, offset, bytes as usize);
+            if bytes < UNTIMED_BYTES_MIN {
+                save()
+            } else {
+                untimed(save)
+            }
+        } else if event.is_sync() {
+            let trace = |changed| sink(self.worker, changed);
+            untimed(|| changes.take(&self.view).into_iter().for_each(trace));
         }
+        sink(self.worker, event);
     }
 
     /// Called after a synchronization operation, to exclude its CPU time from the trace. With a

@@ -26,6 +26,9 @@ pub(super) struct Client {
 pub(super) struct Memory {
     /// The first page of the progress table.
     progress_table: PageNumber,
+    /// Whether [`record_change`](Self::record_change) describes the effect of the writes.
+    has_changes: bool,
+    has_written: bool,
     present: RefCell<FxHashMap<PageNumber, Option<Box<PageBytes>>>>,
     read: BTreeMap<PageNumber, CacheLineMask>,
     written: BTreeMap<PageNumber, DirtyBytes>,
@@ -34,9 +37,10 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(progress_table: PageNumber) -> Self {
+    pub(super) fn new(progress_table: PageNumber, has_changes: bool) -> Self {
         Self {
             progress_table,
+            has_changes,
             ..Self::default()
         }
     }
@@ -48,13 +52,19 @@ impl Memory {
     /// Adds bytes of a cached page to the read set, and for a write also to the write set.
     pub(super) fn record_access(&mut self, page: PageNumber, bytes: Range<usize>, is_write: bool) {
         self.read.entry(page).or_default().0 |= CacheLineMask::covering(bytes.start, bytes.len()).0;
-        if is_write {
-            self.written.entry(page).or_default().add(bytes);
+        self.has_written |= is_write;
+        if is_write && !self.has_changes {
+            self.record_change(page, bytes);
         }
     }
 
+    /// Adds bytes of a cached page to the write set.
+    pub(super) fn record_change(&mut self, page: PageNumber, bytes: Range<usize>) {
+        self.written.entry(page).or_default().add(bytes);
+    }
+
     pub(super) fn has_written(&self) -> bool {
-        !self.written.is_empty()
+        self.has_written
     }
 
     /// Reads a word from a cached page of the progress table.
@@ -124,6 +134,7 @@ impl PageMemory for Memory {
     fn rollback(&mut self) {
         self.read.clear();
         self.written.clear();
+        self.has_written = false;
         self.words.clear();
     }
 }

@@ -13,7 +13,7 @@ use plurix_wire::message::{StreamItem, ToLeader, ToStation};
 use plurix_wire::{Coherence, Durability, PAGE_BYTES, PageNumber, Term};
 
 use super::network::{Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion};
-use super::{Cluster, Model, Speed};
+use super::{Cluster, Layout, Model, Speed};
 use crate::Error;
 use crate::script::Script;
 use client::{Client, Memory};
@@ -43,15 +43,15 @@ struct Heap {
     random: Cell<u64>,
 }
 
-/// Simulates the scripts on a heap with `pages` pages of program memory.
+/// Simulates the scripts on a heap that holds the program memory of `layout`.
 pub(super) fn run(
     scripts: Vec<Script<'_>>,
-    pages: u32,
+    layout: &Layout,
     model: Model,
     cluster: Cluster,
     on_phase_end: &dyn Fn(),
 ) -> Result<Speed, Error> {
-    let (workers, progress_table) = (scripts.len(), PageNumber(pages));
+    let (workers, progress_table) = (scripts.len(), PageNumber(layout.pages));
     let heap_bytes =
         progress_table.offset() + progress_table_bytes(workers).next_multiple_of(PAGE_BYTES as u64);
     let mut leader = Leader::new(leader::Settings {
@@ -73,7 +73,7 @@ pub(super) fn run(
             ..station::Settings::default()
         });
         station.connected(Time(0));
-        let memory = Memory::new(progress_table);
+        let memory = Memory::new(progress_table, layout.has_changes);
         RefCell::new(Client { station, memory })
     };
     let heap = &Heap {

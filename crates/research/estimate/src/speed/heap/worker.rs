@@ -12,15 +12,16 @@ use std::cell::RefMut;
 use plurix::team::Event;
 use plurix_protocol::Span;
 use plurix_protocol::station::{Miss, Outcome};
-use plurix_wire::CACHE_LINE_BYTES;
 use plurix_wire::message::CommitRejection;
+use plurix_wire::{CACHE_LINE_BYTES, PageNumber};
 
 use super::Heap;
 use super::client::Client;
 use crate::Error;
 use crate::script::{Access, Action, MICROSECOND, Script};
+use crate::speed::dirty_bytes::changed_ranges;
 use crate::speed::network::{protocol_error, wait_until};
-use crate::speed::page_and_range;
+use crate::speed::{page_and_range, pages_of};
 
 /// Number of cache lines for flags, and again for counters. Higher ids wrap around.
 const SYNC_CACHE_LINES: u64 = 1 << 16;
@@ -115,7 +116,11 @@ impl<'h> Worker<'h> {
         while let Some(action) = script.next() {
             let event = match action {
                 Action::Other(Event::EndPhase) => break,
-                Action::Other(event) => event,
+                Action::Other(event)
+                    if !matches!(event, Event::Prefetch(..) | Event::Changed { .. }) =>
+                {
+                    event
+                }
                 action => {
                     self.compute(action).await?;
                     continue;
@@ -189,6 +194,23 @@ impl<'h> Worker<'h> {
         let work = match action {
             Action::Access(access, work) => self.touch(&access).await.map(|()| work)?,
             Action::Work(work) => work,
+            Action::Prefault(_) => 0,
+            Action::Other(Event::Prefetch(at, bytes)) => {
+                let pages = pages_of(&(at..at + bytes));
+                self.client().station.prefetch(pages.first, pages.count);
+                0
+            }
+            Action::Other(Event::Changed {
+                page,
+                cache_lines,
+                bytes,
+            }) => {
+                let memory = &mut self.client().memory;
+                for range in changed_ranges(cache_lines, bytes) {
+                    memory.record_change(PageNumber(page), range);
+                }
+                0
+            }
             Action::Other(Event::FetchAdd(counter, _)) => {
                 return self.increment(Word::Counter(counter)).await;
             }

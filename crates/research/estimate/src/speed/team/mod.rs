@@ -15,10 +15,11 @@ use plurix_wire::message::peer::ToPeer;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase};
 use plurix_wire::{CommitNumber, PageNumber, Rank, SyncId};
 
+use super::dirty_bytes::changed_ranges;
 use super::network::{
     Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion, wait_until,
 };
-use super::{CheckpointPolicy, Cluster, Model, SECOND, Speed, page_and_range};
+use super::{CheckpointPolicy, Cluster, Layout, Model, SECOND, Speed, page_and_range, pages_of};
 use crate::Error;
 use crate::script::{self, Action, MICROSECOND, Script};
 use view::SimView;
@@ -27,6 +28,10 @@ use view::SimView;
 const PAGE_FAULT_TIME: u64 = 33 * MICROSECOND / 10;
 /// Maximum number of checkpoint pages that a station sends in one message.
 const UPLOAD_BATCH_PAGES: usize = 64;
+/// The largest block size of a region, in pages.
+const BLOCK_PAGES_MAX: u32 = 16;
+/// Size of a worker's contribution to the barrier at the end of a phase.
+const PHASE_STATUS_BYTES: usize = 8;
 
 enum Message {
     Peer(ToPeer),
@@ -45,6 +50,8 @@ struct Team {
     network: SimNetwork<Message>,
     peers: Vec<RefCell<Peer<SimView>>>,
     consistency: Consistency,
+    /// See [`Layout::has_changes`].
+    has_changes: bool,
     checkpoints: Option<CheckpointPolicy>,
     /// For each station, whether it is still waiting for the current checkpoint to complete.
     is_checkpointing: Vec<Cell<bool>>,
@@ -55,10 +62,10 @@ struct Team {
     checkpoints_taken: Cell<u64>,
 }
 
-/// Simulates the scripts on a region of `pages` pages.
+/// Simulates the scripts on the regions of `layout`.
 pub(super) fn run(
     scripts: Vec<Script<'_>>,
-    pages: u32,
+    layout: &Layout,
     model: Model,
     cluster: Cluster,
     on_phase_end: &dyn Fn(),
@@ -68,22 +75,33 @@ pub(super) fn run(
         _ => Consistency::Weak,
     };
     let size = scripts.len();
-    let region = Region {
-        range: PageRange::new(PageNumber(0), pages),
-        consistency,
-        block_pages: 1,
-        placement: Placement::FirstTouch,
+    let whole = [(PageRange::new(PageNumber(0), layout.pages), 1)];
+    let regions = if layout.regions.is_empty() {
+        &whole[..]
+    } else {
+        &layout.regions
     };
     let peer = |rank| {
         let (rank, size) = (Rank(rank as u16), size as u16);
         let mut peer = Peer::new(rank, size, Settings::default(), SimView::default());
-        assert!(peer.add_region(region.clone()), "the region is not empty");
-        RefCell::new(peer)
+        for &(range, block_pages) in regions {
+            let region = Region {
+                range,
+                consistency,
+                block_pages,
+                placement: Placement::FirstTouch,
+            };
+            if !(1..=BLOCK_PAGES_MAX).contains(&block_pages) || !peer.add_region(region) {
+                return Err(protocol_error("a region is invalid"));
+            }
+        }
+        Ok(RefCell::new(peer))
     };
     let team = &Team {
         network: SimNetwork::new(size + 1, cluster.network),
-        peers: (0..size).map(peer).collect(),
+        peers: (0..size).map(peer).collect::<Result<_, _>>()?,
         consistency,
+        has_changes: layout.has_changes,
         checkpoints: cluster.checkpoints,
         is_checkpointing: vec![Cell::new(false); size],
         complete_shards: Cell::new(0),
@@ -99,6 +117,14 @@ pub(super) fn run(
         checkpoints: team.checkpoints_taken.get(),
         ..Speed::new(model, elapsed, &team.network)
     })
+}
+
+fn required_access(access: &script::Access) -> Access {
+    if access.is_write {
+        Access::Write
+    } else {
+        Access::Read
+    }
 }
 
 impl Team {
@@ -137,6 +163,11 @@ impl Team {
                     self.network.sleep(rank, work).await;
                 }
                 Action::Work(work) => self.network.sleep(rank, work).await,
+                Action::Prefault(access) => {
+                    let (pages, required) = (pages_of(&access.range), required_access(&access));
+                    self.wait(rank, |it| it.access_range(pages, required))
+                        .await?;
+                }
                 Action::Other(event) => {
                     self.synchronize(rank, event).await?;
                     if rank == 0 && event == Event::EndPhase {
@@ -150,15 +181,12 @@ impl Team {
 
     async fn touch(&self, rank: usize, access: &script::Access) -> Result<(), Error> {
         let (page, bytes) = page_and_range(access);
-        let required = match access.is_write {
-            true => Access::Write,
-            false => Access::Read,
-        };
+        let required = required_access(access);
         if self.peers[rank].borrow().view().access(page) < required {
             self.network.sleep(rank, PAGE_FAULT_TIME).await;
             self.wait(rank, |peer| peer.access(page, required)).await?;
         }
-        if access.is_write {
+        if access.is_write && !self.has_changes {
             let mut peer = self.peers[rank].borrow_mut();
             peer.view_mut().record_write(page, bytes.start, bytes.len());
         }
@@ -181,7 +209,23 @@ impl Team {
             Event::RacyAccess(at) => self.touch(rank, &script::Access::word(at, true)).await,
             Event::Barrier => self.wait_at_barrier(rank, BarrierKind::WithinPhase).await,
             Event::EndPhase => self.wait_at_barrier(rank, self.phase_end_kind(rank)).await,
+            Event::Prefetch(at, bytes) => {
+                self.peer(rank)?.prefetch(pages_of(&(at..at + bytes)));
+                Ok(())
+            }
+            Event::Changed {
+                page,
+                cache_lines,
+                bytes,
+            } => {
+                let mut peer = self.peers[rank].borrow_mut();
+                for range in changed_ranges(cache_lines, bytes) {
+                    (peer.view_mut()).record_write(PageNumber(page), range.start, range.len());
+                }
+                Ok(())
+            }
             Event::Read(..) | Event::Write(..) | Event::Compute(_) => Ok(()),
+            Event::Region(..) | Event::Prefault => Ok(()),
         }
     }
 
@@ -193,7 +237,8 @@ impl Team {
 
     async fn wait_at_barrier(&self, rank: usize, kind: BarrierKind) -> Result<(), Error> {
         let before = self.peer(rank)?.interval();
-        self.peer(rank)?.arrive(None, kind)?;
+        let status = (kind != BarrierKind::WithinPhase).then(|| vec![0; PHASE_STATUS_BYTES]);
+        self.peer(rank)?.arrive(status, kind)?;
         self.wait(rank, |peer| Ok(peer.interval() > before)).await?;
         if self.checkpoints.is_some_and(|it| it.is_blocking) {
             // Run the peer's commands first, which set `is_checkpointing` at a checkpoint barrier.
