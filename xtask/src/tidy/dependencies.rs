@@ -13,8 +13,9 @@ use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &str); 27] = [
+const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
     ("sys", ""),
+    ("netns", ""),
     ("wire", ""),
     ("protocol", "wire"),
     // `memory` needs `protocol` because it implements that crate's page access traits.
@@ -36,10 +37,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 27] = [
     // `estimate` replays recorded traces directly on the protocol state machines.
     ("estimate", "plurix protocol wire"),
     // `compare` plans runs and evaluates their results, but starts no processes.
-    ("compare", "estimate"),
+    ("compare", "estimate netns"),
     (
         "cli",
-        "plurix jobs native apps backup compare estimate trace",
+        "plurix jobs native netns apps backup compare estimate trace",
     ),
     // Examples may use only the public API.
     ("examples", "plurix"),
@@ -47,9 +48,12 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 27] = [
         "sim",
         "sys wire protocol coherence memory store server plurix",
     ),
-    ("chaos", "wire store plurix sim skip"),
+    ("chaos", "wire store netns plurix sim skip"),
     ("skip", ""),
-    ("bench", "sys wire protocol memory store plurix apps sim"),
+    (
+        "bench",
+        "sys netns wire protocol memory store plurix apps sim",
+    ),
     ("fuzz", "wire protocol memory store server plurix apps"),
     ("xtask", "skip"),
 ];

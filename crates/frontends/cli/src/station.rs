@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use crate::client::args::ConnectArgs;
 use crate::client::join::{is_lost_session, is_shutdown, join};
 use crate::reporter::Reporter;
+use crate::reporter::events::MemberEvent;
 use crate::reporter::ready::{Ready, StationReady};
 use crate::reporter::supervised::SupervisorArgs;
 use crate::threads::lock;
@@ -140,6 +141,8 @@ fn run_session(
     let mut station = join(&options.server.address, config, on_wait)?;
     *lock(&stop.interrupt) = Some(station.interrupt_handle());
     plurix_apps::register_all(&mut station);
+    let recoveries = reporter.clone();
+    station.on_recovery(move |recovery| recoveries.report(MemberEvent::recovered(recovery)));
     reporter.ready(&Ready::Station(StationReady::new(&station)), options.json);
     if let Some(id) = options.resume_id {
         while !stop.is_requested() && !resume_gate::is_open(&mut station, id)? {

@@ -5,7 +5,10 @@ use std::fs;
 
 use rustix::process::Signal;
 
-use crate::common::{Member, Scratch, assert_fails, json, output, text, wait_until};
+use crate::common::namespace::{Kind, Namespace};
+use crate::common::{
+    Member, Scratch, assert_fails, fails, json, output, text, verified, wait_until,
+};
 
 const PLAN: &str = r#"
 title = "A small plan"
@@ -30,10 +33,10 @@ fn interrupted_comparison_resumes_and_writes_report() {
     wait_until("two runs", || runs() >= 2);
     assert_eq!(first.stop_with(Signal::TERM).0, Some(130));
     let before = runs();
-    assert!((2..16).contains(&before), "{before} runs");
+    assert!((2..12).contains(&before), "{before} runs");
 
     let result = json(&format!("{line} --json"));
-    assert_eq!(result["runs"].as_u64(), Some(16));
+    assert_eq!(result["runs"].as_u64(), Some(12));
     assert_eq!(result["is_complete"], true);
     let page = fs::read_to_string(out.join("report.html")).unwrap();
     for part in [
@@ -41,14 +44,16 @@ fn interrupted_comparison_resumes_and_writes_report() {
         "Machine: ",
         "<svg",
         "Cost of a station failure",
+        "Validation of the simulator",
+        "Inconclusive results",
         "Alternative checkpoint strategies",
     ] {
         assert!(page.contains(part), "{part}: {page}");
     }
     let table = fs::read_to_string(out.join("runs.csv")).unwrap();
-    assert_eq!(table.lines().count(), 17);
+    assert_eq!(table.lines().count(), 13);
     // Only one run computes the reference result, which the others must match.
-    assert_eq!(table.matches("--no-verify").count(), 15);
+    assert_eq!(table.matches("--no-verify").count(), 11);
     for line in fs::read_to_string(out.join("runs.jsonl")).unwrap().lines() {
         let run: serde_json::Value = serde_json::from_str(line).unwrap();
         let memory = run["station_memory_bytes"].as_u64();
@@ -66,4 +71,42 @@ fn interrupted_comparison_resumes_and_writes_report() {
     let none = output(&format!("compare nothing --out {out}"));
     assert_fails(&none, 1, &["quick or paper"]);
     assert!(text("compare paper --show").contains("repetitions"));
+}
+
+#[test]
+fn recovery_on_an_emulated_network_is_measured_in_stages() {
+    let line = "run jacobi --side 1000 --iterations 300 --model sequential --json --timeout 60s --emulate-network";
+    fails(
+        &format!("{line} 1gbit --page-servers 3"),
+        2,
+        &["--page-servers"],
+    );
+    if Namespace::new(Kind::Network).is_none() {
+        return;
+    }
+    // The link's rate makes the run outlast the kill on any machine.
+    for options in [
+        "100mbit",
+        "100mbit-shared --shard-servers 1 --message-logging",
+    ] {
+        let run = verified(&format!(
+            "{line} {options} --checkpoint-interval 50ms --kill 1@300ms"
+        ));
+        for stage in [
+            "detection_ms",
+            "restart_ms",
+            "restore_ms",
+            "recomputation_ms",
+        ] {
+            assert!(
+                run["failures"][0][stage].as_f64() > Some(0.0),
+                "{stage}: {run}"
+            );
+        }
+        let facts = &run["facts"];
+        assert!(
+            facts["wire_bytes"].as_u64() > facts["bytes"].as_u64(),
+            "{run}"
+        );
+    }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::cells::{Cell, Verdict};
 use crate::journal::{NO_CHECKPOINTS, Outcome};
 use crate::statistics::{Estimate, geometric_mean};
 
@@ -12,10 +13,14 @@ pub(crate) type Metric = fn(&Outcome) -> f64;
 /// The running time, in seconds.
 pub(crate) const TIME: Metric = |it| it.work_s;
 
-/// The successful runs of one study.
+/// The successful runs of one study on one network.
 pub(crate) struct Study<'o> {
     pub(crate) name: &'o str,
+    pub(crate) network: &'o str,
+    /// The runs that have a CPU for each station.
     all: Vec<&'o Outcome>,
+    oversubscribed: Vec<&'o Outcome>,
+    cells: &'o [Cell],
 }
 
 /// A selection of a study's runs.
@@ -29,11 +34,32 @@ pub(crate) struct Runs<'s, 'o> {
 pub(crate) struct Pairs<'o>(Vec<[&'o Outcome; 2]>);
 
 impl<'o> Study<'o> {
-    /// Collects the successful runs of the study `name`.
-    pub(crate) fn new(name: &'o str, outcomes: &'o [Outcome]) -> Self {
-        let is_valid = |it: &&Outcome| it.study == name && it.error.is_none();
-        let all = outcomes.iter().filter(is_valid).collect();
-        Self { name, all }
+    /// Collects the successful runs of the study `name` on `network`.
+    pub(crate) fn new(
+        (name, network): (&'o str, &'o str),
+        outcomes: &'o [Outcome],
+        cells: &'o [Cell],
+    ) -> Self {
+        let is_valid =
+            |it: &&Outcome| it.study == name && it.network == network && it.error.is_none();
+        let (oversubscribed, all) = outcomes
+            .iter()
+            .filter(is_valid)
+            .partition(|it| it.is_oversubscribed);
+        Self {
+            name,
+            network,
+            all,
+            oversubscribed,
+            cells,
+        }
+    }
+
+    /// Like [`baseline`](Self::baseline), but includes oversubscribed runs, whose counts are valid.
+    pub(crate) fn counted(&self) -> Runs<'_, 'o> {
+        let (study, selected) = (self, [&self.all[..], &self.oversubscribed].concat());
+        let runs = Runs { study, selected }.filter(|it| !it.has_failures);
+        runs.strategy(NO_CHECKPOINTS).block_size(0)
     }
 
     /// Selects the runs without injected failures.
@@ -73,6 +99,17 @@ impl<'o> Runs<'_, 'o> {
         self.selected.is_empty()
     }
 
+    /// Returns whether the cells of all selected runs are conclusive.
+    pub(crate) fn is_conclusive(&self) -> bool {
+        let is_selected = |cell: &&Cell| {
+            self.selected
+                .iter()
+                .any(|it| it.configuration == cell.configuration)
+        };
+        let mut cells = self.study.cells.iter().filter(is_selected);
+        cells.all(|cell| cell.verdict == Verdict::Conclusive)
+    }
+
     pub(crate) fn filter(&self, predicate: impl Fn(&Outcome) -> bool) -> Self {
         let selected = self.selected.iter().copied().filter(|it| predicate(it));
         Self {
@@ -83,6 +120,10 @@ impl<'o> Runs<'_, 'o> {
 
     pub(crate) fn program(&self, program: &str) -> Self {
         self.filter(|it| it.program == program)
+    }
+
+    pub(crate) fn stations(&self, stations: u32) -> Self {
+        self.filter(|it| it.stations == stations)
     }
 
     pub(crate) fn model(&self, model: &str) -> Self {
@@ -156,6 +197,12 @@ impl<'o> Runs<'_, 'o> {
         by_round(self.selected.iter().map(|it| (it.round, metric(it))), mean)
     }
 
+    /// Like [`metric`](Self::metric), for a value that not all runs have.
+    pub(crate) fn measured(&self, value: fn(&Outcome) -> Option<f64>) -> Option<Estimate> {
+        let values = self.selected.iter();
+        by_round(values.filter_map(|it| Some((it.round, value(it)?))), mean)
+    }
+
     /// Pairs each run with the run of the same round that differs only in the settings that
     /// `change` modifies.
     pub(crate) fn paired_with(&self, change: impl Fn(&mut RunKey<'o>)) -> Pairs<'o> {
@@ -166,6 +213,15 @@ impl<'o> Runs<'_, 'o> {
             Some([*it, *all.find(|other| RunKey::of(other) == wanted)?])
         };
         Pairs(self.selected.iter().filter_map(pair).collect())
+    }
+
+    /// Selects the failure-free counterparts of the runs.
+    pub(crate) fn without_failures(&self) -> Self {
+        let pairs = self.paired_with(|it| it.failure_period_s = None).0;
+        Self {
+            study: self.study,
+            selected: pairs.into_iter().map(|[_, reference]| reference).collect(),
+        }
     }
 
     /// Pairs each run with its counterpart without checkpoints or failures.
@@ -192,24 +248,14 @@ impl<'o> Runs<'_, 'o> {
         self.paired_with_baseline().ratio(TIME)
     }
 
-    /// Estimates the cost of one checkpoint in seconds: the extra running time divided by the
-    /// number of checkpoints.
+    /// Estimates the time that one checkpoint takes from the workers, in seconds.
     pub(crate) fn checkpoint_cost(&self) -> Option<Estimate> {
-        let mut rounds = BTreeMap::<u32, (f64, u64)>::new();
-        for [with, without] in self.paired_with_baseline().0 {
-            let (extra_s, taken) = rounds.entry(with.round).or_default();
-            *extra_s += with.work_s - without.work_s;
-            *taken += with.checkpoints_taken;
-        }
-        let rounds = rounds.into_values().filter(|(_, taken)| *taken > 0);
-        Estimate::of(rounds.map(|(extra_s, taken)| extra_s / taken as f64))
+        self.measured(|it| Some(it.checkpoint_pause_ms? / 1e3))
     }
 
-    /// Estimates the work lost to a failure in seconds: the extra running time, minus the time
-    /// until the replacement has joined.
-    pub(crate) fn work_lost(&self) -> Option<Estimate> {
-        let pairs = self.paired_with(|it| it.failure_period_s = None);
-        pairs.difference(|it| it.work_s - it.recovery_ms / 1e3)
+    /// Estimates the time from a failure until the team makes new progress, in seconds.
+    pub(crate) fn recovery_time(&self) -> Option<Estimate> {
+        self.measured(|it| Some(it.recovery_ms()? / 1e3))
     }
 }
 
@@ -259,6 +305,16 @@ impl Pairs<'_> {
         let differences = pairs.map(|[one, other]| (one.round, metric(one) - metric(other)));
         by_round(differences, mean)
     }
+
+    /// Like [`difference`](Self::difference), for a value that not all runs have.
+    pub(crate) fn measured_difference(
+        &self,
+        value: fn(&Outcome) -> Option<f64>,
+    ) -> Option<Estimate> {
+        let difference =
+            |[one, other]: &[&Outcome; 2]| Some((one.round, value(one)? - value(other)?));
+        by_round(self.0.iter().filter_map(difference), mean)
+    }
 }
 
 /// Combines the values of each round into one sample, because only rounds are independent, and
@@ -298,7 +354,6 @@ mod tests {
             program: program.to_owned(),
             model: "weak".to_owned(),
             strategy: strategy.to_owned(),
-            checkpoints_taken: 2,
             work_s,
             ..Outcome::default()
         }
@@ -314,31 +369,26 @@ mod tests {
             outcomes.push(outcome(round, "one", "log", 1.1 * slowdown));
             outcomes.push(outcome(round, "two", NO_CHECKPOINTS, 5.0 * slowdown));
             outcomes.push(outcome(round, "two", "log", 5.5 * slowdown));
-            outcomes.push(Outcome {
-                has_failures: true,
-                recovery_ms: 500.0,
-                ..outcome(round, "two", "log", 5.5 * slowdown + 2.0)
-            });
         }
-        // Failed runs and runs of other studies are ignored.
+        // Failed runs, oversubscribed runs and runs of other studies are ignored.
         let wrong = outcome(3, "one", "log", 0.1);
         let error = Some("killed".to_owned());
         outcomes.push(Outcome {
             error,
             ..wrong.clone()
         });
+        outcomes.push(Outcome {
+            is_oversubscribed: true,
+            ..wrong.clone()
+        });
         let study = "other".to_owned();
         outcomes.push(Outcome { study, ..wrong });
-        let study = Study::new("", &outcomes);
+        let study = Study::new(("", ""), &outcomes, &[]);
         let logs = study.checkpointed().strategy("log");
         let is_exactly = |it: Option<Estimate>, value: f64| {
             it.is_some_and(|it| (it.low - value).abs() < 1e-9 && (it.high - value).abs() < 1e-9)
         };
         assert!(is_exactly(logs.overhead(), 1.1));
         assert!(logs.strategy("blocking").overhead().is_none());
-        // In the fastest round, four checkpoints add 0.6 s.
-        let cost = logs.checkpoint_cost().unwrap();
-        assert!((cost.low - 0.15).abs() < 1e-9);
-        assert!(is_exactly(study.with_single_failure().work_lost(), 1.5));
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::configuration::{Configuration, Faults};
+use crate::configuration::{Configuration, Faults, is_transactional};
 use crate::plan::Program;
 
 /// Size of a page of a team checkpoint.
@@ -33,8 +33,8 @@ pub enum JournalError {
     Parquet(#[from] parquet::errors::ParquetError),
 }
 
-/// The settings and measurements of one run. Field names end in their unit, and values that were
-/// not measured are zero.
+/// The settings and measurements of one run. Field names end in their unit. Values that were not
+/// measured are `None`, or zero if they are counts.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "parquet", derive(parquet_derive::ParquetRecordWriter))]
 pub struct Outcome {
@@ -50,8 +50,12 @@ pub struct Outcome {
     pub arguments: String,
     /// The consistency model.
     pub model: String,
+    /// `local`, `hosts`, or the rate of the emulated network.
+    pub network: String,
     /// Number of stations.
     pub stations: u32,
+    /// Whether there were more stations than CPUs. The times of such a run are not analyzed.
+    pub is_oversubscribed: bool,
     /// The block size, or zero for the program's default.
     pub block_size_kib: u32,
     /// The checkpoint strategy, or `none`.
@@ -68,11 +72,21 @@ pub struct Outcome {
     pub failures: u64,
     /// Running time from the end of setup to the result.
     pub work_s: f64,
-    /// Bytes of team traffic that stations sent to each other and to the page server.
+    /// Time from the first phase to the last barrier, since the workers last started.
+    pub team_s: f64,
+    /// Duration of the whole command.
+    pub wall_s: f64,
+    /// Time that one checkpoint took from the workers, as measured by the runtime. It is not
+    /// measured for executables, or for non-blocking checkpoints of a transactional heap.
+    pub checkpoint_pause_ms: Option<f64>,
+    /// Time that the workers spent appending to their message logs.
+    pub logging_s: f64,
+    /// Size of the messages between the stations, or between a transactional team and the page
+    /// server. Checkpoint uploads are excluded.
     pub bytes_sent: u64,
-    /// Number of messages in the team traffic.
+    /// Number of those messages.
     pub messages: u64,
-    /// Number of team checkpoints, or of the page server's checkpoints if the team took none.
+    /// Number of team checkpoints, or of the page server's checkpoints for a transactional team.
     pub checkpoints_taken: u64,
     /// Size of the heap checkpoints plus one uncompressed copy of the team checkpoints, in bytes.
     pub checkpoint_bytes: u64,
@@ -84,8 +98,15 @@ pub struct Outcome {
     pub station_memory_bytes: u64,
     /// Peak resident memory of the page server.
     pub server_memory_bytes: u64,
-    /// Median time from a failure until the replacement station has joined.
-    pub recovery_ms: f64,
+    /// Time from a kill until it was noticed. This and the next three stages are means over the
+    /// run's failures.
+    pub detection_ms: Option<f64>,
+    /// Time from then until the replacement was part of a complete team.
+    pub restart_ms: Option<f64>,
+    /// Time that the replacement needed to start its workers and to load their pages.
+    pub restore_ms: Option<f64>,
+    /// The remaining time until the team had completed the interrupted phase.
+    pub recomputation_ms: Option<f64>,
     /// Number of team rollbacks plus transaction retries.
     pub retries: u64,
     /// Checksum of the program's result, if it reports one.
@@ -101,14 +122,13 @@ pub struct Outcome {
 pub(crate) const NO_CHECKPOINTS: &str = "none";
 
 impl Outcome {
-    /// Creates the outcome of a run that is about to start with `arguments`. `interval_s` is its
-    /// checkpoint interval in seconds.
+    /// Creates the outcome of a run that is about to start. `program` has its final size, and
+    /// `interval_s` is the checkpoint interval in seconds.
     #[must_use]
     pub fn new(
         round: u32,
-        configuration: &Configuration,
+        (configuration, program): (&Configuration, &Program),
         interval_s: f64,
-        arguments: &[String],
     ) -> Self {
         let checkpoints = configuration.checkpoints.as_ref();
         let strategy = checkpoints.map_or(NO_CHECKPOINTS, |it| &it.strategy);
@@ -117,8 +137,9 @@ impl Outcome {
             round,
             configuration: configuration.name(),
             program: configuration.program.name.clone(),
-            arguments: configuration.program.arguments.clone(),
+            arguments: program.arguments.clone(),
             model: configuration.model.clone(),
+            network: configuration.network.clone(),
             stations: configuration.stations,
             block_size_kib: configuration.block_size_kib.unwrap_or(0),
             strategy: strategy.to_owned(),
@@ -129,7 +150,6 @@ impl Outcome {
                 Faults::Periodic(seconds) => seconds,
                 Faults::None | Faults::Single => 0.0,
             },
-            command: format!("plurix {}", arguments.join(" ")),
             ..Self::default()
         }
     }
@@ -149,10 +169,11 @@ impl Outcome {
         let fact = |name| number("facts", name);
         self.failures = result["failures"].as_array().map_or(0, Vec::len) as u64;
         self.work_s = result["work_s"].as_f64().unwrap_or(0.0);
-        (self.bytes_sent, self.messages) = (fact("bytes"), fact("messages"));
-        self.checkpoints_taken = match fact("checkpoints") {
-            0 => number("checkpoints", "taken"),
-            taken => taken,
+        (self.bytes_sent, self.messages) = (fact("wire_bytes"), fact("wire_messages"));
+        self.checkpoints_taken = if is_transactional(&self.model) {
+            number("checkpoints", "taken")
+        } else {
+            fact("checkpoints")
         };
         self.checkpoint_bytes =
             number("checkpoints", "bytes_written") + fact("checkpoint_pages") * PAGE_BYTES;
@@ -160,9 +181,12 @@ impl Outcome {
             (fact("checkpoint_pages"), fact("snooped_pages"));
         self.station_memory_bytes = number("memory", "station_bytes");
         self.server_memory_bytes = number("memory", "server_bytes");
-        self.recovery_ms = result["recovery"]["p50_ms"].as_f64().unwrap_or(0.0);
+        self.read_times(&result);
         self.retries = fact("team_restarts") + fact("retries");
-        self.checksum = result["facts"]["checksum"].as_str().unwrap_or("").into();
+        self.checksum = match result["facts"]["output"].as_str() {
+            Some(output) => checksum_of(output),
+            None => result["facts"]["checksum"].as_str().unwrap_or("").into(),
+        };
         let is_correct = match expected {
             // With a known checksum, the run skips its own verification, so `verified` may be null.
             Some(checksum) => result["verified"] != false && checksum == self.checksum,
@@ -177,6 +201,40 @@ impl Outcome {
         };
         self
     }
+
+    /// Reads the times that the runtime has measured.
+    fn read_times(&mut self, result: &Value) {
+        let seconds = |name: &str| result["facts"][name].as_f64();
+        self.team_s = seconds("team_seconds").unwrap_or(0.0);
+        self.logging_s = seconds("logging_seconds").unwrap_or(0.0);
+        self.checkpoint_pause_ms = match result["facts"]["checkpoints"].as_u64() {
+            Some(taken @ 1..) => seconds("checkpoint_seconds").map(|it| 1e3 * it / taken as f64),
+            // The page server accepts no commits during a blocking checkpoint of the heap.
+            _ if self.strategy == "blocking" && is_transactional(&self.model) => {
+                result["checkpoints"]["p50_ms"].as_f64()
+            }
+            _ => None,
+        };
+        let stage = |name: &str| {
+            let failures = result["failures"].as_array()?.iter();
+            let times: Vec<f64> = failures.filter_map(|it| it[name].as_f64()).collect();
+            (!times.is_empty()).then(|| times.iter().sum::<f64>() / times.len() as f64)
+        };
+        (self.detection_ms, self.restart_ms) = (stage("detection_ms"), stage("restart_ms"));
+        (self.restore_ms, self.recomputation_ms) = (stage("restore_ms"), stage("recomputation_ms"));
+    }
+
+    /// Returns the sum of all stages of a recovery, if all were measured.
+    pub(crate) fn recovery_ms(&self) -> Option<f64> {
+        Some(self.detection_ms? + self.restart_ms? + self.restore_ms? + self.recomputation_ms?)
+    }
+}
+
+/// Returns the checksum of an executable's output (FNV-1a).
+#[must_use]
+pub fn checksum_of(output: &str) -> String {
+    let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    format!("{:016x}", output.bytes().fold(0xcbf2_9ce4_8422_2325, add))
 }
 
 /// An append-only file of run outcomes.
@@ -238,10 +296,16 @@ impl Journal {
     }
 
     /// Returns the checksum of a verified run of `program`, if there is one. Later runs compare
-    /// against it instead of recomputing the reference result.
+    /// against it instead of recomputing the reference result. The output of an executable may
+    /// depend on its number of threads, which is the number of `stations`.
     #[must_use]
-    pub fn checksum(&self, program: &Program) -> Option<&str> {
-        let mut verified = self.outcomes.iter().filter(|it| it.error.is_none());
+    pub fn checksum(&self, program: &Program, stations: u32) -> Option<&str> {
+        let applies = |it: &&Outcome| program.path.is_none() || it.stations == stations;
+        let mut verified = self
+            .outcomes
+            .iter()
+            .filter(|it| it.error.is_none())
+            .filter(applies);
         let first =
             verified.find(|it| it.program == program.name && it.arguments == program.arguments)?;
         Some(first.checksum.as_str()).filter(|checksum| !checksum.is_empty())

@@ -10,10 +10,12 @@
 //!                           Simulation: recorded traces, replayed on many stations
 //! ```
 //!
+//! [`Plan::due`] repeats a configuration until its [`Cell`] is conclusive, or the time is used up.
 //! Every number and finding in the report is computed from the outcomes. Failed runs are listed as
 //! failed.
 
 mod analysis;
+mod cells;
 mod configuration;
 mod journal;
 mod plan;
@@ -22,8 +24,9 @@ mod report;
 mod simulation;
 pub mod statistics;
 
-pub use configuration::{Checkpoints, Configuration, Faults};
-pub use journal::{Journal, JournalError, Outcome};
+pub use cells::{Cell, Verdict};
+pub use configuration::{Checkpoints, Configuration, Context, Faults, HOSTS, LOCAL};
+pub use journal::{Journal, JournalError, Outcome, checksum_of};
 pub use plan::{Plan, PlanError, Program, Study};
 pub use report::{Machine, render_report};
-pub use simulation::Simulation;
+pub use simulation::{Simulation, Validation, validate};

@@ -1,10 +1,12 @@
 //! Experiment plans: the TOML format, its validation, and the order of the runs.
 
+use std::iter::repeat;
 use std::str::FromStr;
 
+use plurix_netns::Link;
 use serde::Deserialize;
 
-use crate::configuration::{Checkpoints, Configuration, Faults};
+use crate::configuration::{Checkpoints, Configuration, Faults, HOSTS, LOCAL};
 use crate::random::Random;
 
 /// An invalid plan.
@@ -20,6 +22,17 @@ pub enum PlanError {
     /// The period of repeated failures is out of range.
     #[error("invalid failure_period_s {0}: expected a value from 0.01 to 86400")]
     FailurePeriod(f64),
+    /// A network is neither `local` nor a bandwidth.
+    #[error("invalid network '{0}': expected local, or a rate such as 1gbit or 100mbit-shared")]
+    Network(String),
+    /// A program's `size` and the placeholder in its arguments do not match its study.
+    #[error(
+        "program {0}: a study with min_seconds needs a size and {SIZE} in the arguments of each program, and other studies allow neither"
+    )]
+    Size(String),
+    /// A study needs more real hosts than there are.
+    #[error("study '{0}' needs at least {1} hosts; list more in --hosts, or change the plan")]
+    TooFewHosts(String, u32),
 }
 
 /// A set of studies to run. In the file, each study is a `[[study]]` table. A plan with a single
@@ -29,8 +42,12 @@ pub enum PlanError {
 pub struct Plan {
     /// Title of the report.
     pub title: String,
-    /// Number of times that each configuration is run.
+    /// Number of times that each configuration is run, unless it has more stations than there are
+    /// CPUs. Six are needed for a 95 % confidence interval.
     pub repetitions: u32,
+    /// Time in minutes that may be spent on further repetitions of inconclusive configurations.
+    #[serde(default)]
+    pub extra_minutes: f64,
     /// Seed for the order of the runs and the times of failures.
     #[serde(default)]
     pub seed: u64,
@@ -51,22 +68,34 @@ pub struct Study {
     pub programs: Vec<Program>,
     /// Consistency models, as for `--model`. `invalidate` is the transactional model with
     /// `--coherence invalidate`, and `invalidate-independent` adds
-    /// `--station-checkpoints independent`.
+    /// `--station-checkpoints independent`. For an executable, `adaptive` omits `--model`.
     pub models: Vec<String>,
     /// The team sizes to run with, in stations.
     pub stations: Vec<u32>,
+    /// The networks to run on: `local` (the default) for shared memory, or rates as for
+    /// `--emulate-network`. See also [`Plan::use_hosts`].
+    #[serde(default = "local")]
+    pub networks: Vec<String>,
+    /// If set, the programs' sizes are increased until a run takes at least this many seconds.
+    /// From 10 seconds on, a run must also take at least five checkpoints.
+    pub min_seconds: Option<f64>,
+    /// A configuration is conclusive if its confidence interval extends at most this fraction of
+    /// the median to either side, on average. Default: 0.05.
+    #[serde(default = "default_precision")]
+    pub precision: f64,
     /// Block sizes in KiB. If empty, each program uses its default.
     #[serde(default)]
     pub block_sizes: Vec<u32>,
     /// Checkpoint strategies, as for `--checkpoint`. A run without checkpoints is always included.
     /// `logging` and `snooping` are non-blocking checkpoints with `--message-logging` and
-    /// `--snoop multicast`, respectively.
+    /// `--snoop multicast`, respectively. `distributed` adds a page server on each station's host.
     #[serde(default)]
     pub checkpoints: Vec<String>,
     /// Checkpoint intervals, as for `--checkpoint-interval`.
     #[serde(default)]
     pub intervals: Vec<String>,
-    /// Whether to repeat each configuration with one station killed halfway through.
+    /// Whether to repeat each configuration that has checkpoints with one station killed halfway
+    /// through.
     #[serde(default)]
     pub single_failure: bool,
     /// If set, each configuration with checkpoints is repeated with one station killed at a random
@@ -79,20 +108,49 @@ pub struct Study {
     pub simulated_stations: Vec<u16>,
 }
 
+fn local() -> Vec<String> {
+    vec![LOCAL.to_owned()]
+}
+
+fn default_precision() -> f64 {
+    0.05
+}
+
+/// The placeholder for a program's size in its arguments.
+pub(crate) const SIZE: &str = "{n}";
+
 /// A program and its arguments for `plurix run`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
-    /// Name of the program, as passed to `plurix run`.
+    /// Name of a built-in app, or the label of an executable.
     pub name: String,
+    /// Path of an unmodified executable, or of a C file that is compiled with OpenMP. It runs with
+    /// one thread per station, and its output must be the same as without Plurix.
+    pub path: Option<String>,
+    /// The initial value of `{n}` in the arguments. See [`Study::min_seconds`].
+    pub size: Option<u64>,
     /// The program's arguments, separated by spaces.
     #[serde(default)]
     pub arguments: String,
 }
 
-/// A plan that takes a few minutes on two cores.
+impl Program {
+    /// Returns the source code at [`path`](Self::path), if that is one of Plurix's own examples.
+    /// They are built in, so that the built-in plans work in any directory.
+    #[must_use]
+    pub fn example_source(&self) -> Option<&'static str> {
+        match self.path.as_deref()?.strip_prefix("examples/openmp/")? {
+            "laplace.c" => Some(include_str!("../../../../examples/openmp/laplace.c")),
+            "nbody.c" => Some(include_str!("../../../../examples/openmp/nbody.c")),
+            _ => None,
+        }
+    }
+}
+
+/// A plan that takes about two minutes on two cores.
 const QUICK: &str = include_str!("../plans/quick.toml");
-/// A plan that takes about 40 minutes.
+/// A plan that takes about 75 minutes.
 const PAPER: &str = include_str!("../plans/paper.toml");
 
 impl Plan {
@@ -104,6 +162,33 @@ impl Plan {
             "paper" => Some(PAPER),
             _ => None,
         }
+    }
+
+    /// Replaces the emulated networks by `count` real hosts, and drops the larger teams. Studies
+    /// with failures or snooping stay emulated, because `plurix run --hosts` supports neither.
+    ///
+    /// # Errors
+    /// [`PlanError::TooFewHosts`] if a study would have no team left.
+    pub fn use_hosts(&mut self, count: usize) -> Result<(), PlanError> {
+        let needs_emulation = |it: &&Study| {
+            let has_failures = it.single_failure || it.failure_period_s.is_some();
+            has_failures || it.checkpoints.iter().any(|it| it == "snooping")
+        };
+        // Studies with the same name are compared with each other, so they must move together.
+        let emulated = self.studies.iter().filter(needs_emulation);
+        let emulated: Vec<String> = emulated.map(|it| it.name.clone()).collect();
+        for study in &mut self.studies {
+            if study.networks == [LOCAL] || emulated.contains(&study.name) {
+                continue;
+            }
+            let smallest = study.stations.iter().copied().min().unwrap_or(0);
+            study.networks = vec![HOSTS.to_owned()];
+            study.stations.retain(|it| *it as usize <= count);
+            if study.stations.is_empty() {
+                return Err(PlanError::TooFewHosts(study.name.clone(), smallest));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the configurations of one round, in execution order.
@@ -123,6 +208,8 @@ impl Plan {
                 let mut configurations = random.shuffled(study.configurations(program, model));
                 // Failure times depend on the failure-free running time, so measure that first.
                 configurations.sort_by_key(|configuration| configuration.faults != Faults::None);
+                // Studies with the same name may overlap.
+                configurations.retain(|it| !all.contains(it));
                 all.extend(configurations);
             }
         }
@@ -146,14 +233,18 @@ impl Study {
         let mut block_sizes: Vec<_> = self.block_sizes.iter().copied().map(Some).collect();
         block_sizes.extend(block_sizes.is_empty().then_some(None));
         let mut configurations = Vec::new();
-        for &stations in &self.stations {
+        let networks = self.networks.iter();
+        for (network, &stations) in networks.flat_map(|it| repeat(it).zip(&self.stations)) {
             for &block_size_kib in &block_sizes {
                 for checkpoints in &checkpoints {
                     configurations.extend(faults.iter().map(|&faults| Configuration {
                         study: self.name.clone(),
                         program: program.clone(),
                         model: model.to_owned(),
+                        network: network.clone(),
                         stations,
+                        min_seconds: self.min_seconds,
+                        precision: self.precision,
                         block_size_kib,
                         checkpoints: checkpoints.clone(),
                         faults,
@@ -171,6 +262,17 @@ impl Study {
         require(!self.stations.is_empty(), "number of stations")?;
         let has_interval = self.checkpoints.is_empty() || !self.intervals.is_empty();
         require(has_interval, "checkpoint interval")?;
+        require(!self.networks.is_empty(), "network")?;
+        let is_invalid = |it: &&String| *it != LOCAL && it.parse::<Link>().is_err();
+        if let Some(network) = self.networks.iter().find(is_invalid) {
+            return Err(PlanError::Network(network.clone()));
+        }
+        for program in &self.programs {
+            let is_sized = [program.size > Some(0), program.arguments.contains(SIZE)];
+            if is_sized != [self.min_seconds.is_some(); 2] {
+                return Err(PlanError::Size(program.name.clone()));
+            }
+        }
         match self.failure_period_s {
             Some(seconds) if !(0.01..=86_400.0).contains(&seconds) => {
                 Err(PlanError::FailurePeriod(seconds))
@@ -191,8 +293,8 @@ impl FromStr for Plan {
     fn from_str(text: &str) -> Result<Self, PlanError> {
         let mut top: toml::Table = text.parse()?;
         if !top.contains_key("study") {
-            let is_plan_key =
-                |(key, _): &(String, _)| ["title", "repetitions", "seed"].contains(&&**key);
+            let keys = ["title", "repetitions", "extra_minutes", "seed"];
+            let is_plan_key = |(key, _): &(String, _)| keys.contains(&&**key);
             let study: toml::Table;
             (top, study) = top.into_iter().partition(is_plan_key);
             top.insert("study".to_owned(), vec![study].into());
@@ -234,6 +336,23 @@ mod tests {
     }
 
     #[test]
+    fn real_hosts_replace_the_networks_that_they_can() {
+        let mut plan: Plan = paper().parse().expect("the plan is valid");
+        assert!(plan.clone().use_hosts(1).is_err());
+        plan.use_hosts(4).unwrap();
+        let (real, other): (Vec<_>, _) = plan
+            .round(0)
+            .into_iter()
+            .partition(|it| it.network == HOSTS);
+        assert!(
+            real.iter()
+                .all(|it| it.stations <= 4 && it.faults == Faults::None)
+        );
+        assert!(real.iter().any(|it| it.stations == 4));
+        assert!(other.iter().any(|it| it.study == "snooping"));
+    }
+
+    #[test]
     fn invalid_plans_are_rejected() {
         let error_after_replacing = |from, to| {
             let error = paper().replace(from, to).parse::<Plan>();
@@ -247,6 +366,8 @@ mod tests {
         assert!(
             error_after_replacing("block_sizes = ", "unit = ").contains("unknown field `unit`")
         );
+        assert!(error_after_replacing("\"1gbit\"", "\"fast\"").contains("network 'fast'"));
+        assert!(error_after_replacing("{n}", "9").contains("needs a size"));
         assert!("title = 3".parse::<Plan>().is_err());
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 /// A sample median with a confidence interval for the population median.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, serde::Serialize)]
 pub struct Estimate {
     /// The sample median.
     pub median: f64,

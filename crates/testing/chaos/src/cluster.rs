@@ -11,7 +11,6 @@ use plurix::{Options, ServerStatus, Station, Status};
 use rustix::process::Signal;
 
 use crate::checker::evidence::HEAP_BYTES;
-use crate::namespace;
 use crate::plan::{Fault, Node, Scenario, ScheduledFault, Transport};
 use crate::process::{Process, ServerProcess, WorkerProcess};
 use crate::runner::Settings;
@@ -170,7 +169,7 @@ impl Cluster {
         issue.args(["--name=machine", "--out"]).arg(keys);
         let addresses = self.topology.addresses();
         issue.args(addresses.iter().map(|address| format!("--host={address}")));
-        let generated = namespace::run(&mut init).and_then(|()| namespace::run(&mut issue));
+        let generated = plurix_netns::run(&mut init).and_then(|()| plurix_netns::run(&mut issue));
         generated.map_err(|reason| anyhow!("failed to generate keys: {reason}"))
     }
 

@@ -18,7 +18,6 @@ pub mod checker;
 mod cluster;
 mod final_check;
 mod history;
-pub mod namespace;
 mod plan;
 mod process;
 mod proxy;

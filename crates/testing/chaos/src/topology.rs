@@ -16,8 +16,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, anyhow};
+use plurix_netns::{Kind, Namespace};
 
-use crate::namespace::{Kind, Namespace};
 use crate::plan::{Direction, Fault, Node, Scenario};
 use crate::proxy::{Mode, Proxy};
 

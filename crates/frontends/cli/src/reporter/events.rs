@@ -13,6 +13,7 @@
 use std::fmt::Display;
 
 use plurix::ServerEvent;
+use plurix::team::Recovery;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -57,6 +58,14 @@ pub(crate) enum MemberEvent {
         #[serde(default)]
         details: Details,
     },
+    /// The station's team has caught up after a failure. See [`Recovery`].
+    Recovered {
+        /// When the team was complete again.
+        #[serde(rename = "formed_ns")]
+        formed: Timestamp,
+        restore_ms: f64,
+        recomputation_ms: f64,
+    },
 }
 
 /// Size and duration of a completed checkpoint.
@@ -76,6 +85,15 @@ impl MemberEvent {
     pub(crate) fn notice(text: impl Display) -> Self {
         let (at, text) = (Timestamp::now(), text.to_string());
         Self::Notice { at, text }
+    }
+
+    /// Describes a recovery that has just ended.
+    pub(crate) fn recovered(recovery: Recovery) -> Self {
+        Self::Recovered {
+            formed: Timestamp::now().before(recovery.restore + recovery.recomputation),
+            restore_ms: recovery.restore.as_secs_f64() * 1e3,
+            recomputation_ms: recovery.recomputation.as_secs_f64() * 1e3,
+        }
     }
 
     pub(crate) fn begin<const N: usize>(name: &str, at: Timestamp, of: [(&str, Value); N]) -> Self {
@@ -148,6 +166,7 @@ impl MemberEvent {
                 timeline.open(lane, SpanKind::Reported, name, at, details);
             }
             Self::End { name, at, details } => timeline.close_reported(lane, &name, at, details),
+            Self::Recovered { .. } => {}
         }
     }
 }

@@ -19,6 +19,7 @@ mod checkpoint_stats;
 mod clock;
 mod config;
 mod coordinator;
+mod emulation;
 mod event;
 pub(crate) mod hosts;
 mod kill_spec;
@@ -40,6 +41,8 @@ use clap::ArgMatches;
 
 use crate::{Exit, output};
 use config::Config;
+#[cfg(feature = "research")]
+pub(crate) use emulation::create_network;
 pub(crate) use options::Options;
 pub(crate) use status_probe::leader_first;
 use supervisor::{Outcome, Supervisor};
@@ -57,6 +60,8 @@ Examples:
       Render on three stations; station 2 is killed after one second and restarted
   plurix run --hosts a,b,c --dir job ./program
       Run on three hosts over SSH; if this machine fails, the same command attaches again
+  plurix run jacobi --stations 4 --emulate-network 100mbit
+      Give each station and the page server an emulated host with a 100 Mbit/s link
   plurix run wordcount book.txt --stations 2 --json
   plurix run bank --stations 4 --kill server@500ms --durability durable
   plurix run bank --stations 3 --chaos 30s --timeline chaos.html

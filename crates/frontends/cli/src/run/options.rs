@@ -123,6 +123,10 @@ pub(super) struct HostOptions {
     /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
     #[arg(long, global = true, value_name = "COMMAND")]
     pub(super) ssh: Option<String>,
+    /// Run the page server and each station in a network namespace of its own, with this bandwidth
+    /// per link, such as 100mbit or 10gbit. With the suffix -shared, all hosts share one link.
+    #[arg(long, global = true, value_name = "RATE", conflicts_with_all = ["hosts", "hostfile", "ssh"])]
+    pub(super) emulate_network: Option<plurix_netns::Link>,
     /// Number of hosts that store the shards of team checkpoints. Those beyond --page-servers run a
     /// store-only page server [default: all hosts].
     #[arg(long, global = true, value_name = "N")]

@@ -209,6 +209,12 @@ impl FaultLog {
         self.records.push(fault);
     }
 
+    /// Returns when the process `pid` was last hit by a fault.
+    pub(super) fn injected_at(&self, pid: i32) -> Option<Instant> {
+        let last = self.records.iter().rfind(|fault| fault.pid == pid);
+        last.map(|fault| fault.injected_at)
+    }
+
     /// Records that the stopped process `pid` was sent SIGCONT.
     pub(super) fn on_resumed(&mut self, pid: i32, at: Instant) {
         let last = self.records.iter_mut().rfind(|fault| fault.pid == pid);

@@ -1,12 +1,21 @@
 //! Statistics of a run: process failures, recovery times, conflicts and checkpoints.
 
+use std::time::{Duration, Instant};
+
 use plurix::Status;
 use serde::Serialize;
 
 use super::checkpoint_stats::CheckpointTotals;
 use super::kill_spec::MemberId;
+use crate::reporter::events::MemberEvent;
+use crate::timestamp::Timestamp;
 
-/// The failure of one process, and its recovery time.
+/// The failure of one process, and the stages of its recovery. A stage is `None` if it was not
+/// measured.
+///
+/// ```text
+///   fault ─ detection ─► exit is noticed ─ restart ─► team is complete ─ restore, recomputation ─►
+/// ```
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Failure {
     #[serde(serialize_with = "as_text")]
@@ -19,6 +28,42 @@ pub(super) struct Failure {
     pub(super) ready_after_ms: Option<f64>,
     /// Incarnation of the replacement station. `None` for a page server.
     pub(super) incarnation: Option<u64>,
+    /// Time from an injected fault until the supervisor noticed the exit of the process.
+    pub(super) detection_ms: Option<f64>,
+    /// Time from then until the replacement was part of a complete team. It is not measured on
+    /// other hosts, which have their own clocks.
+    pub(super) restart_ms: Option<f64>,
+    /// See [`plurix::team::Recovery`]. Only the built-in apps report this stage and the next.
+    pub(super) restore_ms: Option<f64>,
+    pub(super) recomputation_ms: Option<f64>,
+    #[serde(skip)]
+    noticed_at: Instant,
+}
+
+impl Failure {
+    /// Describes a failure that was noticed `at` an instant, some time `since` the program's setup.
+    pub(super) fn new(
+        member: MemberId,
+        (at, since): (Instant, Option<Duration>),
+        cause: &str,
+    ) -> Self {
+        Self {
+            member,
+            at_s: since.map(|since| since.as_secs_f64()),
+            cause: cause.to_owned(),
+            ready_after_ms: None,
+            incarnation: None,
+            detection_ms: None,
+            restart_ms: None,
+            restore_ms: None,
+            recomputation_ms: None,
+            noticed_at: at,
+        }
+    }
+}
+
+fn ms(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
 }
 
 pub(super) fn as_text<S: serde::Serializer>(
@@ -66,6 +111,36 @@ pub(super) struct RunStats {
 }
 
 impl RunStats {
+    /// Records when the fault was injected that caused the latest failure of `member`.
+    pub(super) fn on_detected(&mut self, member: MemberId, injected_at: Instant) {
+        let failure = self.failures.iter_mut().rfind(|it| it.member == member);
+        if let Some(failure) = failure.filter(|it| injected_at <= it.noticed_at) {
+            failure.detection_ms = Some(ms(failure.noticed_at - injected_at));
+        }
+    }
+
+    /// Records an event of `member`. `is_local` tells whether the member uses this host's clock.
+    pub(super) fn on_event(&mut self, member: MemberId, event: &MemberEvent, is_local: bool) {
+        self.checkpoints.on_event(event);
+        let MemberEvent::Recovered {
+            formed,
+            restore_ms,
+            recomputation_ms,
+        } = *event
+        else {
+            return;
+        };
+        // Survivors also report, but the replacement has the most to restore. If another station
+        // has failed meanwhile, the recovery belongs to that failure.
+        let latest = self.failures.iter_mut().rfind(|it| !it.member.is_server());
+        if let Some(failure) = latest.filter(|it| it.member == member && it.restore_ms.is_none()) {
+            let restart = formed.since(Timestamp::from_instant(failure.noticed_at));
+            failure.restart_ms = is_local.then(|| ms(restart));
+            failure.restore_ms = Some(restore_ms);
+            failure.recomputation_ms = Some(recomputation_ms);
+        }
+    }
+
     /// Updates the conflict count. A leader's counter restarts at zero in each term.
     pub(super) fn status(&mut self, status: &Status) {
         self.cluster.clone_from(&status.cluster);
@@ -132,11 +207,8 @@ mod tests {
         assert_eq!(stats.recovery(), None);
         for ready_after in [Some(9.0), Some(5.0), None, Some(7.0)] {
             stats.failures.push(Failure {
-                member: MemberId::Station(2),
-                at_s: None,
-                cause: String::new(),
                 ready_after_ms: ready_after,
-                incarnation: None,
+                ..Failure::new(MemberId::Station(2), (Instant::now(), None), "")
             });
         }
         let recovery = stats.recovery().unwrap();

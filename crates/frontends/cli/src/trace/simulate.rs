@@ -25,7 +25,8 @@ Examples:
 
 The trace is replayed through the real protocol code, with one simulated machine per station and
 one for the page server. Computation takes as long as in the recording. Message times follow from
---round-trip and --bandwidth.";
+--round-trip and --bandwidth. 'plurix compare paper' reports how far the predictions are from real
+runs with up to 16 stations; those for more stations are not validated.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -4,18 +4,18 @@
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-pub(crate) use plurix_chaos::namespace::Kind;
+pub(crate) use plurix_netns::Kind;
 use rustix::process::Pid;
 
 use super::{PLURIX, with_arguments};
 
 /// A mount or network namespace that is private to a test.
-pub(crate) struct Namespace(plurix_chaos::namespace::Namespace);
+pub(crate) struct Namespace(pub(super) plurix_netns::Namespace);
 
 impl Namespace {
     /// Creates a namespace. Returns `None` if the test must be skipped.
     pub(crate) fn new(kind: Kind) -> Option<Self> {
-        let result = plurix_chaos::namespace::Namespace::new(kind);
+        let result = plurix_netns::Namespace::new(kind);
         plurix_skip::or_skip("namespaces", result).map(Self)
     }
 

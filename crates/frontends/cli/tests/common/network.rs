@@ -16,9 +16,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use plurix_netns::Lan;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::namespace::{Kind, Namespace};
+use super::namespace::Namespace;
 use super::{Scratch, TestPath, WAIT_TIMEOUT, all_processes, issue_machine_keys, json, wait_until};
 
 const SWITCH_IP: &str = "10.78.0.254";
@@ -46,36 +47,26 @@ impl Network {
     /// Creates `count` hosts. Reports a skip and returns `None` if namespaces or bridges are not
     /// available.
     pub(crate) fn new(count: usize) -> Option<Self> {
-        let switch = Namespace::new(Kind::Network)?;
-        let bridge = switch.try_run("ip", "link add bridge0 up type bridge");
-        plurix_skip::or_skip("bridge", bridge)?;
+        let lan = plurix_skip::or_skip("namespaces", Lan::new(count, None))?;
         let dir = Scratch::new();
         let authority = dir.join("authority");
         json(&format!("keys init {authority} --json"));
-        let host = |namespace: Namespace, name: &str, ip: String, device: &str| {
-            namespace.run("ip", "link set lo up");
-            namespace.run("ip", &format!("addr add {ip}/24 dev {device}"));
-            namespace.run("ip", &format!("link set {device} up"));
-            let keys = issue_machine_keys(&authority, name, &format!("--host {ip}"));
-            Host {
-                namespace,
-                ip,
-                keys,
-            }
+        let host = |namespace, name: &str, ip: String| Host {
+            namespace: Namespace(namespace),
+            keys: issue_machine_keys(&authority, name, &format!("--host {ip}")),
+            ip,
         };
-        // Without a fixed address, a bridge changes its own when a port is detached.
-        switch.run("ip", "link set bridge0 address 02:00:00:00:00:fe");
-        let mut hosts = Vec::new();
-        for number in 0..count {
-            let namespace = switch.add_veth_peer(&format!("port{number}"))?;
-            // Disable ARP on the port. Otherwise a detached host could still reach the bridge's own
-            // address through it.
-            let attach = format!("link set port{number} arp off master bridge0 up");
-            switch.run("ip", &attach);
-            let ip = format!("10.78.0.{}", number + 1);
-            hosts.push(host(namespace, &format!("host-{number}"), ip, "uplink"));
-        }
-        let switch = host(switch, "switch", SWITCH_IP.to_owned(), "bridge0");
+        let hosts = (0..).zip(lan.hosts).map(|(number, namespace)| {
+            host(
+                namespace,
+                &format!("host-{number}"),
+                Lan::address(number).to_string(),
+            )
+        });
+        let hosts = hosts.collect();
+        let switch = host(lan.switch, "switch", SWITCH_IP.to_owned());
+        switch.ip("link set lo up");
+        switch.ip(&format!("addr add {SWITCH_IP}/24 dev bridge0"));
         Some(Self { hosts, switch, dir })
     }
 

@@ -1,32 +1,36 @@
-//! The failure-free cost of checkpoints: overhead by interval, memory use, and savings from
-//! snooping.
+//! The failure-free cost of checkpoints: overhead by interval, and memory use.
 
-use super::html::{Page, cell, ms, number, percent, row};
+use super::html::{Page, cell, ms, number, percent, row, timed_cell};
 use super::plot::{Curve, Group, Plot};
 use crate::analysis::{Metric, Runs, Study};
 use crate::statistics::Estimate;
 
 pub(super) fn write(page: &mut Page, study: &Study<'_>) {
-    let runs = study.checkpointed();
+    let (runs, stations) = study.checkpointed().largest();
     if runs.is_empty() {
         return;
     }
-    page.heading("Failure-free overhead of checkpoints");
+    page.heading(&format!(
+        "Failure-free overhead of checkpoints on {stations} stations"
+    ));
     page.paragraph(
         "Running time with checkpoints, relative to the same run without them in the same round \
          (geometric mean over the programs). Blocking checkpoints pause all workers until the data \
          is on disk. Nonblocking checkpoints use copy-on-write instead. The log strategy builds \
          checkpoints from the write-ahead log. Logging and snooping are also nonblocking: with \
          logging, stations log their writes since the last checkpoint, and with snooping, the page \
-         server captures the pages that stations send each other. Each model is compared with its \
-         own baseline: transactions already pay at commit for the data that the other models send \
-         only at a checkpoint.",
+         server captures the pages that stations send each other. Distributed checkpoints go to \
+         page servers on the stations' hosts. Each model is compared with its own baseline: \
+         transactions already pay at commit for the data that the other models send only at a \
+         checkpoint. The pause is the time that the runtime saw one checkpoint take from the \
+         workers. It excludes competition for CPUs and links, and is not measured for executables \
+         or for nonblocking checkpoints of a transactional heap.",
     );
     plot_overheads(page, &runs);
     let intervals = runs.intervals();
     let mut header = vec!["model", "checkpoints"];
     header.extend(intervals.iter().map(|(interval, _)| interval));
-    header.push("cost per checkpoint");
+    header.push("pause per checkpoint");
     let cells = |runs: &Runs<'_, '_>| {
         let mut cells = overhead_cells(runs, &intervals);
         cells.push(cell(runs.checkpoint_cost(), ms));
@@ -37,15 +41,18 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     page.paragraph(&format!(
         "Overhead by program, with a checkpoint every {interval}:"
     ));
-    write_by_program(page, &frequent, |runs| cell(runs.overhead(), percent));
-    write_snooping(page, &runs);
+    write_by_program(page, &frequent, |runs| {
+        timed_cell(runs, runs.overhead(), percent)
+    });
     write_memory_usage(page, &frequent, interval);
 }
 
 /// Returns one table cell for each of `intervals`, with the overhead of the runs at that interval.
 pub(super) fn overhead_cells(runs: &Runs<'_, '_>, intervals: &[(&str, f64)]) -> Vec<String> {
-    let overheads = intervals.iter().map(|it| runs.interval(it.0).overhead());
-    overheads.map(|it| cell(it, percent)).collect()
+    let groups = intervals.iter().map(|it| runs.interval(it.0));
+    groups
+        .map(|it| timed_cell(&it, it.overhead(), percent))
+        .collect()
 }
 
 /// Writes a table with one row for each model and strategy, and one column for each program.
@@ -112,21 +119,6 @@ fn plot_overheads(page: &mut Page, runs: &Runs<'_, '_>) {
     let curves: Vec<_> = models.iter().map(curves).collect();
     let plots = models.iter().zip(&curves);
     page.figure(plots.map(|(model, own)| plot(model).curves("interval, ms", own, &curves)));
-}
-
-fn write_snooping(page: &mut Page, runs: &Runs<'_, '_>) {
-    let runs = runs
-        .strategy("snooping")
-        .filter(|it| it.checkpoint_pages > 0);
-    if runs.is_empty() {
-        return;
-    }
-    page.paragraph(
-        "Percentage of checkpoint pages that the page server obtained by snooping and did not have \
-         to request. It can only snoop pages that another station reads.",
-    );
-    let share: Metric = |it| 100.0 * it.snooped_pages as f64 / it.checkpoint_pages as f64;
-    write_by_program(page, &runs, |runs| cell(runs.metric(share), number));
 }
 
 fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {

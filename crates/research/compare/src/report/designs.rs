@@ -1,7 +1,7 @@
 //! Comparison of the consistency models without checkpoints: running time, speed-up, traffic,
 //! memory use and block size, and a recommendation for each program.
 
-use super::html::{Page, cell, list, number, percent, row};
+use super::html::{Page, cell, list, number, percent, row, timed_cell};
 use super::plot::{Group, Plot};
 use crate::analysis::{Metric, Runs, Study, TIME, ranked};
 use crate::journal::Outcome;
@@ -11,6 +11,9 @@ use crate::statistics::Estimate;
 type Measure = fn(&Runs<'_, '_>) -> Option<Estimate>;
 
 const MB_SENT: Metric = |it| it.bytes_sent as f64 / 1e6;
+
+/// Number of leading [`MEASURES`] that depend on the running time.
+const TIME_MEASURES: usize = 2;
 
 /// The plotted measures, each with its title, its unit, and whether its axis is logarithmic.
 const MEASURES: [(&str, &str, bool, Measure); 5] = [
@@ -26,11 +29,26 @@ const MEASURES: [(&str, &str, bool, Measure); 5] = [
 ];
 
 /// Estimates the speed-up of `runs` over a single station.
-pub(super) fn speed_up(runs: &Runs<'_, '_>) -> Option<Estimate> {
+fn speed_up(runs: &Runs<'_, '_>) -> Option<Estimate> {
     let pairs = runs
         .filter(|it| it.stations > 1)
         .paired_with(|it| it.stations = 1);
     pairs.ratio(|it| 1.0 / it.work_s)
+}
+
+/// Returns the table cells of one configuration. Oversubscribed runs have counts but no times.
+fn cells(runs: &Runs<'_, '_>) -> Vec<String> {
+    let timed = runs.filter(|it| !it.is_oversubscribed);
+    let times = MEASURES[..TIME_MEASURES]
+        .iter()
+        .map(|(.., measure)| match timed.is_empty() {
+            true => "oversubscribed".to_owned(),
+            false => timed_cell(&timed, measure(&timed), number),
+        });
+    let counts = MEASURES[TIME_MEASURES..].iter();
+    times
+        .chain(counts.map(|(.., measure)| cell(measure(runs), number)))
+        .collect()
 }
 
 pub(super) fn write(page: &mut Page, study: &Study<'_>) {
@@ -66,13 +84,14 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     let mut rows = Vec::new();
     for program in runs.programs() {
         for model in &models {
-            let runs = study.baseline().program(program).model(model);
+            let runs = study.counted().program(program).model(model);
             // Single-station runs are only the reference for the speed-up, so they get no row
             // unless the study has no larger teams.
             for count in runs.values(|it| it.stations) {
-                let runs = runs.filter(|it| it.stations == count);
-                let cells = MEASURES.map(|(.., measure)| cell(measure(&runs), number));
-                let row = row(&[program, model, &count.to_string()], cells);
+                let row = row(
+                    &[program, model, &count.to_string()],
+                    cells(&runs.stations(count)),
+                );
                 rows.extend((count > 1 || stations == 1).then_some(row));
             }
         }
@@ -158,15 +177,13 @@ pub(super) fn write_recommendations(
         let slower = slower
             .iter()
             .map(|(model, it)| format!("{model} {:.1}\u{a0}×", it.median));
-        let write_rate = runs
-            .model("transactional")
-            .metric(MB_SENT)
-            .zip(runs.model(best).metric(TIME));
-        let write_rate = write_rate.map_or("–".to_owned(), |(sent, time)| {
-            number(sent.median / time.median)
-        });
         let cheapest = checkpoints.and_then(|study| {
-            let runs = study.checkpointed().program(program).model(best);
+            let runs = study
+                .checkpointed()
+                .largest()
+                .0
+                .program(program)
+                .model(best);
             let (runs, interval) = runs.most_frequent();
             let (strategy, cost) = *runs.ranked_strategies().first()?;
             let cost = percent(cost.median);
@@ -175,11 +192,10 @@ pub(super) fn write_recommendations(
         let cheapest = cheapest.unwrap_or("–".to_owned());
         let slower = slower.collect::<Vec<_>>().join(", ");
         let cells = [list(&comparable), slower, cheapest];
-        Some(row(&[program, &write_rate, best], cells))
+        Some(row(&[program, best], cells))
     });
     let header = [
         "program",
-        "write rate, MB/s",
         "fastest model",
         "not significantly slower",
         "slower",

@@ -1,9 +1,10 @@
 //! The cost of a single failure, and the optimal checkpoint interval under periodic failures.
 
 use super::checkpoints::{curve, groups, overhead_cells, rows};
-use super::html::{Page, cell, inline_estimate, ms, number, row};
+use super::html::{Page, cell, inline_estimate, ms, number, row, timed_cell};
 use super::plot::Plot;
-use crate::analysis::{Runs, Study, ranked};
+use crate::analysis::{Study, ranked};
+use crate::journal::Outcome;
 use crate::statistics::{Estimate, daly, young};
 
 /// The failure rates for which the optimal interval is predicted: a label, and the mean time
@@ -14,54 +15,50 @@ const HOURS_BETWEEN_FAILURES: [(&str, f64); 3] = [
     ("one failure per month", 720.0),
 ];
 
-/// Estimates the time from a failure until the replacement station has joined, in seconds.
-pub(super) fn recovery_time(runs: &Runs<'_, '_>) -> Option<Estimate> {
-    runs.metric(|it| it.recovery_ms / 1e3)
-}
+/// The name of a stage of recovery, and its duration in milliseconds.
+type Stage = (&'static str, fn(&Outcome) -> Option<f64>);
+
+const STAGES: [Stage; 4] = [
+    ("detection", |it| it.detection_ms),
+    ("restart", |it| it.restart_ms),
+    ("restore", |it| it.restore_ms),
+    ("recomputation", |it| it.recomputation_ms),
+];
 
 pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
-    let runs = study.with_single_failure();
+    let (runs, stations) = study.with_single_failure().largest();
     if runs.is_empty() {
         return;
     }
-    page.heading("Cost of a station failure");
+    page.heading(&format!("Cost of a station failure on {stations} stations"));
     page.paragraph(
-        "The first station is killed halfway through a run. The time to recover lasts until its \
-         replacement has joined. Work lost is the remaining increase in running time: re-forming \
-         the team, fetching its pages, and recomputing. Values are means over the programs.",
+        "The first station is killed halfway through a run, and the runtime times each stage of \
+         the recovery. Detection lasts until the exit of the process is noticed; a silent failure \
+         would take the failure timeout instead. Restart lasts until the replacement is part of a \
+         complete team. Restore is the time that it needs to start its workers and that they wait \
+         for saved pages. Recomputation is the remaining time until the interrupted phase is \
+         complete. Times are in milliseconds.",
     );
     let strategies = runs.strategies();
-    let plot = |title, estimate: fn(&Runs<'_, '_>) -> Option<Estimate>| {
-        let groups = groups(&runs, |runs| Some(estimate(runs)?.map(|it| 1e3 * it)));
-        Plot::linear(title, "ms", &strategies).dots(&groups)
-    };
-    page.figure([
-        plot("time to recover", recovery_time),
-        plot("work lost", |it| it.work_lost()),
-    ]);
-    let programs = runs.programs();
-    let program_columns: Vec<String> = programs.iter().map(|it| format!("lost in {it}")).collect();
-    let mut header = vec![
-        "model",
-        "checkpoints",
-        "interval",
-        "time to recover",
-        "work lost",
-    ];
-    header.extend(program_columns.iter().map(String::as_str));
+    page.figure(runs.programs().into_iter().map(|program| {
+        let groups = groups(&runs.program(program), |it| {
+            it.measured(Outcome::recovery_ms)
+        });
+        Plot::logarithmic(program, "ms until new progress", &strategies).dots(&groups)
+    }));
     let mut all = Vec::new();
-    for interval in runs.values(|it| it.interval.as_str()) {
-        all.extend(rows(&runs.interval(interval), |runs| {
-            let lost = programs.iter().map(|it| runs.program(it).work_lost());
-            let estimates = [recovery_time(runs), runs.work_lost()]
-                .into_iter()
-                .chain(lost);
-            row(&[interval], estimates.map(|it| cell(it, ms)))
+    for (program, interval) in runs.values(|it| (it.program.as_str(), it.interval.as_str())) {
+        all.extend(rows(&runs.program(program).interval(interval), |runs| {
+            let stages = STAGES.map(|(_, stage)| cell(runs.measured(stage), number));
+            let total = timed_cell(runs, runs.measured(Outcome::recovery_ms), number);
+            row(&[program, interval], stages.into_iter().chain([total]))
         }));
     }
-    let models = runs.models();
-    all.sort_by_key(|row| models.iter().position(|model| *model == row[0]));
-    page.table(&header, all);
+    let header = ["model", "checkpoints", "program", "interval"];
+    page.table(
+        &[&header[..], &STAGES.map(|it| it.0), &["total"]].concat(),
+        all,
+    );
 }
 
 /// The checkpoint interval that performed best under periodic failures, and the inputs for
@@ -92,9 +89,8 @@ impl BestInterval<'_> {
 /// Finds the best interval for each program, model and strategy that was run with periodic
 /// failures.
 pub(super) fn best_intervals<'o>(study: &Study<'o>) -> Vec<BestInterval<'o>> {
-    let runs = study
-        .with_periodic_failures()
-        .filter(|it| it.interval_s > 0.0);
+    let runs = study.with_periodic_failures();
+    let runs = runs.filter(|it| it.interval_s > 0.0);
     let cases = runs.values(|it| (it.program.as_str(), it.model.as_str(), it.strategy.as_str()));
     let best = |(program, model, strategy)| {
         let runs = runs.program(program).model(model).strategy(strategy);
@@ -149,7 +145,7 @@ fn write_best(page: &mut Page, study: &Study<'_>, best: &BestInterval<'_>) {
     let rows = rows.map(|(name, runs)| row(&[name], overhead_cells(runs, &intervals)));
     page.table(&header, rows);
     page.paragraph(&format!(
-        "One checkpoint costs {}. Optimal intervals, in seconds:",
+        "One checkpoint pauses the workers for {}. Optimal intervals, in seconds:",
         inline_estimate(best.cost, ms)
     ));
     let rates = HOURS_BETWEEN_FAILURES.map(|(name, hours)| (name, 3600.0 * hours, None));

@@ -2,7 +2,7 @@
 
 use super::Sources;
 use super::designs::ranking;
-use super::failures::{best_intervals, recovery_time};
+use super::failures::best_intervals;
 use super::html::{inline_estimate, list, ms, percent};
 use super::scaling::{best_speed_ups, domino_effect};
 use crate::analysis::{Study, ranked};
@@ -19,7 +19,7 @@ pub(super) fn findings(sources: &Sources<'_, '_>) -> Vec<String> {
     let found = [
         sources.checkpoints.and_then(cheapest_checkpoints),
         sources.designs.and_then(fastest_models),
-        best_speed_ups(sources.simulations),
+        best_speed_ups(sources.simulations, sources.validations),
         Some(failures.join(" ")).filter(|text| !text.is_empty()),
     ];
     let mut found: Vec<String> = found.into_iter().flatten().collect();
@@ -40,7 +40,7 @@ fn describe_overhead(overhead: Estimate) -> String {
 /// Describes the cheapest checkpoint strategy for each model. Strategies are compared at one
 /// interval, because otherwise the longest interval would always win.
 fn cheapest_checkpoints(study: &Study<'_>) -> Option<String> {
-    let (runs, interval) = study.checkpointed().most_frequent();
+    let (runs, interval) = study.checkpointed().largest().0.most_frequent();
     let mut sentences = Vec::new();
     let mut winners = Vec::new();
     for model in runs.models() {
@@ -118,20 +118,18 @@ fn fastest_models(study: &Study<'_>) -> Option<String> {
 
 /// Describes the cost of a station failure.
 fn failure_cost(study: &Study<'_>) -> Option<String> {
-    let runs = study.with_single_failure();
+    let (runs, _) = study.with_single_failure().largest();
     let cases = runs.values(|it| (it.model.as_str(), it.strategy.as_str()));
-    let work_lost = |(model, strategy)| runs.model(model).strategy(strategy).work_lost();
-    let lost = ranked(cases.into_iter().map(|case| (case, work_lost(case))));
-    let describe = |((model, strategy), lost): &((&str, &str), Estimate)| {
-        let strategy = if *strategy == "none" { "no" } else { strategy };
-        let lost = inline_estimate(*lost, ms);
-        format!("{model} memory with {strategy} checkpoints, {lost}")
+    let time = |(model, strategy)| runs.model(model).strategy(strategy).recovery_time();
+    let times = ranked(cases.into_iter().map(|case| (case, time(case))));
+    let describe = |((model, strategy), time): &((&str, &str), Estimate)| {
+        let time = inline_estimate(*time, ms);
+        format!("{time} on {model} memory with {strategy} checkpoints")
     };
     Some(format!(
-        "A killed station is replaced in {}. The least work is lost on {}; the most on {}.",
-        inline_estimate(recovery_time(&runs)?, ms),
-        describe(lost.first()?),
-        describe(lost.last()?)
+        "After a station is killed, the time until the team makes new progress ranges from {} to {}.",
+        describe(times.first()?),
+        describe(times.last()?)
     ))
 }
 

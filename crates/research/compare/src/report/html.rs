@@ -3,70 +3,77 @@
 
 use std::fmt::Write as _;
 
+use crate::analysis::Runs;
 use crate::statistics::Estimate;
 
 const STYLE: &str = include_str!("page.css");
 
 /// The body of an HTML page under construction.
 #[derive(Default)]
-pub(super) struct Page(String);
+pub(super) struct Page {
+    body: String,
+    /// The study and network that the following sections describe, which their headings name.
+    pub(super) subject: String,
+}
 
 impl Page {
     pub(super) fn heading(&mut self, text: &str) {
-        let _ = writeln!(self.0, "<h2>{}</h2>", escape(text));
+        let [text, subject] = [text, &self.subject].map(escape);
+        let _ = writeln!(self.body, "<h2>{text} <small>{subject}</small></h2>");
     }
 
     pub(super) fn paragraph(&mut self, text: &str) {
-        let _ = writeln!(self.0, "<p>{}</p>", escape(text));
+        let _ = writeln!(self.body, "<p>{}</p>", escape(text));
     }
 
     /// Appends highlighted summary paragraphs.
     pub(super) fn summary(&mut self, paragraphs: &[String]) {
-        self.0.push_str("<div class=\"abstract\">\n");
+        self.body.push_str("<div class=\"abstract\">\n");
         paragraphs.iter().for_each(|text| self.paragraph(text));
-        self.0.push_str("</div>\n");
+        self.body.push_str("</div>\n");
     }
 
     /// Appends plots, side by side where they fit.
     pub(super) fn figure(&mut self, plots: impl IntoIterator<Item = String>) {
         let plots: String = plots.into_iter().collect();
-        let _ = writeln!(self.0, "<figure>{plots}</figure>");
+        let _ = writeln!(self.body, "<figure>{plots}</figure>");
     }
 
     pub(super) fn table(&mut self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
-        self.0.push_str("<div class=\"wide\"><table>\n<thead><tr>");
+        self.body
+            .push_str("<div class=\"wide\"><table>\n<thead><tr>");
         for name in header {
-            let _ = write!(self.0, "<th>{}</th>", escape(name));
+            let _ = write!(self.body, "<th>{}</th>", escape(name));
         }
-        self.0.push_str("</tr></thead>\n");
+        self.body.push_str("</tr></thead>\n");
         for row in rows {
-            self.0.push_str("<tr>");
+            self.body.push_str("<tr>");
             for cell in row {
                 // A second line, such as a confidence interval, is set in smaller type.
                 let _ = match cell.split_once('\n') {
                     Some((first, second)) => {
                         let [first, second] = [first, second].map(escape);
-                        write!(self.0, "<td>{first}<small>{second}</small></td>")
+                        write!(self.body, "<td>{first}<small>{second}</small></td>")
                     }
-                    None => write!(self.0, "<td>{}</td>", escape(&cell)),
+                    None => write!(self.body, "<td>{}</td>", escape(&cell)),
                 };
             }
-            self.0.push_str("</tr>\n");
+            self.body.push_str("</tr>\n");
         }
-        self.0.push_str("</table></div>\n");
+        self.body.push_str("</table></div>\n");
     }
 
     /// Appends a collapsed block of preformatted text.
     pub(super) fn listing(&mut self, name: &str, lines: &str) {
         let [name, lines] = [name, lines].map(escape);
         let _ = writeln!(
-            self.0,
+            self.body,
             "<details><summary>{name}</summary><pre>{lines}</pre></details>"
         );
     }
 
     pub(super) fn finish(self, title: &str) -> String {
-        let (title, body) = (escape(title), self.0);
+        let (title, body) = (escape(title), self.body);
         format!(
             "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
              <meta name=\"viewport\" content=\"width=device-width\">\n<title>{title}</title>\n\
@@ -91,6 +98,20 @@ pub(super) fn cell(estimate: Option<Estimate>, format_value: fn(f64) -> String) 
         let [median, low, high] = [it.median, it.low, it.high].map(format_value);
         format!("{median}\n{low} to {high}")
     })
+}
+
+/// Formats a time estimate of `runs` as a table cell, with a mark unless they are conclusive.
+pub(super) fn timed_cell(
+    runs: &Runs<'_, '_>,
+    estimate: Option<Estimate>,
+    format_value: fn(f64) -> String,
+) -> String {
+    let mark = if runs.is_conclusive() {
+        "\n"
+    } else {
+        "\u{a0}†\n"
+    };
+    cell(estimate, format_value).replace('\n', mark)
 }
 
 /// Formats an estimate for running text, as "median (low to high)".

@@ -1,6 +1,7 @@
 //! The report, a self-contained HTML page. Most submodules write the sections for one topic.
 
 mod checkpoints;
+mod crossovers;
 mod designs;
 mod failures;
 mod findings;
@@ -12,9 +13,11 @@ mod scaling;
 mod tests;
 
 use crate::analysis::Study;
+use crate::cells::{Cell, Verdict};
+use crate::configuration::{HOSTS, LOCAL};
 use crate::journal::Outcome;
 use crate::plan::Plan;
-use crate::simulation::Simulation;
+use crate::simulation::{Simulation, Validation, validate};
 use html::Page;
 
 /// The machine and build that the measurements were taken on.
@@ -39,10 +42,8 @@ struct Sources<'s, 'o> {
     failures: Option<&'s Study<'o>>,
     interval: Option<&'s Study<'o>>,
     simulations: &'s [Simulation],
+    validations: &'s [Validation],
 }
-
-/// Writes the section on one topic from a study's runs.
-type Section = fn(&mut Page, &Study<'_>);
 
 /// Renders the HTML report for the runs completed so far. `machine` is the machine that ran them,
 /// or `None` if that is unknown.
@@ -53,12 +54,17 @@ pub fn render_report(
     simulations: &[Simulation],
     machine: Option<&Machine>,
 ) -> String {
+    let cells = plan.cells(outcomes);
     let mut studies: Vec<Study<'_>> = Vec::new();
     for planned in &plan.studies {
-        if studies.iter().all(|study| study.name != planned.name) {
-            studies.push(Study::new(&planned.name, outcomes));
+        for network in &planned.networks {
+            let key = (planned.name.as_str(), network.as_str());
+            if studies.iter().all(|it| (it.name, it.network) != key) {
+                studies.push(Study::new(key, outcomes, &cells));
+            }
         }
     }
+    let validations = validate(simulations, outcomes);
     let first = |has_data: fn(&Study<'_>) -> bool| studies.iter().find(|it| has_data(it));
     let sources = Sources {
         designs: first(|it| !it.baseline().is_empty()),
@@ -67,29 +73,67 @@ pub fn render_report(
         failures: first(|it| !it.with_single_failure().is_empty()),
         interval: first(|it| !it.with_periodic_failures().is_empty()),
         simulations,
+        validations: &validations,
     };
     let mut page = Page::default();
     page.summary(&findings::findings(&sources));
     write_method(&mut page, plan, outcomes, machine);
-    let sections: [(_, Section); 5] = [
-        (sources.checkpoints, checkpoints::write),
-        (sources.failures, failures::write_single_failure),
-        (sources.interval, failures::write_periodic_failures),
-        (sources.designs, designs::write),
-        (sources.granularity, designs::write_granularity),
-    ];
-    for (study, write) in sections {
-        study.into_iter().for_each(|study| write(&mut page, study));
+    for study in &studies {
+        page.subject = format!("{} ({})", study.name, study.network);
+        write_study(&mut page, study, sources.designs);
     }
-    scaling::write(&mut page, simulations, &studies);
+    page.subject.clear();
+    crossovers::write_snooping(&mut page, &studies);
+    crossovers::write_logging(&mut page, &studies);
+    scaling::write(&mut page, simulations, &validations);
     if let Some(study) = sources.designs {
         designs::write_recommendations(&mut page, study, sources.checkpoints);
     }
 
     published::write(&mut page, &sources);
+    write_precision(&mut page, &cells);
     write_threats(&mut page, outcomes, machine);
     write_data(&mut page, outcomes);
     page.finish(&plan.title)
+}
+
+/// Writes the sections that a study has data for. `designs` is the study that compares the models.
+fn write_study(page: &mut Page, study: &Study<'_>, designs: Option<&Study<'_>>) {
+    let has_checkpoints = !study.checkpointed().is_empty();
+    if has_checkpoints && study.with_periodic_failures().is_empty() {
+        checkpoints::write(page, study);
+    }
+    failures::write_single_failure(page, study);
+    failures::write_periodic_failures(page, study);
+    let compares_models = !has_checkpoints || designs.is_some_and(|it| it.name == study.name);
+    if compares_models && !study.baseline().is_empty() {
+        designs::write(page, study);
+    }
+    designs::write_granularity(page, study);
+}
+
+/// Lists the configurations whose times support no claim.
+fn write_precision(page: &mut Page, cells: &[Cell]) {
+    let rows = cells.iter().filter_map(|it| {
+        let reason = match (it.verdict, it.error) {
+            (Verdict::Inconclusive, Some(error)) => format!("uncertain by ±{:.1} %", 100.0 * error),
+            (Verdict::Inconclusive, None) => "not measured".to_owned(),
+            (Verdict::TooShort, _) => "too short, or too few checkpoints".to_owned(),
+            (Verdict::Conclusive | Verdict::Oversubscribed | Verdict::Failed, _) => return None,
+        };
+        Some(vec![it.configuration.clone(), it.runs.to_string(), reason])
+    });
+    let rows: Vec<_> = rows.collect();
+    page.heading("Inconclusive results");
+    page.paragraph(&format!(
+        "{} of {} configurations have fewer than six runs, a wider confidence interval than their \
+         study allows, or runs that are too short. Results that depend on them are marked with †.",
+        rows.len(),
+        cells.len()
+    ));
+    if !rows.is_empty() {
+        page.table(&["configuration", "runs", "reason"], rows);
+    }
 }
 
 fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Option<&Machine>) {
@@ -101,7 +145,11 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
          configurations in a new random order that keeps those of one program close together, and \
          runs are only compared within a round. Results are medians over the rounds, with \
          confidence intervals of at least 95 % (the minimum and maximum if there are fewer than 6 \
-         rounds). A run is valid only if its result matches that of a single thread."
+         rounds). Configurations with wide intervals are repeated for up to {} minutes. Those with \
+         more stations than CPUs are oversubscribed: they run once, and only their counts are \
+         used. A run is valid only if its result matches that of a single thread, or for an \
+         executable, that of a run without Plurix.",
+        plan.extra_minutes
     ));
     let rows = plan.studies.iter().map(|study| {
         let programs = study
@@ -113,6 +161,7 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
         let lists = [
             &programs,
             &study.models,
+            &study.networks,
             &stations,
             &study.checkpoints,
             &study.intervals,
@@ -124,6 +173,7 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
             "study",
             "programs",
             "model",
+            "network",
             "stations",
             "checkpoints",
             "interval",
@@ -141,18 +191,31 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
 fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: Option<&Machine>) {
     page.heading("Threats to validity");
     let processors = machine.map(|it| format!(" with {} processors", it.processors));
-    page.paragraph(&format!(
-        "All processes share one machine{}, with no network between them. The \
-         page server competes with the workers for CPU time, so checkpoints cost more than with a \
-         dedicated server, and snooping saves no network bandwidth. The programs were written for \
-         this comparison and are modeled on well-known benchmarks. Runs and checkpoint intervals \
-         are short; a long run with infrequent checkpoints has less overhead. A checkpoint starts \
-         only after the previous one has completed, so slow checkpoints are less frequent than \
-         their nominal interval. Resident memory counts a page twice if a station maps it twice. \
-         Confidence intervals are not corrected for multiple comparisons, so about one in twenty \
-         misses the true median.",
-        processors.unwrap_or_default()
-    ));
+    if outcomes.iter().any(|it| it.network != HOSTS) {
+        page.paragraph(&format!(
+            "Except in runs on real hosts, all processes share one machine{} and one disk. The \
+             page servers compete with the workers for CPU time, so checkpoints cost more than \
+             with a dedicated server.",
+            processors.unwrap_or_default()
+        ));
+    }
+    if outcomes
+        .iter()
+        .any(|it| it.network != HOSTS && it.network != LOCAL)
+    {
+        page.paragraph(
+            "An emulated network limits the bandwidth, but adds no latency, lets short bursts pass \
+             at full speed, and uses the workers' CPUs. Its traffic is not encrypted.",
+        );
+    }
+    page.paragraph(
+        "The programs were written for this comparison and are modeled on well-known benchmarks. \
+         Checkpoint intervals are short; infrequent checkpoints have less overhead. A checkpoint \
+         starts only after the previous one has completed, so slow checkpoints are less frequent \
+         than their nominal interval. Resident memory counts a page twice if a station maps it \
+         twice. Confidence intervals are corrected neither for multiple comparisons nor for the \
+         repetition of imprecise results, so at least one in twenty misses the true median.",
+    );
     let failed: Vec<_> = outcomes.iter().filter(|it| it.error.is_some()).collect();
     if failed.is_empty() {
         return page.paragraph("No runs failed.");

@@ -105,8 +105,8 @@ fn models(study: &Study<'_>) -> Option<Comparison> {
             describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
-        difference: "They used 16 networked machines. Here pages move within one machine, so an \
-                     additional transfer is cheap.",
+        difference: "They used 16 networked machines. The number of stations and the network \
+                     here are listed under Method.",
     })
 }
 
@@ -153,8 +153,8 @@ fn strategies(study: &Study<'_>) -> Option<Comparison> {
             describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
-        difference: "They wrote checkpoints over a network to a dedicated file server. Here the \
-                     page server competes with the workers for CPU time, whether or not they wait.",
+        difference: "They wrote checkpoints over a network to a dedicated file server. On one \
+                     machine, the page server competes with the workers for CPU time.",
     })
 }
 
@@ -169,7 +169,7 @@ fn costs(study: &Study<'_>) -> Option<Comparison> {
         source: ELNOZAHY,
         found: "With a checkpoint every two minutes, the overhead was at most 5.8 %.",
         here: format!(
-            "Overhead extrapolated from the cost of one checkpoint: {}.",
+            "Overhead extrapolated from the pause of one checkpoint: {}.",
             describe(&shares, |it| format!("{:.3}\u{a0}%", 100.0 * it))?
         ),
         verdict: verdict(&shares, HIGHEST_COST),
@@ -192,30 +192,29 @@ fn logging_overhead(study: &Study<'_>) -> Option<Comparison> {
             describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.06),
-        difference: "They logged the data exchanged between nodes. Here each station logs all \
-                     writes of its workers, which is expensive for write-intensive programs.",
+        difference: "They logged the data exchanged between nodes. Here each station logs those \
+                     writes of its workers that leave the station.",
     })
 }
 
 fn logging_recovery(study: &Study<'_>) -> Option<Comparison> {
     let runs = study.with_single_failure().strategy("logging");
-    let with = runs.work_lost()?;
+    let with = runs.recovery_time()?;
     let without = study
         .with_single_failure()
         .strategy("nonblocking")
         .filter(|it| runs.models().contains(&it.model.as_str()));
-    let without = without.work_lost()?;
+    let without = without.recovery_time()?;
     Some(Comparison {
         source: KONGMUNVATTANA,
         found: "Log-based recovery is 55 % to 84 % faster than re-execution.",
         here: format!(
-            "A failure loses {} with message logging, and {} without.",
+            "A recovery takes {} with message logging, and {} without.",
             inline_estimate(with, ms),
             inline_estimate(without, ms)
         ),
         verdict: verdict(&[("", with)], without.median),
         difference: "Their recovering node saved the time spent waiting for the network. Here \
-                     messages are cheap and the replacement recomputes for as long as the whole \
-                     team would, so logging only saves time when stations share processors.",
+                     the replacement fetches its pages from the survivors again.",
     })
 }

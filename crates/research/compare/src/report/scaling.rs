@@ -3,11 +3,9 @@
 
 use plurix_estimate::{Model, Speed, Strategy};
 
-use super::designs::speed_up;
-use super::html::{Page, cell, list, number, row};
+use super::html::{Page, list, number, percent, row};
 use super::plot::{Curve, Plot};
-use crate::analysis::Study;
-use crate::simulation::Simulation;
+use crate::simulation::{Simulation, Validation, is_validated};
 use crate::statistics::Estimate;
 
 /// Describes the worst-case work lost per failure with independent and induced checkpoints,
@@ -18,7 +16,7 @@ pub(super) fn domino_effect(simulations: &[Simulation]) -> Option<String> {
             let found = case.estimates.iter().find(|it| it.strategy == strategy);
             found.map(|it| it.work_lost).filter(|lost| *lost > 0.0)
         };
-        let multi_host = simulations.iter().filter(|it| !it.is_single_host);
+        let multi_host = simulations.iter().filter(|it| it.network.is_none());
         let ratios = multi_host
             .filter_map(|it| Some((it, lost(it, strategy)? / lost(it, Strategy::Coordinated)?)));
         ratios.max_by(|a, b| a.1.total_cmp(&b.1))
@@ -41,15 +39,23 @@ pub(super) fn domino_effect(simulations: &[Simulation]) -> Option<String> {
 }
 
 /// Describes the highest simulated speed-up under each model.
-pub(super) fn best_speed_ups(simulations: &[Simulation]) -> Option<String> {
+pub(super) fn best_speed_ups(
+    simulations: &[Simulation],
+    validations: &[Validation],
+) -> Option<String> {
     let best = |(index, model): (usize, &Model)| {
-        let multi_host = simulations.iter().filter(|it| !it.is_single_host);
+        let multi_host = simulations.iter().filter(|it| it.network.is_none());
         let speed_ups =
             multi_host.filter_map(|it| Some((it, simulated_speed_up(simulations, it, index)?)));
         let (case, max) = speed_ups.max_by(|a, b| a.1.total_cmp(&b.1))?;
         let (name, program, stations) = (model.name(), &case.program, case.stations);
+        let mark = if is_validated(validations, case, *model) {
+            ""
+        } else {
+            ", not validated"
+        };
         Some(format!(
-            "{max:.1} on {name} memory ({program}, {stations} stations)"
+            "{max:.1} on {name} memory ({program}, {stations} stations{mark})"
         ))
     };
     let best: Vec<String> = Model::ALL.iter().enumerate().filter_map(best).collect();
@@ -75,9 +81,11 @@ fn simulated_speed_up(all: &[Simulation], case: &Simulation, index: usize) -> Op
     Some(total_work.min_by(f64::total_cmp)? / speed(case, index)?.seconds)
 }
 
-pub(super) fn write(page: &mut Page, simulations: &[Simulation], studies: &[Study<'_>]) {
-    let mut multi_host: Vec<&Simulation> =
-        simulations.iter().filter(|it| !it.is_single_host).collect();
+pub(super) fn write(page: &mut Page, simulations: &[Simulation], validations: &[Validation]) {
+    let mut multi_host: Vec<&Simulation> = simulations
+        .iter()
+        .filter(|it| it.network.is_none())
+        .collect();
     multi_host.sort_by_key(|it| (&it.program, it.stations));
     if multi_host.is_empty() {
         return;
@@ -87,9 +95,11 @@ pub(super) fn write(page: &mut Page, simulations: &[Simulation], studies: &[Stud
         "Each program's shared-memory accesses and compute times were recorded. The Plurix \
          protocols replay the trace in virtual time, with one machine per worker and one for the \
          page server, on one network (10 Gbit/s, 30 µs round trip). Each message has the size of \
-         its real frame, and a page fault takes 3.3 µs. Every store counts as a change regardless \
-         of its value, and the page server's disk takes no time. The problem size is fixed, and is \
-         small for many stations. The table shows the speed-up over one station and the data sent.",
+         its real frame, and a page fault takes 3.3 µs. The page server's disk takes no time. \
+         The problem size is fixed, and is small for many stations. The table shows the speed-up \
+         over one station and the data sent. ‡ marks predictions outside the validated range: no \
+         real run had as many stations, or the simulator missed a real run of that program and \
+         model.",
     );
     let speed_up = |it: &Simulation, index| simulated_speed_up(simulations, it, index);
     let names = Model::ALL.map(Model::name);
@@ -97,14 +107,19 @@ pub(super) fn write(page: &mut Page, simulations: &[Simulation], studies: &[Stud
     let rows = multi_host.iter().map(|it| {
         let cells = (0..names.len()).map(|index| match (speed_up(it, index), speed(it, index)) {
             (Some(speed_up), Some(speed)) => {
-                format!("{}\n{}", number(speed_up), megabytes(speed.bytes))
+                let mark = if is_validated(validations, it, speed.model) {
+                    ""
+                } else {
+                    "\u{a0}‡"
+                };
+                format!("{}{mark}\n{}", number(speed_up), megabytes(speed.bytes))
             }
             _ => "–".to_owned(),
         });
         row(&[&it.program, &it.stations.to_string()], cells)
     });
     page.table(&[&["program", "stations"], &names[..]].concat(), rows);
-    write_validation(page, simulations, studies);
+    write_validation(page, validations);
     write_checkpoint_strategies(page, simulations, &multi_host);
 }
 
@@ -138,64 +153,47 @@ fn plots(
 }
 
 /// Compares the simulator's predictions with real runs.
-fn write_validation(page: &mut Page, simulations: &[Simulation], studies: &[Study<'_>]) {
-    let mut rows = Vec::new();
-    let (mut speeds, mut bytes) = (Vec::new(), Vec::new());
-    for it in simulations.iter().filter(|it| it.is_single_host) {
-        let Some(study) = studies.iter().find(|study| study.name == it.study) else {
-            continue;
-        };
-        let runs = study.baseline().program(&it.program);
-        let runs = runs.filter(|run| run.stations == u32::from(it.stations));
-        for speed in &it.speeds {
-            let runs = runs.model(speed.model.name());
-            let Some(sent) = runs.metric(|it| it.bytes_sent as f64 / 1e6) else {
-                continue;
-            };
-            let (real, simulated_mb) = (speed_up(&runs), speed.bytes as f64 / 1e6);
-            speeds.extend(real.map(|real| speed.speed_up / real.median));
-            bytes.extend((sent.median > 0.0).then(|| simulated_mb / sent.median));
-            let cells = [
-                number(speed.speed_up),
-                cell(real, number),
-                number(simulated_mb),
-                cell(Some(sent), number),
-            ];
-            let stations = it.stations.to_string();
-            rows.push(row(&[&it.program, speed.model.name(), &stations], cells));
-        }
-    }
-    let describe_range = |name, ratios: Vec<f64>| {
-        let min = ratios.iter().copied().min_by(f64::total_cmp)?;
-        let max = ratios.iter().copied().max_by(f64::total_cmp)?;
-        let [median, min, max] = [Estimate::of(ratios)?.median, min, max].map(number);
-        Some(format!(
-            " The median ratio of simulated to real {name} is {median} (from {min} to {max})."
-        ))
-    };
-    if rows.is_empty() {
+fn write_validation(page: &mut Page, all: &[Validation]) {
+    page.heading("Validation of the simulator");
+    if all.is_empty() {
         return page.paragraph("Not validated: no real run has the same number of stations.");
     }
-    let ranges = [
-        describe_range("speed-up", speeds),
-        describe_range("non-zero traffic", bytes),
-    ];
+    let count = |is_valid: fn(&Validation) -> bool| all.iter().filter(|it| is_valid(it)).count();
     page.paragraph(&format!(
-        "For validation, the real runs were also simulated, with the message costs of a single \
-         host.{} The simulator reports more traffic when a program rewrites unchanged values, and \
-         for transactions, where a real run counts only the commits.",
-        ranges.into_iter().flatten().collect::<String>()
+        "The real runs were also simulated. Of {} simulations, {} are within 10 % of the real \
+         bytes and {} within 10 % of the real messages. Of the {} whose time could be measured, {} \
+         are within 25 %. The table shows the simulator's error, and ‡ marks the misses.",
+        all.len(),
+        count(Validation::are_bytes_valid),
+        count(Validation::are_messages_valid),
+        count(|it| it.time.is_some()),
+        count(|it| it.is_time_valid() == Some(true)),
     ));
-    let header = [
-        "program",
-        "model",
-        "stations",
-        "speed-up, simulated",
-        "real",
-        "MB sent, simulated",
-        "real",
-    ];
-    page.table(&header, rows);
+    let error = |(ratio, is_valid)| percent(ratio) + if is_valid { "" } else { "\u{a0}‡" };
+    let rows = all.iter().map(|it| {
+        let cells = [
+            error((it.bytes, it.are_bytes_valid())),
+            error((it.messages, it.are_messages_valid())),
+            it.time
+                .zip(it.is_time_valid())
+                .map_or("–".to_owned(), error),
+        ];
+        row(
+            &[
+                &it.program,
+                it.model.name(),
+                &it.network,
+                &it.stations.to_string(),
+            ],
+            cells,
+        )
+    });
+    page.table(
+        &[
+            "program", "model", "network", "stations", "bytes", "messages", "time",
+        ],
+        rows,
+    );
 }
 
 fn write_checkpoint_strategies(
@@ -205,8 +203,9 @@ fn write_checkpoint_strategies(
 ) {
     page.heading("Alternative checkpoint strategies (simulated)");
     page.paragraph(
-        "These results use the same traces. Each station takes 20 checkpoints: all at the same \
-         moment (coordinated), each on its own schedule (independent), with additional forced \
+        "These results use the same traces, and have not been validated against real runs. Each \
+         station takes 20 checkpoints: all at the same moment \
+         (coordinated), each on its own schedule (independent), with additional forced \
          checkpoints that prevent the domino effect (induced), or with a log of the data read from \
          other stations, so that a failed station recovers alone (logged). The table shows the \
          work lost per failure, averaged over 100 failures, where 1 is the work of all stations in \

@@ -6,6 +6,44 @@ use serde_json::json;
 use super::*;
 use crate::configuration::{Configuration, Faults};
 
+const PLAN: &str = r#"
+title = "Synthetic"
+repetitions = 6
+
+[[study]]
+name = "designs"
+programs = [{ name = "jacobi" }]
+models = ["weak", "sequential"]
+networks = ["1gbit"]
+stations = [1, 2, 4]
+
+[[study]]
+name = "checkpoints"
+programs = [{ name = "jacobi" }]
+models = ["weak", "sequential"]
+stations = [2]
+checkpoints = ["nonblocking", "blocking", "logging", "snooping"]
+intervals = ["50ms", "450ms"]
+
+[[study]]
+name = "failures"
+programs = [{ name = "jacobi" }]
+models = ["weak"]
+stations = [2]
+checkpoints = ["nonblocking", "logging"]
+intervals = ["300ms"]
+single_failure = true
+
+[[study]]
+name = "interval"
+programs = [{ name = "jacobi" }]
+models = ["weak"]
+stations = [2]
+checkpoints = ["blocking"]
+intervals = ["100ms", "200ms", "400ms", "800ms"]
+failure_period_s = 1.0
+"#;
+
 /// Fabricates a run in which a non-blocking checkpoint costs 20 ms and any other 80 ms, a failure
 /// loses half an interval, and every model except weak takes twice as long.
 fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
@@ -33,15 +71,28 @@ fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
         Faults::Single => 1,
         Faults::Periodic(seconds) => (baseline_s / seconds) as usize,
     };
+    let recovery = json!({
+        "detection_ms": 1.0,
+        "restart_ms": 4.0,
+        "restore_ms": 10.0,
+        "recomputation_ms": 1e3 * interval_s / 2.0,
+    });
     let result = json!({
         "verified": true,
         "work_s": baseline_s + taken * cost_s + failures as f64 * interval_s / 2.0,
-        "facts": { "checkpoints": taken as u64, "bytes": 10_000_000, "checksum": "right" },
-        "failures": vec![0; failures],
+        "facts": {
+            "checkpoints": taken as u64,
+            "checkpoint_seconds": taken * cost_s,
+            "team_seconds": baseline_s,
+            "wire_bytes": 10_000_000,
+            "wire_messages": 14,
+            "checksum": "right",
+        },
+        "failures": vec![recovery; failures],
     });
-    let arguments = configuration.arguments(baseline_s, 0, round);
-    Outcome::new(round, configuration, interval_s, &arguments)
-        .with_result(Ok(result), Some("right"))
+    let mut outcome = Outcome::new(round, (configuration, &configuration.program), interval_s);
+    outcome.is_oversubscribed = configuration.is_oversubscribed(2);
+    outcome.with_result(Ok(result), Some("right"))
 }
 
 fn simulation(stations: u16) -> Simulation {
@@ -60,7 +111,7 @@ fn simulation(stations: u16) -> Simulation {
         study: "designs".to_owned(),
         program: "jacobi".to_owned(),
         stations,
-        is_single_host: stations == 2,
+        network: (stations == 2).then(|| "1gbit".to_owned()),
         speeds: vec![Speed {
             model: Model::Weak,
             checkpoints: 0,
@@ -82,15 +133,15 @@ fn simulation(stations: u16) -> Simulation {
 
 #[test]
 fn report_states_findings_and_lists_failed_runs() {
-    let plan: Plan = Plan::built_in("paper").unwrap().parse().unwrap();
+    let plan: Plan = PLAN.parse().unwrap();
     let mut outcomes = Vec::new();
     for round in 0..plan.repetitions {
-        for configuration in plan.round(round) {
+        for configuration in plan.due(round, &[], 2) {
             outcomes.push(synthetic_outcome(round, &configuration));
         }
     }
     let configuration = &plan.round(0)[0];
-    let run = || Outcome::new(9, configuration, 0.0, &[]);
+    let run = || Outcome::new(9, (configuration, &configuration.program), 0.0);
     outcomes.push(run().with_result(Err("a <strange> end".to_owned()), None));
     let wrong = json!({ "verified": true, "facts": { "checksum": "wrong" } });
     outcomes.push(run().with_result(Ok(wrong), Some("right")));
@@ -112,9 +163,13 @@ fn report_states_findings_and_lists_failed_runs() {
         "fastest with a checkpoint every 400 ms, at an overhead of +40 % (+40 % to +40 %); \
          Young's formula predicts 400 ms",
         "up to 28.0 times as much work (jacobi, 64 stations)",
-        "simulated to real speed-up is 0.75",
-        "simulated to real non-zero traffic is 0.50",
-        "<td>8.49<small>5.00 MB</small></td>",
+        "0 are within 10 % of the real bytes and 1 within 10 % of the real messages",
+        "<td>-50 % ‡</td><td>+0.0 %</td><td>-92 % ‡</td>",
+        "ranges from 165 ms (165 ms to 165 ms)",
+        "<td>oversubscribed</td>",
+        "<td>does not pay</td>",
+        "When message logging pays",
+        "<td>8.49 ‡<small>5.00 MB</small></td>",
         "<td>reproduced</td>",
         "<td>not reproduced</td>",
         "Machine: a small one.",

@@ -7,6 +7,7 @@ use anyhow::{Context, ensure};
 
 use super::link::Shell;
 use crate::UsageError;
+use crate::run::emulation::Emulation;
 use crate::run::options::Options;
 
 /// Maximum number of stations, as for `--stations`.
@@ -28,11 +29,16 @@ impl Hosts {
     /// Returns `None` for a local run. Otherwise takes `--dir` out of `options`, and sets the
     /// defaults that depend on the hosts.
     pub(in crate::run) fn resolve(options: &mut Options) -> anyhow::Result<Option<Self>> {
+        if options.hosts.emulate_network.is_some() {
+            Emulation::check(options)?;
+            return Ok(None);
+        }
         let given = &options.hosts;
         let hostfile = given.hostfile.as_deref();
         let Some(mut hosts) = Self::listed(&given.hosts, hostfile, given.ssh.clone())? else {
             if given.shard_servers.is_some() {
-                return Err(UsageError::new("--shard-servers needs --hosts or --hostfile").into());
+                let text = "--shard-servers needs --hosts, --hostfile or --emulate-network";
+                return Err(UsageError::new(text).into());
             }
             return Ok(None);
         };

@@ -13,6 +13,7 @@ use crate::client::args::PLAIN_WARNING;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::reporter::ready::Ready;
 use crate::resume_gate::station_argument;
+use crate::run::emulation::Emulation;
 use crate::run::event::ProcessEvent;
 use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
@@ -23,8 +24,12 @@ impl Supervisor {
     /// Starts a process for `member`.
     pub(super) fn launch(&mut self, member: MemberId) -> anyhow::Result<()> {
         let arguments = self.arguments(member)?;
+        let (program, arguments) = match &self.emulation {
+            Some(emulation) => emulation.command(member, &self.program, &arguments),
+            None => (self.program.clone(), arguments),
+        };
         let slot = self.slots.entry(member).or_default();
-        let process = slot.start(member, &self.program, &arguments, &self.events)?;
+        let process = slot.start(member, &program, &arguments, &self.events)?;
         let (pid, started) = (process.pid(), process.started);
         if slot.start_count == 1 {
             self.recorder.started(member, pid, started);
@@ -33,6 +38,14 @@ impl Supervisor {
             self.repeat_kills.push((started + after, member));
         }
         Ok(())
+    }
+
+    /// Starts the members that need a running page server.
+    pub(super) fn launch_clients(&mut self) -> anyhow::Result<()> {
+        let stores = self.emulation.as_ref().map_or(0, |it| it.stores);
+        let stations = (1..=self.options.stations).map(MemberId::Station);
+        let mut members = (1..=stores).map(MemberId::Server).chain(stations);
+        members.try_for_each(|member| self.launch(member))
     }
 
     /// Restarts the members whose back-off has expired.
@@ -46,8 +59,12 @@ impl Supervisor {
     fn arguments(&self, member: MemberId) -> anyhow::Result<Vec<OsString>> {
         let mut arguments: Vec<OsString> = Vec::new();
         let forwarded = &self.options.forwarded;
-        match member {
-            MemberId::Server(number) => {
+        match (member, &self.emulation) {
+            (MemberId::Server(number @ 1..), Some(emulation)) => {
+                arguments = emulation.store_arguments(number);
+                arguments.extend_from_slice(&forwarded.settings);
+            }
+            (MemberId::Server(number), _) => {
                 arguments.extend(["page-server".into(), "--json".into(), "--dir".into()]);
                 arguments.push(self.run_dir.dir(number).into());
                 // If the OS chose the port, a restarted server must listen on the same one.
@@ -65,13 +82,17 @@ impl Supervisor {
                     arguments.extend_from_slice(&forwarded.restore);
                 }
             }
-            MemberId::Station(number) => {
+            (MemberId::Station(number), emulation) => {
                 arguments.extend(["station".into(), "--json".into()]);
                 arguments.push(format!("--station={number}").into());
                 arguments.extend(self.resumption.map(|it| station_argument(it.id)));
                 let cache = self.options.station_cache_bytes;
                 arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
-                arguments.push(format!("--join={}", self.join_address()?).into());
+                let join = match emulation {
+                    Some(_) => Emulation::server_address(0).into(),
+                    None => self.join_address()?,
+                };
+                arguments.push(format!("--join={join}").into());
                 arguments.extend_from_slice(&forwarded.security);
             }
         }
@@ -79,10 +100,13 @@ impl Supervisor {
         Ok(arguments)
     }
 
-    /// Returns the address at which stations reach the page servers.
+    /// Returns the address at which processes on this host reach the page servers.
     pub(super) fn join_address(&self) -> anyhow::Result<Address> {
         if let Some(peers) = self.run_dir.addresses() {
             return Ok(peers);
+        }
+        if self.emulation.is_some() {
+            return Ok(self.run_dir.address(0));
         }
         let addresses = self.server.iter().flat_map(|server| &server.addresses);
         // A server on a TCP port may also have a Unix socket, which it lists first.
@@ -128,7 +152,7 @@ impl Supervisor {
                 if event.is_leadership_start() {
                     self.leader = Some(member);
                 }
-                self.stats.checkpoints.on_event(&event);
+                self.stats.on_event(member, &event, self.remote.is_none());
                 if let MemberEvent::Notice { text, .. } = event {
                     self.show_message(member, text);
                 }
@@ -163,6 +187,9 @@ impl Supervisor {
         }
         self.recorder.failed(member, &exit, slot.is_killed, at);
         self.record_failure(member, at, &exit.cause);
+        if let Some(injected_at) = self.faults.injected_at(exit.pid) {
+            self.stats.on_detected(member, injected_at);
+        }
         self.inject_disk_loss(member);
         if self.options.shrinks_on_failure() && !member.is_server() && self.has_station() {
             self.slots.entry(member).or_default().restart_at = None;
@@ -177,13 +204,9 @@ impl Supervisor {
         // If the member fails again before it is ready, its downtime counts from the first failure.
         if slot.failure.is_none() {
             slot.failure = Some((at, self.stats.failures.len()));
-            self.stats.failures.push(Failure {
-                member,
-                at_s: since.map(|since| since.as_secs_f64()),
-                cause: cause.to_owned(),
-                ready_after_ms: None,
-                incarnation: None,
-            });
+            self.stats
+                .failures
+                .push(Failure::new(member, (at, since), cause));
         }
         let when = since.map_or("before the program was set up".to_owned(), |since| {
             format!("at {:.2} s", since.as_secs_f64())

@@ -31,6 +31,7 @@ use crate::resume_gate::Resumption;
 use crate::run::chaos::ChaosSchedule;
 use crate::run::clock::ActiveClock;
 use crate::run::coordinator::Coordinator;
+use crate::run::emulation::Emulation;
 use crate::run::event::{CoordinatorEvent, Event};
 use crate::run::hosts::{Connections, Hosts, Interrupted, Launcher, start};
 use crate::run::kill_spec::{KillSchedule, MemberId};
@@ -73,6 +74,7 @@ pub(super) struct Supervisor {
     run_dir: RunDir,
     /// The hosts that run the members, unless they run on this machine.
     remote: Option<Connections>,
+    emulation: Option<Emulation>,
     events: Sender<Event>,
     inbox: Receiver<Event>,
     slots: BTreeMap<MemberId, Slot>,
@@ -161,7 +163,13 @@ impl Supervisor {
         let remote = hosts.map(|hosts| Connections::connect(hosts, timeout));
         // With `--on-failure shrink`, failed stations are not expected to rejoin.
         let expected = (!options.shrinks_on_failure()).then_some(options.stations);
+        let emulation = Emulation::start(&options)?;
+        let credentials = match &emulation {
+            Some(emulation) => emulation.credentials()?,
+            None => options.settings.credentials()?,
+        };
         Ok(Self {
+            emulation,
             remote: remote.transpose()?,
             kill_schedule: KillSchedule::new(std::mem::take(&mut options.kill)),
             chaos,
@@ -176,7 +184,7 @@ impl Supervisor {
             next_health_check: Duration::ZERO,
             recorder: TimelineRecorder::new(timeline),
             view: ProgressView::new(options.verbosity()),
-            credentials: options.settings.credentials()?,
+            credentials,
             options,
             program,
             run_dir,
@@ -321,9 +329,7 @@ impl Supervisor {
             if self.server.is_some()
                 && let Some(app) = app.take()
             {
-                for number in 1..=self.options.stations {
-                    self.launch(MemberId::Station(number))?;
-                }
+                self.launch_clients()?;
                 self.start_coordinator(app, self.join_address()?, LOCAL_PERIOD)?;
             }
             if let Some(remote) = &mut self.remote {

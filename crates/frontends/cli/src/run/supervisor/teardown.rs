@@ -124,7 +124,7 @@ impl Supervisor {
     fn handle_final_line(&mut self, member: MemberId, line: String) {
         if let Ok(MemberLine::Event(event)) = serde_json::from_str(&line) {
             self.recorder.on_event(member, &event);
-            self.stats.checkpoints.on_event(&event);
+            self.stats.on_event(member, &event, true);
             // Show warnings, because the final checkpoint and the final backup can still fail.
             if let MemberEvent::Notice { text, .. } = event
                 && member.is_server()

@@ -4,12 +4,11 @@
 //! Each host is a network namespace with a rate-limited link to a bridge. All hosts share this
 //! machine's CPUs and disk. Checkpoints are blocking, so that workers do not starve the servers.
 
-use std::ffi::OsStr;
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use plurix::team::CheckpointPolicy;
+use plurix_netns::{Lan, Link, Namespace};
 use plurix_store::SHARDS_DIRECTORY;
 use plurix_wire::CheckpointStrategy;
 
@@ -24,22 +23,24 @@ use crate::{disk, plurix_cli};
 
 /// Number of hosts that run a station. One more host has none.
 const STATIONS: usize = 4;
-/// The queueing discipline of each direction of a link.
-const RATE_LIMIT: &str = "root tbf rate 1gbit burst 256kb latency 20ms";
+const LINK: Link = Link {
+    megabits: 1000,
+    is_shared: false,
+};
 /// Number of initial checkpoints that are not measured, because they may precede the first report
 /// of a shard store.
 const WARM_UP_CHECKPOINTS: usize = 1;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let (_switch, hosts) = match create_network() {
+    let lan = match Lan::new(STATIONS + 1, Some(LINK)) {
         Ok(network) => network,
         Err(error) => {
-            eprintln!("{SKIPPED}rate-limited network namespaces need root and iproute2: {error:#}");
+            eprintln!("{SKIPPED}rate-limited network namespaces are unavailable: {error}");
             return Ok(Vec::new());
         }
     };
     let bytes = team_bytes(plan, 2);
-    let measure = |servers| checkpoint_times(&hosts, servers, bytes, plan.pairs);
+    let measure = |servers| checkpoint_times(&lan.hosts, servers, bytes, plan.pairs);
     let distributed = measure(&[0, 1, 2, 3])?;
     let description = format!(
         "blocking checkpoint of {} MiB, 4 hosts with 1 Gbit/s links and a page server each, 2 \
@@ -79,7 +80,7 @@ fn checkpoint_times(
     let (directory, plurix) = (tempfile::tempdir()?, plurix_cli::find_executable()?);
     let secret_file = directory.path().join("secret");
     std::fs::write(&secret_file, "the secret of a benchmark's private network")?;
-    let address = |host: usize| format!("{}:7700", ip_address(host));
+    let address = |host: usize| format!("{}:7700", Lan::address(host));
     let data_directory = |host: usize| directory.path().join(host.to_string());
     let (leader, mut processes) = (address(servers[0]), Vec::new());
     for &host in servers {
@@ -131,62 +132,4 @@ fn checkpoint_times(
     }
     let measured = timeline.checkpoints.iter().skip(WARM_UP_CHECKPOINTS);
     Ok(measured.map(|it| timeline.safe_ms(*it)).collect())
-}
-
-fn ip_address(host: usize) -> String {
-    format!("10.77.0.{}", host + 1)
-}
-
-/// Returns the namespace of the bridge and those of the hosts.
-fn create_network() -> Result<(Namespace, Vec<Namespace>)> {
-    let switch = Namespace::new()?;
-    switch.run("ip link add name switch up type bridge")?;
-    let add_host = |number| {
-        let (host, ip) = (Namespace::new()?, ip_address(number));
-        switch.run(&format!(
-            "ip link add name to{number} up master switch type veth peer name uplink netns {}
-             tc qdisc add dev to{number} {RATE_LIMIT}",
-            host.0.id()
-        ))?;
-        host.run(&format!(
-            "ip address add {ip}/24 dev uplink
-             ip link set dev uplink up
-             ip link set dev lo up
-             tc qdisc add dev uplink {RATE_LIMIT}"
-        ))?;
-        Ok(host)
-    };
-    let hosts = (0..=STATIONS).map(add_host).collect::<Result<_>>()?;
-    Ok((switch, hosts))
-}
-
-/// An anonymous network namespace, which an idle process keeps alive.
-struct Namespace(Process);
-
-impl Namespace {
-    fn new() -> Result<Self> {
-        let mut command = Command::new("unshare");
-        command.args(["--net", "sh", "-c", "echo ready; exec cat"]);
-        let mut holder = Process::spawn(command)?;
-        holder.read_line()?;
-        Ok(Self(holder))
-    }
-
-    /// Returns a command that runs `program` in the namespace.
-    fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = Command::new("nsenter");
-        command.args(["--net", "--target", &self.0.id().to_string(), "--"]);
-        command.arg(program);
-        command
-    }
-
-    /// Runs a shell script in the namespace.
-    fn run(&self, script: &str) -> Result<()> {
-        let status = self.command("sh").args(["-ec", script]).status();
-        ensure!(
-            status.context("cannot run nsenter")?.success(),
-            "cannot configure a link"
-        );
-        Ok(())
-    }
 }

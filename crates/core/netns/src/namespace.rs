@@ -141,7 +141,7 @@ impl Drop for Namespace {
 }
 
 /// Runs `command` to completion. If it fails, returns its standard error.
-pub(crate) fn run(command: &mut Command) -> Result<(), String> {
+pub fn run(command: &mut Command) -> Result<(), String> {
     let output = command.output().map_err(|error| error.to_string())?;
     match output.status.success() {
         true => Ok(()),

@@ -1,0 +1,98 @@
+//! Runs the subprocesses of a comparison, and stops them at a signal.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+
+use anyhow::Context as _;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::signals;
+
+/// The comparison was stopped by SIGINT or SIGTERM.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted")]
+pub(super) struct Interrupted;
+
+/// Runs subprocesses one at a time, until SIGINT or SIGTERM.
+pub(super) struct Runner {
+    plurix: PathBuf,
+    is_stopped: Arc<AtomicBool>,
+    /// Process id of the current subprocess, or 0.
+    child_pid: Arc<AtomicI32>,
+}
+
+impl Runner {
+    pub(super) fn start() -> anyhow::Result<Self> {
+        let is_stopped = Arc::<AtomicBool>::default();
+        let child_pid = Arc::<AtomicI32>::default();
+        let (stop, pid) = (Arc::clone(&is_stopped), Arc::clone(&child_pid));
+        signals::on_stop(move || {
+            stop.store(true, Ordering::SeqCst);
+            terminate_child(&pid);
+        })?;
+        Ok(Self {
+            plurix: std::env::current_exe()?,
+            is_stopped,
+            child_pid,
+        })
+    }
+
+    /// Returns a command that runs `plurix`.
+    pub(super) fn plurix(&self) -> Command {
+        let mut command = Command::new(&self.plurix);
+        // Hide any Slurm allocation, so that `plurix run` uses only the hosts that it is given.
+        command.env_remove("SLURM_JOB_ID");
+        command
+    }
+
+    /// Like [`run`](Self::run), for a command that prints JSON.
+    pub(super) fn json(&self, command: &mut Command) -> anyhow::Result<Result<Value, String>> {
+        let parse = |text: String| serde_json::from_str(&text).map_err(|it| it.to_string());
+        Ok(self.run(command)?.and_then(parse))
+    }
+
+    /// Runs `command`. Returns its output, or the last line of its stderr if it failed.
+    ///
+    /// # Errors
+    /// [`Interrupted`] after a signal, or if the command cannot be started.
+    pub(super) fn run(&self, command: &mut Command) -> anyhow::Result<Result<String, String>> {
+        command.stdin(Stdio::null());
+        let child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn();
+        let child =
+            child.with_context(|| format!("cannot execute {}", command.get_program().display()))?;
+        self.child_pid.store(child.id() as i32, Ordering::SeqCst);
+        if self.is_stopped.load(Ordering::SeqCst) {
+            // The signal handler may have run before the process id was stored.
+            terminate_child(&self.child_pid);
+        }
+        let finished = child.wait_with_output();
+        self.child_pid.store(0, Ordering::Release);
+        let finished = finished.context("cannot wait for a run")?;
+        if self.is_stopped.load(Ordering::SeqCst) {
+            return Err(Interrupted.into());
+        }
+        if finished.status.success() {
+            return Ok(Ok(String::from_utf8_lossy(&finished.stdout).into_owned()));
+        }
+        let stderr = String::from_utf8_lossy(&finished.stderr);
+        Ok(Err(stderr
+            .lines()
+            .last()
+            .unwrap_or("no error message")
+            .to_owned()))
+    }
+}
+
+/// Sends SIGTERM to the current subprocess, if any.
+fn terminate_child(child_pid: &AtomicI32) {
+    if let Some(process) = Pid::from_raw(child_pid.load(Ordering::SeqCst)) {
+        // The process may already have exited.
+        let _ = kill_process(process, Signal::TERM);
+    }
+}
