@@ -306,6 +306,11 @@ impl ServerSettings {
         Some(options)
     }
 
+    /// Whether the failure of a station can roll the heap back.
+    pub(crate) fn loses_commits(&self) -> bool {
+        self.coherence == Coherence::Invalidate
+    }
+
     /// Whether `--snoop` is on.
     pub(crate) fn is_snooping(&self) -> bool {
         self.snoop.mode != Snooping::Off

@@ -141,7 +141,7 @@ fn decisive_metric(
     metrics: &BTreeMap<&str, Estimate>,
 ) -> Option<Estimate> {
     let name = match (configuration.faults, &configuration.checkpoints) {
-        (Faults::Single, _) if configuration.program.path.is_none() => "recovery_ms",
+        (Faults::Single, _) if metrics.contains_key("recovery_ms") => "recovery_ms",
         (_, Some(_)) => "overhead",
         (_, None) => "work_s",
     };

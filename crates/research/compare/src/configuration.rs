@@ -134,7 +134,7 @@ impl Configuration {
     }
 
     /// Returns whether the stations would have to share CPUs on a machine that has `processors`.
-    /// The running time then says nothing about a cluster.
+    /// The running time is then not that of a cluster.
     #[must_use]
     pub fn is_oversubscribed(&self, processors: usize) -> bool {
         self.network != HOSTS && self.stations as usize > processors
@@ -149,7 +149,7 @@ impl Configuration {
         }
     }
 
-    /// Returns the program with `size` in place of the placeholder in its arguments.
+    /// Returns the program with the placeholder in its arguments replaced by `size`.
     #[must_use]
     pub fn sized_program(&self, size: u64) -> Program {
         Program {

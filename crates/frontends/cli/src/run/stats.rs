@@ -101,6 +101,9 @@ impl TimePercentiles {
 pub(super) struct RunStats {
     pub(super) failures: Vec<Failure>,
     pub(super) checkpoints: CheckpointTotals,
+    /// Set if a failure can roll the heap back. A replacement station then does not know how much
+    /// work was lost, so its recomputation time is incomplete.
+    pub(super) loses_commits: bool,
     /// The cluster's id, from the latest status or page server.
     pub(super) cluster: String,
     /// Sum of the last conflict counts that were observed in earlier terms.
@@ -119,7 +122,7 @@ impl RunStats {
         }
     }
 
-    /// Records an event of `member`. `is_local` tells whether the member uses this host's clock.
+    /// Records an event of `member`. `is_local` is set if the member uses this host's clock.
     pub(super) fn on_event(&mut self, member: MemberId, event: &MemberEvent, is_local: bool) {
         self.checkpoints.on_event(event);
         let MemberEvent::Recovered {
@@ -137,7 +140,7 @@ impl RunStats {
             let restart = formed.since(Timestamp::from_instant(failure.noticed_at));
             failure.restart_ms = is_local.then(|| ms(restart));
             failure.restore_ms = Some(restore_ms);
-            failure.recomputation_ms = Some(recomputation_ms);
+            failure.recomputation_ms = (!self.loses_commits).then_some(recomputation_ms);
         }
     }
 

@@ -1,7 +1,7 @@
 //! The cost of a single failure, and the optimal checkpoint interval under periodic failures.
 
 use super::checkpoints::{curve, groups, overhead_cells, rows};
-use super::html::{Page, cell, inline_estimate, ms, number, row, timed_cell};
+use super::html::{Page, cell, inline_estimate, ms, number, percent, row, timed_cell};
 use super::plot::Plot;
 use crate::analysis::{Study, ranked};
 use crate::journal::Outcome;
@@ -37,7 +37,8 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
          would take the failure timeout instead. Restart lasts until the replacement is part of a \
          complete team. Restore is the time that it needs to start its workers and that they wait \
          for saved pages. Recomputation is the remaining time until the interrupted phase is \
-         complete. Times are in milliseconds.",
+         complete; it is not measured in invalidate mode. The last column is the running time \
+         relative to a run without checkpoints or failures. Other times are in milliseconds.",
     );
     let strategies = runs.strategies();
     page.figure(runs.programs().into_iter().map(|program| {
@@ -51,12 +52,22 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
         all.extend(rows(&runs.program(program).interval(interval), |runs| {
             let stages = STAGES.map(|(_, stage)| cell(runs.measured(stage), number));
             let total = timed_cell(runs, runs.measured(Outcome::recovery_ms), number);
-            row(&[program, interval], stages.into_iter().chain([total]))
+            row(
+                &[program, interval],
+                stages
+                    .into_iter()
+                    .chain([total, cell(runs.overhead(), percent)]),
+            )
         }));
     }
     let header = ["model", "checkpoints", "program", "interval"];
     page.table(
-        &[&header[..], &STAGES.map(|it| it.0), &["total"]].concat(),
+        &[
+            &header[..],
+            &STAGES.map(|it| it.0),
+            &["total", "running time"],
+        ]
+        .concat(),
         all,
     );
 }

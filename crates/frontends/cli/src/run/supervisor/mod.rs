@@ -168,6 +168,8 @@ impl Supervisor {
             Some(emulation) => emulation.credentials()?,
             None => options.settings.credentials()?,
         };
+        let mut stats = RunStats::default();
+        stats.loses_commits = options.settings.loses_commits();
         Ok(Self {
             emulation,
             remote: remote.transpose()?,
@@ -191,7 +193,7 @@ impl Supervisor {
             events,
             inbox,
             slots: BTreeMap::new(),
-            stats: RunStats::default(),
+            stats,
             interrupt: None,
             is_coordinator_running: false,
             stop_coordinator: Arc::default(),

@@ -52,11 +52,15 @@ impl Stores {
         if !self.entered.insert(segment) {
             return;
         }
-        let stores = self.segments.entry(segment).or_default();
         if !is_replay {
-            stores.clear();
+            // This execution replaces any earlier one, from here on.
+            let end = ((worker.0 + 1, 0), 0);
+            self.segments.retain(|it, _| !(segment..end).contains(it));
         }
-        for (address, value) in stores {
+        for (address, value) in self.segments.get(&segment).into_iter().flatten() {
+            // A log that was suspended within the segment also has the value from before the store.
+            let latest = (self.latest.entry((*address, values.at(*address)))).or_default();
+            *latest = worker.1.max(*latest);
             values.stored(*address, *value);
         }
     }
