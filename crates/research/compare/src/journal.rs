@@ -230,11 +230,23 @@ impl Outcome {
     }
 }
 
-/// Returns the checksum of an executable's output (FNV-1a).
+/// Returns the checksum of an executable's output (FNV-1a). It omits the warnings and notices that
+/// Plurix adds to a job's output.
 #[must_use]
 pub fn checksum_of(output: &str) -> String {
     let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    format!("{:016x}", output.bytes().fold(0xcbf2_9ce4_8422_2325, add))
+    let added = [
+        "warning: ",
+        "restored the program ",
+        "restarted the program",
+        "checkpoints have resumed",
+    ];
+    let lines = output.split_inclusive('\n');
+    let own = lines.filter(|line| !added.iter().any(|it| line.starts_with(it)));
+    format!(
+        "{:016x}",
+        own.flat_map(str::bytes).fold(0xcbf2_9ce4_8422_2325, add)
+    )
 }
 
 /// An append-only file of run outcomes.
