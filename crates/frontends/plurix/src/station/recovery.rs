@@ -34,6 +34,9 @@ impl Station {
     /// Calls `observe` on a worker's thread whenever this station has restarted its workers after a
     /// failure in its team, and they have caught up. A team that has lost all of its stations does
     /// not know how far it was, and reports nothing unless it is transactional.
+    ///
+    /// A transactional team reports only its first phase, although a failure in invalidate mode can
+    /// lose more.
     pub fn on_recovery(&mut self, observe: impl Fn(Recovery) + Send + Sync + 'static) {
         self.recovery_observer = Some(Observer(Arc::new(observe)));
     }

@@ -11,7 +11,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use plurix_wire::diff::{DiffsBuilder, PageDiff};
 use plurix_wire::message::PageRange;
-use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 use rustc_hash::FxHashMap;
 
@@ -144,9 +143,7 @@ impl<V: View> ReplayGuard<V> {
     /// Copies `range` for another station. Protocols must use this instead of
     /// [`View::copy_range`], which is only for checkpoints.
     pub(in crate::team) fn export(&mut self, range: PageRange) -> Bytes {
-        if !mutant::triggers(Mutant::SendDeferredStore) {
-            self.before_sharing(range);
-        }
+        self.before_sharing(range);
         self.inner.copy_range(range)
     }
 
