@@ -235,14 +235,8 @@ impl Outcome {
 #[must_use]
 pub fn checksum_of(output: &str) -> String {
     let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    let added = [
-        "warning: ",
-        "restored the program ",
-        "restarted the program",
-        "checkpoints have resumed",
-    ];
     let lines = output.split_inclusive('\n');
-    let own = lines.filter(|line| !added.iter().any(|it| line.starts_with(it)));
+    let own = lines.filter(|line| !line.starts_with("plurix: "));
     format!(
         "{:016x}",
         own.flat_map(str::bytes).fold(0xcbf2_9ce4_8422_2325, add)
