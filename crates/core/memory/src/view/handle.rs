@@ -12,9 +12,9 @@
 //!
 //! *The protocol* never creates a reference into the application mapping. It accesses the alias as
 //! atomic words. In an accessible page, it writes only bytes that another station changed, or bytes
-//! that it writes on behalf of a worker that holds no borrows. During message log replay,
-//! inaccessible pages pass through earlier states while slices of them are borrowed, but their
-//! contents are restored before they become accessible again.
+//! that it writes on behalf of a worker that holds no borrows or has reserved them. During message
+//! log replay, inaccessible pages pass through earlier states while slices of them are borrowed,
+//! but their contents are restored before they become accessible again.
 //!
 //! *Cells* are references to atomic numbers, which any number of workers may hold. The borrow table
 //! keeps them disjoint from slices. [Atomic copies](super::atomic_copy) use atomics in the same
@@ -95,6 +95,12 @@ impl ViewHandle {
         // SAFETY: as in `slice`. In addition, the guard excludes readers on this station.
         let slice = unsafe { slice::from_raw_parts_mut(first, count) };
         Ok(Borrowed::new(slice, guard))
+    }
+
+    /// Excludes all other borrows of `len` bytes at `offset` until the result is dropped, so that
+    /// the protocol can [store](super::View::store) to them.
+    pub fn reserve(&self, offset: u64, len: usize) -> Result<impl Sized + '_, AccessError> {
+        self.try_borrow::<u8>(offset, len, BorrowKind::Write)
     }
 
     /// Borrows the number at `offset` as an atomic cell, which other workers may access

@@ -5,6 +5,7 @@
 //! twin, so they never appear in a local diff.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 
 use plurix_wire::PageNumber;
 use plurix_wire::{
@@ -118,6 +119,13 @@ impl View {
     pub fn store(&mut self, page: PageNumber, at: usize, mut bytes: &[u8]) {
         assert!(at + bytes.len() <= PAGE_BYTES, "write overruns page {page}");
         self.inner.assert_not_borrowed(page, true);
+        if let Ok(whole) = <&PageBytes>::try_from(bytes) {
+            let words = self.inner.memory.page(page_offset(page));
+            for (word, bytes) in words.iter().zip(whole.as_chunks().0) {
+                word.store(u64::from_ne_bytes(*bytes), Ordering::Relaxed);
+            }
+            return;
+        }
         let mut at = page_offset(page) + at;
         while !bytes.is_empty() {
             let first = at % CACHE_LINE_BYTES;

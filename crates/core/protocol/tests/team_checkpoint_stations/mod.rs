@@ -254,3 +254,34 @@ fn flag_set_before_barrier_is_in_the_checkpoint() {
     let peer = &mut next.stations[1];
     assert_eq!(peer.poll_flag(FLAG, 4), Ok(true));
 }
+
+#[test]
+fn checkpoint_waits_for_a_deferred_write_and_contains_its_result() {
+    let mut team = team_of(Placement::Block, 1, None);
+    let range = PageRange::new(PageNumber(0), 2);
+    range.pages().for_each(|page| store(&mut team, 0, page, 1));
+    team.checkpoint_all();
+    team.wait_for_access(1, range.first, Access::Read);
+    assert!(
+        !team.stations[1].begin_deferred_write(range),
+        "not the home"
+    );
+    assert!(team.stations[0].begin_deferred_write(range));
+    assert!(!team.stations[0].begin_deferred_write(range), "in progress");
+    team.finish_phase();
+    // This is what a write fault on a neighboring page may do.
+    team.wait_for_access(0, PageNumber(1), Access::Write);
+    let collect = |team: &mut Team| (0..SIZE).for_each(|station| team.collect(station, 100));
+    collect(&mut team);
+    assert_eq!(team.committed, 1);
+
+    team.stations[0].store_deferred(0, &[2; PAGE_BYTES + 1]);
+    team.stations[0].finish_deferred_write(range);
+    // The harness compares the checkpoint with this memory.
+    (team.barrier_memory.get_mut(&PageNumber(0)).unwrap()).fill(2);
+    team.barrier_memory.get_mut(&PageNumber(1)).unwrap()[0] = 2;
+    range.pages().for_each(|page| store(&mut team, 0, page, 3));
+    collect(&mut team);
+    assert_eq!(team.committed, 2);
+    assert!(range.pages().all(|it| team.checkpoint_memory[&it][0] == 2));
+}

@@ -98,7 +98,7 @@ pub use statistics::{
 };
 pub use threads::run_on_threads;
 pub use threads::trace::{Event, TraceSink, run_traced};
-pub use worker::{ExternalState, LockGuard, Registry, Worker};
+pub use worker::{DeferredWrite, ExternalState, LockGuard, Registry, Worker};
 
 /// An SPMD program. All state that outlives a phase must be in the heap, or be registered as
 /// [`ExternalState`].
@@ -115,7 +115,8 @@ pub trait Program: Sync {
 
     /// Creates a worker's [`ExternalState`] from the contents of the regions. It runs before the
     /// worker's first phase, when the regions are zero, and again after each rollback. Either all
-    /// workers of a team register state, or none does, which is the default.
+    /// workers of a team register state, or none does, which is the default. If they do, no phase
+    /// starts until all of them have returned.
     fn restore(&self, _worker: &Worker<'_>, _data: &Self::Data) -> Result<Registry> {
         Ok(Registry::new())
     }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use plurix::team::{
-    CheckpointPolicy, Consistency, ExternalState, Phase, Program, Region, Registry, Setup,
-    TeamError, TeamOptions, Worker, run_on_threads,
+    CheckpointPolicy, Consistency, DeferredWrite, ExternalState, Phase, Program, Region, Registry,
+    Setup, TeamError, TeamOptions, Worker, run_on_threads,
 };
 use plurix::{CheckpointStrategy, Cluster, Interrupt, Result};
 
-use super::{no_regions, program, run_with_replacement};
+use super::{await_checkpoint, no_regions, program, run_with_replacement};
 
 const FAILURE_PHASE: u64 = 5;
 const LAST_PHASE: u64 = 8;
@@ -149,4 +149,77 @@ fn unsupported_uses_are_rejected() {
         Ok(Phase::Done(worker.external::<Counter>()?.value))
     });
     assert_team_error!(run_on_threads(1, &unregistered), ExternalStateMissing(_));
+}
+
+/// Holds a deferred write of the phase count, which the next phase completes.
+struct Lagging {
+    saved: Region<u8>,
+    phases: u8,
+    write: Option<DeferredWrite>,
+}
+
+impl ExternalState for Lagging {
+    fn save(&mut self, worker: &Worker<'_>) -> Result<()> {
+        assert!(worker.defer_write(self.saved, 1..4096)?.is_none());
+        self.write = worker.defer_write(self.saved, 0..self.saved.len())?;
+        assert!(self.write.is_some());
+        Ok(())
+    }
+}
+
+/// Drops a deferred write once, in [`FAILURE_PHASE`].
+struct CountLagging(AtomicBool);
+
+impl Program for CountLagging {
+    type Data = Region<u8>;
+    type Output = u8;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u8>> {
+        setup.region(1 << 20)
+    }
+
+    fn restore(&self, worker: &Worker<'_>, &saved: &Region<u8>) -> Result<Registry> {
+        let bytes = worker.read(saved, 0..saved.len())?;
+        let (phases, write) = (bytes[0], None);
+        assert!(bytes.iter().all(|byte| *byte == phases));
+        Ok(Registry::new().with(Lagging {
+            saved,
+            phases,
+            write,
+        }))
+    }
+
+    fn phase(&self, worker: &mut Worker<'_>, saved: &Region<u8>, phase: u64) -> Result<Phase<u8>> {
+        let mut state = worker.external::<Lagging>()?;
+        if let Some(mut write) = state.write.take() {
+            let bytes = vec![state.phases; saved.len()];
+            write.write(0, &bytes[..5])?;
+            if phase == FAILURE_PHASE && !self.0.swap(true, Ordering::Relaxed) {
+                return Ok(Phase::Continue);
+            }
+            assert!(write.write(1, &bytes).is_err());
+            write.write(5, &bytes[5..])?;
+            write.finish();
+        }
+        await_checkpoint(worker);
+        state.phases += 1;
+        Ok(match phase {
+            LAST_PHASE => Phase::Done(state.phases),
+            _ => Phase::Continue,
+        })
+    }
+}
+
+#[test]
+fn a_checkpoint_commits_only_with_its_deferred_writes() {
+    let (cluster, mut options) = (Cluster::local(0).unwrap(), TeamOptions::new("deferred"));
+    options.checkpoints = Some(CheckpointPolicy::every(Duration::ZERO));
+    let program = CountLagging(AtomicBool::new(false));
+    let report = cluster
+        .join()
+        .unwrap()
+        .run_team(&options, &program)
+        .unwrap();
+    assert_eq!(report.outputs, [LAST_PHASE as u8 + 1]);
+    assert_eq!(report.first_phase, FAILURE_PHASE - 1);
 }

@@ -21,7 +21,8 @@
 //! of its pages reports that it needs no base. If the page server has lost the base, checkpointing
 //! therefore recovers as soon as every station has loaded its pages.
 //!
-//! **Invariant**: a collected page has the contents that it had when the barrier opened.
+//! **Invariant**: a collected page has the contents that it had when the barrier opened, or when
+//! its [`deferred`] write finished.
 //!
 //! The leader checkpoints the heap in the same way. The copy-on-write scheme is from Li, Naughton
 //! and Plank, "Real-time, concurrent checkpoint for parallel programs", PPoPP 1990.
@@ -29,6 +30,7 @@
 mod buffer;
 mod chain;
 mod client;
+mod deferred;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
@@ -60,7 +62,9 @@ pub(super) struct CheckpointState {
     barrier: Option<CheckpointBarrier>,
     /// Pages that still have to be collected and are unchanged since the barrier.
     pending: PageSet,
-    /// Lower bound of the pages in `pending`.
+    /// Pages with an unfinished deferred write. They stay in `pending` until it has finished.
+    deferred: PageSet,
+    /// Lower bound of the pages in `pending` that are not deferred.
     cursor: PageNumber,
     /// Before-images of pages that were written before they were collected.
     buffer: Buffer,
@@ -86,7 +90,9 @@ impl CheckpointState {
     /// marks all of them dirty. `pages` must be ascending.
     pub(super) fn before_write(&mut self, pages: &[PageNumber], view: &impl View) {
         let pending = pages.iter().copied().filter(|page| {
-            !mutant::triggers(Mutant::SkipCheckpointCopy) && self.pending.remove(*page)
+            !mutant::triggers(Mutant::SkipCheckpointCopy)
+                && !self.deferred.contains(*page)
+                && self.pending.remove(*page)
         });
         for copied in copy_pages(pending, view) {
             self.buffer.push(copied);
@@ -110,11 +116,16 @@ impl CheckpointState {
         let next: Vec<PageNumber> = self
             .pending
             .iter_from(self.cursor)
+            .filter(|page| !self.deferred.contains(*page))
             .take(max_pages)
             .collect();
         for page in &next {
             self.pending.remove(*page);
             self.cursor = *page;
+        }
+        if next.len() < max_pages && !self.pending.is_empty() {
+            // Only deferred pages are left. Do not scan them again on every call.
+            self.cursor = PageNumber(u32::MAX);
         }
         (copy_pages(next, view), self.pending.is_empty())
     }

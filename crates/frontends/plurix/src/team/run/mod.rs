@@ -343,7 +343,7 @@ fn run_workers(
     member: &mut Membership<'_>,
     (first_phase, phases): (u64, &AtomicU64),
 ) -> Result<Vec<Result<WorkerResult>>> {
-    let (team, program, engine) = (member.team, member.program, &**member.engine);
+    let (team, program, engine) = (member.team, member.program, member.engine);
     let (count, local_workers) = (team.total_workers(), member.local_workers());
     let (is_mixed, parked) = (member.is_mixed, member.parked.clone());
     let parked = parked.as_deref();

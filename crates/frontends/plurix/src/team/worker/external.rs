@@ -70,6 +70,9 @@ pub trait ExternalState: Send + 'static {
     /// Copies the state into regions. It runs on every worker between two phases, when a checkpoint
     /// is due. The regions may still hold what the previous call wrote.
     ///
+    /// The worker is paused during the call. Use [`Worker::defer_write`] to finish a long copy in
+    /// the background.
+    ///
     /// # Errors
     /// An error is printed and cancels this checkpoint. The previous checkpoint stays valid, and
     /// the team continues and tries again after the checkpoint interval.
@@ -159,6 +162,10 @@ impl Worker<'_> {
             return Err(TeamError::IncompatibleOptions(message).into());
         }
         self.external = registry;
+        if !self.external.is_empty() && !matches!(self.memory, Memory::Heap(_)) {
+            // A phase must not overwrite data that another worker is still restoring from.
+            self.barrier()?;
+        }
         Ok(())
     }
 

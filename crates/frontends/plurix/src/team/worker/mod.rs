@@ -1,6 +1,7 @@
 //! The [`Worker`] API: work partitioning, access to regions, and synchronization.
 
 mod barrier;
+mod deferred;
 mod external;
 mod locks;
 mod mixed;
@@ -27,6 +28,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;
+pub use deferred::DeferredWrite;
 pub use external::{ExternalState, Registry};
 pub use locks::LockGuard;
 pub(super) use mixed::CurrentSection;
@@ -198,6 +200,18 @@ impl<'t> Worker<'t> {
         }
     }
 
+    /// Like [`read`](Self::read), but fetches all pages of `range` together instead of faulting
+    /// them in. Use it if the whole range will be read in any order, as by `memcpy`.
+    pub fn read_prefaulted<T: Plain>(
+        &self,
+        region: Region<T>,
+        range: Range<usize>,
+    ) -> Result<Shared<'_, T>> {
+        let slice = self.read(region, range.clone())?;
+        self.prefault(region, &range, Access::Read)?;
+        Ok(slice)
+    }
+
     /// Like [`write`](Self::write), but makes all pages of `range` writable up front instead of
     /// faulting them in. Use it if the whole range will be written, in any order.
     pub fn write_prefaulted<T: Plain>(
@@ -239,9 +253,7 @@ impl<'t> Worker<'t> {
             self.prefault(region, &range, Access::Read)?;
             return Ok(view.load_into(offset, into.as_mut_bytes())?);
         }
-        let slice = self.read(region, range.clone())?;
-        self.prefault(region, &range, Access::Read)?;
-        into.copy_from_slice(&slice);
+        into.copy_from_slice(&self.read_prefaulted(region, range)?);
         Ok(())
     }
 

@@ -1,5 +1,7 @@
 //! The worker backend for page-based regions (weak, sequential and total store order).
 
+use std::sync::Arc;
+
 use plurix_memory::{Access, Cell, Exclusive, Number, Shared, ViewHandle};
 use plurix_wire::message::PageRange;
 
@@ -11,7 +13,7 @@ use crate::team::statistics::wait_time::WaitClock;
 
 /// A worker's handle to its station's engine and memory view.
 pub(in super::super) struct PageBackend<'t> {
-    pub(in super::super) engine: &'t Engine,
+    pub(in super::super) engine: &'t Arc<Engine>,
     pub(in super::super) view: ViewHandle,
     pub(in super::super) sync: &'t (dyn Synchronizer + Sync),
     pub(in super::super) waits: WaitClock<'t>,
