@@ -1,5 +1,5 @@
 //! The C library that `include/plurix.h` declares: join a cluster, look up named memory, and update
-//! it in transactions.
+//! it in transactions. [`team`] has the functions for team programs.
 //!
 //! A transaction copies heap ranges to and from the caller's buffers, so the C program never holds
 //! a pointer into the heap.
@@ -7,6 +7,7 @@
 #![allow(unsafe_code)]
 
 mod handles;
+mod team;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 

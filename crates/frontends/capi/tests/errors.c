@@ -12,7 +12,14 @@ static int read_only(void *unused) {
   return 0;
 }
 
+static int finish(plurix_worker *worker, void *state, uint64_t number) {
+  (void)state, (void)number;
+  return plurix_finish(worker);
+}
+
 int main(void) {
+  /* This program uses the shared library, which cannot run a team. */
+  assert(plurix_launch(&(plurix_program){.phase = finish}) == PLURIX_BAD_ARGUMENT);
   long value = 1;
   plurix_station *station;
   plurix_range root;

@@ -1,4 +1,4 @@
-//! Access to the test jobs in `data/job.rs`.
+//! Access to the test jobs in `data/job.rs`, and to team programs in C.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,24 +6,41 @@ use std::sync::OnceLock;
 
 use super::{PLURIX, Scratch, assert_succeeds};
 
+/// Builds the given targets of the workspace, and returns the directory of the results.
+fn build(targets: &[&str]) -> String {
+    // `cargo test` builds everything only if it runs all tests. After that, this compiles nothing.
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--workspace"]).args(targets);
+    // Some build scripts read these variables, and would trigger a rebuild.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
+        }
+    }
+    assert_succeeds(cargo.current_dir(env!("CARGO_MANIFEST_DIR")));
+    let target = Path::new(PLURIX).ancestors().nth(2).unwrap();
+    format!("{}/debug", target.display())
+}
+
 /// Returns the path of the executable.
 pub(crate) fn program() -> &'static str {
     static PROGRAM: OnceLock<String> = OnceLock::new();
-    PROGRAM.get_or_init(|| {
-        // `cargo test` builds examples only if it runs all tests. After that, this does nothing.
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--workspace", "--example", "test_job"]);
-        // Some build scripts read these variables, and would trigger a rebuild.
-        for (name, _) in std::env::vars_os() {
-            let text = name.to_string_lossy();
-            if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
-                cargo.env_remove(name);
-            }
-        }
-        assert_succeeds(cargo.current_dir(env!("CARGO_MANIFEST_DIR")));
-        let target = Path::new(PLURIX).ancestors().nth(2).unwrap();
-        format!("{}/debug/examples/test_job", target.display())
-    })
+    PROGRAM.get_or_init(|| build(&["--example", "test_job"]) + "/examples/test_job")
+}
+
+/// Compiles a team program in C into `dir`, and returns the path of the executable. Returns `None`
+/// after reporting a skip.
+pub(crate) fn compile_c_team(source: &str, dir: &Path, libraries: &[&str]) -> Option<String> {
+    plurix_skip::require_program("cc", &["--version"]).then_some(())?;
+    // A test target selects the same features as `cargo test`, and depends on the library.
+    let library = build(&["--test", "c_clients"]) + "/deps/libplurix_capi.a";
+    let program = format!("{}/team", dir.display());
+    let mut cc = Command::new("cc");
+    cc.args(["-Wall", "-Wextra", "-Werror", "-I../capi/include", source]);
+    cc.args([&library, "-lm", "-Wl,--gc-sections", "-s", "-o", &program]);
+    assert_succeeds(cc.args(libraries).current_dir(env!("CARGO_MANIFEST_DIR")));
+    Some(program)
 }
 
 /// Returns the command line of the stencil job, which `dir` controls.
