@@ -6,6 +6,10 @@ use pollster::block_on;
 
 use crate::error::{Error, Result};
 
+/// The position of a submission in the queue.
+pub(crate) type Submission = u64;
+
+#[derive(Clone)]
 pub(crate) struct Device {
     pub(crate) inner: wgpu::Device,
     pub(crate) queue: wgpu::Queue,
@@ -14,6 +18,8 @@ pub(crate) struct Device {
     pub(crate) adapter: String,
     /// The interface beneath `inner`. Its `poll` does not panic after a driver reset.
     core: Arc<wgpu::wgc::device::Device>,
+    /// The interface beneath `queue`, whose submission numbers `core` accepts.
+    core_queue: Arc<wgpu::wgc::device::queue::Queue>,
     /// The first error since the previous [`check`](Self::check).
     error: Arc<Mutex<Option<wgpu::Error>>>,
     /// The driver's reason for the loss of the device.
@@ -37,6 +43,7 @@ impl Device {
         })?;
         let device = Self {
             core: inner.as_core().expect("Vulkan devices are native"),
+            core_queue: queue.as_core().expect("Vulkan queues are native"),
             limits: inner.limits(),
             inner,
             queue,
@@ -60,15 +67,7 @@ impl Device {
     pub(crate) fn check(&self, object: &str) -> Result<()> {
         let error = self.error.lock();
         let error = error.unwrap_or_else(PoisonError::into_inner).take();
-        if !self.core.is_valid() {
-            let reason = self.loss.get().filter(|reason| !reason.is_empty());
-            let reason = reason.map_or("it was destroyed", String::as_str);
-            // Some failed allocations invalidate the device. A rollback would only repeat them.
-            if reason == wgpu::hal::DeviceError::OutOfMemory.to_string() {
-                return Err(Error::OutOfMemory(object.to_owned()));
-            }
-            return Err(Error::DeviceLost(reason.to_owned()));
-        }
+        self.check_loss(object)?;
         match error {
             None => Ok(()),
             Some(wgpu::Error::OutOfMemory { .. }) => Err(Error::OutOfMemory(object.to_owned())),
@@ -76,24 +75,43 @@ impl Device {
         }
     }
 
+    /// Fails if the device is lost. Unlike [`check`](Self::check), any thread may call this.
+    pub(crate) fn check_loss(&self, object: &str) -> Result<()> {
+        if self.core.is_valid() {
+            return Ok(());
+        }
+        let reason = self.loss.get().filter(|reason| !reason.is_empty());
+        let reason = reason.map_or("it was destroyed", String::as_str);
+        // Some failed allocations invalidate the device. A rollback would only repeat them.
+        if reason == wgpu::hal::DeviceError::OutOfMemory.to_string() {
+            return Err(Error::OutOfMemory(object.to_owned()));
+        }
+        Err(Error::DeviceLost(reason.to_owned()))
+    }
+
     /// Submits the pending uploads and the commands that `encode` records, unless they are invalid.
     pub(crate) fn submit(
         &self,
         object: &str,
         encode: impl FnOnce(&mut wgpu::CommandEncoder) -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<Submission> {
         let mut encoder = self.inner.create_command_encoder(&Default::default());
         encode(&mut encoder)?;
         let commands = encoder.finish();
         self.check(object)?;
-        self.queue.submit([commands]);
-        self.check(object)
+        let commands = commands.as_core().expect("Vulkan commands are native");
+        let submission = self.core_queue.submit(&[commands]);
+        self.check(object)?;
+        submission.ok_or_else(|| Error::invalid(object, "the submission was rejected"))
     }
 
-    /// Waits until the device has finished all submitted work.
-    pub(crate) fn wait(&self, object: &str) -> Result<()> {
-        let polled = self.core.poll(wgpu_types::PollType::wait_indefinitely());
-        self.check(object)?;
+    /// Waits until the device has finished `submission`, or all submitted work if that is `None`.
+    pub(crate) fn wait(&self, object: &str, submission: Option<Submission>) -> Result<()> {
+        let polled = self.core.poll(wgpu_types::PollType::Wait {
+            submission_index: submission,
+            timeout: None,
+        });
+        self.check_loss(object)?;
         polled.map_err(|error| Error::DeviceLost(error.to_string()))?;
         Ok(())
     }

@@ -223,7 +223,7 @@ impl<'w, 't> Gpu<'w, 't> {
 
     /// Waits until the device has finished the submitted commands.
     pub fn wait(&self) -> Result<()> {
-        self.state.device.wait("commands")
+        self.state.device.wait("commands", None)
     }
 
     /// Returns the wgpu device, for its limits and features. Objects that are created directly on
@@ -236,9 +236,10 @@ impl<'w, 't> Gpu<'w, 't> {
     /// Returns the costs of fault tolerance since this worker started or last rolled back.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
+        let statistics = self.state.statistics.clone();
         Statistics {
-            stored_bytes: self.state.partition.written_bytes,
-            ..self.state.statistics.clone()
+            stored_bytes: self.state.partition.written_bytes + statistics.deferred_bytes,
+            ..statistics
         }
     }
 }

@@ -16,6 +16,7 @@ mod error;
 mod gpu;
 mod journal;
 mod objects;
+mod read_back;
 mod state;
 mod store;
 #[cfg(test)]

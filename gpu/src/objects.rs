@@ -7,7 +7,7 @@ use wgpu::naga;
 use crate::descriptor::{Descriptor, Id, RenderState, Strategy};
 use crate::device::Device;
 use crate::error::{Error, Result};
-use crate::transfer::Memory;
+use crate::transfer::{Memory, Staging};
 
 /// How a command may access a buffer or texture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub(crate) struct Resource {
     pub(crate) needs_upload: bool,
     /// Set if the device may have newer contents than the store.
     pub(crate) is_dirty: bool,
+    /// The target of read-backs. It is empty until the first one.
+    pub(crate) staging: Staging,
 }
 
 pub(crate) struct View {
@@ -258,6 +260,7 @@ fn resource(name: &str, memory: Memory, strategy: Option<Strategy>) -> Object {
         contents: 0..0,
         needs_upload: false,
         is_dirty: false,
+        staging: Staging::default(),
     })
 }
 

@@ -2,17 +2,19 @@
 
 use std::collections::HashSet;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
-use plurix::team::{ExternalState, Worker};
+use plurix::team::{DeferredWrite, ExternalState, Worker};
 
 use crate::command::Command;
 use crate::descriptor::{Descriptor, Id, Strategy};
 use crate::device::Device;
 use crate::error::{Error, Result};
 use crate::journal::{Journal, Operation};
-use crate::objects::{Access, Object, Objects};
+use crate::objects::{Access, Object, Objects, Resource};
+use crate::read_back::ReadBack;
 use crate::store::{Entry, Partition, Store};
-use crate::transfer::Staging;
+use crate::transfer::{Download, Staging};
 
 /// What a worker has done for fault tolerance since it started or last rolled back.
 #[derive(Debug, Clone, Default)]
@@ -22,6 +24,11 @@ pub struct Statistics {
     pub saves: u64,
     /// Bytes written to the store: descriptors, master copies, read-backs and the journal.
     pub stored_bytes: u64,
+    /// The part of `stored_bytes` that was read back while the worker continued.
+    pub deferred_bytes: u64,
+    /// Total time from the start of a save until its resources were in the store. The latest save
+    /// counts only as far as it has paused the worker.
+    pub read_back_time: Duration,
     /// Bytes uploaded from the store to the device.
     pub restored_bytes: u64,
     /// Number of passes, copies and uploads that were replayed from the journal.
@@ -42,14 +49,15 @@ pub struct DeviceState {
     pub(crate) cleared: HashSet<Id>,
     pub(crate) statistics: Statistics,
     journal: Journal,
+    /// The target of the program's own reads.
     staging: Staging,
+    read_back: ReadBack,
 }
 
 impl DeviceState {
     pub(crate) fn restore(worker: &Worker<'_>, store: Store) -> Result<Self> {
         let device = Device::open(worker.index())?;
         let mut state = Self {
-            staging: Staging::new(&device)?,
             device,
             objects: Objects::default(),
             partition: Partition::new(worker, store),
@@ -57,6 +65,8 @@ impl DeviceState {
             cleared: HashSet::new(),
             statistics: Statistics::default(),
             journal: Journal::new(store),
+            staging: Staging::default(),
+            read_back: ReadBack::default(),
         };
         let mut adapter = None;
         while let Some((entry, contents)) = state.partition.next_record(worker)? {
@@ -114,7 +124,7 @@ impl DeviceState {
             self.statistics.replayed_commands += 1;
             // Limit the memory that queued commands and uploads occupy.
             if self.statistics.replayed_commands.is_multiple_of(64) {
-                self.device.wait("the journal")?;
+                self.device.wait("the journal", None)?;
             }
         }
         self.journal.end_replay(age);
@@ -212,11 +222,11 @@ impl DeviceState {
         }
         let mut data = Vec::with_capacity(bytes.len());
         let source = (&resource.memory, &*resource.name);
-        self.staging
-            .download(&self.device, source, bytes, |_, part| {
-                data.extend_from_slice(part);
-                Ok(())
-            })?;
+        let download = Download::start(&self.device, source, bytes, &mut self.staging)?;
+        download.finish(&self.device, |_, part| {
+            data.extend_from_slice(part);
+            Ok(())
+        })?;
         Ok(data)
     }
 
@@ -252,19 +262,35 @@ impl DeviceState {
         Ok(())
     }
 
-    fn save_resources(&mut self, worker: &Worker<'_>) -> Result<()> {
+    /// Copies the changed resources to the store, or adds their queued copies to `deferred`.
+    fn save_resources(
+        &mut self,
+        worker: &Worker<'_>,
+        deferred: &mut Vec<(Download, DeferredWrite)>,
+    ) -> Result<()> {
         self.device.check("the checkpoint")?;
         let reads_journaled = self.journal.begin_checkpoint();
-        for resource in self.objects.resources_mut().filter(|it| it.is_dirty) {
-            match resource.strategy {
-                Some(Strategy::ReadBack) => {}
-                Some(Strategy::Journal) if reads_journaled => {}
-                _ => continue,
-            }
+        let is_due = |resource: &&mut Resource| match resource.strategy {
+            Some(Strategy::ReadBack) => resource.is_dirty,
+            Some(Strategy::Journal) => resource.is_dirty && reads_journaled,
+            Some(Strategy::Reupload) | None => false,
+        };
+        let mut resources = Vec::from_iter(self.objects.resources_mut().filter(is_due));
+        // The worker waits for the small copies, so they must not queue behind the large ones.
+        resources.sort_by_key(|resource| resource.contents.len());
+        for resource in resources {
             let (source, contents) = ((&resource.memory, &*resource.name), &resource.contents);
-            let store = |at, part: &[u8]| self.partition.write(worker, contents.start + at, part);
-            self.staging
-                .download(&self.device, source, 0..contents.len(), store)?;
+            let all = 0..contents.len();
+            let download = Download::start(&self.device, source, all, &mut resource.staging)?;
+            match self.partition.defer_write(worker, contents)? {
+                Some(target) => {
+                    deferred.push((download, target));
+                    self.statistics.deferred_bytes += contents.len() as u64;
+                }
+                None => download.finish(&self.device, |at, part| {
+                    self.partition.write(worker, contents.start + at, part)
+                })?,
+            }
             resource.is_dirty = false;
         }
         self.journal.save(worker, &mut self.partition)
@@ -273,7 +299,13 @@ impl DeviceState {
 
 impl ExternalState for DeviceState {
     fn save(&mut self, worker: &Worker<'_>) -> plurix::Result<()> {
-        self.save_resources(worker)?;
+        self.statistics.read_back_time += self.read_back.join();
+        let (start, mut deferred) = (Instant::now(), Vec::new());
+        let saved = self.save_resources(worker, &mut deferred);
+        self.statistics.read_back_time += start.elapsed();
+        // Even if the checkpoint is canceled, the writes that have been started must finish.
+        self.read_back = ReadBack::spawn(&self.device, deferred);
+        saved?;
         self.statistics.saves += 1;
         Ok(())
     }

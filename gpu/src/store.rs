@@ -8,10 +8,12 @@
 //!
 //! Lengths are 64-bit integers. Records are only appended, and contents are updated in place. The
 //! team's checkpoints save the modified pages of the region, and roll it back after a failure.
+//!
+//! Large contents are padded to whole pages, so that they can be written in the background.
 
 use std::ops::Range;
 
-use plurix::team::{Region, Setup, Worker};
+use plurix::team::{DeferredWrite, Region, Setup, Worker};
 use serde::{Deserialize, Serialize};
 
 use crate::descriptor::Descriptor;
@@ -22,6 +24,11 @@ use crate::state::DeviceState;
 const DESCRIPTOR_BYTES: usize = 1 << 20;
 /// Size of the two integers at the start of the journal and of each record.
 const HEADER_BYTES: usize = 16;
+/// Minimum size of contents that are padded to whole pages.
+const LARGE_BYTES: usize = 256 << 10;
+const PAGE_BYTES: usize = 4 << 10;
+/// Maximum number of bytes that are requested from a checkpoint together.
+const FETCH_BYTES: usize = 8 << 20;
 /// Alignment of a worker's part. It is the largest block size, so workers share no blocks.
 const ALIGNMENT: usize = 64 << 10;
 
@@ -64,7 +71,9 @@ pub struct Store {
 impl Store {
     /// Allocates one region for all workers.
     pub fn new(setup: &mut Setup<'_, '_>, options: &StoreOptions) -> plurix::Result<Self> {
-        let bytes = options.capacity.saturating_add(options.journal_capacity);
+        let padding = options.capacity / LARGE_BYTES * 2 * PAGE_BYTES;
+        let bytes =
+            (options.capacity).saturating_add(options.journal_capacity.saturating_add(padding));
         let bytes = bytes.saturating_add(DESCRIPTOR_BYTES + ALIGNMENT) / ALIGNMENT * ALIGNMENT;
         Ok(Self {
             region: setup.region(bytes.saturating_mul(setup.workers()))?,
@@ -103,7 +112,7 @@ pub(crate) struct Partition {
     journal: usize,
     /// The space after the last record that was read or appended.
     free: Range<usize>,
-    /// Number of bytes written so far.
+    /// Number of bytes written so far, except by deferred writes.
     pub(crate) written_bytes: u64,
 }
 
@@ -125,13 +134,28 @@ impl Partition {
         bytes: Range<usize>,
         inspect: impl FnOnce(&[u8]) -> Result<T>,
     ) -> Result<T> {
-        worker.prefetch(self.region, bytes.clone())?;
+        for start in bytes.clone().step_by(FETCH_BYTES) {
+            worker.read_prefaulted(self.region, start..bytes.end.min(start + FETCH_BYTES))?;
+        }
         inspect(&worker.read(self.region, bytes)?)
     }
 
     pub(crate) fn write(&mut self, worker: &Worker<'_>, at: usize, data: &[u8]) -> Result<()> {
         self.written_bytes += data.len() as u64;
         Ok(worker.write_from(self.region, at, data)?)
+    }
+
+    /// Starts a background write of `contents`, unless they must be [written](Self::write) now.
+    pub(crate) fn defer_write(
+        &self,
+        worker: &Worker<'_>,
+        contents: &Range<usize>,
+    ) -> Result<Option<DeferredWrite>> {
+        if contents.len() < LARGE_BYTES {
+            return Ok(None);
+        }
+        let pages = contents.start..contents.end.next_multiple_of(PAGE_BYTES);
+        Ok(worker.defer_write(self.region, pages)?)
     }
 
     fn read_header(&self, worker: &Worker<'_>, at: usize) -> Result<[usize; 2]> {
@@ -162,8 +186,9 @@ impl Partition {
         let entry = self.read(worker, start..start + len, |it| {
             Ok(postcard::from_bytes(it)?)
         })?;
-        self.free.start = start + len + contents_len;
-        Ok(Some((entry, start + len..self.free.start)))
+        let contents;
+        (contents, self.free.start) = place_contents(start + len, contents_len);
+        Ok(Some((entry, contents)))
     }
 
     /// Appends a record, and returns the position of its contents, which are zero.
@@ -175,18 +200,19 @@ impl Partition {
         contents_len: usize,
     ) -> Result<Range<usize>> {
         let entry = postcard::to_allocvec(entry)?;
-        let (start, needed) = (self.free.start, HEADER_BYTES + entry.len() + contents_len);
-        if needed > self.free.len() {
+        let start = self.free.start;
+        let (contents, end) = place_contents(start + HEADER_BYTES + entry.len(), contents_len);
+        if end > self.free.end {
             return Err(Error::StoreFull {
                 object: name.to_owned(),
-                needed,
+                needed: end - start,
                 available: self.free.len(),
             });
         }
         self.write(worker, start + HEADER_BYTES, &entry)?;
         self.write_header(worker, start, [entry.len(), contents_len])?;
-        self.free.start += needed;
-        Ok(self.free.start - contents_len..self.free.start)
+        self.free.start = end;
+        Ok(contents)
     }
 
     /// Returns the entries of the journal, and the number of checkpoints that have added to them.
@@ -207,4 +233,15 @@ impl Partition {
         self.write(worker, self.journal + HEADER_BYTES + offset, entries)?;
         self.write_header(worker, self.journal, [offset + entries.len(), age])
     }
+}
+
+/// Returns the position of `len` bytes of contents after an entry that ends at `entry_end`, and the
+/// end of their record.
+fn place_contents(entry_end: usize, len: usize) -> (Range<usize>, usize) {
+    let alignment = if len < LARGE_BYTES { 1 } else { PAGE_BYTES };
+    let start = entry_end.next_multiple_of(alignment);
+    (
+        start..start + len,
+        (start + len).next_multiple_of(alignment),
+    )
 }

@@ -1,15 +1,19 @@
-//! Copies between the host and the device, in chunks, so that staging memory stays small.
+//! Copies between the host and the device, in chunks that fit into any device's buffers.
 //!
 //! Region pages are never mapped into the device, because DMA would bypass write tracking. On the
 //! host, a texture is tightly packed: by mip level, then by layer, then by row.
 
 use std::ops::Range;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
 
-use crate::device::Device;
+use crate::device::{Device, Submission};
 use crate::error::{Error, Result};
 
 /// Maximum size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 2 << 20;
+/// Time for which a thread waits for a mapping before it polls the device itself.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// The device memory of a resource.
 pub(crate) enum Memory {
@@ -100,7 +104,7 @@ impl Memory {
             }
             // The device copies one chunk while the host stages the next.
             if data.len() > CHUNK_BYTES {
-                device.wait(name)?;
+                device.wait(name, None)?;
                 device.submit(name, |_| Ok(()))?;
             }
         }
@@ -158,49 +162,96 @@ fn layout(row_bytes: usize) -> wgpu::TexelCopyBufferLayout {
     }
 }
 
-/// Two staging buffers for downloads: the device fills one while the host empties the other.
-pub(crate) struct Staging([wgpu::Buffer; 2]);
+/// Host memory that the device can write: one buffer for each chunk of a download.
+#[derive(Default)]
+pub(crate) struct Staging(Vec<wgpu::Buffer>);
 
 impl Staging {
-    pub(crate) fn new(device: &Device) -> Result<Self> {
-        let desc = wgpu::BufferDescriptor {
-            label: Some("staging"),
-            size: CHUNK_BYTES as u64,
-            usage: wgpu::BufferUsages::MAP_READ | wgpu::BufferUsages::COPY_DST,
-            mapped_at_creation: false,
-        };
-        let buffers = [(); 2].map(|()| device.inner.create_buffer(&desc));
-        device.check("staging buffers").map(|()| Self(buffers))
+    /// Makes each buffer large enough for the corresponding chunk.
+    fn reserve(&mut self, device: &Device, name: &str, chunks: &[Chunk<'_>]) -> Result<()> {
+        let mut existing = std::mem::take(&mut self.0).into_iter();
+        let buffers = chunks.iter().map(Chunk::staged_bytes).map(|size| {
+            let reused = existing.next().filter(|buffer| buffer.size() >= size);
+            reused.unwrap_or_else(|| {
+                device.inner.create_buffer(&wgpu::BufferDescriptor {
+                    label: Some("staging"),
+                    size,
+                    usage: wgpu::BufferUsages::MAP_READ | wgpu::BufferUsages::COPY_DST,
+                    mapped_at_creation: false,
+                })
+            })
+        });
+        let buffers = buffers.collect();
+        device.check(&format!("the staging buffers of {name}"))?;
+        self.0 = buffers;
+        Ok(())
     }
+}
 
-    /// Copies `bytes` of the packed contents from the device. `sink` receives the parts in order,
-    /// each with its position in the contents.
-    pub(crate) fn download(
-        &self,
+/// A copy from the device that has been queued.
+pub(crate) struct Download {
+    name: String,
+    submission: Submission,
+    parts: Vec<Part>,
+}
+
+/// A chunk of a [`Download`], in a staging buffer that is being mapped.
+struct Part {
+    bytes: Range<usize>,
+    row_bytes: usize,
+    buffer: wgpu::Buffer,
+    mapped: Receiver<Result<(), wgpu::BufferAsyncError>>,
+}
+
+impl Download {
+    /// Queues a copy of `bytes` of the packed contents. `staging` is in use until the result is
+    /// finished or dropped.
+    pub(crate) fn start(
         device: &Device,
         (memory, name): (&Memory, &str),
         bytes: Range<usize>,
+        staging: &mut Staging,
+    ) -> Result<Self> {
+        let chunks = memory.chunks(bytes);
+        staging.reserve(device, name, &chunks)?;
+        let pairs = || chunks.iter().zip(&staging.0);
+        let submission = device.submit(name, |encoder| {
+            pairs().for_each(|(chunk, buffer)| chunk.copy_to(buffer, encoder));
+            Ok(())
+        })?;
+        let download = Self {
+            name: name.to_owned(),
+            submission,
+            parts: pairs().map(|(chunk, buffer)| chunk.map(buffer)).collect(),
+        };
+        device.check(name).map(|()| download)
+    }
+
+    /// Waits for the copy, and passes its data to `sink` as in [`receive`](Self::receive).
+    pub(crate) fn finish(
+        self,
+        device: &Device,
+        sink: impl FnMut(usize, &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        device.wait(&self.name, Some(self.submission))?;
+        self.receive(device, sink)
+    }
+
+    /// Passes the data to `sink` in order, with its positions in the contents.
+    ///
+    /// This relies on the worker's next submission to complete the mapping, and polls only if that
+    /// takes long. A poll may block behind a submission that waits for a long dispatch.
+    pub(crate) fn receive(
+        self,
+        device: &Device,
         mut sink: impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<()> {
-        let chunks = memory.chunks(bytes);
-        let request = |index: usize| {
-            let chunk = chunks.get(index);
-            chunk.map_or(Ok(()), |it| it.request(device, name, &self.0[index % 2]))
-        };
-        request(0)?;
-        for (index, chunk) in chunks.iter().enumerate() {
-            let staging = &self.0[index % 2];
-            let slice = staging.slice(..chunk.staged_bytes());
-            // If mapping fails, `get_mapped_range` fails too.
-            slice.map_async(wgpu::MapMode::Read, drop);
-            device.wait(name)?;
-            let result = request(index + 1).and_then(|()| {
-                let staged = slice.get_mapped_range();
-                let staged = staged.map_err(|error| Error::invalid(name, error))?;
-                chunk.unpack(&staged, &mut sink)
-            });
-            staging.unmap();
-            device.check(name).and(result)?;
+        for part in self.parts {
+            part.wait(device, &self.name, self.submission)?;
+            let staged = part.buffer.slice(..).get_mapped_range();
+            device.check_loss(&self.name)?;
+            let staged = staged.map_err(|error| Error::invalid(&self.name, error))?;
+            part.unpack(&staged, &mut sink)?;
         }
         Ok(())
     }
@@ -212,24 +263,47 @@ impl Chunk<'_> {
         (self.bytes.len() / self.row_bytes * padded(self.row_bytes)) as u64
     }
 
-    /// Submits the copy to `staging`.
-    fn request(&self, device: &Device, name: &str, staging: &wgpu::Buffer) -> Result<()> {
-        device.submit(name, |encoder| {
-            match self.place {
-                Place::Buffer(buffer) => {
-                    let (start, len) = (self.bytes.start as u64, self.bytes.len() as u64);
-                    encoder.copy_buffer_to_buffer(buffer, start, staging, 0, len);
-                }
-                Place::Texture(from, size) => {
-                    let to = wgpu::TexelCopyBufferInfo {
-                        buffer: staging,
-                        layout: layout(padded(self.row_bytes)),
-                    };
-                    encoder.copy_texture_to_buffer(from, to, size);
-                }
+    fn copy_to(&self, buffer: &wgpu::Buffer, encoder: &mut wgpu::CommandEncoder) {
+        match self.place {
+            Place::Buffer(from) => {
+                let (start, len) = (self.bytes.start as u64, self.bytes.len() as u64);
+                encoder.copy_buffer_to_buffer(from, start, buffer, 0, len);
             }
-            Ok(())
-        })
+            Place::Texture(from, size) => {
+                let layout = layout(padded(self.row_bytes));
+                let to = wgpu::TexelCopyBufferInfo { buffer, layout };
+                encoder.copy_texture_to_buffer(from, to, size);
+            }
+        }
+    }
+
+    /// Starts to map `buffer`, to which this chunk is being copied.
+    fn map(&self, buffer: &wgpu::Buffer) -> Part {
+        let (sender, mapped) = channel();
+        // The receiver is gone if the download has been dropped.
+        buffer.map_async(wgpu::MapMode::Read, .., move |it| drop(sender.send(it)));
+        Part {
+            bytes: self.bytes.clone(),
+            row_bytes: self.row_bytes,
+            buffer: buffer.clone(),
+            mapped,
+        }
+    }
+}
+
+impl Part {
+    /// Waits until the buffer is mapped, which any thread that uses the device may do.
+    fn wait(&self, device: &Device, name: &str, submission: Submission) -> Result<()> {
+        loop {
+            match self.mapped.recv_timeout(POLL_PERIOD) {
+                Ok(Ok(())) => return Ok(()),
+                Err(RecvTimeoutError::Timeout) => device.wait(name, Some(submission))?,
+                Ok(Err(_)) | Err(RecvTimeoutError::Disconnected) => break,
+            }
+        }
+        device.check_loss(name)?;
+        let reason = "its staging buffer cannot be mapped";
+        Err(Error::invalid(&format!("copy of {name}"), reason))
     }
 
     /// Passes the `staged` bytes to `sink`, without the padding of the rows.
@@ -238,11 +312,18 @@ impl Chunk<'_> {
         staged: &[u8],
         sink: &mut impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<()> {
-        if staged.len() == self.bytes.len() {
-            return sink(self.bytes.start, staged);
+        let stride = padded(self.row_bytes);
+        if stride == self.row_bytes {
+            return sink(self.bytes.start, &staged[..self.bytes.len()]);
         }
         let positions = self.bytes.clone().step_by(self.row_bytes);
-        let mut rows = positions.zip(staged.chunks(padded(self.row_bytes)));
+        let mut rows = positions.zip(staged.chunks(stride));
         rows.try_for_each(|(position, row)| sink(position, &row[..self.row_bytes]))
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        self.buffer.unmap();
     }
 }

@@ -4,3 +4,4 @@
 pub mod heat;
 pub mod image;
 pub mod render;
+pub mod wrapper;

@@ -10,8 +10,8 @@ use std::sync::OnceLock;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{
-    Member, Scratch, TestPath, assert_contains, assert_succeeds, concurrently, files_in, json_of,
-    stderr_text, wait_for, write_file,
+    Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, concurrently,
+    files_in, job, json_of, stderr_text, wait_for, write_file,
 };
 use crate::silent_failures::cluster::Cluster;
 
@@ -35,10 +35,11 @@ fn files(dir: &TestPath) -> Files {
 }
 
 /// Returns the arguments with which `example` writes its files to `out`. The heat grid is larger
-/// than its journal, so that a recovery needs both a read-back and a replay.
+/// than its journal, so that a recovery needs both a read-back and a replay, and large
+/// enough to be read back in the background.
 fn arguments(example: &str, out: &TestPath) -> String {
     match example {
-        "heat" => format!("--size 256 --steps 8 --out {out}/heat.png"),
+        "heat" => format!("--size 384 --steps 8 --out {out}/heat.png"),
         _ => format!("--width 96 --height 64 --frames 12 --out {out}"),
     }
 }
@@ -92,7 +93,10 @@ impl Run {
     /// Waits until the fault is injected, and returns the affected process.
     fn victim(&self) -> Pid {
         let read = || fs::read_to_string(self.dir.join("victim")).ok();
-        wait_for("the fault", || Pid::from_raw(read()?.parse().ok()?))
+        let text = wait_for("the fault", || read().filter(|text| !text.is_empty()));
+        let (pid, deferred_bytes) = text.split_once(' ').unwrap();
+        assert!(self.example != "heat" || deferred_bytes != "0");
+        Pid::from_raw(pid.parse().unwrap()).unwrap()
     }
 
     /// Waits for `job`, which prints the example's output, and checks the result.
@@ -179,4 +183,16 @@ fn a_missing_adapter_is_an_error() {
     let output = output.output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert_contains(&stderr_text(&output), "no Vulkan adapter");
+}
+
+#[test]
+#[ignore = "run by cargo xtask gpu"]
+fn the_opencl_example_builds_and_reports_a_missing_driver() {
+    let (dir, source) = (Scratch::new(), "../../../examples/c/opencl_heat.c");
+    let Some(program) = job::compile_c_team(source, &dir, &["-lOpenCL"]) else {
+        return;
+    };
+    let mut heat = Command::new(program);
+    let output = heat.arg("1").env("OCL_ICD_VENDORS", &*dir).output();
+    assert_fails(&output.unwrap(), 1, &["no OpenCL driver"]);
 }

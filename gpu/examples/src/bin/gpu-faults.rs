@@ -3,23 +3,24 @@
 //! Up to the fault, each phase waits until a checkpoint is due, so a checkpoint precedes the next
 //! one. The last worker fails at the end of a phase, when all devices are ahead of the checkpoint.
 
-use std::fmt::Debug;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
-use plurix::team::{Phase, Program, Registry, Setup, Worker, launch};
+use plurix::team::{Phase, Program, Worker, launch};
 use plurix_gpu::Gpu;
 use plurix_gpu_examples::heat::Heat;
 use plurix_gpu_examples::render::{self, Render};
+use plurix_gpu_examples::wrapper::{Wrapped, Wrapper};
 
 const FAULT_PHASE: u64 = 3;
 
 #[derive(Parser)]
 struct Arguments {
     fault: Fault,
-    /// The file that the victim creates, with its process id, when it injects the fault.
+    /// The file that the victim creates when it injects the fault. It contains its process id, and
+    /// the number of bytes that it has read back in the background.
     marker: PathBuf,
     #[command(subcommand)]
     example: Example,
@@ -39,28 +40,19 @@ enum Example {
     Render(render::Arguments),
 }
 
-#[derive(Debug)]
-struct Faulty<P>(P, Fault, PathBuf);
+struct Injector(Fault, PathBuf);
 
-impl<P: Program> Program for Faulty<P> {
-    type Data = P::Data;
+impl<P: Program> Wrapper<P> for Injector {
     type Output = P::Output;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<P::Data> {
-        self.0.setup(setup)
-    }
-
-    fn restore(&self, worker: &Worker<'_>, data: &P::Data) -> plurix::Result<Registry> {
-        self.0.restore(worker, data)
-    }
 
     fn phase(
         &self,
+        program: &P,
         worker: &mut Worker<'_>,
         data: &P::Data,
         phase: u64,
     ) -> plurix::Result<Phase<P::Output>> {
-        let Self(program, fault, marker) = self;
+        let Self(fault, marker) = self;
         let has_failed = marker.exists();
         assert!(
             !has_failed || phase >= FAULT_PHASE,
@@ -75,7 +67,8 @@ impl<P: Program> Program for Faulty<P> {
         }
         worker.barrier()?;
         if phase == FAULT_PHASE && worker.index() == worker.count() - 1 {
-            let written = fs::write(marker, std::process::id().to_string());
+            let deferred_bytes = Gpu::of(worker)?.statistics().deferred_bytes;
+            let written = fs::write(marker, format!("{} {deferred_bytes}", std::process::id()));
             written.map_err(|error| worker.abort(error))?;
             match fault {
                 Fault::Stall => loop {
@@ -96,11 +89,11 @@ fn main() -> anyhow::Result<()> {
     } = Arguments::parse();
     match example {
         Example::Heat(heat) => {
-            let done = launch(Faulty(heat, fault, marker))?;
+            let done = launch(Wrapped(heat, Injector(fault, marker)))?;
             done.program.0.write_output(&done)
         }
         Example::Render(args) => {
-            let done = launch(Faulty(Render::new(args)?, fault, marker))?;
+            let done = launch(Wrapped(Render::new(args)?, Injector(fault, marker)))?;
             done.program.0.write_output(&done)
         }
     }

@@ -1,14 +1,15 @@
 //! The two jobs that measure a workload. Each wraps its program, and prints figures in seconds or
 //! bytes.
 
-use std::fmt::{self, Debug};
+use std::fmt::Debug;
 use std::fs;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
-use plurix::team::{Phase, Program, Registry, Setup, Worker, launch};
+use plurix::team::{Phase, Program, Worker, launch};
 use plurix_gpu::{Gpu, Statistics};
+use plurix_gpu_examples::wrapper::{Wrapped, Wrapper};
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::baseline::Baseline;
@@ -29,59 +30,46 @@ trait Probe: Send + 'static {
     ) -> Result<Option<String>>;
 }
 
-struct Probed<P, M>(P, Mutex<(M, Option<[Instant; 2]>)>);
+/// A probe, with the start and the end of the previous phase.
+struct Probed<M>(Mutex<(M, Option<[Instant; 2]>)>);
 
-impl<P: Debug, M> Debug for Probed<P, M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl<P: Program, M: Probe> Program for Probed<P, M> {
-    type Data = P::Data;
+impl<P: Program, M: Probe> Wrapper<P> for Probed<M> {
     type Output = String;
-
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<P::Data> {
-        self.0.setup(setup)
-    }
-
-    fn restore(&self, worker: &Worker<'_>, data: &P::Data) -> plurix::Result<Registry> {
-        self.0.restore(worker, data)
-    }
 
     fn phase(
         &self,
+        program: &P,
         worker: &mut Worker<'_>,
         data: &P::Data,
         phase: u64,
     ) -> plurix::Result<Phase<String>> {
-        let (probe, previous) = &mut *self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        let (probe, previous) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let polled = probe.poll(*previous, &Gpu::of(worker)?.statistics());
         if let Some(output) = polled.map_err(|error| worker.abort(error))? {
             return Ok(Phase::Done(output));
         }
         let start = Instant::now();
-        self.0.phase(worker, data, phase)?;
+        program.phase(worker, data, phase)?;
         *previous = Some([start, Instant::now()]);
         Ok(Phase::Continue)
     }
 }
 
 fn run(program: impl Program + Debug + Send + 'static, probe: impl Probe) -> Result<()> {
-    println!(
-        "{}",
-        launch(Probed(program, Mutex::new((probe, None))))?.output
-    );
+    let done = launch(Wrapped(program, Probed(Mutex::new((probe, None)))))?;
+    println!("{}", done.output);
     Ok(())
 }
 
-fn median(values: &mut [f64]) -> f64 {
+pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    let mut values = Vec::from_iter(values);
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
 
 /// Alternates between phases and steps of the baseline, so that both see the same load. Prints the
-/// relative speed, and the baseline's times for its first step and for a read-back.
+/// relative speed, and the baseline's times for a step, for its start with a first step, and for a
+/// read-back.
 pub(crate) fn speed<B: Baseline + 'static>(
     program: impl Program + Debug + Send + 'static,
     create_baseline: impl FnOnce() -> Result<B>,
@@ -95,7 +83,7 @@ pub(crate) fn speed<B: Baseline + 'static>(
         Speed {
             baseline,
             startup,
-            ratios: Vec::new(),
+            times: Vec::new(),
         },
     )
 }
@@ -103,7 +91,8 @@ pub(crate) fn speed<B: Baseline + 'static>(
 struct Speed<B> {
     baseline: B,
     startup: f64,
-    ratios: Vec<f64>,
+    /// The time of each phase, and of the step of the baseline that followed it.
+    times: Vec<[f64; 2]>,
 }
 
 impl<B: Baseline + 'static> Probe for Speed<B> {
@@ -113,39 +102,62 @@ impl<B: Baseline + 'static> Probe for Speed<B> {
         };
         let start = Instant::now();
         self.baseline.step()?;
-        self.ratios
-            .push(start.elapsed().div_duration_f64(start - phase_start));
-        if self.ratios.len() < PHASES {
+        let times = [start - phase_start, start.elapsed()];
+        self.times.push(times.map(|it| it.as_secs_f64()));
+        if self.times.len() < PHASES {
             return Ok(None);
         }
         let mut copies = [0.0; 5];
         for copy in &mut copies {
             *copy = self.baseline.copy_time()?.unwrap_or_default().as_secs_f64();
         }
-        let (speed, copy) = (median(&mut self.ratios), median(&mut copies));
-        Ok(Some(format!("{speed} {} {copy}", self.startup)))
+        let speed = median(self.times.iter().map(|[phase, step]| step / phase));
+        let step = self.times.iter().map(|[_, step]| step).sum::<f64>() / PHASES as f64;
+        let (startup, copy) = (self.startup, median(copies));
+        Ok(Some(format!("{speed} {step} {startup} {copy}")))
     }
 }
 
-/// Measures `cycle` checkpoints after the first, and kills the process half a cycle later. Prints
-/// the mean pause and size of a checkpoint, and the time from the kill until a phase has finished.
+/// Measures `cycle` checkpoints after the first two, and kills the process half a cycle later.
+/// Prints the mean time of a phase, the mean pause, read-back time and size of a checkpoint, and
+/// the time from the kill until a phase has finished.
 pub(crate) fn recovery(program: impl Program + Debug + Send + 'static, cycle: usize) -> Result<()> {
-    match fs::read_to_string(KILL_FILE) {
-        Ok(text) => run(program, Recovered(text)),
-        Err(_) => run(
-            program,
-            Checkpoints {
-                cycle,
-                samples: Vec::new(),
-            },
-        ),
+    if let Ok(text) = fs::read_to_string(KILL_FILE) {
+        return run(program, Recovered(text));
     }
+    let probe = Checkpoints {
+        cycle,
+        phases: 0,
+        samples: Vec::new(),
+    };
+    run(program, probe)
 }
 
 struct Checkpoints {
     cycle: usize,
-    /// The pause of each checkpoint, and the bytes stored up to its end.
-    samples: Vec<(f64, u64)>,
+    phases: u32,
+    samples: Vec<Sample>,
+}
+
+/// The state of the worker when it continues after a checkpoint barrier.
+struct Sample {
+    time: Instant,
+    pause: Duration,
+    phases: u32,
+    statistics: Statistics,
+}
+
+impl Checkpoints {
+    fn figures(&self) -> String {
+        let (samples, count) = (&self.samples[1..=self.cycle + 1], self.cycle as f64);
+        let (first, last) = (&samples[0], &samples[self.cycle]);
+        let phase = ((last.time - first.time) / (last.phases - first.phases)).as_secs_f64();
+        let pauses: Duration = samples[1..].iter().map(|it| it.pause).sum();
+        let read_backs = last.statistics.read_back_time - first.statistics.read_back_time;
+        let [pause, read_back] = [pauses, read_backs].map(|it| it.as_secs_f64() / count);
+        let bytes = (last.statistics.stored_bytes - first.statistics.stored_bytes) as f64 / count;
+        format!("{phase} {pause} {read_back} {bytes}")
+    }
 }
 
 impl Probe for Checkpoints {
@@ -154,15 +166,18 @@ impl Probe for Checkpoints {
         previous: Option<[Instant; 2]>,
         statistics: &Statistics,
     ) -> Result<Option<String>> {
-        let (cycle, samples) = (self.cycle, &mut self.samples);
-        if let Some([_, end]) = previous.filter(|_| statistics.saves > samples.len() as u64) {
-            samples.push((end.elapsed().as_secs_f64(), statistics.stored_bytes));
+        self.phases += 1;
+        if let Some([_, end]) = previous.filter(|_| statistics.saves > self.samples.len() as u64) {
+            self.samples.push(Sample {
+                time: Instant::now(),
+                pause: end.elapsed(),
+                phases: self.phases,
+                statistics: statistics.clone(),
+            });
         }
-        if samples.len() > 1 + cycle + cycle / 2 {
-            let pause = samples[1..=cycle].iter().map(|it| it.0).sum::<f64>() / cycle as f64;
-            let bytes = (samples[cycle].1 - samples[0].1) / cycle as u64;
+        if self.samples.len() > 1 + self.cycle + self.cycle / 2 {
             let now = UNIX_EPOCH.elapsed()?.as_secs_f64();
-            fs::write(KILL_FILE, format!("{pause} {bytes} {now}"))?;
+            fs::write(KILL_FILE, format!("{} {now}", self.figures()))?;
             kill_process(getpid(), Signal::KILL)?;
         }
         Ok(None)

@@ -18,6 +18,8 @@ use plurix_gpu_examples::heat::Heat;
 const SIZE: u32 = 2048;
 /// Number of checkpoints that are measured for a strategy that treats them all alike.
 const CHECKPOINTS: usize = 8;
+/// Number of times that each job is run.
+const RUNS: usize = 3;
 
 #[derive(Parser)]
 enum Task {
@@ -68,30 +70,53 @@ fn print_table(plurix: &Path) -> Result<()> {
     } else {
         "An optimized"
     };
-    println!("{build} build with one station, on {cpus} CPUs.");
+    println!("{build} build with one station, on {cpus} CPUs. Medians of {RUNS} runs.");
     println!("Adapter: {}.\n", adapter.name);
-    println!("| Strategy | Workload | Speed | Pause | Bytes per checkpoint | Recovery |");
-    println!("|---|---|--:|--:|--:|--:|");
-    for strategy in Strategy::ALL {
-        let [speed, startup, copy] = run_job(plurix, "1h", "speed", strategy)?;
-        let [pause, bytes, recovery] = run_job(plurix, "250ms", "recovery", strategy)?;
-        let (workload, pause_ratio) = match strategy {
-            Strategy::Reupload => ("256 MiB of textures", String::new()),
-            _ => ("`gpu-heat`, 32 MiB", format!(" ({:.2} ×)", pause / copy)),
-        };
-        println!(
-            "| {strategy} | {workload} | {speed:.2} | {:.1} ms{pause_ratio} | {:.0} KiB | \
-             {recovery:.2} s ({:.1} ×) |",
-            pause * 1e3,
-            (bytes / 1024.0).ceil(),
-            recovery / startup
-        );
-    }
+    println!(
+        "| Strategy | Workload | Speed | With checkpoints | Pause | Read-back | Bytes | Recovery |"
+    );
+    println!("|---|---|--:|--:|--:|--:|--:|--:|");
+    (Strategy::ALL.into_iter()).try_for_each(|strategy| print_row(plurix, strategy))
+}
+
+fn print_row(plurix: &Path, strategy: Strategy) -> Result<()> {
+    let [speed, step, startup, copy] = medians(|| run_job(plurix, "1h", "speed", strategy))?;
+    let [phase, pause, read_back, bytes, recovery] =
+        medians(|| run_job(plurix, "250ms", "recovery", strategy))?;
+    let copy_time = |time: f64| match strategy {
+        Strategy::Reupload => format!("{:.1} ms", time * 1e3),
+        _ => format!("{:.1} ms ({:.2} ×)", time * 1e3, time / copy),
+    };
+    let workload = match strategy {
+        Strategy::Reupload => "256 MiB of textures",
+        _ => "`gpu-heat`, 32 MiB",
+    };
+    println!(
+        "| {strategy} | {workload} | {speed:.2} | {:.2} | {} | {} | {:.0} KiB | {recovery:.2} s \
+         ({:.1} ×) |",
+        step / phase,
+        copy_time(pause),
+        copy_time(read_back),
+        (bytes / 1024.0).ceil(),
+        recovery / startup
+    );
     Ok(())
 }
 
-/// Runs this executable as a job, and returns the three figures that it prints.
-fn run_job(plurix: &Path, interval: &str, task: &str, strategy: Strategy) -> Result<[f64; 3]> {
+/// Returns the median of each figure that `run` returns.
+fn medians<const N: usize>(run: impl Fn() -> Result<[f64; N]>) -> Result<[f64; N]> {
+    let runs = (0..RUNS).map(|_| run()).collect::<Result<Vec<_>>>()?;
+    let median = |index: usize| jobs::median(runs.iter().map(|run| run[index]));
+    Ok(std::array::from_fn(median))
+}
+
+/// Runs this executable as a job, and returns the figures that it prints.
+fn run_job<const N: usize>(
+    plurix: &Path,
+    interval: &str,
+    task: &str,
+    strategy: Strategy,
+) -> Result<[f64; N]> {
     let dir = std::env::temp_dir().join(format!("gpu-bench-{}", std::process::id()));
     fs::create_dir(&dir)?;
     let output = Command::new(plurix)
@@ -121,5 +146,5 @@ fn run_job(plurix: &Path, interval: &str, task: &str, strategy: Strategy) -> Res
         .collect::<Result<_, _>>()?;
     figures
         .try_into()
-        .map_err(|_| anyhow!("expected three figures, found {text}"))
+        .map_err(|_| anyhow!("expected {N} figures, found {text}"))
 }
