@@ -204,6 +204,17 @@ fn threads_that_mostly_communicate_return_to_one_station() {
 }
 
 #[test]
+fn threads_that_exit_concurrently_cause_no_rollback() {
+    let Some(sandbox) = Sandbox::with_program("joins.c", "") else {
+        return;
+    };
+    let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 ../joins"));
+    assert_eq!(outcome.text(), "600 joined\n", "{}", outcome.log);
+    assert!(!outcome.log.contains("the program from"), "{}", outcome.log);
+    assert!(!outcome.log.contains("restarted"), "{}", outcome.log);
+}
+
+#[test]
 fn only_a_hard_limit_on_the_address_space_prevents_distribution() {
     let sandbox = Sandbox::new();
     for (option, warns) in [("-Sv", false), ("-v", true)] {

@@ -75,7 +75,7 @@ impl Balance {
             return None;
         }
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
-        // A single long stall, as during a network outage, says little about the program.
+        // A single long stall, as during a network outage, is not typical of the program.
         let loss = (-std::mem::take(&mut self.gain)).min(2.0 * tolerance);
         Some(self.stay_factor * loss as Micros)
     }

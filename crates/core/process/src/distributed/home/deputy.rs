@@ -18,7 +18,7 @@ use crate::distributed::{earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, Stop};
 use crate::sys::{Pid, stub};
-use crate::tracer::{Allocations, Batch, Host, Process, RESERVED, Tracee};
+use crate::tracer::{Allocations, Batch, Host, Process, RESERVED, Tracee, ignore_gone};
 
 /// A call that has run for this long is assumed to block, and gives up pages that a node needs.
 const BLOCKING_AFTER: Micros = 200;
@@ -115,7 +115,8 @@ impl Home {
     pub(super) fn stop_deputy(&mut self, process: &mut Process, tid: Pid) -> Result<bool> {
         let is_stopped = process.task(tid).is_paused;
         if !is_stopped && self.interrupted.insert(tid) {
-            ptrace::interrupt(tid).context(ACTION)?;
+            // The deputy may have exited, and its event may not have been handled yet.
+            ignore_gone(ptrace::interrupt(tid).context(ACTION))?;
         }
         Ok(is_stopped)
     }

@@ -1,4 +1,4 @@
-//! Serves the futex calls that a node cannot complete by itself.
+//! Serves the futex calls that a node cannot complete alone.
 
 use plurix_coherence::{Micros, Waiter, Wake};
 

@@ -103,7 +103,7 @@ impl Home {
             self.gather(None);
             let text = "the program's threads communicate so much that one station is faster, so \
                         they run there while that lasts; use --profile to see which data they \
-                        share, or --always-distribute";
+                        share, or --always-distribute to leave them on all stations";
             self.warn(host, text.to_owned());
         }
     }

@@ -27,6 +27,8 @@ pub(super) fn describe(operation: u64) -> String {
         FUTEX_LOCK_PI..=FUTEX_TRYLOCK_PI | FUTEX_WAIT_REQUEUE_PI.. => {
             "waits for a priority-inheritance mutex".to_owned()
         }
+        FUTEX_REQUEUE | FUTEX_CMP_REQUEUE => "requeues futex waiters".to_owned(),
+        FUTEX_WAKE_OP => "uses FUTEX_WAKE_OP".to_owned(),
         command => format!("uses futex operation {command}"),
     }
 }
