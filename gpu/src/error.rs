@@ -37,8 +37,8 @@ pub enum Error {
     OutOfMemory(String),
     /// An object exceeds one of the adapter's [limits](wgpu::Limits).
     #[error(
-        "{object} exceeds the adapter's limit {limit}: {requested} is more than {allowed}; split \
-         it, or use more workers"
+        "{object} exceeds the adapter's limit {limit}: {requested} is more than {allowed}; reduce \
+         or split it"
     )]
     LimitExceeded {
         /// Kind and label of the object.
@@ -116,6 +116,7 @@ impl From<Error> for ErrorKind {
         Self::Team(Box::new(match error {
             Error::Team(error) => return error.into_kind(),
             Error::DeviceLost(_) => TeamError::ExternalStateLost(Arc::new(error)),
+            Error::NoAdapter | Error::NoDevice { .. } => TeamError::UnsuitableHost(Arc::new(error)),
             _ => TeamError::Aborted(Arc::new(error)),
         }))
     }

@@ -38,7 +38,9 @@ impl Image {
         let mut decoder = png::Decoder::new(BufReader::new(File::open(path)?));
         decoder.set_transformations(png::Transformations::normalize_to_color8());
         let mut reader = decoder.read_info()?;
-        let mut bytes = vec![0; reader.output_buffer_size().context("it is too large")?];
+        // The header can claim any size, and a failed allocation would abort the process.
+        let size = reader.output_buffer_size().filter(|it| *it <= 1 << 30);
+        let mut bytes = vec![0; size.context("its pixels need more than 1 GiB")?];
         let info = reader.next_frame(&mut bytes)?;
         let samples = info.color_type.samples();
         Ok(Self::from_fn(info.width, info.height, |x, y| {

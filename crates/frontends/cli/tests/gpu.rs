@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{
     Member, Scratch, TestPath, assert_contains, assert_fails, assert_succeeds, concurrently,
-    files_in, job, json_of, stderr_text, wait_for, write_file,
+    files_in, job, json_of, plurix, stderr_text, wait_for, write_file,
 };
 use crate::silent_failures::cluster::Cluster;
 
@@ -183,6 +183,23 @@ fn a_missing_adapter_is_an_error() {
     let output = output.output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert_contains(&stderr_text(&output), "no Vulkan adapter");
+}
+
+#[test]
+#[ignore = "run by cargo xtask gpu"]
+fn a_job_without_an_adapter_resumes_once_a_driver_is_installed() {
+    let (dir, out) = (Scratch::new(), Scratch::new());
+    let (drivers, arguments) = (out.join("drivers"), arguments("heat", &out));
+    let mut run = plurix(&format!("run --dir {dir} {PROGRAMS}/gpu-heat {arguments}"));
+    run.env("VK_ICD_FILENAMES", &drivers)
+        .env_remove("VK_DRIVER_FILES");
+    assert_fails(&run.output().unwrap(), 1, &["no Vulkan adapter"]);
+    std::os::unix::fs::symlink("/usr/share/vulkan/icd.d", &drivers).unwrap();
+    assert_succeeds(&mut run);
+    assert_eq!(
+        fs::read(out.join("heat.png")).unwrap(),
+        expected("heat").1[0]
+    );
 }
 
 #[test]

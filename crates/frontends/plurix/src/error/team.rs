@@ -228,6 +228,10 @@ pub enum TeamError {
     /// threads, which take no checkpoints, the program ends.
     #[error("a worker has lost its external state: {0}")]
     ExternalStateLost(Arc<dyn std::error::Error + Send + Sync>),
+    /// This host lacks something that the program needs, such as a device. A job continues on
+    /// other hosts, or stops and can be resumed once the cause has been removed.
+    #[error("{0}")]
+    UnsuitableHost(Arc<dyn std::error::Error + Send + Sync>),
     /// The worker has no [external state](crate::team::ExternalState) of the named type.
     #[error("the worker has no external state of type {0}; register it in Program::restore")]
     ExternalStateMissing(&'static str),

@@ -145,9 +145,10 @@ pub(super) fn restart_code(reason: &TeamError) -> Option<i32> {
         | JoinTimeout(_)
         | ExternalStateLost(_)
         | RestartLimit { .. } => Some(EXIT_RETRY),
-        Excluded { .. } | CheckpointUnavailable(_) | IncompatibleCheckpoint(_) => {
-            Some(EXIT_EXCLUDED)
-        }
+        Excluded { .. }
+        | CheckpointUnavailable(_)
+        | IncompatibleCheckpoint(_)
+        | UnsuitableHost(_) => Some(EXIT_EXCLUDED),
         // The peer that aborted reports the cause and ends the job.
         Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
         _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))
