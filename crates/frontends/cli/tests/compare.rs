@@ -103,10 +103,7 @@ fn recovery_on_an_emulated_network_is_measured_in_stages() {
                 "{stage}: {run}"
             );
         }
-        let facts = &run["facts"];
-        assert!(
-            facts["wire_bytes"].as_u64() > facts["bytes"].as_u64(),
-            "{run}"
-        );
+        // The boundary rows alone need more.
+        assert!(run["facts"]["wire_bytes"].as_u64() > Some(1 << 20), "{run}");
     }
 }

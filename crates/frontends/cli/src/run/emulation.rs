@@ -80,7 +80,8 @@ impl Emulation {
         let hosts = options.stations + 1;
         let lan = create_network(hosts as usize, link)?;
         let dir = tempfile::tempdir()?;
-        // No process outside the namespaces can reach their ports, so the secret need not be strong.
+        // No process outside the namespaces can reach their ports, so the secret need not be
+        // strong.
         let secret = format!("{:016x}{:016x}", random(), random());
         std::fs::write(dir.path().join(SECRET_FILE), secret)?;
         let stores = options.hosts.shard_servers.unwrap_or(hosts) - 1;
@@ -108,7 +109,8 @@ impl Emulation {
         arguments.chain([dir.into()]).collect()
     }
 
-    /// Returns the program and arguments that run `plurix` with `arguments` on the host of `member`.
+    /// Returns the program and arguments that run `plurix` with `arguments` on the host of
+    /// `member`.
     pub(super) fn command(
         &self,
         member: MemberId,

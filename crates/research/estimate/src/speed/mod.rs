@@ -11,9 +11,10 @@
 //! requests queue at a hot spot.
 //!
 //! Effects outside the state machines are not modeled. A station serves requests immediately, as if
-//! on a dedicated processor, and protocol processing has only a per-message and a per-byte cost. If a
-//! trace does not record what has changed, every store changes all of its bytes. CPU cache behavior
-//! is that of the recording, although partitioning the data over stations would improve it.
+//! on a dedicated processor, and protocol processing has only a per-message and a per-byte cost. If
+//! a trace does not record what has changed, every store changes all of its bytes. CPU cache
+//! behavior is that of the recording, although partitioning the data over stations would improve
+//! it.
 
 mod dirty_bytes;
 mod heap;

@@ -51,7 +51,8 @@ impl AccessTimer {
             return Ok(None);
         }
         let (time, checkpoints) = (self.start.elapsed(), &mut core.checkpoints);
-        // The first write to a local page after a checkpoint faults only because of that checkpoint.
+        // The first write to a local page after a checkpoint faults only because of that
+        // checkpoint.
         let is_first_write = is_local && core.peer.dirty_pages() > before.dirty_pages;
         if checkpoints.loads > before.loads {
             checkpoints.lost.loading += time;

@@ -107,7 +107,8 @@ impl WorkerSessions {
         joined.interrupts.iter().for_each(Interrupt::interrupt);
     }
 
-    /// Adds to the counters what `session` has done since it was `reported`, and updates `reported`.
+    /// Adds to the counters what `session` has done since it was `reported`, and updates
+    /// `reported`.
     pub(super) fn add_statistics(&self, session: &Station, reported: &mut Reported) {
         let previous = std::mem::replace(reported, Reported::of(session));
         let mut traffic = self.traffic.lock_unpoisoned();
