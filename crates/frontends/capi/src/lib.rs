@@ -1,5 +1,5 @@
 //! The C library that `include/plurix.h` declares: join a cluster, look up named memory, and update
-//! it in transactions. [`team`] has the functions for team programs.
+//! it in transactions. It also runs team programs with external state.
 //!
 //! A transaction copies heap ranges to and from the caller's buffers, so the C program never holds
 //! a pointer into the heap.
