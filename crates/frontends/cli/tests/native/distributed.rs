@@ -236,7 +236,7 @@ fn program_that_cannot_be_distributed_runs_on_one_station_with_a_warning() {
     let Some(sandbox) = Sandbox::with_program("process.c", "") else {
         return;
     };
-    let outcome = sandbox.native("STEPS_DELAY=2000 $PLURIX run --stations 2 ../process");
+    let outcome = sandbox.native(&format!("STEPS_DELAY=2000 $PLURIX run {ON} 2 ../process"));
     assert_eq!(
         outcome.text(),
         sandbox.native("../process").text(),
