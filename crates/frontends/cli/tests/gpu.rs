@@ -190,12 +190,20 @@ fn a_missing_adapter_is_an_error() {
 fn a_job_without_an_adapter_resumes_once_a_driver_is_installed() {
     let (dir, out) = (Scratch::new(), Scratch::new());
     let (drivers, arguments) = (out.join("drivers"), arguments("heat", &out));
-    let mut run = plurix(&format!("run --dir {dir} {PROGRAMS}/gpu-heat {arguments}"));
-    run.env("VK_ICD_FILENAMES", &drivers)
-        .env_remove("VK_DRIVER_FILES");
-    assert_fails(&run.output().unwrap(), 1, &["no Vulkan adapter"]);
+    let run = |options: &str| {
+        let mut run = plurix(&format!(
+            "run --dir {dir} {options} {PROGRAMS}/gpu-heat {arguments}"
+        ));
+        run.env("VK_ICD_FILENAMES", &drivers)
+            .env_remove("VK_DRIVER_FILES");
+        run
+    };
+    // The job waits for a station that has an adapter.
+    let output = run("--timeout 8s").output().unwrap();
+    assert!(!output.status.success());
+    assert_contains(&stderr_text(&output), "no Vulkan adapter");
     std::os::unix::fs::symlink("/usr/share/vulkan/icd.d", &drivers).unwrap();
-    assert_succeeds(&mut run);
+    assert_succeeds(&mut run(""));
     assert_eq!(
         fs::read(out.join("heat.png")).unwrap(),
         expected("heat").1[0]
