@@ -9,10 +9,11 @@ import zlib
 
 # Event kinds and their operand counts. docs/file-format.md describes the operands.
 READ, WRITE, RACE, BARRIER, END_PHASE, LOCK, UNLOCK, SET_FLAG, WAIT_FLAG, ADD, WORK = range(11)
-REGION, PREFETCH, PREFAULT, CHANGED = range(11, 15)
+REGION, PREFETCH, PREFAULT, CHANGED, OVERWRITE = range(11, 16)
 OPERANDS = {
     READ: 2, WRITE: 2, RACE: 1, BARRIER: 0, END_PHASE: 0, LOCK: 1, UNLOCK: 1,
     SET_FLAG: 2, WAIT_FLAG: 2, ADD: 2, WORK: 1, REGION: 3, PREFETCH: 2, PREFAULT: 0, CHANGED: 3,
+    OVERWRITE: 0,
 }
 
 

@@ -156,7 +156,7 @@ mod tests {
             let mut bytes = vec![Byte::default(); 64];
             let mut found = Vec::new();
             for (station, interval, begin, length, writes) in accesses {
-                let access = Access { range: begin..begin + length, is_write: writes };
+                let access = Access { range: begin..begin + length, is_write: writes, is_blind: false };
                 let by = IntervalId { station, interval };
                 memory.conflicts(station, &access, &mut found);
                 let touched = &mut bytes[begin as usize..(begin + length) as usize];

@@ -78,7 +78,7 @@ impl Schedule<'_> {
                 Some(now + work)
             }
             Action::Work(work) => Some(now + work),
-            Action::Prefault(_) => Some(now),
+            Action::Borrow { .. } => Some(now),
             Action::Other(Event::Barrier | Event::EndPhase) => {
                 self.arrive_at_barrier(now, worker);
                 None

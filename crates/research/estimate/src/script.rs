@@ -20,13 +20,19 @@ const DEFAULT_CACHE_LINE_TIME: u64 = 1000;
 pub(crate) struct Access {
     pub(crate) range: Range<u64>,
     pub(crate) is_write: bool,
+    /// Whether a write replaces the bytes without reading them.
+    pub(crate) is_blind: bool,
 }
 
 impl Access {
     /// Returns an access to the aligned 8-byte word that contains the address `at`.
     pub(crate) fn word(at: u64, is_write: bool) -> Self {
         let range = at & !7..(at & !7) + 8;
-        Self { range, is_write }
+        Self {
+            range,
+            is_write,
+            is_blind: false,
+        }
     }
 }
 
@@ -37,8 +43,12 @@ pub(crate) enum Action {
     Access(Access, u64),
     /// Compute for this many picoseconds.
     Work(u64),
-    /// Obtain access to all pages of a range. The accesses to its pages follow.
-    Prefault(Access),
+    /// Borrow a range of memory. The accesses to its pages follow.
+    Borrow {
+        access: Access,
+        /// Whether the program asks for all pages before it accesses any.
+        prefault: bool,
+    },
     /// Any event except reads, writes and work.
     Other(Event),
 }
@@ -93,8 +103,10 @@ pub(crate) struct Script<'e> {
     events: &'e [Event],
     /// Bytes of the first event that have already been accessed.
     offset: u64,
-    /// Set if the first event's [`Action::Prefault`] has been returned.
-    has_prefaulted: bool,
+    /// Set if the first event's [`Action::Borrow`] has been returned.
+    has_borrowed: bool,
+    /// Set if the first event follows an [`Event::Overwrite`].
+    is_blind: bool,
     rates: Rc<[WorkRate]>,
     /// Index in `rates` of the current trace segment.
     segment: usize,
@@ -105,7 +117,8 @@ impl<'e> Script<'e> {
         Self {
             events,
             offset: 0,
-            has_prefaulted: false,
+            has_borrowed: false,
+            is_blind: false,
             rates: work_rates(events).into(),
             segment: 0,
         }
@@ -122,23 +135,29 @@ impl Iterator for Script<'_> {
     fn next(&mut self) -> Option<Action> {
         let (&event, rest) = self.events.split_first()?;
         let rate = self.rates.get(self.segment);
+        let is_write = matches!(event, Event::Write(..));
+        let is_blind = is_write && self.is_blind;
+        let access = |range| Access {
+            range,
+            is_write,
+            is_blind,
+        };
         let action = match event {
             Event::Read(_, 0) | Event::Write(_, 0) => Action::Work(0),
-            Event::Read(at, bytes) | Event::Write(at, bytes)
-                if !self.has_prefaulted && rest.first() == Some(&Event::Prefault) =>
-            {
-                self.has_prefaulted = true;
-                let (range, is_write) = (at..at + bytes, matches!(event, Event::Write(..)));
-                return Some(Action::Prefault(Access { range, is_write }));
+            Event::Read(at, bytes) | Event::Write(at, bytes) if !self.has_borrowed => {
+                self.has_borrowed = true;
+                return Some(Action::Borrow {
+                    access: access(at..at + bytes),
+                    prefault: rest.first() == Some(&Event::Prefault),
+                });
             }
-            Event::Region(..) | Event::Prefault => Action::Work(0),
+            Event::Region(..) | Event::Prefault | Event::Overwrite => Action::Work(0),
             Event::Read(at, bytes) | Event::Write(at, bytes) => {
                 let first = at + self.offset;
                 let range = first..(first + 1).next_multiple_of(PAGE_BYTES).min(at + bytes);
                 self.offset = (range.end - at) % bytes;
                 let work = cache_lines_in(&range) * rate.map_or(0, |rate| rate.per_cache_line);
-                let is_write = matches!(event, Event::Write(..));
-                Action::Access(Access { range, is_write }, work)
+                Action::Access(access(range), work)
             }
             Event::Compute(_) => {
                 self.segment += 1;
@@ -147,7 +166,8 @@ impl Iterator for Script<'_> {
             other => Action::Other(other),
         };
         if self.offset == 0 {
-            (self.events, self.has_prefaulted) = (rest, false);
+            (self.events, self.has_borrowed) = (rest, false);
+            self.is_blind = event == Event::Overwrite;
         }
         Some(action)
     }

@@ -2,7 +2,7 @@
 //! worker.
 //!
 //! ```text
-//!  {"plurix_trace":2,"bytes":…,"workers":[{"events":…,"length":…},…]}\n
+//!  {"plurix_trace":3,"bytes":…,"workers":[{"events":…,"length":…},…]}\n
 //!  worker 0, `length` bytes ┐
 //!  worker 1                 ├─ decompressed: per event, a tag byte followed by its operands
 //!  …                        ┘
@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::PAGE_BYTES;
 
-/// The version of the format. Version 1 lacks the events with tags from 11 on.
-const VERSION: u32 = 2;
+/// The version of the format. Version 1 has the events with tags up to 10, and version 2 up to 14.
+const VERSION: u32 = 3;
 
 /// Maximum total compute time of all workers: 100 days, in microseconds. The simulator must be able
 /// to represent twice this time in 64 bits.
@@ -184,6 +184,7 @@ fn deflate(events: &[Event]) -> Vec<u8> {
                 cache_lines,
                 bytes,
             } => (14, &[page.into(), cache_lines, bytes.into()]),
+            Event::Overwrite => (15, &[]),
         };
         raw.push(kind);
         operands.iter().for_each(|it| write_varint(&mut raw, *it));
@@ -233,6 +234,7 @@ fn inflate(body: &[u8], count: u64) -> Option<Vec<Event>> {
                 cache_lines: next()?,
                 bytes: next()?.try_into().ok()?,
             },
+            15 => Event::Overwrite,
             _ => return None,
         });
     }
@@ -291,6 +293,7 @@ mod tests {
             Event::Region(4096, 4096, 4096),
             Event::Prefetch(0, 9),
             Event::Prefault,
+            Event::Overwrite,
             Event::Changed {
                 page: 1,
                 cache_lines: u64::MAX,
@@ -311,7 +314,7 @@ mod tests {
         let trace = trace();
         let encoded = trace.encode();
         assert_eq!(Trace::decode(&encoded).unwrap(), trace);
-        assert_eq!((trace.events(), trace.phases()), (18, 2));
+        assert_eq!((trace.events(), trace.phases()), (19, 2));
         for length in 0..encoded.len() {
             assert!(Trace::decode(&encoded[..length]).is_err(), "{length} bytes");
         }

@@ -176,7 +176,10 @@ fn split_worker(events: &[Event], count: usize, granularity: u64) -> Vec<Vec<Eve
             match event {
                 Event::Region(..) => splitter.events[0].push(event),
                 // The trace does not show how the new workers would divide these.
-                Event::Prefetch(..) | Event::Prefault | Event::Changed { .. } => {}
+                Event::Prefetch(..)
+                | Event::Prefault
+                | Event::Overwrite
+                | Event::Changed { .. } => {}
                 _ if locks > 0 => splitter.events[splitter.current].push(event),
                 Event::Read(_, 0) | Event::Write(_, 0) => {}
                 Event::Read(at, bytes) => {

@@ -1,6 +1,7 @@
 //! `plurix trace simulate`: replays a trace on a simulated cluster in virtual time, and reports the
 //! speedup.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -26,7 +27,10 @@ Examples:
 The trace is replayed through the real protocol code, with one simulated machine per station and
 one for the page server. Computation takes as long as in the recording. Message times follow from
 --round-trip and --bandwidth. 'plurix compare paper' reports how far the predictions are from real
-runs with up to 16 stations; those for more stations are not validated.";
+runs. A note marks predictions outside the range of those runs.";
+
+/// The largest number of stations for which the paper compares simulations with real runs.
+const VALIDATED_STATIONS_MAX: usize = 16;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -51,6 +55,10 @@ pub(crate) struct Options {
     /// Network bandwidth of each machine, per second and direction.
     #[arg(long, value_name = "SIZE", default_value = "1200MiB", value_parser = parse_bandwidth)]
     bandwidth: u64,
+    /// Number of CPUs that all machines share, as with 'plurix run --emulate-network' [default: one
+    /// CPU per machine].
+    #[arg(long, value_name = "N")]
+    shared_cpus: Option<NonZeroUsize>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -83,6 +91,8 @@ struct Output {
     speeds: Vec<Speed>,
     /// Models that cannot replay this trace, each with the reason.
     skipped: Vec<(Model, String)>,
+    /// The aspects of this simulation that have not been compared with real runs.
+    not_validated: Vec<String>,
 }
 
 /// Parses `--round-trip`. The limit keeps virtual time from overflowing 64 bits.
@@ -127,6 +137,7 @@ impl Options {
                 bandwidth: self.bandwidth as f64,
                 ..Network::default()
             },
+            processors: self.shared_cpus,
             checkpoints: (self.checkpoint != CheckpointArg::None).then_some(checkpoints),
         }
     }
@@ -157,6 +168,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         work_s: total_work(workers),
         speeds: Vec::new(),
         skipped: Vec::new(),
+        not_validated: not_validated(workers.len(), &models, cluster),
     };
     for (model, outcome) in models.iter().zip(outcomes) {
         match outcome {
@@ -170,6 +182,20 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         }
     }
     print_result(options.json, &result, print_text)
+}
+
+fn not_validated(stations: usize, models: &[Model], cluster: Cluster) -> Vec<String> {
+    let too_many = format!("more than {VALIDATED_STATIONS_MAX} stations");
+    let aspects = [
+        (stations > VALIDATED_STATIONS_MAX, &*too_many),
+        (
+            models.contains(&Model::Invalidate),
+            "the invalidate protocol",
+        ),
+        (cluster.checkpoints.is_some(), "checkpoints"),
+    ];
+    let present = aspects.into_iter().filter(|aspect| aspect.0);
+    present.map(|aspect| aspect.1.to_owned()).collect()
 }
 
 fn print_text(result: &Output) {
@@ -195,6 +221,10 @@ fn print_text(result: &Output) {
     table::print(header, rows);
     for (model, reason) in &result.skipped {
         print_line(format_args!("{}: {reason}", model.name()));
+    }
+    if !result.not_validated.is_empty() {
+        let aspects = result.not_validated.join(", ");
+        print_line(format_args!("not validated against real runs: {aspects}"));
     }
     TraceArgs::warn_if_scaled(result.recorded_workers, result.stations);
 }

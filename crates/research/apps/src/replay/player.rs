@@ -118,7 +118,7 @@ fn play_access(worker: &Worker<'_>, memory: WorkerMemory, event: &Event) -> Resu
             worker.prefetch(memory.region, offset as usize..(offset + bytes) as usize)?;
         }
         Event::EndPhase | Event::Unlock(_) | Event::Compute(_) => {}
-        Event::Region(..) | Event::Prefault | Event::Changed { .. } => {}
+        Event::Region(..) | Event::Prefault | Event::Overwrite | Event::Changed { .. } => {}
     }
     Ok(())
 }

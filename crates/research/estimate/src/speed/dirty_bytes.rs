@@ -41,6 +41,10 @@ impl DirtyBytes {
         }
     }
 
+    pub(super) fn has_cache_line(&self, line: usize) -> bool {
+        self.0[line] != 0
+    }
+
     /// Returns one mask per cache line, in which bit `i` stands for byte `i`.
     pub(super) fn cache_line_masks(&self) -> impl Iterator<Item = u64> {
         self.0.iter().copied()

@@ -10,26 +10,30 @@
 //! [`Network`] determines its delay. Each machine sends and receives one message at a time, so
 //! requests queue at a hot spot.
 //!
-//! Each machine has one processor, and messages preempt its worker for the times in [`costs`].
-//! Other effects outside the state machines are not modeled. If a trace does not record what has
-//! changed, every store changes all of its bytes. CPU cache behavior is that of the recording,
-//! although partitioning the data over stations would improve it.
+//! Each machine has one processor, unless the machines share a few ([`scheduler`]). Messages preempt
+//! its worker for the times in [`costs`].
+//!
+//! A trace records borrows, not single loads and stores. A simulated worker therefore touches every
+//! page of a borrowed range, in ascending order, even if the program uses only some. If a trace
+//! does not record what has changed, every store changes all of its bytes. CPU cache behavior is
+//! that of the recording, although partitioning the data over stations would improve it.
 
 mod costs;
 mod dirty_bytes;
 mod heap;
+mod layout;
 mod network;
+mod scheduler;
 mod team;
 
-use std::ops::Range;
+use std::num::NonZeroUsize;
 
 use plurix::team::Event;
-use plurix_wire::PageNumber;
-use plurix_wire::message::PageRange;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::script::{Access, PAGE_BYTES, Script};
+use crate::script::{PAGE_BYTES, Script};
+use layout::Layout;
 pub use network::Network;
 use network::SimNetwork;
 
@@ -79,7 +83,7 @@ impl Model {
         match self {
             Self::Weak => 64 * stations + 4 * pages,
             Self::Sequential => 64 * stations + 16 * pages,
-            Self::Transactional | Self::Invalidate => 400 * stations,
+            Self::Transactional | Self::Invalidate => 1500 * stations,
         }
     }
 }
@@ -98,6 +102,9 @@ pub struct CheckpointPolicy {
 pub struct Cluster {
     /// The network between the machines.
     pub network: Network,
+    /// Number of processors that all machines share, as on an emulated network. With `None`, each
+    /// machine has its own.
+    pub processors: Option<NonZeroUsize>,
     /// The checkpoint policy, or `None` for no checkpoints. Transactional teams ignore it.
     pub checkpoints: Option<CheckpointPolicy>,
 }
@@ -137,46 +144,6 @@ impl Speed {
             checkpoints: 0,
             retries: 0,
         }
-    }
-}
-
-/// Returns the page of an access, and its byte range within that page.
-fn page_and_range(access: &Access) -> (PageNumber, Range<usize>) {
-    let page = PageNumber((access.range.start / PAGE_BYTES) as u32);
-    let at = |offset: u64| (offset - page.offset()) as usize;
-    (page, at(access.range.start)..at(access.range.end))
-}
-
-/// Returns the pages that overlap a range of bytes.
-fn pages_of(bytes: &Range<u64>) -> PageRange {
-    let first = bytes.start / PAGE_BYTES;
-    let count = bytes.end.div_ceil(PAGE_BYTES) - first;
-    PageRange::new(PageNumber(first as u32), count as u32)
-}
-
-/// What a trace shows about the program's memory.
-struct Layout {
-    pages: u32,
-    /// The pages of each region and its block size in pages. Empty if they were not recorded.
-    regions: Vec<(PageRange, u32)>,
-    /// Whether [`Event::Changed`] describes the effect of the writes.
-    has_changes: bool,
-}
-
-impl Layout {
-    fn of(workers: &[Vec<Event>]) -> Result<Self, Error> {
-        let region = |event: &Event| match *event {
-            Event::Region(at, bytes, block) => {
-                Some((pages_of(&(at..at + bytes)), block / PAGE_BYTES as u32))
-            }
-            _ => None,
-        };
-        let events = || workers.iter().flatten();
-        Ok(Self {
-            pages: validate_and_count_pages(workers)?,
-            regions: events().filter_map(region).collect(),
-            has_changes: events().any(|it| matches!(it, Event::Changed { .. })),
-        })
     }
 }
 
@@ -230,6 +197,7 @@ fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
                 | Event::Write(at, bytes)
                 | Event::Prefetch(at, bytes)
                 | Event::Region(at, bytes, _) => end = end.max(at.saturating_add(bytes)),
+                Event::Changed { page, .. } => end = end.max(u64::from(page) * PAGE_BYTES + 1),
                 Event::RacyAccess(at) => end = end.max(at.saturating_add(8)),
                 Event::Lock(lock) => held.push(lock),
                 Event::Unlock(lock) if held.extract_if(.., |it| *it == lock).count() == 0 => {
@@ -240,8 +208,7 @@ fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
             }
         }
     }
-    // Limit the program to 2^28 pages, which leaves address space after them for the progress table
-    // (synchronization state) of a transactional team.
+    // Limit the program to 2^28 pages, which leaves address space for aligning its regions.
     let (pages, gibibytes) = (end.div_ceil(PAGE_BYTES), end >> 30);
     match pages < 1 << 28 {
         true => Ok(pages as u32),

@@ -2,7 +2,7 @@
 //! message.
 //!
 //! ```text
-//!   send ──► sender's link (FIFO) ──► propagation ──► receiver's link ──► Machines::deliver
+//!   send ──► processor ──► link ──► propagation ──► link ──► processor ──► Machines::deliver
 //!                                                                                │
 //!   wake ──────────────────────────────────────► poll the machine's worker ◄─────┘
 //! ```
@@ -16,7 +16,8 @@ use std::task::{Context, Poll, Waker};
 use plurix_protocol::Time;
 use plurix_wire::frame::{self, Message};
 
-use super::{SECOND, costs};
+use super::scheduler::{Scheduler, TIME_SLICE};
+use super::{Cluster, SECOND, costs};
 use crate::Error;
 
 const NANOSECOND: u64 = 1000;
@@ -63,27 +64,42 @@ pub(super) trait Machines {
 /// The whole execution of one worker.
 pub(super) type WorkerFuture<'w> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'w>>;
 
+/// A message in transit.
+struct Packet<M> {
+    from: usize,
+    bytes: u64,
+    message: M,
+}
+
 enum Event<M> {
+    /// The machine polls its worker and its timeouts.
     Wake,
-    /// A message of this many bytes reaches the receiver's link.
-    Arrive(u64, Box<(usize, M)>),
-    Deliver(Box<(usize, M)>),
+    /// The first byte of a message reaches the receiver's link.
+    Arrive(Box<Packet<M>>),
+    /// The last byte has arrived, and the message waits for the processor.
+    Receive(Box<Packet<M>>),
+    /// The message has been processed, and takes effect.
+    Deliver(Box<Packet<M>>),
+    /// The machine may have to give up its shared processor.
+    Reschedule,
 }
 
 /// The pending events with their machines, ordered by time and then by insertion.
 type EventQueue<M> = BTreeMap<(u64, u64), (usize, Event<M>)>;
 
-/// A machine's link to the switch, and its processor.
+/// A machine's link to the switch, and its use of a processor.
 #[derive(Debug, Clone, Copy, Default)]
-struct Link {
+struct Machine {
     /// The time at which all queued messages will have been sent.
     send_busy_until: u64,
     /// The time at which all arrived messages will have been received.
     receive_busy_until: u64,
-    /// The time at which all received messages will have been processed.
+    /// The time at which the processor will have handled all sent and received messages.
     processing_until: u64,
-    /// Total processor time spent on anything but the worker's computation.
+    /// Total time in which the worker could not compute, because the machine was handling messages
+    /// or waiting for a processor.
     overhead: u64,
+    is_computing: bool,
     /// The most recently requested wake-up time, used to skip duplicate wake-ups.
     alarm: u64,
 }
@@ -97,14 +113,20 @@ pub(super) struct SimNetwork<M> {
     now: Cell<u64>,
     events: RefCell<EventQueue<M>>,
     next_sequence: Cell<u64>,
-    links: RefCell<Vec<Link>>,
+    machines: Vec<Cell<Machine>>,
+    /// `None` if each machine has its own processor.
+    scheduler: Option<RefCell<Scheduler>>,
+    /// For each machine, the messages that it has received while waiting for a processor.
+    inboxes: RefCell<Vec<Vec<Packet<M>>>>,
     frame: RefCell<Vec<u8>>,
     pub(super) messages: Cell<u64>,
     pub(super) bytes: Cell<u64>,
 }
 
 impl<M> SimNetwork<M> {
-    pub(super) fn new(machines: usize, network: Network) -> Self {
+    pub(super) fn new(machines: usize, cluster: Cluster) -> Self {
+        let network = cluster.network;
+        let processors = cluster.processors.filter(|it| it.get() < machines);
         let per_message = network.per_message.min(network.round_trip / 4.0);
         Self {
             propagation_delay: ((network.round_trip / 2.0 - 2.0 * per_message) * SECOND) as u64,
@@ -113,7 +135,9 @@ impl<M> SimNetwork<M> {
             now: Cell::new(0),
             events: RefCell::default(),
             next_sequence: Cell::new(0),
-            links: RefCell::new(vec![Link::default(); machines]),
+            machines: vec![Cell::default(); machines],
+            scheduler: processors.map(|it| RefCell::new(Scheduler::new(machines, it.get()))),
+            inboxes: RefCell::new((0..machines).map(|_| Vec::new()).collect()),
             frame: RefCell::default(),
             messages: Cell::new(0),
             bytes: Cell::new(0),
@@ -142,14 +166,38 @@ impl<M> SimNetwork<M> {
     pub(super) fn send(&self, from: usize, to: usize, message: M, bytes: u64) {
         self.messages.update(|messages| messages + 1);
         self.bytes.update(|sum| sum + bytes);
-        let link = &mut self.links.borrow_mut()[from];
-        link.overhead += costs::MESSAGE + bytes * costs::TRANSFERRED_BYTE;
-        let begin = link.send_busy_until.max(self.now());
-        link.send_busy_until = begin + self.transfer_time(bytes);
+        // Copying the bytes overlaps with their transmission.
+        let ready = self.process(from, costs::MESSAGE);
+        self.process(from, bytes * costs::TRANSFERRED_BYTE);
+        let begin = self.update(from, |it| {
+            let begin = it.send_busy_until.max(ready);
+            it.send_busy_until = begin + self.transfer_time(bytes);
+            begin
+        });
         // The arrival time is that of the first byte, so sending and receiving overlap.
         let arrival = begin + self.per_message + self.propagation_delay;
-        let event = Event::Arrive(bytes, Box::new((from, message)));
-        self.schedule(arrival, to, event);
+        let packet = Packet {
+            from,
+            bytes,
+            message,
+        };
+        self.schedule(arrival, to, Event::Arrive(Box::new(packet)));
+    }
+
+    fn update<R>(&self, machine: usize, change: impl FnOnce(&mut Machine) -> R) -> R {
+        let mut state = self.machines[machine].get();
+        let result = change(&mut state);
+        self.machines[machine].set(state);
+        result
+    }
+
+    /// Occupies the processor of `machine` for `work`, and returns the time at which that ends.
+    fn process(&self, machine: usize, work: u64) -> u64 {
+        self.update(machine, |it| {
+            it.overhead += work;
+            it.processing_until = it.processing_until.max(self.now()) + work;
+            it.processing_until
+        })
     }
 
     /// Returns the time for which a message occupies a link.
@@ -157,15 +205,20 @@ impl<M> SimNetwork<M> {
         (bytes as f64 * self.per_byte) as u64 + self.per_message
     }
 
-    /// Returns the time at which `machine` will have sent all queued messages.
-    pub(super) fn send_idle_at(&self, machine: usize) -> u64 {
-        self.links.borrow()[machine].send_busy_until
+    /// Returns the time at which `machine` will have handled all messages, and will have at most
+    /// `backlog_bytes` left to send.
+    pub(super) fn idle_at(&self, machine: usize, backlog_bytes: u64) -> u64 {
+        let state = self.machines[machine].get();
+        let drained = state
+            .send_busy_until
+            .saturating_sub(self.transfer_time(backlog_bytes));
+        drained.max(state.processing_until)
     }
 
     /// Schedules a wake-up of `machine` at time `at`.
     pub(super) fn wake(&self, machine: usize, at: u64) {
         let at = at.max(self.now());
-        let alarm = std::mem::replace(&mut self.links.borrow_mut()[machine].alarm, at);
+        let alarm = self.update(machine, |it| std::mem::replace(&mut it.alarm, at));
         if alarm != at || at == self.now() {
             self.schedule(at, machine, Event::Wake);
         }
@@ -179,14 +232,24 @@ impl<M> SimNetwork<M> {
     }
 
     /// Suspends the worker of `machine` until it has had the processor for `duration` picoseconds.
-    pub(super) async fn sleep(&self, machine: usize, mut duration: u64) {
-        let link = || self.links.borrow()[machine];
-        while duration > 0 {
-            let (end, before) = (self.now() + duration, link().overhead);
-            self.schedule(end, machine, Event::Wake);
-            wait_until(|| self.now() >= end).await;
-            duration = link().overhead - before;
+    pub(super) async fn compute(&self, machine: usize, duration: u64) {
+        if duration == 0 {
+            return;
         }
+        let before = self.machines[machine].get();
+        let start = before.processing_until.max(self.now());
+        let end = || start + duration + (self.machines[machine].get().overhead - before.overhead);
+        self.update(machine, |it| it.is_computing = true);
+        while self.now() < end() {
+            // Wake up once per time slice, so that the worker can be preempted.
+            let next = match self.scheduler {
+                Some(_) => end().min(self.now() + TIME_SLICE),
+                None => end(),
+            };
+            self.schedule(next, machine, Event::Wake);
+            wait_until(|| self.now() >= next).await;
+        }
+        self.update(machine, |it| it.is_computing = false);
     }
 
     fn schedule(&self, at: u64, machine: usize, event: Event<M>) {
@@ -195,30 +258,68 @@ impl<M> SimNetwork<M> {
     }
 
     /// Advances the clock to the next wake-up or delivery. Returns the machine, and for a delivery
-    /// the sender and the message.
-    fn next_event(&self) -> Option<(usize, Option<(usize, M)>)> {
+    /// the message.
+    fn next_event(&self) -> Option<(usize, Option<Packet<M>>)> {
         loop {
             let ((now, _), (machine, event)) = self.events.borrow_mut().pop_first()?;
             self.now.set(now);
+            let has_processor = || {
+                let scheduler = self.scheduler.as_ref();
+                scheduler.is_none_or(|it| it.borrow_mut().acquire(machine, now))
+            };
             match event {
-                Event::Wake => return Some((machine, None)),
-                Event::Deliver(message) => return Some((machine, Some(*message))),
-                Event::Arrive(bytes, message) => {
-                    let mut links = self.links.borrow_mut();
-                    let per_byte = match machine + 1 == links.len() {
-                        true => costs::STORED_BYTE,
-                        false => costs::TRANSFERRED_BYTE,
-                    };
-                    let work = costs::MESSAGE + bytes * per_byte;
-                    let link = &mut links[machine];
-                    link.receive_busy_until =
-                        link.receive_busy_until.max(now) + self.transfer_time(bytes);
-                    link.processing_until =
-                        link.processing_until.max(link.receive_busy_until) + work;
-                    link.overhead += work;
-                    self.schedule(link.processing_until, machine, Event::Deliver(message));
+                Event::Wake if has_processor() => return Some((machine, None)),
+                // The machine is woken when it gets a processor.
+                Event::Wake => {}
+                Event::Arrive(packet) => {
+                    let end = self.update(machine, |it| {
+                        it.receive_busy_until =
+                            it.receive_busy_until.max(now) + self.transfer_time(packet.bytes);
+                        it.receive_busy_until
+                    });
+                    self.schedule(end, machine, Event::Receive(packet));
                 }
+                Event::Receive(packet) if has_processor() => self.receive(machine, *packet),
+                Event::Receive(packet) => self.inboxes.borrow_mut()[machine].push(*packet),
+                Event::Deliver(packet) => return Some((machine, Some(*packet))),
+                Event::Reschedule => self.reschedule(machine),
             }
+        }
+    }
+
+    fn receive(&self, machine: usize, packet: Packet<M>) {
+        let per_byte = match machine + 1 == self.machines.len() {
+            true => costs::STORED_BYTE,
+            false => costs::TRANSFERRED_BYTE,
+        };
+        let end = self.process(machine, costs::MESSAGE + packet.bytes * per_byte);
+        self.schedule(end, machine, Event::Deliver(Box::new(packet)));
+    }
+
+    /// Lets the scheduler decide about `machine` once it has handled its messages.
+    fn request_reschedule(&self, machine: usize) {
+        if self.scheduler.is_some() {
+            let at = self.machines[machine].get().processing_until;
+            self.schedule(at.max(self.now()), machine, Event::Reschedule);
+        }
+    }
+
+    fn reschedule(&self, machine: usize) {
+        let state = self.machines[machine].get();
+        // A machine that is still handling messages requests another decision afterwards.
+        if let Some(scheduler) = &self.scheduler
+            && state.processing_until <= self.now()
+            && let Some((next, waited)) =
+                scheduler
+                    .borrow_mut()
+                    .reschedule(machine, state.is_computing, self.now())
+        {
+            self.update(next, |it| it.overhead += waited);
+            self.process(next, costs::HANDOVER);
+            for packet in std::mem::take(&mut self.inboxes.borrow_mut()[next]) {
+                self.receive(next, packet);
+            }
+            self.wake(next, self.now());
         }
     }
 }
@@ -232,8 +333,7 @@ pub(super) async fn wait_until(mut is_ready: impl FnMut() -> bool) {
     .await
 }
 
-/// Runs the simulation until all `workers` have finished, or until no events remain if there are no
-/// workers. Returns the elapsed virtual time.
+/// Runs the simulation until all `workers` have finished. Returns the elapsed virtual time.
 pub(super) fn run_to_completion(
     machines: &impl Machines,
     workers: Vec<WorkerFuture<'_>>,
@@ -244,7 +344,7 @@ pub(super) fn run_to_completion(
     (0..waiting).for_each(|worker| network.wake(worker, begin));
     let context = &mut Context::from_waker(Waker::noop());
     while let Some((machine, message)) = network.next_event() {
-        if let Some((from, message)) = message {
+        if let Some(Packet { from, message, .. }) = message {
             machines.deliver(from, machine, message)?;
         }
         if let Some(Some(future)) = workers.get_mut(machine)
@@ -258,6 +358,7 @@ pub(super) fn run_to_completion(
             }
         }
         machines.flush(machine)?;
+        network.request_reschedule(machine);
     }
     match waiting {
         0 => Ok(network.now() - begin),

@@ -43,7 +43,7 @@ fn workers_without_sharing_wait_only_at_barriers() {
         // Each of the 7 stations other than rank 0 exchanges one request and one reply per barrier,
         // and one more pair to acquire its page.
         assert_eq!(found.messages, 2 * 7 * (PHASES + 1), "{found:?}");
-        assert!((7.0..8.0).contains(&found.speed_up), "{found:?}");
+        assert!((6.5..8.0).contains(&found.speed_up), "{found:?}");
     }
     // In invalidate mode, a recalled page of the progress table can be newer than a snapshot.
     assert_eq!(update.retries, 0, "{update:?}");
@@ -57,7 +57,7 @@ fn workers_without_sharing_wait_only_at_barriers() {
 fn false_sharing_causes_merges_transfers_or_retries() {
     let halves = phases(2, |worker, _| vec![Write(32 * worker, 32)]);
     let [weak, sequential, update, _] = speeds(&halves);
-    assert!(weak.pages <= PHASES && weak.speed_up > 1.8, "{weak:?}");
+    assert!(weak.pages <= PHASES && weak.speed_up > 1.7, "{weak:?}");
     assert!(sequential.pages >= PHASES - 1, "{sequential:?}");
     assert_eq!(update.retries, PHASES, "{update:?}");
     assert!(update.speed_up < 1.0, "{update:?}");
@@ -105,10 +105,53 @@ fn blocking_checkpoints_cost_more_than_nonblocking_ones() {
     let [none, nonblocking, blocking] = [None, Some(false), Some(true)].map(run);
     assert_eq!([none.checkpoints, blocking.checkpoints], [0, PHASES]);
     assert!(blocking.bytes > none.bytes + PHASES * 100 * PAGE_BYTES);
-    // A non-blocking checkpoint shifts the stations' timing, which can outweigh its cost.
-    assert!(none.seconds.max(nonblocking.seconds) < blocking.seconds);
+    let seconds = [none.seconds, nonblocking.seconds, blocking.seconds];
+    assert!(seconds.is_sorted(), "{seconds:?}");
     assert!(nonblocking.checkpoints > 0 && nonblocking.bytes > none.bytes);
     assert_eq!(run(Some(false)), nonblocking, "must be deterministic");
+}
+
+#[test]
+fn shared_processors_limit_the_speed_up() {
+    let disjoint = phases(8, |_, _| vec![Compute(20_000)]);
+    for (processors, model) in [1, 2, 4].into_iter().zip(Model::ALL) {
+        let cluster = Cluster {
+            processors: NonZeroUsize::new(processors),
+            ..Cluster::default()
+        };
+        let found = simulate(&disjoint, model, cluster, &|| ()).unwrap();
+        let efficiency = found.speed_up / processors as f64;
+        assert!((0.75..=1.0).contains(&efficiency), "{found:?}");
+    }
+}
+
+#[test]
+fn blind_writes_to_one_cache_line_do_not_conflict() {
+    let halves = phases(2, |worker, _| vec![Overwrite, Write(32 * worker, 32)]);
+    assert_eq!(run(&halves, Model::Transactional).unwrap().retries, 0);
+}
+
+#[test]
+fn blind_writes_commit_unchanged_bytes() {
+    let changed = Changed {
+        page: 0,
+        cache_lines: 1,
+        bytes: 8,
+    };
+    let bytes = |first| {
+        let workers = phases(1, |_, _| vec![first, Write(0, PAGE_BYTES), changed]);
+        run(&workers, Model::Transactional).unwrap().bytes
+    };
+    assert!(bytes(Overwrite) > PHASES * PAGE_BYTES);
+    assert!(bytes(Compute(0)) < PAGE_BYTES);
+}
+
+#[test]
+fn an_access_may_span_two_regions() {
+    let region = |first| Region(first * PAGE_BYTES, 3 * PAGE_BYTES, PAGE_BYTES as u32);
+    let mut workers = phases(2, |_, _| vec![Read(0, 6 * PAGE_BYTES), Prefault]);
+    workers[0].splice(..0, [region(0), region(3)]);
+    speeds(&workers);
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub enum Event {
     Prefetch(u64, u64),
     /// The previous read or write obtains all of its pages before it accesses any.
     Prefault,
+    /// The next write replaces its bytes without reading them. A transaction commits all of them.
+    Overwrite,
     /// What the worker has changed in one page since its last barrier, lock or flag operation.
     /// Protocols send only changed bytes, which may be few of the mutably borrowed ones.
     Changed {

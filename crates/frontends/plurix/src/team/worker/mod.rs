@@ -272,6 +272,7 @@ impl<'t> Worker<'t> {
             let (offset, _) = region.locate(&range)?;
             return slices.overwrite(offset, from.as_bytes());
         }
+        self.trace(Event::Overwrite);
         if let Some(view) = self.racy_view(region) {
             let (offset, count) = region.locate(&range)?;
             self.trace(Event::Write(offset, bytes_of::<T>(count)));

@@ -1,5 +1,5 @@
 //! One simulated session with the page server, and its current transaction. For program pages it
-//! only tracks which ones are cached. Only the pages of the [progress table](super::worker) have
+//! only tracks which ones are cached. Only the pages of the [progress table](super::progress) have
 //! contents.
 
 use std::cell::RefCell;
@@ -9,11 +9,14 @@ use std::ops::Range;
 use plurix_protocol::station::{InstallPages, PageMemory, Station};
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::{
-    CacheLineMask, PAGE_BYTES, PageBytes, PageNumber, Section, WriteSet, WriteSetBuilder,
+    CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageBytes, PageNumber, Section, WriteSet,
+    WriteSetBuilder,
 };
 use rustc_hash::FxHashMap;
 
-use crate::speed::dirty_bytes::DirtyBytes;
+use crate::script::Access;
+use crate::speed::dirty_bytes::{DirtyBytes, changed_ranges};
+use crate::speed::layout::FIRST_PAGE;
 
 /// The protocol state machine and the simulated memory of one session.
 pub(super) struct Client {
@@ -21,15 +24,50 @@ pub(super) struct Client {
     pub(super) memory: Memory,
 }
 
+/// The first word of each cache line of a page, without trailing zeros. The progress table uses no
+/// other bytes, and every station caches some pages of every other station.
+#[derive(Default)]
+struct Contents(Vec<u64>);
+
+impl Contents {
+    fn of(page: &PageBytes) -> Self {
+        let mut contents = Self::default();
+        for (line, bytes) in page.as_chunks::<CACHE_LINE_BYTES>().0.iter().enumerate() {
+            let word = u64::from_le_bytes(bytes.as_chunks().0[0]);
+            if word != 0 {
+                contents.set(line * CACHE_LINE_BYTES, word);
+            }
+        }
+        contents
+    }
+
+    fn get(&self, offset: usize) -> u64 {
+        self.0.get(offset / CACHE_LINE_BYTES).copied().unwrap_or(0)
+    }
+
+    fn set(&mut self, offset: usize, value: u64) {
+        let line = offset / CACHE_LINE_BYTES;
+        self.0.resize(self.0.len().max(line + 1), 0);
+        self.0[line] = value;
+    }
+
+    fn apply(&mut self, section: &Section<'_>) {
+        let mut page = [0; PAGE_BYTES];
+        for (line, word) in page.chunks_mut(CACHE_LINE_BYTES).zip(&self.0) {
+            line[..8].copy_from_slice(&word.to_le_bytes());
+        }
+        section.apply(&mut page);
+        *self = Self::of(&page);
+    }
+}
+
 /// The cached pages of a session, and the read and write sets of its transaction.
 #[derive(Default)]
 pub(super) struct Memory {
-    /// The first page of the progress table.
-    progress_table: PageNumber,
-    /// Whether [`record_change`](Self::record_change) describes the effect of the writes.
+    /// Whether [`record_changes`](Self::record_changes) describes the effect of the writes.
     has_changes: bool,
     has_written: bool,
-    present: RefCell<FxHashMap<PageNumber, Option<Box<PageBytes>>>>,
+    present: RefCell<FxHashMap<PageNumber, Contents>>,
     read: BTreeMap<PageNumber, CacheLineMask>,
     written: BTreeMap<PageNumber, DirtyBytes>,
     /// The transaction's writes to the progress table, keyed by page and offset.
@@ -37,9 +75,8 @@ pub(super) struct Memory {
 }
 
 impl Memory {
-    pub(super) fn new(progress_table: PageNumber, has_changes: bool) -> Self {
+    pub(super) fn new(has_changes: bool) -> Self {
         Self {
-            progress_table,
             has_changes,
             ..Self::default()
         }
@@ -49,18 +86,27 @@ impl Memory {
         self.present.borrow().contains_key(&page)
     }
 
-    /// Adds bytes of a cached page to the read set, and for a write also to the write set.
-    pub(super) fn record_access(&mut self, page: PageNumber, bytes: Range<usize>, is_write: bool) {
-        self.read.entry(page).or_default().0 |= CacheLineMask::covering(bytes.start, bytes.len()).0;
-        self.has_written |= is_write;
-        if is_write && !self.has_changes {
-            self.record_change(page, bytes);
+    /// Adds `bytes` of a cached page to the read set or the write set, or to both.
+    pub(super) fn record_access(&mut self, page: PageNumber, bytes: Range<usize>, access: &Access) {
+        if !access.is_blind {
+            self.read.entry(page).or_default().0 |=
+                CacheLineMask::covering(bytes.start, bytes.len()).0;
+        }
+        self.has_written |= access.is_write;
+        if access.is_blind || access.is_write && !self.has_changes {
+            self.written.entry(page).or_default().add(bytes);
         }
     }
 
-    /// Adds bytes of a cached page to the write set.
-    pub(super) fn record_change(&mut self, page: PageNumber, bytes: Range<usize>) {
-        self.written.entry(page).or_default().add(bytes);
+    /// Adds an [`Event::Changed`](plurix::team::Event::Changed) to the write set, except for cache
+    /// lines whose exact bytes are known from a blind write.
+    pub(super) fn record_changes(&mut self, page: PageNumber, cache_lines: u64, bytes: u16) {
+        let dirty = self.written.entry(page).or_default();
+        for range in changed_ranges(cache_lines, bytes) {
+            if !dirty.has_cache_line(range.start / CACHE_LINE_BYTES) {
+                dirty.add(range);
+            }
+        }
     }
 
     pub(super) fn has_written(&self) -> bool {
@@ -68,11 +114,9 @@ impl Memory {
     }
 
     /// Reads a word from a cached page of the progress table.
-    pub(super) fn word(&self, page: PageNumber, offset: usize) -> u64 {
-        let present = self.present.borrow();
-        let contents = present[&page].as_ref();
-        let bytes = contents.and_then(|it| it[offset..].first_chunk());
-        u64::from_le_bytes(*bytes.expect("progress table pages have contents"))
+    pub(super) fn word(&mut self, page: PageNumber, offset: usize) -> u64 {
+        self.read.entry(page).or_default().0 |= CacheLineMask::covering(offset, 8).0;
+        self.present.get_mut()[&page].get(offset)
     }
 
     /// Buffers a write to a word of the progress table. The word must have been read first.
@@ -88,13 +132,13 @@ impl Memory {
 
     pub(super) fn writes(&self) -> WriteSet {
         let mut writes = WriteSetBuilder::new();
+        for ((page, offset), value) in &self.words {
+            writes.push(*page, *offset, &value.to_le_bytes());
+        }
         for (page, dirty) in &self.written {
             for range in dirty.ranges() {
                 writes.push(*page, range.start, &[1; PAGE_BYTES][range]);
             }
-        }
-        for ((page, offset), value) in &self.words {
-            writes.push(*page, *offset, &value.to_le_bytes());
         }
         writes.finish()
     }
@@ -102,8 +146,10 @@ impl Memory {
 
 impl InstallPages for Memory {
     fn install(&self, page: PageNumber, bytes: &PageBytes) {
-        let bytes = (page >= self.progress_table).then(|| Box::new(*bytes));
-        self.present.borrow_mut().insert(page, bytes);
+        let contents = (page < FIRST_PAGE).then(|| Contents::of(bytes));
+        self.present
+            .borrow_mut()
+            .insert(page, contents.unwrap_or_default());
     }
 
     fn install_zero(&self, page: PageNumber) {
@@ -113,8 +159,10 @@ impl InstallPages for Memory {
 
 impl PageMemory for Memory {
     fn apply(&mut self, section: &Section<'_>) {
-        if let Some(Some(bytes)) = self.present.get_mut().get_mut(&section.page()) {
-            section.apply(bytes);
+        if section.page() < FIRST_PAGE
+            && let Some(contents) = self.present.get_mut().get_mut(&section.page())
+        {
+            contents.apply(section);
         }
     }
 
@@ -124,8 +172,8 @@ impl PageMemory for Memory {
 
     fn finish(&mut self) {
         for ((page, offset), value) in &self.words {
-            if let Some(Some(bytes)) = self.present.get_mut().get_mut(page) {
-                bytes[*offset..][..8].copy_from_slice(&value.to_le_bytes());
+            if let Some(contents) = self.present.get_mut().get_mut(page) {
+                contents.set(*offset, *value);
             }
         }
         self.rollback();

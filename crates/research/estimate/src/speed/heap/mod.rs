@@ -2,6 +2,7 @@
 //! [`Station`]s per worker. WAL writes take no time, and the page server takes no checkpoints.
 
 mod client;
+mod progress;
 mod worker;
 
 use std::cell::{Cell, RefCell};
@@ -10,37 +11,40 @@ use plurix_protocol::leader::{self, Command, Leader};
 use plurix_protocol::station::{self, Station};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::{StreamItem, ToLeader, ToStation};
-use plurix_wire::{Coherence, Durability, PAGE_BYTES, PageNumber, Term};
+use plurix_wire::{Coherence, Durability, Term};
 
 use super::network::{Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion};
 use super::{Cluster, Layout, Model, Speed};
 use crate::Error;
 use crate::script::Script;
 use client::{Client, Memory};
-use worker::{Worker, progress_table_bytes};
+use worker::Worker;
 
-/// A timeout that never expires. No station fails, so heartbeats are not needed.
+/// A timeout that never expires. No station fails.
 const FOREVER: Span = Span::from_millis(1 << 31);
 /// Free WAL space reported to the leader, large enough that the WAL never fills up.
 const LOG_SPACE: u64 = 1 << 40;
+/// Number of unsent bytes at which a TCP connection stops accepting messages.
+const UNSENT_BYTES_MAX: u64 = 128 << 10;
 
 enum Message {
     ToLeader(ConnectionId, ToLeader),
     ToStation(ConnectionId, ToStation),
 }
 
-struct Heap {
+struct Heap<'l> {
     network: SimNetwork<Message>,
     leader: RefCell<Leader>,
     /// The sessions, indexed by connection. The two sessions of a worker are adjacent.
     clients: Vec<RefCell<Client>>,
-    /// The first page of the progress table, which follows the program's memory.
-    progress_table: PageNumber,
+    layout: &'l Layout,
     /// Number of pages that the leader has sent.
     pages: Cell<u64>,
     /// Number of aborted transaction attempts.
     retries: Cell<u64>,
     random: Cell<u64>,
+    /// The time at which the current iteration of the leader's event loop ends, if it has begun.
+    iteration_end: Cell<Option<u64>>,
 }
 
 /// Simulates the scripts on a heap that holds the program memory of `layout`.
@@ -51,9 +55,9 @@ pub(super) fn run(
     cluster: Cluster,
     on_phase_end: &dyn Fn(),
 ) -> Result<Speed, Error> {
-    let (workers, progress_table) = (scripts.len(), PageNumber(layout.pages));
-    let heap_bytes =
-        progress_table.offset() + progress_table_bytes(workers).next_multiple_of(PAGE_BYTES as u64);
+    let workers = scripts.len();
+    // Leave room for read-ahead after the last region.
+    let heap_bytes = layout.page_of(layout.pages).offset() + (4 << 20);
     let mut leader = Leader::new(leader::Settings {
         coherence: match model {
             Model::Invalidate => Coherence::Invalidate,
@@ -67,29 +71,23 @@ pub(super) fn run(
     leader.start(Time(0), Term(1), None);
     leader.handle(Time(0), leader::Event::LogSpace(LOG_SPACE));
     let client = |_| {
-        let mut station = Station::new(station::Settings {
-            heartbeat_interval: FOREVER,
+        let station = Station::new(station::Settings {
             leader_timeout: FOREVER,
             ..station::Settings::default()
         });
-        station.connected(Time(0));
-        let memory = Memory::new(progress_table, layout.has_changes);
+        let memory = Memory::new(layout.has_changes);
         RefCell::new(Client { station, memory })
     };
     let heap = &Heap {
-        network: SimNetwork::new(workers + 1, cluster.network),
+        network: SimNetwork::new(workers + 1, cluster),
         leader: RefCell::new(leader),
         clients: (0..2 * workers).map(client).collect(),
-        progress_table,
+        layout,
         pages: Cell::new(0),
         retries: Cell::new(0),
         random: Cell::new(1),
+        iteration_end: Cell::new(None),
     };
-    // All stations join before the measurement starts, as a real team does before its first phase.
-    (0..workers).try_for_each(|worker| heap.flush(worker))?;
-    run_to_completion(heap, Vec::new())?;
-    heap.network.messages.set(0);
-    heap.network.bytes.set(0);
     let spawn = |(index, script)| {
         Box::pin(Worker::new(heap, index).run(script, on_phase_end)) as WorkerFuture<'_>
     };
@@ -101,7 +99,7 @@ pub(super) fn run(
     })
 }
 
-impl Heap {
+impl Heap<'_> {
     /// Returns the number of workers, which is also the index of the leader's machine.
     fn workers(&self) -> usize {
         self.clients.len() / 2
@@ -132,15 +130,18 @@ impl Heap {
         Ok(())
     }
 
-    /// Runs one iteration of the leader's event loop. Like the real leader, it builds the batches
-    /// of updates for the stations only after its earlier messages have been sent.
+    /// Executes the leader's commands. Like the real event loop, it builds batches for the stations
+    /// only after it has handled the requests that were waiting when the iteration began, and only
+    /// if its connections accept more data.
     fn flush_leader(&self) -> Result<(), Error> {
         let (network, leader_machine, now) = (&self.network, self.workers(), self.network.time());
         let mut leader = self.leader.borrow_mut();
         if leader.next_timeout() <= now {
             leader.handle(now, leader::Event::Tick);
         }
-        let is_link_idle = network.send_idle_at(leader_machine) <= network.now();
+        let backlog_bytes = UNSENT_BYTES_MAX * self.workers() as u64;
+        let idle_at = || network.idle_at(leader_machine, backlog_bytes);
+        let iteration_end = self.iteration_end.take().unwrap_or_else(idle_at);
         loop {
             while let Some(command) = leader.poll() {
                 match command {
@@ -160,8 +161,9 @@ impl Heap {
                     }
                 }
             }
-            if !is_link_idle {
-                network.wake(leader_machine, network.send_idle_at(leader_machine));
+            if iteration_end > network.now() {
+                self.iteration_end.set(Some(iteration_end));
+                network.wake(leader_machine, iteration_end);
                 return Ok(());
             }
             let Some(connection) = leader.flushable(now) else {
@@ -175,7 +177,7 @@ impl Heap {
     }
 }
 
-impl Machines for Heap {
+impl Machines for Heap<'_> {
     type Message = Message;
 
     fn network(&self) -> &SimNetwork<Message> {
@@ -203,6 +205,8 @@ impl Machines for Heap {
         }
         for connection in 2 * machine..2 * machine + 2 {
             let mut client = self.clients[connection].borrow_mut();
+            // Heartbeats have no timer of their own, so that a deadlock still ends the simulation.
+            client.station.tick(self.network.time());
             while let Some(message) = client.station.poll() {
                 let error =
                     Error::NotTransactional("a phase writes more data than fits into one commit");

@@ -3,48 +3,28 @@
 //! Each phase is one transaction, whose commit also publishes the worker's progress.
 //! Synchronization within a phase runs as separate transactions on a side session, and is not
 //! repeated when the phase is retried.
-//!
-//! The *progress table* follows the program's memory. It has one cache line per worker for each of
-//! its phase, barrier and atomic section counts, and cache lines for flags and counters.
 
 use std::cell::RefMut;
 
 use plurix::team::Event;
 use plurix_protocol::Span;
-use plurix_protocol::station::{Miss, Outcome};
+use plurix_protocol::station::{Miss, Outcome, State};
+use plurix_wire::PageNumber;
 use plurix_wire::message::CommitRejection;
-use plurix_wire::{CACHE_LINE_BYTES, PageNumber};
 
 use super::Heap;
 use super::client::Client;
+use super::progress::{JOURNAL_PAGES, Journal, METADATA_PAGES, Word};
 use crate::Error;
-use crate::script::{Access, Action, MICROSECOND, Script};
-use crate::speed::dirty_bytes::changed_ranges;
+use crate::script::{Action, MICROSECOND, Script};
+use crate::speed::costs;
 use crate::speed::network::{protocol_error, wait_until};
-use crate::speed::{costs, page_and_range, pages_of};
 
-/// Number of cache lines for flags, and again for counters. Higher ids wrap around.
-const SYNC_CACHE_LINES: u64 = 1 << 16;
 /// Number of conflicts after which a transaction requests the priority token, which prevents
 /// starvation. Until then the transaction backs off for a random time of up to [`BACKOFF`], which
 /// doubles with each conflict. The library does the same.
 const FAIR_AFTER: u32 = 8;
 const BACKOFF: u64 = 10 * MICROSECOND;
-
-/// Returns the size of the progress table for `workers` workers.
-pub(super) fn progress_table_bytes(workers: usize) -> u64 {
-    (3 * workers as u64 + 2 * SYNC_CACHE_LINES) * CACHE_LINE_BYTES as u64
-}
-
-/// A word of the progress table.
-#[derive(Debug, Clone, Copy)]
-enum Word {
-    Phases(usize),
-    Barriers(usize),
-    AtomicSections(usize),
-    Flag(u32),
-    Counter(u32),
-}
 
 /// The reason why a transaction attempt ended early.
 enum Abort {
@@ -62,7 +42,7 @@ impl From<Error> for Abort {
 /// One simulated worker, bound to one of its two page server sessions: the main session runs its
 /// phases, and the side session runs synchronization within a phase.
 pub(super) struct Worker<'h> {
-    heap: &'h Heap,
+    heap: &'h Heap<'h>,
     index: usize,
     /// Index of the session in [`Heap::clients`].
     session: usize,
@@ -79,7 +59,7 @@ struct Progress {
 
 impl<'h> Worker<'h> {
     /// Returns the worker `index`, acting through the session that runs its phases.
-    pub(super) fn new(heap: &'h Heap, index: usize) -> Self {
+    pub(super) fn new(heap: &'h Heap<'h>, index: usize) -> Self {
         Self {
             heap,
             index,
@@ -93,11 +73,14 @@ impl<'h> Worker<'h> {
         on_phase_end: &dyn Fn(),
     ) -> Result<(), Error> {
         let mut progress = Progress::default();
+        self.join().await;
         while !script.is_finished() {
             let phase = async || self.phase(script.clone(), &mut progress).await;
             script = self.transaction(phase).await?;
             (progress.phases, progress.sync_events) = (progress.phases + 1, 0);
-            self.wait_for_all(Word::Phases, progress.phases).await?;
+            for worker in 0..self.heap.workers() {
+                self.wait_for(Word::Phases(worker), progress.phases).await?;
+            }
             if self.index == 0 {
                 on_phase_end();
             }
@@ -113,6 +96,8 @@ impl<'h> Worker<'h> {
     ) -> Result<Script<'s>, Abort> {
         let session = self.session + 1;
         let (side, mut sync_events) = (Self { session, ..*self }, 0);
+        self.get(Word::Metadata(0)).await?;
+        self.get(Word::Phases(self.index)).await?;
         while let Some(action) = script.next() {
             let event = match action {
                 Action::Other(Event::EndPhase) => break,
@@ -122,7 +107,7 @@ impl<'h> Worker<'h> {
                     event
                 }
                 action => {
-                    self.compute(action).await?;
+                    self.execute(action).await?;
                     continue;
                 }
             };
@@ -153,13 +138,23 @@ impl<'h> Worker<'h> {
         script: Script<'_>,
         progress: &mut Progress,
     ) -> Result<(), Error> {
+        self.join().await;
+        let phase = progress.phases + 1;
         match event {
             Event::Barrier => {
                 progress.barriers += 1;
-                let barriers = progress.barriers;
-                let arrive = async || self.set(Word::Barriers(self.index), barriers).await;
-                self.transaction(arrive).await?;
-                self.wait_for_all(Word::Barriers, barriers).await
+                let journal = Journal::Contributions;
+                self.transaction(async || self.append(journal, phase).await)
+                    .await?;
+                for worker in 0..self.heap.workers() {
+                    self.wait_for(Word::JournalPhase(journal, worker), phase)
+                        .await?;
+                    for page in 0..JOURNAL_PAGES {
+                        let entries = Word::JournalEntries(journal, worker, page);
+                        self.wait_for(entries, progress.barriers).await?;
+                    }
+                }
+                Ok(())
             }
             Event::WaitFlag(flag, min_value) => self.wait_for(Word::Flag(flag), min_value).await,
             Event::SetFlag(flag, value) => {
@@ -170,7 +165,10 @@ impl<'h> Worker<'h> {
                 self.transaction(set_flag).await
             }
             _ => {
-                let section = async || self.atomic_section(event, script.clone()).await;
+                let section = async || {
+                    self.atomic_section(event, script.clone()).await?;
+                    self.append(Journal::SectionResults, phase).await
+                };
                 self.transaction(section).await
             }
         }
@@ -181,22 +179,63 @@ impl<'h> Worker<'h> {
         match event {
             Event::Lock(lock) => {
                 for action in script.take_while(|it| *it != Action::Other(Event::Unlock(lock))) {
-                    self.compute(action).await?;
+                    self.execute(action).await?;
                 }
             }
-            other => self.compute(Action::Other(other)).await?,
+            other => self.execute(Action::Other(other)).await?,
         }
-        self.increment(Word::AtomicSections(self.index)).await
+        Ok(())
+    }
+
+    /// Appends an entry to one of this worker's journals. `phase` counts from 1.
+    async fn append(&self, journal: Journal, phase: u64) -> Result<(), Abort> {
+        let header = Word::JournalPhase(journal, self.index);
+        if self.get(header).await? != phase {
+            self.set(header, phase).await?;
+        }
+        // The first allocation of a session takes pages from the heap's shared allocator.
+        if self.get(Word::Arena(self.index)).await? == 0 {
+            for page in 0..METADATA_PAGES {
+                self.get(Word::Metadata(page)).await?;
+            }
+            self.increment(Word::Metadata(METADATA_PAGES - 1)).await?;
+        }
+        self.increment(Word::Arena(self.index)).await?;
+        for page in 0..JOURNAL_PAGES {
+            self.increment(Word::JournalEntries(journal, self.index, page))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Opens the session, unless it is open.
+    async fn join(&self) {
+        if matches!(self.client().station.state(), State::Disconnected) {
+            self.client().station.connected(self.heap.network.time());
+            wait_until(|| matches!(self.client().station.state(), State::Active)).await;
+        }
     }
 
     /// Executes an action within the current transaction.
-    async fn compute(&self, action: Action) -> Result<(), Abort> {
+    async fn execute(&self, action: Action) -> Result<(), Abort> {
+        let layout = &self.heap.layout;
         let work = match action {
-            Action::Access(access, work) => self.touch(&access).await.map(|()| work)?,
+            Action::Access(access, work) => {
+                let (page, bytes) = layout.locate(&access);
+                self.fetch(page).await?;
+                let copied = u64::from(access.is_write) * bytes.len() as u64;
+                self.client().memory.record_access(page, bytes, &access);
+                work + copied * costs::BORROWED_BYTE
+            }
             Action::Work(work) => work,
-            Action::Prefault(_) => 0,
+            Action::Borrow { access, .. } => {
+                for page in layout.pages_of(&access.range).pages() {
+                    self.fetch(page).await?;
+                }
+                0
+            }
             Action::Other(Event::Prefetch(at, bytes)) => {
-                let pages = pages_of(&(at..at + bytes));
+                let pages = layout.pages_of(&(at..at + bytes));
                 self.client().station.prefetch(pages.first, pages.count);
                 0
             }
@@ -205,11 +244,11 @@ impl<'h> Worker<'h> {
                 cache_lines,
                 bytes,
             }) => {
-                let memory = &mut self.client().memory;
-                for range in changed_ranges(cache_lines, bytes) {
-                    memory.record_change(PageNumber(page), range);
-                }
-                u64::from(bytes) * costs::COMMITTED_BYTE
+                let page = layout.page_of(page);
+                self.client()
+                    .memory
+                    .record_changes(page, cache_lines, bytes);
+                0
             }
             Action::Other(Event::FetchAdd(counter, _)) => {
                 return self.increment(Word::Counter(counter)).await;
@@ -224,14 +263,7 @@ impl<'h> Worker<'h> {
                 return Err(Error::NotTransactional(reason).into());
             }
         };
-        self.heap.network.sleep(self.index, work).await;
-        Ok(())
-    }
-
-    async fn wait_for_all(&self, word: fn(usize) -> Word, min_value: u64) -> Result<(), Error> {
-        for worker in 0..self.heap.workers() {
-            self.wait_for(word(worker), min_value).await?;
-        }
+        self.heap.network.compute(self.index, work).await;
         Ok(())
     }
 
@@ -286,7 +318,7 @@ impl<'h> Worker<'h> {
                 wait_until(|| self.client().station.has_token()).await;
             } else if conflicts >= 2 {
                 let delay = self.heap.random_below(BACKOFF << (conflicts - 2));
-                network.sleep(self.index, delay).await;
+                network.compute(self.index, delay).await;
             }
             let started = network.time();
             self.begin()?;
@@ -307,7 +339,10 @@ impl<'h> Worker<'h> {
 
     /// Tries to commit. Returns `false` on a conflict.
     async fn commit(&self) -> Result<bool, Error> {
-        self.with(|it| it.station.commit(it.memory.reads(), it.memory.writes()));
+        let writes = self.client().memory.writes();
+        let work = writes.as_bytes().len() as u64 * costs::COMMITTED_BYTE;
+        self.heap.network.compute(self.index, work).await;
+        self.with(|it| it.station.commit(it.memory.reads(), writes));
         wait_until(|| self.client().station.has_commit_result()).await;
         match self.with(|it| it.station.finish_commit(&mut it.memory)) {
             Outcome::Committed(_) => Ok(true),
@@ -318,9 +353,8 @@ impl<'h> Worker<'h> {
         }
     }
 
-    async fn touch(&self, access: &Access) -> Result<(), Abort> {
-        let (page, bytes) = page_and_range(access);
-        let work = u64::from(access.is_write) * bytes.len() as u64 * costs::BORROWED_BYTE;
+    /// Waits until a page of the heap is cached.
+    async fn fetch(&self, page: PageNumber) -> Result<(), Abort> {
         while !self.client().memory.has(page) {
             match self.with(|it| it.station.miss(page, &it.memory)) {
                 Miss::Installed => {}
@@ -328,38 +362,19 @@ impl<'h> Worker<'h> {
                 Miss::SnapshotTooOld | Miss::SessionLost => return Err(Abort::Retry),
             }
         }
-        self.with(|it| it.memory.record_access(page, bytes, access.is_write));
-        self.heap.network.sleep(self.index, work).await;
         Ok(())
     }
 
-    /// Returns a read access to `word`.
-    fn locate(&self, word: Word) -> Access {
-        let workers = self.heap.workers() as u64;
-        let line = match word {
-            Word::Phases(worker) => worker as u64,
-            Word::Barriers(worker) => workers + worker as u64,
-            Word::AtomicSections(worker) => 2 * workers + worker as u64,
-            Word::Flag(flag) => 3 * workers + u64::from(flag) % SYNC_CACHE_LINES,
-            Word::Counter(counter) => {
-                3 * workers + SYNC_CACHE_LINES + u64::from(counter) % SYNC_CACHE_LINES
-            }
-        };
-        let table = self.heap.progress_table.offset();
-        Access::word(table + line * CACHE_LINE_BYTES as u64, false)
-    }
-
     async fn get(&self, word: Word) -> Result<u64, Abort> {
-        let access = self.locate(word);
-        self.touch(&access).await?;
-        let (page, bytes) = page_and_range(&access);
-        Ok(self.client().memory.word(page, bytes.start))
+        let (page, offset) = word.locate(self.heap.workers());
+        self.fetch(page).await?;
+        Ok(self.client().memory.word(page, offset))
     }
 
     async fn set(&self, word: Word, value: u64) -> Result<(), Abort> {
         self.get(word).await?;
-        let (page, bytes) = page_and_range(&self.locate(word));
-        self.client().memory.set_word(page, bytes.start, value);
+        let (page, offset) = word.locate(self.heap.workers());
+        self.client().memory.set_word(page, offset, value);
         Ok(())
     }
 

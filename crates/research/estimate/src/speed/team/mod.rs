@@ -10,17 +10,16 @@ use plurix::team::Event;
 use plurix_protocol::team::{
     self, Access, BarrierKind, Command, Consistency, Peer, Placement, Region, Settings,
 };
-use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::ToPeer;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase};
-use plurix_wire::{CommitNumber, PageNumber, Rank, SyncId};
+use plurix_wire::{CommitNumber, Rank, SyncId};
 
 use super::costs;
 use super::dirty_bytes::changed_ranges;
 use super::network::{
     Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion, wait_until,
 };
-use super::{CheckpointPolicy, Cluster, Layout, Model, SECOND, Speed, page_and_range, pages_of};
+use super::{CheckpointPolicy, Cluster, Layout, Model, SECOND, Speed};
 use crate::Error;
 use crate::script::{self, Action, Script};
 use view::SimView;
@@ -45,12 +44,11 @@ enum Message {
     CheckpointComplete,
 }
 
-struct Team {
+struct Team<'l> {
     network: SimNetwork<Message>,
     peers: Vec<RefCell<Peer<SimView>>>,
     consistency: Consistency,
-    /// See [`Layout::has_changes`].
-    has_changes: bool,
+    layout: &'l Layout,
     checkpoints: Option<CheckpointPolicy>,
     /// For each station, whether it is still waiting for the current checkpoint to complete.
     is_checkpointing: Vec<Cell<bool>>,
@@ -74,16 +72,10 @@ pub(super) fn run(
         _ => Consistency::Weak,
     };
     let size = scripts.len();
-    let whole = [(PageRange::new(PageNumber(0), layout.pages), 1)];
-    let regions = if layout.regions.is_empty() {
-        &whole[..]
-    } else {
-        &layout.regions
-    };
     let peer = |rank| {
         let (rank, size) = (Rank(rank as u16), size as u16);
         let mut peer = Peer::new(rank, size, Settings::default(), SimView::default());
-        for &(range, block_pages) in regions {
+        for &(range, block_pages) in &layout.regions {
             let region = Region {
                 range,
                 consistency,
@@ -97,10 +89,10 @@ pub(super) fn run(
         Ok(RefCell::new(peer))
     };
     let team = &Team {
-        network: SimNetwork::new(size + 1, cluster.network),
+        network: SimNetwork::new(size + 1, cluster),
         peers: (0..size).map(peer).collect::<Result<_, _>>()?,
         consistency,
-        has_changes: layout.has_changes,
+        layout,
         checkpoints: cluster.checkpoints,
         is_checkpointing: vec![Cell::new(false); size],
         complete_shards: Cell::new(0),
@@ -126,7 +118,7 @@ fn required_access(access: &script::Access) -> Access {
     }
 }
 
-impl Team {
+impl Team<'_> {
     /// Returns the peer of `rank`, after advancing its clock to the current virtual time.
     fn peer(&self, rank: usize) -> Result<RefMut<'_, Peer<SimView>>, Error> {
         let mut peer = self.peers[rank].borrow_mut();
@@ -159,11 +151,17 @@ impl Team {
             match action {
                 Action::Access(access, work) => {
                     self.touch(rank, &access).await?;
-                    self.network.sleep(rank, work).await;
+                    self.network.compute(rank, work).await;
                 }
-                Action::Work(work) => self.network.sleep(rank, work).await,
-                Action::Prefault(access) => {
-                    let (pages, required) = (pages_of(&access.range), required_access(&access));
+                Action::Work(work) => self.network.compute(rank, work).await,
+                Action::Borrow {
+                    prefault: false, ..
+                } => {}
+                Action::Borrow { access, .. } => {
+                    let (pages, required) = (
+                        self.layout.pages_of(&access.range),
+                        required_access(&access),
+                    );
                     self.wait(rank, |it| it.access_range(pages, required))
                         .await?;
                 }
@@ -179,13 +177,13 @@ impl Team {
     }
 
     async fn touch(&self, rank: usize, access: &script::Access) -> Result<(), Error> {
-        let (page, bytes) = page_and_range(access);
+        let (page, bytes) = self.layout.locate(access);
         let required = required_access(access);
         if self.peers[rank].borrow().view().access(page) < required {
-            self.network.sleep(rank, costs::PAGE_FAULT).await;
+            self.network.compute(rank, costs::PAGE_FAULT).await;
             self.wait(rank, |peer| peer.access(page, required)).await?;
         }
-        if access.is_write && !self.has_changes {
+        if access.is_write && !self.layout.has_changes {
             let mut peer = self.peers[rank].borrow_mut();
             peer.view_mut().record_write(page, bytes.start, bytes.len());
         }
@@ -209,7 +207,8 @@ impl Team {
             Event::Barrier => self.wait_at_barrier(rank, BarrierKind::WithinPhase).await,
             Event::EndPhase => self.wait_at_barrier(rank, self.phase_end_kind(rank)).await,
             Event::Prefetch(at, bytes) => {
-                self.peer(rank)?.prefetch(pages_of(&(at..at + bytes)));
+                self.peer(rank)?
+                    .prefetch(self.layout.pages_of(&(at..at + bytes)));
                 Ok(())
             }
             Event::Changed {
@@ -219,12 +218,16 @@ impl Team {
             } => {
                 let mut peer = self.peers[rank].borrow_mut();
                 for range in changed_ranges(cache_lines, bytes) {
-                    (peer.view_mut()).record_write(PageNumber(page), range.start, range.len());
+                    (peer.view_mut()).record_write(
+                        self.layout.page_of(page),
+                        range.start,
+                        range.len(),
+                    );
                 }
                 Ok(())
             }
             Event::Read(..) | Event::Write(..) | Event::Compute(_) => Ok(()),
-            Event::Region(..) | Event::Prefault => Ok(()),
+            Event::Region(..) | Event::Prefault | Event::Overwrite => Ok(()),
         }
     }
 
@@ -269,7 +272,7 @@ impl Team {
     }
 }
 
-impl Machines for Team {
+impl Machines for Team<'_> {
     type Message = Message;
 
     fn network(&self) -> &SimNetwork<Message> {
