@@ -174,17 +174,15 @@ impl Plan {
         cells
     }
 
-    /// Returns the configurations that `round` runs on a machine with `processors`, given the
-    /// `outcomes` so far.
+    /// Returns the configurations that `round` runs, given the `outcomes` so far.
     ///
-    /// Oversubscribed configurations run only once. After the plan's repetitions, a round has only
-    /// the inconclusive configurations and the runs that they are compared with. It is empty once
-    /// the earlier such rounds have used up [`extra_minutes`](Self::extra_minutes). Only earlier
-    /// rounds are considered, so that a resumed comparison continues with the same runs.
+    /// After the plan's repetitions, a round has only the inconclusive configurations and the runs
+    /// that they are compared with. It is empty once the earlier such rounds have used up
+    /// [`extra_minutes`](Self::extra_minutes). Only earlier rounds are considered, so that a
+    /// resumed comparison continues with the same runs.
     #[must_use]
-    pub fn due(&self, round: u32, outcomes: &[Outcome], processors: usize) -> Vec<Configuration> {
+    pub fn due(&self, round: u32, outcomes: &[Outcome]) -> Vec<Configuration> {
         let mut all = self.round(round);
-        all.retain(|it| round == 0 || it.shares_cpus || !it.is_oversubscribed(processors));
         if round < self.repetitions {
             return all;
         }
@@ -242,7 +240,7 @@ mod tests {
     fn run(plan: &Plan, period: u32) -> Vec<Outcome> {
         let mut outcomes = Vec::new();
         for round in 0.. {
-            let due = plan.due(round, &outcomes, 2);
+            let due = plan.due(round, &outcomes);
             if due.is_empty() {
                 break;
             }
@@ -291,7 +289,7 @@ mod tests {
         );
         assert_eq!(
             summary(&plan, &outcomes, "noisy", 4),
-            (1, Verdict::Oversubscribed)
+            (6, Verdict::Oversubscribed)
         );
     }
 

@@ -42,8 +42,8 @@ pub enum PlanError {
 pub struct Plan {
     /// Title of the report.
     pub title: String,
-    /// Number of times that each configuration is run, unless it has more stations than there are
-    /// CPUs. Six are needed for a 95 % confidence interval.
+    /// Number of times that each configuration is run. Six are needed for a 95 % confidence
+    /// interval.
     pub repetitions: u32,
     /// Time in minutes that may be spent on further repetitions of inconclusive configurations.
     #[serde(default)]
@@ -72,8 +72,8 @@ pub struct Study {
     pub models: Vec<String>,
     /// The team sizes to run with, in stations.
     pub stations: Vec<u32>,
-    /// Whether sharing CPUs is the condition that the study examines. Its runs are then repeated
-    /// and timed even if they have more stations than there are CPUs.
+    /// Whether sharing CPUs is the condition that the study examines. Its runs are then timed
+    /// even if they have more stations than there are CPUs.
     #[serde(default)]
     pub shares_cpus: bool,
     /// The networks to run on: `local` (the default) for shared memory, or rates as for
@@ -154,7 +154,7 @@ impl Program {
 
 /// A plan that takes about two minutes on two cores.
 const QUICK: &str = include_str!("../plans/quick.toml");
-/// A plan that takes about 75 minutes.
+/// A plan that takes about 90 minutes.
 const PAPER: &str = include_str!("../plans/paper.toml");
 
 impl Plan {

@@ -1,12 +1,13 @@
 //! Results of trace-driven simulation: a program's speed on more machines, and the cost of other
 //! checkpoint strategies there.
 
-use plurix_estimate::{Estimate, Model, Speed};
+use plurix_estimate::{Model, Speed};
 use serde::{Deserialize, Serialize};
 
 use crate::analysis::Study;
 use crate::configuration::HOSTS;
 use crate::journal::Outcome;
+use crate::statistics::Estimate;
 
 /// Maximum relative error of validated byte and message counts.
 const COUNT_TOLERANCE: f64 = 0.10;
@@ -28,7 +29,7 @@ pub struct Simulation {
     /// The simulated performance under each consistency model.
     pub speeds: Vec<Speed>,
     /// The estimated cost of each checkpoint strategy.
-    pub estimates: Vec<Estimate>,
+    pub estimates: Vec<plurix_estimate::Estimate>,
 }
 
 impl Simulation {
@@ -44,6 +45,7 @@ impl Simulation {
 /// of the real ones.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Validation {
+    pub(crate) study: String,
     pub(crate) program: String,
     pub(crate) model: Model,
     pub(crate) network: String,
@@ -52,6 +54,10 @@ pub struct Validation {
     pub(crate) messages: f64,
     /// `None` if the real runs were oversubscribed, or if the network's parameters are unknown.
     pub(crate) time: Option<f64>,
+    /// The largest relative deviation of the real bytes' confidence interval from their median.
+    pub(crate) bytes_variation: f64,
+    /// The same for the number of messages.
+    pub(crate) messages_variation: f64,
 }
 
 impl Validation {
@@ -91,13 +97,20 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
                 study.baseline().filter(is_same),
             );
             let time = timed.metric(|it| it.team_s).filter(|_| network != HOSTS);
+            let bytes = counted.metric(|it| it.bytes_sent as f64)?;
+            let messages = counted.metric(|it| it.messages as f64)?;
+            let variation =
+                |it: Estimate| (it.high - it.median).max(it.median - it.low) / it.median;
             Some(Validation {
+                study: case.study.clone(),
+                bytes_variation: variation(bytes),
+                messages_variation: variation(messages),
                 program: case.program.clone(),
                 model: speed.model,
                 network: network.clone(),
                 stations: case.stations,
-                bytes: speed.bytes as f64 / counted.metric(|it| it.bytes_sent as f64)?.median,
-                messages: speed.messages as f64 / counted.metric(|it| it.messages as f64)?.median,
+                bytes: speed.bytes as f64 / bytes.median,
+                messages: speed.messages as f64 / messages.median,
                 time: time.map(|it| speed.seconds / it.median),
             })
         }));

@@ -73,7 +73,7 @@ impl<'m> Measurer<'m> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<()> {
         let plan = self.plan;
-        let due = |round, journal: &Journal| plan.due(round, journal.outcomes(), processors());
+        let due = |round, journal: &Journal| plan.due(round, journal.outcomes());
         let planned = (0..plan.repetitions).map(|round| due(round, journal).len() as u64);
         let (mut done, mut total) = (0, planned.sum());
         for round in 0.. {

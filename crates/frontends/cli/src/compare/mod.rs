@@ -26,7 +26,7 @@ Examples:
   plurix compare quick --out report
       Takes two minutes; report/report.html shows the checkpoint overhead of each model
   plurix compare paper --out report
-      Takes about 75 minutes; if interrupted, the same command resumes
+      Takes about 90 minutes; if interrupted, the same command resumes
   plurix compare paper --out report --hosts a,b,c,d
       Use real hosts instead of emulated networks
   plurix compare my.toml --out report --repetitions 10
@@ -181,7 +181,7 @@ fn measuring_machine(
         return Ok(None);
     };
     let is_pending = |round| {
-        let configs = plan.due(round, journal.outcomes(), saved.processors);
+        let configs = plan.due(round, journal.outcomes());
         configs.iter().any(|it| journal.find(round, it).is_none())
     };
     let is_same = saved.hardware == current.hardware && saved.version == current.version;

@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use plurix_compare::{LOCAL, Plan, Program, Simulation, Study};
+use plurix_compare::{HOSTS, LOCAL, Plan, Program, Simulation, Study};
 use plurix_netns::Link;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::runner::Runner;
-use super::{load_json, save_json};
+use super::{load_json, processors, save_json};
 use crate::output;
 
 /// Number of checkpoints (and, below, of failures) in each estimate that is computed from a trace.
@@ -115,19 +115,20 @@ fn simulate(
     }))
 }
 
-/// Returns the options of `plurix trace simulate` that describe `network`.
+/// Returns the options of `plurix trace simulate` that describe real runs on `network`.
 fn network_arguments(network: &str) -> Vec<String> {
-    match network.parse::<Link>() {
-        Ok(link) => {
-            let bytes = TCP_EFFICIENCY * f64::from(link.megabits) * 1e6 / 8.0;
-            vec![
-                format!("--bandwidth={bytes:.0}"),
-                EMULATED_ROUND_TRIP_ARG.to_owned(),
-            ]
-        }
-        Err(_) if network == LOCAL => LOCAL_NETWORK_ARGS.map(str::to_owned).to_vec(),
-        Err(_) => Vec::new(),
+    if network == HOSTS {
+        return Vec::new();
     }
+    let mut arguments = vec![format!("--shared-cpus={}", processors())];
+    if let Ok(link) = network.parse::<Link>() {
+        let bytes = TCP_EFFICIENCY * f64::from(link.megabits) * 1e6 / 8.0;
+        arguments.push(format!("--bandwidth={bytes:.0}"));
+        arguments.push(EMULATED_ROUND_TRIP_ARG.to_owned());
+    } else if network == LOCAL {
+        arguments.extend(LOCAL_NETWORK_ARGS.map(str::to_owned));
+    }
+    arguments
 }
 
 /// Deserializes one field of a subprocess's JSON output.

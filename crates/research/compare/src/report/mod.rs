@@ -146,8 +146,8 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
          runs are only compared within a round. Results are medians over the rounds, with \
          confidence intervals of at least 95 % (the minimum and maximum if there are fewer than 6 \
          rounds). Configurations with wide intervals are repeated for up to {} minutes. Those with \
-         more stations than CPUs are oversubscribed: unless their study examines that, they run \
-         once, and only their counts are used. \
+         more stations than CPUs are oversubscribed: unless their study examines that, only their \
+         counts are used. \
          A run is valid only if its result matches that of a single thread, or for an \
          executable, that of a run without Plurix.",
         plan.extra_minutes

@@ -143,7 +143,7 @@ fn report_states_findings_and_lists_failed_runs() {
     let plan: Plan = PLAN.parse().unwrap();
     let mut outcomes = Vec::new();
     for round in 0..plan.repetitions {
-        for configuration in plan.due(round, &[], 2) {
+        for configuration in plan.due(round, &[]) {
             outcomes.push(synthetic_outcome(round, &configuration));
         }
     }
