@@ -74,6 +74,23 @@ fn interrupted_comparison_resumes_and_writes_report() {
 }
 
 #[test]
+fn failed_runs_are_reported_and_retried() {
+    let dir = Scratch::new();
+    let (plan, out) = (dir.join("plan.toml"), dir.join("report"));
+    let text = PLAN.split("checkpoints").next().unwrap();
+    fs::write(&plan, text.replace("--side", "--width")).unwrap();
+    let line = format!("compare {plan} --out {out}");
+    for runs in [4, 8] {
+        fails(&line, 1, &["has failed", "unexpected argument '--width'"]);
+        let journal = fs::read_to_string(out.join("runs.jsonl")).unwrap();
+        assert_eq!(journal.lines().count(), runs);
+    }
+    let journal = fs::File::open(out.join("runs.jsonl")).unwrap();
+    journal.lock().unwrap();
+    fails(&line, 1, &["another comparison"]);
+}
+
+#[test]
 fn recovery_on_an_emulated_network_is_measured_in_stages() {
     let line = "run jacobi --side 1000 --iterations 300 --model sequential --json --timeout 60s --emulate-network";
     fails(

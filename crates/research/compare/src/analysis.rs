@@ -75,10 +75,10 @@ impl<'o> Study<'o> {
         self.failure_free().strategy(NO_CHECKPOINTS).block_size(0)
     }
 
-    /// Selects the failure-free runs with checkpoints.
+    /// Selects the failure-free runs that have taken a checkpoint.
     pub(crate) fn checkpointed(&self) -> Runs<'_, 'o> {
         self.failure_free()
-            .filter(|it| it.strategy != NO_CHECKPOINTS)
+            .filter(|it| it.strategy != NO_CHECKPOINTS && it.checkpoints_taken > 0)
     }
 
     /// Selects the runs in which one station was killed.
@@ -358,6 +358,7 @@ mod tests {
             model: "weak".to_owned(),
             strategy: strategy.to_owned(),
             work_s,
+            checkpoints_taken: 1,
             ..Outcome::default()
         }
     }

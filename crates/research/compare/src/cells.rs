@@ -25,7 +25,7 @@ pub enum Verdict {
     Conclusive,
     /// The confidence interval is too wide, or there are too few runs for one.
     Inconclusive,
-    /// The runs are shorter than the study requires, or have fewer than five checkpoints.
+    /// The runs are shorter than the study requires, or have too few checkpoints.
     TooShort,
     /// There were more stations than CPUs, so only counts are reported.
     Oversubscribed,
@@ -58,13 +58,13 @@ pub struct Cell {
 type Measurement = (&'static str, fn(&Outcome) -> Option<f64>);
 
 const COUNTS: [Measurement; 6] = [
-    ("bytes_sent", |it| Some(it.bytes_sent as f64)),
-    ("messages", |it| Some(it.messages as f64)),
+    ("bytes_sent", |it| Some(it.bytes_sent? as f64)),
+    ("messages", |it| Some(it.messages? as f64)),
     ("checkpoints_taken", |it| Some(it.checkpoints_taken as f64)),
     ("checkpoint_pages", |it| Some(it.checkpoint_pages as f64)),
     ("snooped_pages", |it| Some(it.snooped_pages as f64)),
     ("station_memory_bytes", |it| {
-        Some(it.station_memory_bytes as f64)
+        Some(it.station_memory_bytes? as f64)
     }),
 ];
 const TIMES: [Measurement; 8] = [
@@ -154,11 +154,10 @@ fn is_too_short(configuration: &Configuration, metrics: &BTreeMap<&str, Estimate
     let is_overhead = configuration.min_seconds >= Some(OVERHEAD_SECONDS_MIN);
     // The checkpoints of a run with failures count only from its last restart.
     let needs_checkpoints =
-        is_overhead && configuration.checkpoints.is_some() && configuration.faults == Faults::None;
-    configuration.min_seconds.is_some_and(|seconds| {
-        median("work_s") < seconds
-            || needs_checkpoints && median("checkpoints_taken") < CHECKPOINTS_MIN
-    })
+        configuration.checkpoints.is_some() && configuration.faults == Faults::None;
+    let checkpoints_min = if is_overhead { CHECKPOINTS_MIN } else { 1.0 };
+    Some(median("work_s")) < configuration.min_seconds
+        || needs_checkpoints && median("checkpoints_taken") < checkpoints_min
 }
 
 impl Plan {
@@ -254,6 +253,7 @@ mod tests {
                 Outcome {
                     work_s,
                     wall_s: work_s,
+                    checkpoints_taken: 1,
                     is_oversubscribed: it.is_oversubscribed(2),
                     ..Outcome::new(round, (it, &it.program), 1.0)
                 }
@@ -310,6 +310,17 @@ mod tests {
         assert_eq!(
             summary(&plan, &run(&plan, 100), "steady", 4),
             (6, Verdict::Conclusive)
+        );
+    }
+
+    #[test]
+    fn runs_without_a_checkpoint_support_no_claim() {
+        let plan: Plan = PLAN.parse().unwrap();
+        let mut outcomes = run(&plan, 100);
+        outcomes.iter_mut().for_each(|it| it.checkpoints_taken = 0);
+        assert_eq!(
+            summary(&plan, &outcomes, "steady", 2),
+            (6, Verdict::TooShort)
         );
     }
 

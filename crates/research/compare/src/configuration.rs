@@ -132,7 +132,7 @@ impl Configuration {
         has_model && has_checkpoints && (has_blocks || self.block_size_kib.is_none())
     }
 
-    fn strategy(&self) -> Option<&str> {
+    pub(crate) fn strategy(&self) -> Option<&str> {
         self.checkpoints.as_ref().map(|it| it.strategy.as_str())
     }
 

@@ -1,7 +1,7 @@
 //! The journal of run outcomes, with one line of JSON per run. An interrupted comparison resumes
 //! from it.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 
@@ -24,6 +24,9 @@ pub enum JournalError {
     /// The line with this number is not a valid outcome.
     #[error("line {0} of the journal is malformed or from another version; use another directory")]
     Malformed(usize),
+    /// Another process has the journal open.
+    #[error("another comparison is using this directory; wait for it, or use another directory")]
+    Locked,
     /// The CSV export failed.
     #[error("cannot write the CSV file: {0}")]
     Csv(#[from] csv::Error),
@@ -34,7 +37,7 @@ pub enum JournalError {
 }
 
 /// The settings and measurements of one run. Field names end in their unit. Values that were not
-/// measured are `None`, or zero if they are counts.
+/// measured are `None`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "parquet", derive(parquet_derive::ParquetRecordWriter))]
 pub struct Outcome {
@@ -83,10 +86,10 @@ pub struct Outcome {
     /// Time that the workers spent appending to their message logs.
     pub logging_s: f64,
     /// Size of the messages between the stations, or between a transactional team and the page
-    /// server. Checkpoint uploads are excluded.
-    pub bytes_sent: u64,
+    /// server. Checkpoint uploads are excluded. It is not measured for executables.
+    pub bytes_sent: Option<u64>,
     /// Number of those messages.
-    pub messages: u64,
+    pub messages: Option<u64>,
     /// Number of team checkpoints, or of the page server's checkpoints for a transactional team.
     pub checkpoints_taken: u64,
     /// Size of the heap checkpoints plus one uncompressed copy of the team checkpoints, in bytes.
@@ -95,10 +98,10 @@ pub struct Outcome {
     pub checkpoint_pages: u64,
     /// Number of checkpoint pages that the page server obtained by snooping.
     pub snooped_pages: u64,
-    /// Peak resident memory of the largest station process.
-    pub station_memory_bytes: u64,
+    /// Peak resident memory of the largest station process. It is not measured on real hosts.
+    pub station_memory_bytes: Option<u64>,
     /// Peak resident memory of the page server.
-    pub server_memory_bytes: u64,
+    pub server_memory_bytes: Option<u64>,
     /// Time from a kill until it was noticed. This and the next three stages are means over the
     /// run's failures.
     pub detection_ms: Option<f64>,
@@ -121,6 +124,8 @@ pub struct Outcome {
 
 /// The strategy name of a run without checkpoints.
 pub(crate) const NO_CHECKPOINTS: &str = "none";
+/// The error of a run that was too short for its injected failure.
+const FINISHED_EARLY: &str = "the run finished before the failure was injected";
 
 impl Outcome {
     /// Creates the outcome of a run that is about to start. `program` has its final size, and
@@ -170,7 +175,8 @@ impl Outcome {
         let fact = |name| number("facts", name);
         self.failures = result["failures"].as_array().map_or(0, Vec::len) as u64;
         self.work_s = result["work_s"].as_f64().unwrap_or(0.0);
-        (self.bytes_sent, self.messages) = (fact("wire_bytes"), fact("wire_messages"));
+        self.bytes_sent = result["facts"]["wire_bytes"].as_u64();
+        self.messages = result["facts"]["wire_messages"].as_u64();
         self.checkpoints_taken = if is_transactional(&self.model) {
             number("checkpoints", "taken")
         } else {
@@ -180,8 +186,9 @@ impl Outcome {
             number("checkpoints", "bytes_written") + fact("checkpoint_pages") * PAGE_BYTES;
         (self.checkpoint_pages, self.snooped_pages) =
             (fact("checkpoint_pages"), fact("snooped_pages"));
-        self.station_memory_bytes = number("memory", "station_bytes");
-        self.server_memory_bytes = number("memory", "server_bytes");
+        let memory = |name| Some(number("memory", name)).filter(|bytes| *bytes > 0);
+        self.station_memory_bytes = memory("station_bytes");
+        self.server_memory_bytes = memory("server_bytes");
         self.read_times(&result);
         self.retries = fact("team_restarts") + fact("retries");
         self.checksum = match result["facts"]["output"].as_str() {
@@ -195,12 +202,18 @@ impl Outcome {
         };
         self.error = match is_correct {
             false => Some("the run computed a wrong result".to_owned()),
-            true if self.has_failures && self.failures == 0 => {
-                Some("the run finished before the failure was injected".to_owned())
+            true if self.has_failures && self.failures == 0 => Some(FINISHED_EARLY.to_owned()),
+            true if !self.has_failures && self.failures > 0 => {
+                Some("a station failed, although no failure was injected".to_owned())
             }
             true => None,
         };
         self
+    }
+
+    /// Returns whether the run has failed, as opposed to being only unsuitable for the analysis.
+    fn has_failed(&self) -> bool {
+        self.error.as_ref().is_some_and(|it| it != FINISHED_EARLY)
     }
 
     /// Reads the times that the runtime has measured.
@@ -255,13 +268,17 @@ impl Journal {
     /// Opens or creates the journal and loads its outcomes. An incomplete last line is discarded.
     ///
     /// # Errors
-    /// Returns a [`JournalError`] if the file cannot be read or is malformed.
+    /// Returns a [`JournalError`] if the file cannot be read, is malformed or is in use.
     pub fn open(path: &Path) -> Result<Self, JournalError> {
         let mut file = OpenOptions::new()
             .read(true)
             .append(true)
             .create(true)
             .open(path)?;
+        file.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => JournalError::Locked,
+            TryLockError::Error(error) => error.into(),
+        })?;
         let (mut outcomes, mut valid_bytes) = (Vec::new(), 0);
         let mut lines = BufReader::new(&file);
         let mut line = String::new();
@@ -294,12 +311,22 @@ impl Journal {
         &self.outcomes
     }
 
-    /// Returns the outcome of `configuration` in `round`, if it has been run.
+    /// Returns the outcome of `configuration` in `round`, unless it has not been run or has failed.
     #[must_use]
     pub fn find(&self, round: u32, configuration: &Configuration) -> Option<&Outcome> {
-        let name = configuration.name();
-        let mut outcomes = self.outcomes.iter();
+        self.find_by_name(round, &configuration.name())
+    }
+
+    fn find_by_name(&self, round: u32, name: &str) -> Option<&Outcome> {
+        let mut outcomes = self.outcomes.iter().filter(|it| !it.has_failed());
         outcomes.find(|outcome| outcome.round == round && outcome.configuration == name)
+    }
+
+    /// Returns the most recent failed run that has not been repeated successfully.
+    #[must_use]
+    pub fn unresolved_failure(&self) -> Option<&Outcome> {
+        let mut failed = self.outcomes.iter().filter(|it| it.has_failed());
+        failed.rfind(|it| self.find_by_name(it.round, &it.configuration).is_none())
     }
 
     /// Returns the checksum of a verified run of `program`, if there is one. Later runs compare

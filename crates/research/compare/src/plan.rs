@@ -1,5 +1,6 @@
 //! Experiment plans: the TOML format, its validation, and the order of the runs.
 
+use std::collections::BTreeMap;
 use std::iter::repeat;
 use std::str::FromStr;
 
@@ -33,6 +34,22 @@ pub enum PlanError {
     /// A study needs more real hosts than there are.
     #[error("study '{0}' needs at least {1} hosts; list more in --hosts, or change the plan")]
     TooFewHosts(String, u32),
+    /// No study can run on real hosts.
+    #[error(
+        "--hosts has no effect, because every study has failures or snooping; omit it, or change the plan"
+    )]
+    HostsUnused,
+    /// A study lists one program with different arguments, whose results would be mixed up.
+    #[error(
+        "study '{0}' has two different programs named {1}; put them into studies with different names"
+    )]
+    AmbiguousProgram(String, String),
+    /// A program, model or checkpoint strategy is not part of any supported configuration.
+    #[error("study '{0}' cannot combine {1} with its other settings; remove it, or change them")]
+    Unused(String, String),
+    /// The named setting is negative or not a number.
+    #[error("invalid {0} {1}: expected a number of at least 0")]
+    Negative(&'static str, f64),
 }
 
 /// A set of studies to run. In the file, each study is a `[[study]]` table. A plan with a single
@@ -168,11 +185,12 @@ impl Plan {
         }
     }
 
-    /// Replaces the emulated networks by `count` real hosts, and drops the larger teams. Studies
+    /// Replaces the studies' networks by `count` real hosts, and drops the larger teams. Studies
     /// with failures or snooping stay emulated, because `plurix run --hosts` supports neither.
     ///
     /// # Errors
-    /// [`PlanError::TooFewHosts`] if a study would have no team left.
+    /// [`PlanError::TooFewHosts`] if a study would have no team left, and
+    /// [`PlanError::HostsUnused`] if no study can use the hosts.
     pub fn use_hosts(&mut self, count: usize) -> Result<(), PlanError> {
         let needs_emulation = |it: &&Study| {
             let has_failures = it.single_failure || it.failure_period_s.is_some();
@@ -182,7 +200,7 @@ impl Plan {
         let emulated = self.studies.iter().filter(needs_emulation);
         let emulated: Vec<String> = emulated.map(|it| it.name.clone()).collect();
         for study in &mut self.studies {
-            if study.networks == [LOCAL] || emulated.contains(&study.name) {
+            if emulated.contains(&study.name) {
                 continue;
             }
             let smallest = study.stations.iter().copied().min().unwrap_or(0);
@@ -192,7 +210,8 @@ impl Plan {
                 return Err(PlanError::TooFewHosts(study.name.clone(), smallest));
             }
         }
-        Ok(())
+        let is_used = self.studies.iter().any(|it| it.networks == [HOSTS]);
+        is_used.then_some(()).ok_or(PlanError::HostsUnused)
     }
 
     /// Returns the configurations of one round, in execution order.
@@ -261,6 +280,25 @@ impl Study {
         configurations
     }
 
+    /// Returns a program, model or checkpoint strategy that no configuration uses.
+    fn unused_setting(&self) -> Option<&String> {
+        let cases = self
+            .programs
+            .iter()
+            .flat_map(|it| repeat(it).zip(&self.models));
+        let all: Vec<_> = cases
+            .flat_map(|(program, model)| self.configurations(program, model))
+            .collect();
+        let is_used = |name: &str| {
+            all.iter().any(|it| {
+                it.program.name == name || it.model == name || it.strategy() == Some(name)
+            })
+        };
+        let programs = self.programs.iter().map(|it| &it.name);
+        let mut names = self.models.iter().chain(programs).chain(&self.checkpoints);
+        names.find(|name| !is_used(name))
+    }
+
     fn validate(&self) -> Result<(), PlanError> {
         require(!self.programs.is_empty(), "program")?;
         require(!self.models.is_empty(), "model")?;
@@ -278,6 +316,10 @@ impl Study {
                 return Err(PlanError::Size(program.name.clone()));
             }
         }
+        require_non_negative("precision", self.precision)?;
+        if let Some(unused) = self.unused_setting() {
+            return Err(PlanError::Unused(self.name.clone(), unused.clone()));
+        }
         match self.failure_period_s {
             Some(seconds) if !(0.01..=86_400.0).contains(&seconds) => {
                 Err(PlanError::FailurePeriod(seconds))
@@ -290,6 +332,12 @@ impl Study {
 /// Fails with [`PlanError::Missing`] unless `what` is present.
 fn require(is_present: bool, what: &'static str) -> Result<(), PlanError> {
     is_present.then_some(()).ok_or(PlanError::Missing(what))
+}
+
+fn require_non_negative(name: &'static str, value: f64) -> Result<(), PlanError> {
+    (value >= 0.0)
+        .then_some(())
+        .ok_or(PlanError::Negative(name, value))
 }
 
 impl FromStr for Plan {
@@ -308,6 +356,19 @@ impl FromStr for Plan {
         require(plan.repetitions > 0, "repetition")?;
         require(!plan.studies.is_empty(), "study")?;
         plan.studies.iter().try_for_each(Study::validate)?;
+        require_non_negative("extra_minutes", plan.extra_minutes)?;
+        // The report identifies a program by its name and that of its study.
+        let mut seen = BTreeMap::new();
+        for study in &plan.studies {
+            for program in &study.programs {
+                if *seen.entry((&study.name, &program.name)).or_insert(program) != program {
+                    return Err(PlanError::AmbiguousProgram(
+                        study.name.clone(),
+                        program.name.clone(),
+                    ));
+                }
+            }
+        }
         Ok(plan)
     }
 }
@@ -372,6 +433,9 @@ mod tests {
         assert!(error_after_replacing("precision = ", "unit = ").contains("unknown field `unit`"));
         assert!(error_after_replacing("\"1gbit\"", "\"fast\"").contains("network 'fast'"));
         assert!(error_after_replacing("{n}", "9").contains("needs a size"));
+        assert!(error_after_replacing("name = \"lu\"", "name = \"fft\"").contains("named fft"));
+        assert!(error_after_replacing("\"adaptive\"", "\"tso\"").contains("cannot combine tso"));
+        assert!(error_after_replacing("precision = ", "precision = -").contains("at least 0"));
         assert!("title = 3".parse::<Plan>().is_err());
     }
 }

@@ -97,8 +97,8 @@ pub fn validate(simulations: &[Simulation], outcomes: &[Outcome]) -> Vec<Validat
                 study.baseline().filter(is_same),
             );
             let time = timed.metric(|it| it.team_s).filter(|_| network != HOSTS);
-            let bytes = counted.metric(|it| it.bytes_sent as f64)?;
-            let messages = counted.metric(|it| it.messages as f64)?;
+            let bytes = counted.measured(|it| Some(it.bytes_sent? as f64))?;
+            let messages = counted.measured(|it| Some(it.messages? as f64))?;
             let variation =
                 |it: Estimate| (it.high - it.median).max(it.median - it.low) / it.median;
             Some(Validation {

@@ -243,6 +243,22 @@ fn calibrate(
     Err(anyhow!("the running time does not grow with the size"))
 }
 
+/// Records the checksum of the program `path`, whose contents are in `file`, or compares it with
+/// the recorded one. Results of different versions of a program are not comparable.
+fn check_unchanged(path: &str, file: &Path, out: &Path) -> anyhow::Result<()> {
+    let contents = fs::read(file).with_context(|| format!("cannot read {path}"))?;
+    let (checksum, list) = (
+        crc32fast::hash(&contents),
+        out.join("programs/checksums.json"),
+    );
+    let mut known: BTreeMap<String, u32> = load_json(&list)?;
+    ensure!(
+        *known.entry(path.to_owned()).or_insert(checksum) == checksum,
+        "{path} has changed since the comparison started; choose another --out"
+    );
+    save_json(&list, &known)
+}
+
 /// Returns the absolute path of a program's executable. A C file is compiled into `out`.
 fn build(runner: &Runner, program: &Program, path: &str, out: &Path) -> anyhow::Result<String> {
     let text = |path: &Path| Ok(std::path::absolute(path)?.to_string_lossy().into_owned());
@@ -259,6 +275,7 @@ fn build(runner: &Runner, program: &Program, path: &str, out: &Path) -> anyhow::
         program.name
     );
     if source.extension().is_none_or(|it| it != "c") {
+        check_unchanged(path, &source, out)?;
         return text(&source);
     }
     let executable = dir.join(format!("{:08x}", crc32fast::hash(path.as_bytes())));
@@ -269,6 +286,7 @@ fn build(runner: &Runner, program: &Program, path: &str, out: &Path) -> anyhow::
         .arg("-lm");
     let compiled = runner.run(&mut compile)?;
     compiled.map_err(|reason| anyhow!("cannot compile {path} with 'cc -fopenmp': {reason}"))?;
+    check_unchanged(path, &source, out)?;
     text(&executable)
 }
 

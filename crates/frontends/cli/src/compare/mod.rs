@@ -9,9 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use plurix_compare::{Journal, Machine, Plan, Simulation, render_report, validate};
+use plurix_compare::{HOSTS, Journal, Machine, Plan, Simulation, render_report, validate};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -48,7 +48,7 @@ pub(crate) struct Options {
     /// Time for repeating runs whose confidence intervals are too wide. Overrides the plan.
     #[arg(long, value_name = "N")]
     extra_minutes: Option<u32>,
-    /// Run on these hosts instead of the plan's emulated networks, with one station per entry.
+    /// Run on these hosts instead of the plan's networks, with one station per entry.
     /// Studies with failures or snooping stay on this machine.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     hosts: Vec<String>,
@@ -79,7 +79,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     plan.repetitions = options.repetitions.unwrap_or(plan.repetitions);
     plan.extra_minutes = options.extra_minutes.map_or(plan.extra_minutes, f64::from);
     if !options.hosts.is_empty() {
-        plan.use_hosts(options.hosts.len())?;
+        use_hosts(&mut plan, options.hosts.len())?;
         text += &format!("\n# Run with --hosts {}\n", options.hosts.join(","));
     }
     let out = &options.out;
@@ -111,7 +111,30 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         output::eprint_line("interrupted; run the same command to resume");
         return Ok(Exit::Interrupted);
     }
+    if let Some(run) = journal.unresolved_failure() {
+        let (command, error) = (&run.command, run.error.as_deref().unwrap_or_default());
+        bail!("'{command}' has failed: {error}; repeat the comparison to retry the failed runs");
+    }
     Ok(Exit::Done)
+}
+
+/// Moves the plan to `count` real hosts, and reports the parts of it that cannot use them.
+fn use_hosts(plan: &mut Plan, count: usize) -> anyhow::Result<()> {
+    let original = plan.clone();
+    plan.use_hosts(count)?;
+    for (before, after) in original.studies.iter().zip(&plan.studies) {
+        let name = &after.name;
+        if after.networks != [HOSTS] {
+            output::eprint_line(format_args!(
+                "study '{name}' runs on this machine, because it has failures or snooping"
+            ));
+        } else if after.stations != before.stations {
+            output::eprint_line(format_args!(
+                "study '{name}' omits its runs with more than {count} stations"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Executes the missing runs and simulations.
@@ -153,7 +176,7 @@ fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
     if let Ok(existing) = fs::read_to_string(&file) {
         ensure!(
             existing == text,
-            "{dir} holds results of a different plan; choose another --out or remove it"
+            "{dir} holds results of a different plan or other hosts; choose another --out or remove it"
         );
         return Ok(());
     }

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::run::CONTINUING_WITHOUT;
 use crate::signals;
 
 /// The comparison was stopped by SIGINT or SIGTERM.
@@ -54,7 +55,7 @@ impl Runner {
         Ok(self.run(command)?.and_then(parse))
     }
 
-    /// Runs `command`. Returns its output, or the last line of its stderr if it failed.
+    /// Runs `command`. Returns its output, or its error message if it failed.
     ///
     /// # Errors
     /// [`Interrupted`] after a signal, or if the command cannot be started.
@@ -77,15 +78,22 @@ impl Runner {
         if self.is_stopped.load(Ordering::SeqCst) {
             return Err(Interrupted.into());
         }
-        if finished.status.success() {
-            return Ok(Ok(String::from_utf8_lossy(&finished.stdout).into_owned()));
-        }
         let stderr = String::from_utf8_lossy(&finished.stderr);
-        Ok(Err(stderr
-            .lines()
-            .last()
-            .unwrap_or("no error message")
-            .to_owned()))
+        let find = |text| stderr.lines().find(|line| line.contains(text));
+        let error = match finished.status.success() {
+            // A job survives the loss of a host, but its times are not those of the planned hosts.
+            true => find(CONTINUING_WITHOUT),
+            // The last line of a usage error is only a hint.
+            false => stderr
+                .lines()
+                .rfind(|line| line.starts_with("error: "))
+                .or(stderr.lines().last())
+                .or(Some("no error message")),
+        };
+        Ok(match error {
+            Some(error) => Err(error.to_owned()),
+            None => Ok(String::from_utf8_lossy(&finished.stdout).into_owned()),
+        })
     }
 }
 

@@ -48,6 +48,9 @@ pub(crate) use status_probe::leader_first;
 use supervisor::{Outcome, Supervisor};
 pub(crate) use workload::Workload;
 
+/// The start of the warning that a job has started without one of its hosts.
+pub(crate) const CONTINUING_WITHOUT: &str = "continuing without";
+
 pub(crate) const EXAMPLES: &str = "\
 An executable takes further options, such as --model and --workers: see 'plurix run program --help'.
 

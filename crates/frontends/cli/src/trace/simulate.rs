@@ -29,9 +29,6 @@ one for the page server. Computation takes as long as in the recording. Message 
 --round-trip and --bandwidth. 'plurix compare paper' reports how far the predictions are from real
 runs. A note marks predictions outside the range of those runs.";
 
-/// The largest number of stations for which the paper compares simulations with real runs.
-const VALIDATED_STATIONS_MAX: usize = 16;
-
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
@@ -168,7 +165,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         work_s: total_work(workers),
         speeds: Vec::new(),
         skipped: Vec::new(),
-        not_validated: not_validated(workers.len(), &models, cluster),
+        not_validated: not_validated((workers.len(), recorded_workers), &models, cluster),
     };
     for (model, outcome) in models.iter().zip(outcomes) {
         match outcome {
@@ -184,10 +181,23 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     print_result(options.json, &result, print_text)
 }
 
-fn not_validated(stations: usize, models: &[Model], cluster: Cluster) -> Vec<String> {
-    let too_many = format!("more than {VALIDATED_STATIONS_MAX} stations");
+/// Returns the aspects of a simulation that lie outside the real runs of the paper.
+fn not_validated(
+    (stations, recorded): (usize, usize),
+    models: &[Model],
+    cluster: Cluster,
+) -> Vec<String> {
+    let network = cluster.network;
+    let is_usual_network = (1e7..=1.3e9).contains(&network.bandwidth)
+        && (20e-6..=100e-6).contains(&network.round_trip);
     let aspects = [
-        (stations > VALIDATED_STATIONS_MAX, &*too_many),
+        (stations > 2, "times with more than 2 stations"),
+        (stations > 16, "traffic with more than 16 stations"),
+        (
+            stations != recorded,
+            "a different number of workers than recorded",
+        ),
+        (!is_usual_network, "this network"),
         (
             models.contains(&Model::Invalidate),
             "the invalidate protocol",

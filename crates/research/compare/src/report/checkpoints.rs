@@ -122,6 +122,10 @@ fn plot_overheads(page: &mut Page, runs: &Runs<'_, '_>) {
 }
 
 fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
+    let runs = &runs.filter(|it| it.station_memory_bytes.is_some());
+    if runs.is_empty() {
+        return;
+    }
     page.heading("Memory and disk usage of checkpoints");
     page.paragraph(&format!(
         "With a checkpoint every {interval}: the increase in peak resident memory of the largest \
@@ -129,8 +133,8 @@ fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
          over the programs, in MB). Without checkpoints, the write-ahead log of a transactional \
          heap grows without bound, and counts as resident memory while it is mapped."
     ));
-    let station: Metric = |it| it.station_memory_bytes as f64 / 1e6;
-    let server: Metric = |it| it.server_memory_bytes as f64 / 1e6;
+    let station: Metric = |it| it.station_memory_bytes.unwrap_or(0) as f64 / 1e6;
+    let server: Metric = |it| it.server_memory_bytes.unwrap_or(0) as f64 / 1e6;
     let increase = |runs: &Runs<'_, '_>, metric| runs.paired_with_baseline().difference(metric);
     let strategies = runs.strategies();
     let plot = |title, metric| {

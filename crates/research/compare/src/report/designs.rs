@@ -1,16 +1,14 @@
 //! Comparison of the consistency models without checkpoints: running time, speed-up, traffic,
 //! memory use and block size, and a recommendation for each program.
 
-use super::html::{Page, cell, list, number, percent, row, timed_cell};
+use super::html::{Page, cell, number, percent, row, timed_cell};
 use super::plot::{Group, Plot};
-use crate::analysis::{Metric, Runs, Study, TIME, ranked};
+use crate::analysis::{Runs, Study, TIME, ranked};
 use crate::journal::Outcome;
 use crate::statistics::Estimate;
 
 /// Computes an estimate from the runs of one program under one model.
 type Measure = fn(&Runs<'_, '_>) -> Option<Estimate>;
-
-const MB_SENT: Metric = |it| it.bytes_sent as f64 / 1e6;
 
 /// Number of leading [`MEASURES`] that depend on the running time.
 const TIME_MEASURES: usize = 2;
@@ -19,12 +17,14 @@ const TIME_MEASURES: usize = 2;
 const MEASURES: [(&str, &str, bool, Measure); 5] = [
     ("running time", "seconds", true, |it| it.metric(TIME)),
     ("speed-up", "relative to one station", false, speed_up),
-    ("bytes sent", "MB", true, |it| it.metric(MB_SENT)),
+    ("bytes sent", "MB", true, |it| {
+        it.measured(|it| Some(it.bytes_sent? as f64 / 1e6))
+    }),
     ("messages", "thousands", true, |it| {
-        it.metric(|it| it.messages as f64 / 1e3)
+        it.measured(|it| Some(it.messages? as f64 / 1e3))
     }),
     ("memory per station", "MB", false, |it| {
-        it.metric(|it| it.station_memory_bytes as f64 / 1e6)
+        it.measured(|it| Some(it.station_memory_bytes? as f64 / 1e6))
     }),
 ];
 
@@ -173,10 +173,10 @@ pub(super) fn write_recommendations(
         let (slower, comparable): (Vec<_>, Vec<_>) = others
             .into_iter()
             .partition(|(_, it)| it.significant_cmp(1.0).is_some());
-        let comparable: Vec<&str> = comparable.iter().map(|(model, _)| *model).collect();
-        let slower = slower
-            .iter()
-            .map(|(model, it)| format!("{model} {:.1}\u{a0}×", it.median));
+        let describe = |models: Vec<(&str, Estimate)>| {
+            let describe = |(model, it): &(_, Estimate)| format!("{model} {:.1}\u{a0}×", it.median);
+            models.iter().map(describe).collect::<Vec<_>>().join(", ")
+        };
         let cheapest = checkpoints.and_then(|study| {
             let runs = study
                 .checkpointed()
@@ -190,14 +190,13 @@ pub(super) fn write_recommendations(
             Some(format!("{strategy}\n{cost} every {interval}"))
         });
         let cheapest = cheapest.unwrap_or("–".to_owned());
-        let slower = slower.collect::<Vec<_>>().join(", ");
-        let cells = [list(&comparable), slower, cheapest];
+        let cells = [describe(comparable), describe(slower), cheapest];
         Some(row(&[program, best], cells))
     });
     let header = [
         "program",
         "fastest model",
-        "not significantly slower",
+        "inconclusive",
         "slower",
         "cheapest checkpoints",
     ];

@@ -76,7 +76,13 @@ pub fn render_report(
         validations: &validations,
     };
     let mut page = Page::default();
-    page.summary(&findings::findings(&sources));
+    let mut summary = findings::findings(&sources);
+    let doubtful = cells.iter().filter_map(doubt).count();
+    summary.extend((doubtful > 0).then(|| {
+        let all = cells.len();
+        format!("Some of these findings may not hold: {doubtful} of {all} configurations are listed under \"Inconclusive results\".")
+    }));
+    page.summary(&summary);
     write_method(&mut page, plan, outcomes, machine);
     for study in &studies {
         page.subject = format!("{} ({})", study.name, study.network);
@@ -112,17 +118,27 @@ fn write_study(page: &mut Page, study: &Study<'_>, designs: Option<&Study<'_>>) 
     designs::write_granularity(page, study);
 }
 
+/// Returns why a cell's times support no claim, or `None` if they do or are not used.
+fn doubt(cell: &Cell) -> Option<String> {
+    Some(match (cell.verdict, cell.error) {
+        (Verdict::Inconclusive, _) if cell.runs < 6 => "fewer than six runs".to_owned(),
+        (Verdict::Inconclusive, Some(error)) => format!("uncertain by ±{:.1} %", 100.0 * error),
+        (Verdict::Inconclusive, None) => "not measured".to_owned(),
+        (Verdict::TooShort, _) => "too short, or too few checkpoints".to_owned(),
+        (Verdict::Conclusive | Verdict::Oversubscribed | Verdict::Failed, _) => return None,
+    })
+}
+
 /// Lists the configurations whose times support no claim.
 fn write_precision(page: &mut Page, cells: &[Cell]) {
-    let rows = cells.iter().filter_map(|it| {
-        let reason = match (it.verdict, it.error) {
-            (Verdict::Inconclusive, Some(error)) => format!("uncertain by ±{:.1} %", 100.0 * error),
-            (Verdict::Inconclusive, None) => "not measured".to_owned(),
-            (Verdict::TooShort, _) => "too short, or too few checkpoints".to_owned(),
-            (Verdict::Conclusive | Verdict::Oversubscribed | Verdict::Failed, _) => return None,
-        };
-        Some(vec![it.configuration.clone(), it.runs.to_string(), reason])
-    });
+    let row = |it: &Cell| {
+        Some(vec![
+            it.configuration.clone(),
+            it.runs.to_string(),
+            doubt(it)?,
+        ])
+    };
+    let rows = cells.iter().filter_map(row);
     let rows: Vec<_> = rows.collect();
     page.heading("Inconclusive results");
     page.paragraph(&format!(
@@ -140,7 +156,7 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: Opt
     page.heading("Method");
     let (configurations, rounds, runs) = (plan.round(0).len(), plan.repetitions, outcomes.len());
     page.paragraph(&format!(
-        "Each of {configurations} configurations is run {rounds} times, with a page server and \
+        "The plan has {configurations} configurations and {rounds} rounds, with a page server and \
          its stations as real processes; {runs} runs were completed. Each round runs all \
          configurations in a new random order that keeps those of one program close together, and \
          runs are only compared within a round. Results are medians over the rounds, with \

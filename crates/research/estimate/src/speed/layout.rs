@@ -71,8 +71,8 @@ impl Layout {
         PageNumber(page - in_trace + in_heap)
     }
 
-    /// Returns the heap pages that overlap a range of bytes, up to the end of the region in which it
-    /// starts.
+    /// Returns the heap pages that overlap a range of bytes, up to the end of the region in which
+    /// it starts.
     pub(super) fn pages_of(&self, bytes: &Range<u64>) -> PageRange {
         let first = (bytes.start / PAGE_BYTES) as u32;
         let next = self.extents.partition_point(|extent| extent.0 <= first);

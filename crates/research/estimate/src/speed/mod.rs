@@ -10,8 +10,8 @@
 //! [`Network`] determines its delay. Each machine sends and receives one message at a time, so
 //! requests queue at a hot spot.
 //!
-//! Each machine has one processor, unless the machines share a few ([`scheduler`]). Messages preempt
-//! its worker for the times in [`costs`].
+//! Each machine has one processor, unless the machines share a few ([`scheduler`]). Messages
+//! preempt its worker for the times in [`costs`].
 //!
 //! A trace records borrows, not single loads and stores. A simulated worker therefore touches every
 //! page of a borrowed range, in ascending order, even if the program uses only some. If a trace

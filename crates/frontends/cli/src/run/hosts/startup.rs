@@ -30,6 +30,7 @@ use super::options::default_page_servers;
 use super::protocol::{HostInfo, Job, Recovery, Reply, Request, Server, agent_number};
 use super::stores::Candidate;
 use crate::resume_gate::station_argument;
+use crate::run::CONTINUING_WITHOUT;
 use crate::run::event::Event;
 use crate::run::kill_spec::MemberId;
 use crate::run::options::Options;
@@ -266,7 +267,7 @@ impl Startup<'_> {
             }
         }
         for text in lost {
-            let text = format_args!("continuing without {text}");
+            let text = format_args!("{CONTINUING_WITHOUT} {text}");
             self.run.view().warning(text);
         }
         if !self.run.options().forwarded.has_page_servers {
