@@ -328,7 +328,9 @@ impl<'a> LogReader<'a> {
         let last = (self.loaded_index == self.end.index).then(|| self.take_buffer());
         for index in self.end.index + 1..=self.newest {
             self.load(index, 0)?;
-            if segment::start_marker(&self.buffer, index) != StartMarker::Spare {
+            // A damaged marker is no evidence of a start: one flipped bit in a preallocated
+            // segment produces it. If the segment holds records, the scan below finds them.
+            if let StartMarker::After(_) = segment::start_marker(&self.buffer, index) {
                 newest = newest.max(Some(CommitNumber(0)));
             }
             newest = newest.max(self.newest_synced(SEGMENT_HEADER_BYTES));

@@ -142,6 +142,28 @@ fn bit_flip_past_end_of_log_is_harmless_or_reported() {
 }
 
 #[test]
+fn bit_flip_in_preallocated_segment_is_harmless_or_reported() {
+    let machine = Machine::new();
+    let mut store = leader_store(&machine, Memory, 1);
+    while machine.bytes(SECOND).is_none() {
+        fill(&mut store, 1, 50);
+    }
+    drop(store);
+    machine.kill();
+    let (_, records) = read(&clone_machine(&machine), 1).expect("the log is undamaged");
+    for boot in [1, 2] {
+        for bit in 0..256 * 8 {
+            let machine = clone_machine(&machine);
+            machine.flip_bit(SECOND, bit);
+            match read(&machine, boot) {
+                Err(error) => assert_locates_damage(&error, SECOND, bit),
+                Ok((_, read)) => assert_eq!(read, records),
+            }
+        }
+    }
+}
+
+#[test]
 fn lost_synced_block_is_reported_on_every_boot() {
     let (machine, _) = small_log(true);
     modify(&machine, FIRST_SEGMENT, |bytes| bytes[4096..].fill(0));
