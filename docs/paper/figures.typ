@@ -167,7 +167,7 @@
   grid(
     row-gutter: 2mm,
     legend(models, markers),
-    chart(labels, (0.25, 0.5, 1, 2), title, draw, log: true, mark: 1, row: 6mm),
+    chart(labels, (0.4, 0.5, 0.75, 1, 1.5, 2, 2.5), title, draw, log: true, mark: 1, row: 6mm),
   )
 })
 

@@ -27,7 +27,9 @@
 #let validations = results.validations.filter(it => it.model in models)
 #let within(rows, metric, limit) = rows.filter(it => calc.abs(it.at(metric) - 1) <= limit).len()
 #let tally(rows, metric, limit) = [#within(rows, metric, limit) of #rows.len()]
-#let timed-cells = results.cells.filter(it => it.verdict != "oversubscribed")
+// The datagrams study takes no checkpoints on purpose, so its cells are always marked as too short.
+#let is-timed(it) = it.verdict != "oversubscribed" and it.study != "datagrams"
+#let timed-cells = results.cells.filter(is-timed)
 
 #align(center)[
   #set par(justify: false)
@@ -144,7 +146,8 @@ since an occasional read-back.
 *Programs.* We use a Jacobi solver and five programs that are modeled on SPLASH-2 @woo1995: LU
 factorization, FFT, radix sort, Barnes–Hut and Water. Each is written once, and the model is chosen
 when it starts. Two further programs use OpenMP and are compiled with GCC, without any reference to
-Plurix. A run counts only if its result equals that of a run without the DSM.
+Plurix. Three more programs only serve to test the simulator. A run counts only if its result equals
+that of a run without the DSM.
 
 *Platform.* All runs used a virtual machine (#results.machine.hardware). Each station and the
 central page server run in a network namespace of their own, and communicate over TCP. Token bucket
@@ -303,6 +306,7 @@ pay for programs that write little.
     first checkpoint. Both use Barnes–Hut under weak consistency.],
 ) <crossover>
 
+#let datagrams(network) = cell("datagrams", network: network, strategy: "snooping").metrics.overhead
 #let snooped = cell("snooping", network: "100mbit-shared", strategy: "snooping").metrics
 
 Snooping saves bandwidth and spends processor time on datagrams and digests. It can only capture
@@ -314,8 +318,14 @@ the run time by #change(snooping("100mbit-shared")). At 1~Gbit/s, the change is
 result at 300~Mbit/s is inconclusive. The
 stations of Jacobi exchange only boundary rows, but do so in every short phase. Snooping then saves
 almost nothing, and the run takes #fixed(overhead("weak", "snooping").median, 1) times as long.
-We did not determine how much of that is due to our implementation, or to the page server's sharing
-the workers' processors.
+Checkpoints and bandwidth do not explain this cost: in short runs that take no checkpoint at all,
+snooping still adds #change(datagrams("1gbit")) at 1~Gbit/s and #change(datagrams("10gbit")) at
+10~Gbit/s. The cost lies in the transfers between stations, and so in part in our implementation,
+which sends each page as a fragmented UDP datagram. The emulated switch also copies these datagrams
+on the sender's processor.
+#for it in ("1gbit", "10gbit") {
+  claim(datagrams(it).low > 1.25, "snooping is expensive without checkpoints")
+}
 #claim(snooping("100mbit-shared").high < 1, "snooping pays at 100 Mbit/s")
 #let middle = snooping("300mbit-shared")
 #claim(middle.low < 1 and 1 < middle.high, "snooping is inconclusive at 300 Mbit/s")
@@ -355,7 +365,7 @@ short.
 }
 #let stalls(model) = [#delays(model).filter(it => it > 1000).len() of #delays(model).len()]
 #let modeled(strategy, metric) = {
-  let cases = select(simulations, network: none, stations: 16)
+  let cases = select(simulations, study: "simulator", network: none, stations: 16)
   cases.map(it => select(it.estimates, strategy: strategy).first().at(metric))
 }
 
@@ -367,9 +377,9 @@ Programs that communicate in every phase induce a checkpoint in every phase. Ind
 avoid some of these write-backs, but a failure can lose commits that other stations have seen. In
 our runs, neither variant recovered reliably faster. Both sometimes stalled for about one failure
 timeout: in #stalls("invalidate-independent") failures with independent checkpoints, and in
-#stalls("invalidate") with induced ones. The likely cause is that the page server waits for a station
-to reconnect before it gives up the pages that only this station holds. We did not measure
-recomputation in this variant.
+#stalls("invalidate") with induced ones. A closed connection does not prove that a station has
+failed, so the page server waits for it to reconnect before it gives up the pages that only this
+station holds. We did not measure recomputation in this variant.
 #claim(geometric-mean(slowdowns("invalidate-independent")) > 1.5, "the gap to weak remains")
 #claim(geometric-mean(induced.map(it => it.median)) > 1, "induced checkpoints cost more")
 #for it in ("invalidate", "invalidate-independent") {
@@ -425,37 +435,49 @@ over to real hardware.
 
 == Accuracy of the simulator
 
-#let timed = validations.filter(it => it.time != none)
-#let weak = select(validations, model: "weak")
-#let others = validations.filter(it => it.model != "weak")
+#let fitted = select(validations, study: "simulator")
+#let held-out = select(validations, study: "held-out")
+#let timed(rows) = rows.filter(it => it.time != none)
+#let misses = for metric in ("bytes", "messages") {
+  let outside = validations.filter(it => calc.abs(it.at(metric) - 1) > 0.1)
+  outside.map(it => it.at(metric + "_variation"))
+}
 
 #figure(
   simulator-figure,
-  caption: [The simulator is most accurate for weak consistency and for few stations. Each point is
-    one program, model and network, and each row names a quantity and a number of stations. The gray
-    bands are the intended tolerances.],
+  caption: [Most predictions are within the intended tolerances (gray bands), but some are off by a
+    factor of two. Each point is one program, model and network, including the held-out programs.
+    Each row names a quantity and a number of stations.],
 ) <validation>
 
 To study larger clusters, Plurix replays recorded traces through the real protocol code in virtual
-time. We aimed for errors of at most 10~% in bytes and messages, and 25~% in time. @validation shows
-that it meets this aim only in part. Predictions range from
-#span(validations.map(it => it.bytes), 2) times the measured value for bytes, from
+time. We aimed for errors of at most 10~% in bytes and messages, and 25~% in time. @validation
+compares the predictions with the medians of real runs, and shows that the simulator meets this aim
+only in part. For the six programs with which we developed it and fitted its processor costs, bytes
+are within the tolerance in #tally(fitted, "bytes", 0.1) cases, messages in
+#tally(fitted, "messages", 0.1), and times in #tally(timed(fitted), "time", 0.25). As an independent
+test, we held out three programs: successive over-relaxation, matrix multiplication and a
+traveling-salesman search (TSP). For them, the counts are only #tally(held-out, "bytes", 0.1),
+#tally(held-out, "messages", 0.1) and #tally(timed(held-out), "time", 0.25). Overall, predictions
+range from #span(validations.map(it => it.bytes), 2) times the measured value for bytes, from
 #span(validations.map(it => it.messages), 2) for messages, and from
-#span(timed.map(it => it.time), 2) for times. Times are within the tolerance in
-#tally(timed, "time", 0.25)
-cases; the simulator's processor costs were fitted to earlier runs of the same programs, so this is
-a measure of fit and not an independent test. Under weak consistency, bytes are within the tolerance
-in #tally(weak, "bytes", 0.1) cases, and messages in #tally(weak, "messages", 0.1). For the other
-models, the counts are #tally(others, "bytes", 0.1) and #tally(others, "messages", 0.1).
-Transactional messages are the least accurate, at
-#tally(select(validations, model: "transactional"), "messages", 0.1). A likely cause is that traffic
-depends on the order in which stations reach a page or a commit, and the simulator gives
-each station a processor, whereas the real stations had to share. It also omits heartbeats and
-simplifies the synchronization within transactions. We therefore base no claim about larger clusters
-on it, and the tool marks predictions outside the validated cases.
+#span(timed(validations).map(it => it.time), 2) for times.
+#claim(within(validations, "bytes", 0.1) > validations.len() / 2, "most bytes are accurate")
+#claim(within(validations, "messages", 0.1) > validations.len() / 2, "most messages are accurate")
 #claim(
-  within(weak, "bytes", 0.1) / weak.len() > within(others, "bytes", 0.1) / others.len(),
-  "the simulator is most accurate for weak consistency",
+  within(held-out, "bytes", 0.1) / held-out.len() < within(fitted, "bytes", 0.1) / fitted.len(),
+  "the simulator is less accurate for the held-out programs",
+)
+
+Traffic depends on races for pages and locks. In #misses.filter(it => it > 0.1).len() of the
+#misses.len() misses for bytes and messages, the confidence interval of the real runs is itself
+wider than the tolerance. Other errors come from the traces, which record the ranges that a program
+borrows, and not which bytes it accesses or in which order. A trace also fixes the division of work,
+which in TSP depends on timing; TSP has the largest error in time. We therefore base no claim about
+larger clusters on the simulator, and the tool marks predictions outside the tested cases.
+#claim(
+  timed(validations).sorted(key: it => calc.abs(calc.ln(it.time))).last().program == "tsp",
+  "TSP has the largest error in time",
 )
 
 = Choosing a configuration
@@ -523,7 +545,7 @@ processors and one disk. This overstates the cost of every option that uses proc
 the workers, in particular snooping, distributed page servers and transactional commits. On
 dedicated hosts, the crossover for snooping may lie at a higher bandwidth. We could not measure
 speed-ups, or the bottleneck that a central page server becomes with many stations. The experiment
-plan also accepts real hosts, but we have not run it on a cluster.
+plan also accepts real hosts, but we have tested that only with network namespaces as hosts.
 
 *Emulated networks.* The emulation limits bandwidth but adds no propagation delay, loss or
 collisions, and its traffic is not encrypted. Low latency favors sequential consistency, which
