@@ -75,9 +75,10 @@ pub(crate) fn generate(options: &Options) -> Result<()> {
     prefault_memory(Plan::new(options.scale).prefault_bytes);
     let mut failed = Vec::new();
     for benchmark in selected {
+        // The limits only stop a benchmark that hangs, so they leave room for slow machines.
         let limit_s = match benchmark.is_long() {
             true => 3600,
-            false => options.scale.choose(60, 100, 1800),
+            false => options.scale.choose(180, 300, 1800),
         };
         let (name, started, mut rows) = (benchmark.name, Instant::now(), String::new());
         if !append_rows(&mut rows, benchmark, &scale, limit_s)? {
