@@ -531,8 +531,8 @@ the model and the checkpointing protocol vary.
 Elnozahy, Johnson and Zwaenepoel @elnozahy1992 showed for message passing that incremental and
 copy-on-write checkpoints matter more than the cost of coordination, and our pause times agree.
 Costa et al. @costa1996 added logging to TreadMarks @amza1996 at almost no cost in time. Our logging
-can be more expensive for programs with short phases, because it tracks all written pages. Recent DSMs
-such as Argo @kaxiras2015 concentrate on the scalability of coherence.
+can be more expensive for programs with short phases, because it tracks all written pages. Recent
+DSMs such as Argo @kaxiras2015 concentrate on the scalability of coherence.
 
 Outside DSM, DMTCP @ansel2009 checkpoints unmodified distributed programs at user level, and SCR
 @moody2010 stores checkpoints on the compute nodes, as our distributed page servers do. CheCUDA
