@@ -133,7 +133,7 @@
     let network = if rate < 1000 { str(rate) + "mbit" } else { "1gbit" }
     ([#rate Mbit/s], (snooping(network + "-shared"),))
   }),
-  (0.6, 0.8, 1, 1.2, 1.4),
+  (0.8, 1, 1.2, 1.4, 1.6),
   "running time relative to no snooping",
   mark: 1,
   width: 75mm,

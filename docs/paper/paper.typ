@@ -186,8 +186,8 @@ lists.
 
 #figure(
   speed-figure(),
-  caption: [Transactions are several times slower for the four programs that rewrite their data in
-    every phase. Sequential consistency stays close to weak consistency.],
+  caption: [Transactions at least double the median running time of the four programs that rewrite
+    their data in every phase. Sequential consistency stays close to weak consistency.],
 ) <speed>
 
 @speed compares the models without checkpoints. In the geometric mean, the programs take
@@ -204,7 +204,8 @@ bytes change. In the ten-second runs of the next section, which use a smaller gr
 takes #fixed(per-iteration, 0) times as long with transactions as in the corresponding weak run.
 #claim(per-iteration > slowdown("jacobi", "transactional").high, "long runs are slower still")
 #for it in ("jacobi", "lu", "fft", "radix") {
-  claim(slowdown(it, "transactional").low > 2, it + " is several times slower with transactions")
+  let (median, low) = slowdown(it, "transactional")
+  claim(median > 2 and low > 1, it + " takes at least twice as long with transactions")
 }
 #claim(calc.max(..slowdowns("sequential")) < 2, "sequential consistency stays close to weak")
 
@@ -228,10 +229,10 @@ The pause is not the whole cost, because the upload competes with the workers fo
 links. Under weak consistency, the run time grows by #change(overhead("weak", "blocking")) with
 blocking checkpoints, and by #change(overhead("weak", "nonblocking")) with non-blocking ones. These
 intervals overlap, so the run times alone are inconclusive. Under transactional consistency,
-non-blocking checkpoints have no measurable cost: the run time changes by
-#change(overhead("transactional", "nonblocking")).
+non-blocking checkpoints have no measurable cost. The run time even changes by
+#change(overhead("transactional", "nonblocking")), for a reason that we did not investigate.
 #claim(overhead("weak", "blocking").low < overhead("weak", "nonblocking").high, "intervals overlap")
-#claim(overhead("transactional", "nonblocking").low < 1, "they have no measurable cost")
+#claim(overhead("transactional", "nonblocking").high < 1, "they even shorten the run")
 #for model in ("weak", "sequential") {
   claim(pause(model, "blocking") > 5 * pause(model, "nonblocking"), "blocking pauses are longer")
   let others = ("nonblocking", "blocking", "distributed", "logging").map(it => overhead(model, it))
@@ -300,7 +301,7 @@ pay for programs that write little.
 
 #figure(
   grid(columns: 2, column-gutter: 4mm, snooping-figure, logging-figure),
-  caption: [Each refinement pays only if the resource that it saves is scarce. Left: snooping on a
+  caption: [Each refinement pays most if the resource that it saves is scarce. Left: snooping on a
     shared network, with a checkpoint every 0.5~s. Right: message logging with 2 to 8 stations on
     #results.machine.processors processors at 10~Gbit/s, with a failure after 1.5~s, before the
     first checkpoint. Both use Barnes–Hut under weak consistency.],
@@ -338,19 +339,17 @@ on the sender's processor.
 )
 
 Message logging saves the survivors' processor time. The replacement must still repeat all phases
-since the checkpoint, so it gains only if it can use the processors that the survivors leave idle.
+since the checkpoint, so it gains most if it can use the processors that the survivors leave idle.
 With a processor for each station, logging changes the recovery time by #change(logging(2)). With
 four stations on the same processors, the change is #change(logging(4)), and with eight it is
 #change(logging(8)). A replacement on a surviving host would also share processors, but we did
 not measure that case. Without failures, logging adds #change(logging-cost) to Barnes–Hut and
-#change(added("logging")) to Jacobi, relative to non-blocking checkpoints alone. Neither result is
-conclusive. The log must still note every written page in every phase, and Jacobi's phases are
-short.
-#claim(logging-cost.low < 1 and added("logging").low < 1, "the cost of logging is inconclusive")
-#claim(logging(2).median > 0.85, "logging hardly shortens recovery on two stations")
-#for it in (4, 8) {
-  claim(logging(it).high < 1 and logging(it).median < 0.5, "logging halves the recovery time")
-}
+#change(added("logging")) to Jacobi, relative to non-blocking checkpoints alone. Only the cost for
+Jacobi is significant. The log must still note every written page in every phase, and Jacobi's
+phases are short.
+#claim(logging-cost.low < 1 and 1 < added("logging").low, "logging costs time only for Jacobi")
+#claim((2, 4, 8).all(it => logging(it).high < 1), "logging shortens recovery")
+#claim(logging(8).high < logging(2).low, "logging gains most with shared processors")
 
 == Independent and communication-induced checkpoints
 
@@ -511,7 +510,7 @@ larger clusters on the simulator, and the tool marks predictions outside the tes
 
     [a replacement will share processors with survivors, and phases are long],
     [message logging],
-    [memory for the log; phases must be deterministic],
+    [memory and time for the log; phases must be deterministic],
 
     [a GPU only reads a resource], [re-upload], [a master copy in the heap],
     [a GPU computes a resource], [read-back], [its size in every checkpoint],
@@ -570,7 +569,7 @@ not corrected for multiple comparisons. We chose the conditions in @crossovers a
 The consistency model decides when a DSM pays for fault tolerance. Transactions pay at every commit
 and recover almost immediately. Weak and sequential consistency pay at checkpoints and after
 failures, and for programs that write much, they finish first unless failures are very frequent. The
-refinements that were designed for the clusters of twenty years ago still work, but pay only where
+refinements that were designed for the clusters of twenty years ago still work, but pay mainly where
 bandwidth or processors are scarce. The source of this paper, its data and the command that repeats
 the experiment are part of the Plurix repository.
 
@@ -640,6 +639,6 @@ its command line, and `data/results.json` has every comparison with the simulato
       (entry(it, "recovery_ms", 0) + dagger(it),)
     },
   ),
-  caption: [Stages of a recovery, in milliseconds. The medians hide the occasional stalls of the
-    induced and independent variants.],
+  caption: [Stages of a recovery, in milliseconds. The medians of the induced and independent
+    variants summarize a mixture of fast recoveries and stalls.],
 )

@@ -136,6 +136,9 @@
     + ", and a blocking one for "
     + milliseconds(pause("weak", "blocking"))
     + ".",
-  "Snooping pays only on a slow shared link, and message logging halves the recovery time only if "
-    + "the replacement shares processors with the survivors.",
+  "Snooping pays only on a slow shared link, and message logging shortens recovery by "
+    + share(1 - logging(2).median)
+    + " with one station per processor and by "
+    + share(1 - logging(8).median)
+    + " with four.",
 )
