@@ -129,6 +129,11 @@ impl World {
                 }
                 old => {
                     let log = old.and_then(|old| old.peer.take_message_log());
+                    if log.is_none() {
+                        for worker in local_workers(plan, index) {
+                            logs.stores.roll_back((worker, epoch.start.phase));
+                        }
+                    }
                     let log = log.unwrap_or(MessageLog::new(logs.max_bytes));
                     station.peer.enable_message_log(log);
                 }

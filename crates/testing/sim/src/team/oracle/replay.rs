@@ -46,6 +46,19 @@ impl Stores {
         (worker, self.syncs.get(&worker).copied().unwrap_or(0))
     }
 
+    /// Discards the stores of a worker that has lost its log, from the interval it rolls back to.
+    ///
+    /// The worker may be suspended before it executes anything, and must then replay nothing.
+    pub(crate) fn roll_back(&mut self, worker: WorkerInterval) {
+        self.discard_from((worker, 0));
+    }
+
+    fn discard_from(&mut self, first: Segment) {
+        let ((worker, _), _) = first;
+        let end = ((worker + 1, 0), 0);
+        self.segments.retain(|it, _| !(first..end).contains(it));
+    }
+
     /// Must be called before a worker executes or replays anything.
     pub(crate) fn enter(&mut self, worker: WorkerInterval, is_replay: bool, values: &mut Values) {
         let segment = self.segment(worker);
@@ -54,8 +67,7 @@ impl Stores {
         }
         if !is_replay {
             // This execution replaces any earlier one, from here on.
-            let end = ((worker.0 + 1, 0), 0);
-            self.segments.retain(|it, _| !(segment..end).contains(it));
+            self.discard_from(segment);
         }
         for (address, value) in self.segments.get(&segment).into_iter().flatten() {
             // A log that was suspended within the segment also has the value from before the store.
@@ -103,4 +115,23 @@ pub(crate) fn check_hidden(view: &View, mut pages: impl Iterator<Item = PageNumb
         "suspended workers can access {accessible:?} during replay"
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replay_excludes_stores_that_were_rolled_back() {
+        let [first, second] = [0, 1].map(|offset| Address::new(PageNumber(7), offset));
+        let mut stores = Stores::default();
+        stores.stored((0, 1), (first, 7));
+        stores.stored((1, 1), (second, 8));
+        stores.roll_back((0, 1));
+
+        let mut values = Values::default();
+        stores.enter((0, 1), true, &mut values);
+        stores.enter((1, 1), true, &mut values);
+        assert_eq!((values.at(first), values.at(second)), (0, 8));
+    }
 }
