@@ -21,8 +21,8 @@ use plurix::{ErrorKind, Incarnation, Result, Station};
 use tracing::warn;
 
 use crate::collector::Collector;
-use crate::native::{NO_HOST, NativeState};
-use crate::record::{Record, record};
+use crate::native::{NO_HOST, NativeState, suspension};
+use crate::record::{Record, record, running_record};
 use crate::supervisor::{Exit, Supervisor};
 use crate::worker::Executable;
 use crate::{EXIT_EXCLUDED, JobExit, catalog, finish, slots};
@@ -80,6 +80,42 @@ struct WorkerExit {
     exit: Exit,
 }
 
+/// How a job survives a worker that cannot be restarted.
+enum Preserved {
+    /// The job waits until the user resumes it.
+    Suspended,
+    /// The job waits for a host that can run it.
+    Moved,
+    No,
+}
+
+impl WorkerExit {
+    /// Keeps the checkpoints of a native job. Its worker records the program's end itself, so any
+    /// other exit is a failure of Plurix or of the host.
+    fn preserve_job(&self, tx: &mut plurix::Transaction<'_>) -> Result<Preserved> {
+        let (number, exit) = (self.number, &self.exit);
+        let Some(at) = running_record(tx, number)? else {
+            return Ok(Preserved::No);
+        };
+        if exit.code == EXIT_EXCLUDED
+            || !tx.is_alive(self.owner)
+            || !NativeState::exists(tx, number)?
+        {
+            return Ok(Preserved::No);
+        }
+        let reason = exit.failure.as_deref().unwrap_or_default();
+        if NativeState::update(tx, number, |tx, it| it.suspend(tx, exit.code, reason))? {
+            return Ok(Preserved::Suspended);
+        }
+        Ok(
+            match exit.is_restart_limit && *tx.get(tx.get(at)?.progress)? > 0 {
+                true => Preserved::Moved,
+                false => Preserved::No,
+            },
+        )
+    }
+}
+
 impl Launcher {
     /// Creates a launcher that has not claimed any slots.
     #[must_use]
@@ -111,6 +147,7 @@ impl Launcher {
             for number in catalog::active(tx)? {
                 if let Some(at) = record(tx, number)?
                     && tx.get(at)?.is_running()
+                    && suspension(tx, number)?.is_none()
                 {
                     running.push(*tx.get(at)?);
                 }
@@ -127,7 +164,12 @@ impl Launcher {
 
     /// Handles the exit of a worker that is not restarted. Ends its job or, if this host was
     /// excluded from the job, releases this station's worker slots to other hosts.
-    fn handle_exit(&mut self, station: &mut Station, event: WorkerExit) -> Result<()> {
+    fn handle_exit(&mut self, station: &mut Station, mut event: WorkerExit) -> Result<()> {
+        match station.transaction(|tx| event.preserve_job(tx))? {
+            Preserved::Suspended => return Ok(()),
+            Preserved::Moved => event.exit.code = EXIT_EXCLUDED,
+            Preserved::No => {}
+        }
         let WorkerExit {
             owner,
             number,

@@ -133,6 +133,12 @@ pub struct NativeState {
     pub signals: [u64; 2],
     /// Zero while the program runs. Afterwards, 256 plus its exit code, or the fatal signal.
     pub exit: u64,
+    /// Nonzero if the user can resume the job by repeating the command that started it.
+    pub is_resumable: u64,
+    /// The exit code of the failure that has [suspended](Self::suspend) the job, or zero.
+    pub suspension: u64,
+    /// The value of `starts` when the program last failed after a restore, or zero.
+    pub failed_execution: u64,
     /// The inode number of the job's directory when the user last resumed the job, or zero.
     pub directory_inode: u64,
     /// The current path of the directory in which the job was started.
@@ -264,6 +270,21 @@ impl NativeState {
         Ok(())
     }
 
+    /// Stops the job after a failure, but keeps its checkpoints and its undo log. No station runs it
+    /// until `suspension` is reset. Returns `false` if the job is not resumable.
+    pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<bool> {
+        if self.is_resumable != 0 {
+            let text = format!(
+                "plurix: {reason}\nplurix: the job is not recorded as finished, and keeps its \
+                 checkpoint; run the same command to try again, here or on another host\n"
+            );
+            self.output
+                .push(tx, &[&[tag::WARNING], text.as_bytes()].concat())?;
+            self.suspension = code.max(1) as u64;
+        }
+        Ok(self.is_resumable != 0)
+    }
+
     /// Returns the current path of the directory in which the job was started.
     pub fn directory(&self, tx: &Transaction<'_>) -> Result<PathBuf> {
         Ok(OsStr::from_bytes(tx.get(self.directory)?).into())
@@ -305,6 +326,28 @@ pub(crate) fn retire(station: &mut Station, number: u64) -> Result<()> {
     CheckpointStore::discard(station, state.team)?;
     NativeState::trim(station, number, |it| &mut it.undo, u64::MAX)?;
     NativeState::trim(station, number, |it| &mut it.input, u64::MAX)
+}
+
+/// Returns the exit code of job `number` if it is [suspended](NativeState::suspend).
+pub fn suspension(tx: &Transaction<'_>, number: u64) -> Result<Option<i32>> {
+    Ok(find_in(tx, number)?
+        .map(|it| it.suspension as i32)
+        .filter(|it| *it != 0))
+}
+
+/// Marks job `number` as resumable, and lets the stations run it again if it is suspended. Does
+/// nothing for other kinds of job.
+pub fn make_resumable(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
+    if suspension(tx, number)?.is_some()
+        && let Some(at) = record(tx, number)?
+    {
+        tx.get_mut(at)?.claims.fill(0);
+    }
+    if let Some(at) = tx.find_root::<NativeState>(&state_root(number))? {
+        let state = tx.get_mut(at)?;
+        (state.is_resumable, state.suspension) = (1, 0);
+    }
+    Ok(())
 }
 
 fn find(station: &mut Station, number: u64) -> Result<Option<NativeState>> {

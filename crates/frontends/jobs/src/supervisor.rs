@@ -11,7 +11,8 @@
 //! A Rust process does not record the end of its job. Unless it asks for a restart, its exit ends
 //! the job, with its exit code and its remaining output.
 //!
-//! The job also fails when restarts reach a [limit](crate::restart).
+//! The job also fails when restarts reach a [limit](crate::restart). A native job that can be
+//! resumed is [suspended](crate::native::NativeState::suspend) instead of failing.
 
 use std::io::{self, PipeReader, Read};
 use std::os::unix::process::ExitStatusExt;
@@ -59,6 +60,8 @@ pub(crate) struct Exit {
     pub(crate) failure: Option<String>,
     /// See [`JobExit::output_tail`](crate::JobExit::output_tail).
     pub(crate) output_tail: Vec<u8>,
+    /// Whether the process has reached a restart limit, so that another host may succeed.
+    pub(crate) is_restart_limit: bool,
 }
 
 impl Exit {
@@ -67,6 +70,7 @@ impl Exit {
             code,
             failure: Some(failure),
             output_tail: Vec::new(),
+            is_restart_limit: false,
         }
     }
 }
@@ -176,6 +180,7 @@ impl Supervisor {
                     code,
                     failure,
                     output_tail,
+                    is_restart_limit: false,
                 });
             }
             if status.success() || state.is_stopped {
@@ -198,7 +203,10 @@ impl Supervisor {
             let Some(delay) = state.restarts.fail(cause, process.started.elapsed()) else {
                 let count = state.restarts.count();
                 let text = format!("giving up after {count} failures without progress: {text}");
-                return Some(Exit::failed(code, text));
+                return Some(Exit {
+                    is_restart_limit: true,
+                    ..Exit::failed(code, text)
+                });
             };
             state.last_failure = text;
             drop(

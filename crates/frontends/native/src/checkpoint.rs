@@ -25,6 +25,7 @@ use plurix_process::{
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
+use crate::fallback::Fallback;
 use crate::output::Output;
 use crate::page_map::{PageMap, STATE, Source, TABLE, encode};
 use crate::worker::{MainThread, Shared};
@@ -57,6 +58,9 @@ pub(crate) struct State {
     pub(crate) pages: RangeSet,
     pub(crate) output: Output,
     pub(crate) positions: Positions,
+    /// Counts the job's checkpoints from 1.
+    pub(crate) number: u64,
+    pub(crate) fallback: Option<Fallback>,
 }
 
 /// The positions in the job's journals before which a checkpoint needs no entries.
@@ -65,6 +69,12 @@ pub(crate) struct Positions {
     pub(crate) undo: u64,
     pub(crate) input: u64,
     output: u64,
+}
+
+impl Positions {
+    pub(crate) fn total(self) -> u64 {
+        self.undo + self.input + self.output
+    }
 }
 
 /// The state of the checkpoint thread.
@@ -81,8 +91,9 @@ pub(crate) struct Checkpointer {
     /// The pages and positions of the latest checkpoint.
     stored: RangeSet,
     positions: Positions,
-    /// Page numbers that the page servers want rewritten, and that the program does not use.
-    obsolete: Vec<Range<u32>>,
+    /// The number of the checkpoint that the program was restored from.
+    restored: Option<u64>,
+    fallback: Option<Fallback>,
     /// The total length of the journals when the last checkpoint was captured.
     journal_bytes: u64,
     /// The program's resident pages at the last checkpoint, and the pages that it uploaded.
@@ -112,6 +123,8 @@ impl Checkpointer {
         job: &plurix_jobs::Job,
         latest: Option<(PageMap, State)>,
     ) -> Self {
+        let restored = latest.as_ref().map(|(_, it)| it.number);
+        let fallback = latest.as_ref().and_then(|(_, it)| it.fallback);
         let (map, stored, positions) =
             latest.map_or_else(Default::default, |(map, it)| (map, it.pages, it.positions));
         Self {
@@ -125,8 +138,9 @@ impl Checkpointer {
             unsynced: Unsynced::default(),
             stored,
             positions,
-            obsolete: Vec::new(),
-            journal_bytes: positions.undo + positions.input + positions.output,
+            restored,
+            fallback,
+            journal_bytes: positions.total(),
             previous_pages: (0, 0),
             warn_after: WARN_AFTER,
         }
@@ -140,8 +154,26 @@ impl Checkpointer {
         self.main.call(|_, _| Ok(()))
     }
 
+    /// Makes the next checkpoints retain the one that was restored. All pages must be loaded.
+    fn retain_fallback(&mut self) -> Result<()> {
+        if let Some(number) = self.restored {
+            let execution = self.shared.heap.read(|_, state| Ok(state.starts))?;
+            let pages = (&mut self.map, self.store.capacity());
+            self.fallback =
+                Fallback::retain(self.fallback, (number, self.positions), execution, pages);
+        }
+        Ok(())
+    }
+
+    /// Lets the next checkpoint free the fallback, with its journal entries and backups.
+    fn drop_fallback(&mut self) {
+        self.fallback = None;
+        self.map.unpin();
+    }
+
     /// Takes checkpoints of process `pid` until it ends or the cluster fails.
     pub(crate) fn run(&mut self, pid: i32, is_enabled: bool) -> Result<()> {
+        self.retain_fallback()?;
         let mut obstacle = None::<Obstacle>;
         loop {
             self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
@@ -167,6 +199,12 @@ impl Checkpointer {
                 continue;
             }
             self.journal_bytes = journal_bytes;
+            if self
+                .fallback
+                .is_some_and(|it| it.has_expired(journal_bytes))
+            {
+                self.drop_fallback();
+            }
             let result = self.checkpoint(resident);
             if !matches!(result, Err(Error::NodeLost(_))) {
                 self.main.call(|process, _| process.resume())?;
@@ -367,6 +405,8 @@ impl Checkpointer {
                 pages,
                 output,
                 positions,
+                number: self.store.count() + 1,
+                fallback: self.fallback.map(Fallback::aged),
             },
             self.tracker.take().ok_or(Error::Gone)?,
         ))
@@ -382,12 +422,11 @@ impl Checkpointer {
         {
             send(&mut self.store, &mut self.map, &pages, Bytes::new())?;
         }
-        let is_unused = |(_, addresses): &(_, Option<Range<u64>>)| addresses.is_none();
-        for numbers in std::mem::take(&mut self.obsolete) {
+        for numbers in self.map.obsolete.clone() {
             let unused = self
                 .map
                 .addresses(numbers)
-                .filter(is_unused)
+                .filter(|it| self.map.is_free(it.0.start))
                 .map(|it| (it.0, Bytes::new()));
             self.store.send(unused.collect()).map_err(host_error)?;
         }
@@ -416,20 +455,22 @@ impl Checkpointer {
         self.main.call(|process, _| process.resume())?;
         lock(&self.shared.output).release(state.output.accepted());
         self.stored = state.pages;
+        self.map.obsolete.clear();
         self.schedule_rewrite(rewrite);
         // The page servers fall back to the previous checkpoint if the latest one is damaged.
         let previous = std::mem::replace(&mut self.positions, state.positions);
-        self.retire(previous)
+        self.retire(self.fallback.map_or(previous, |it| it.positions))
     }
 
     /// Makes the next checkpoint include the given page numbers.
     fn schedule_rewrite(&mut self, mut numbers: Vec<Range<u32>>) {
         numbers.sort_by_key(|it| it.start);
         let mut addresses = Vec::new();
-        for (numbers, found) in numbers.into_iter().flat_map(|it| self.map.addresses(it)) {
+        let parts = Vec::from_iter(numbers.into_iter().flat_map(|it| self.map.addresses(it)));
+        for (numbers, found) in parts {
             match found {
                 Some(range) => addresses.push(range),
-                None => self.obsolete.push(numbers),
+                None => self.map.obsolete.push(numbers),
             }
         }
         addresses.sort_by_key(|it| it.start);

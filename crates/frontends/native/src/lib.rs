@@ -18,6 +18,7 @@
 mod bundle;
 mod checkpoint;
 mod client;
+mod fallback;
 mod heap;
 mod input;
 mod launch;

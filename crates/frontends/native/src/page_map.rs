@@ -22,6 +22,8 @@ const TABLE_CHUNKS: u32 = 4;
 pub(crate) const TABLE: u64 = 1 << 63;
 /// The address of the encoded state that a checkpoint has in addition to the program's pages.
 pub(crate) const STATE: u64 = TABLE + TABLE_CHUNKS as u64 * CHUNK_BYTES;
+/// Marks the entry of a chunk that belongs to the [fallback](crate::fallback).
+const PINNED: u64 = 1 << 62;
 
 /// The address of each chunk of page numbers.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,6 +34,8 @@ pub(crate) struct PageMap {
     addresses: Vec<Option<u64>>,
     chunks: BTreeMap<u64, u32>,
     free: Vec<u32>,
+    /// The page numbers of freed chunks that the page servers still store.
+    pub(crate) obsolete: Vec<Range<u32>>,
 }
 
 impl From<Vec<Option<u64>>> for PageMap {
@@ -46,6 +50,7 @@ impl From<Vec<Option<u64>>> for PageMap {
                 .map(|it| it.1)
                 .collect(),
             addresses,
+            obsolete: Vec::new(),
         }
     }
 }
@@ -105,7 +110,8 @@ impl PageMap {
         Some(first..first + ((part.end - part.start) / PAGE_BYTES) as u32)
     }
 
-    /// Splits `numbers` by chunk. Each part comes with its addresses, unless its chunk is free.
+    /// Splits `numbers` by chunk. Each part comes with its addresses, unless its chunk is free
+    /// or pinned.
     pub(crate) fn addresses(
         &self,
         numbers: Range<u32>,
@@ -116,7 +122,8 @@ impl PageMap {
                 .addresses
                 .get((part.start / CHUNK_PAGES) as usize)
                 .copied()
-                .flatten();
+                .flatten()
+                .filter(|it| it & PINNED == 0);
             let start =
                 chunk.map(|it| it * CHUNK_BYTES + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES);
             let length = part.len() as u64 * PAGE_BYTES;
@@ -124,12 +131,60 @@ impl PageMap {
         })
     }
 
+    /// Returns whether the chunk of page `number` is free.
+    pub(crate) fn is_free(&self, number: u32) -> bool {
+        let entry = self.addresses.get((number / CHUNK_PAGES) as usize);
+        entry.is_none_or(Option::is_none)
+    }
+
+    /// Replaces the pinned chunks with the current ones, whose addresses then get new page numbers.
+    /// Returns `false`, with nothing pinned, unless both fit well into `capacity` pages.
+    pub(crate) fn pin(&mut self, capacity: u32) -> bool {
+        self.unpin();
+        let has_room = self.chunks.len() * 3 <= (capacity / CHUNK_PAGES) as usize;
+        if has_room {
+            self.reassign(|it| Some(it | PINNED));
+        }
+        has_room
+    }
+
+    /// Frees the pinned chunks.
+    pub(crate) fn unpin(&mut self) {
+        self.reassign(|it| (it & PINNED == 0).then_some(it));
+    }
+
+    /// Replaces the current chunks with the pinned ones.
+    pub(crate) fn revert(&mut self) {
+        self.reassign(|it| (it & PINNED != 0).then_some(it & !PINNED));
+    }
+
+    /// Changes or frees the entry of each chunk in use, except for those of the table.
+    fn reassign(&mut self, change: impl Fn(u64) -> Option<u64>) {
+        let Self {
+            mut addresses,
+            mut obsolete,
+            ..
+        } = std::mem::take(self);
+        let entries = (0..).zip(&mut addresses).skip(TABLE_CHUNKS as usize);
+        for (chunk, entry) in entries.filter(|it| it.1.is_some()) {
+            *entry = entry.and_then(&change);
+            if entry.is_none() {
+                obsolete.push(chunk * CHUNK_PAGES..(chunk + 1) * CHUNK_PAGES);
+            }
+        }
+        *self = Self {
+            obsolete,
+            ..addresses.into()
+        };
+    }
+
     /// Frees the chunks that have none of the `needed` pages of the program.
     pub(crate) fn retain(&mut self, needed: &RangeSet) {
         self.chunks.retain(|address, chunk| {
-            let start = address * CHUNK_BYTES;
-            let is_used =
-                start >= TABLE || needed.within(start..start + CHUNK_BYTES).next().is_some();
+            let start = (address & !PINNED) * CHUNK_BYTES;
+            let is_used = address & PINNED != 0
+                || start >= TABLE
+                || needed.within(start..start + CHUNK_BYTES).next().is_some();
             if !is_used {
                 self.addresses[*chunk as usize] = None;
                 self.free.push(*chunk);
@@ -201,7 +256,7 @@ impl PageSource for Source<'_> {
 
 /// Version of the encoding of a checkpoint. Raise it when any type in a checkpoint or in the undo
 /// log changes.
-const VERSION: u64 = 1;
+const VERSION: u64 = 2;
 /// An encoded value starts with its padded length and the version.
 const HEADER_BYTES: usize = 16;
 

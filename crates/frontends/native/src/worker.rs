@@ -32,8 +32,8 @@ use crate::checkpoint::{Checkpointer, State};
 use crate::heap::Heap;
 use crate::input::Feeder;
 use crate::output::{self, ENTRY_BYTES, Irreproducible, Output};
-use crate::page_map::{PageMap, STATE, Source, TABLE};
-use crate::{host_error, launch, lock, peers, profile};
+use crate::page_map::{PageMap, Source};
+use crate::{fallback, host_error, launch, lock, peers, profile};
 
 /// Maximum delay of output, input and signals.
 const STREAM_PERIOD: Duration = Duration::from_millis(20);
@@ -349,13 +349,14 @@ fn run(
     })?;
     if state.starts > 0 {
         store.on_restart();
-        let text = match store.count() {
+        let text = match saved.map_or(0, |it| it.number) {
             0 => "restarted the program, which had no checkpoint yet".to_owned(),
             count => format!("restored the program from checkpoint {count}"),
         };
         shared.heap.notify(tag::RECOVERY, &text)?;
     }
 
+    let restored = saved.map(|_| Instant::now());
     let mut checkpointer =
         Checkpointer::new(Arc::clone(&shared), main.clone(), store, &job, latest);
     let (pid, is_enabled) = (process.id(), job.checkpoint_policy.is_some());
@@ -378,7 +379,8 @@ fn run(
         run_streams(&streams, &signals, is_attached)
     })?;
     let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
-    finish(&mut process, &mut host, exit)
+    let is_suspect = restored.is_some_and(|at| fallback::is_suspect(exit, at));
+    finish(&mut process, &mut host, exit, is_suspect)
 }
 
 /// Prepares to distribute the program's threads. Warns and returns `None` if this host cannot.
@@ -412,12 +414,7 @@ fn create_home(
 fn load_latest(store: &mut CheckpointStore, job: &NativeState) -> Result<Option<(PageMap, State)>> {
     let mut latest = None;
     if store.count() > 0 {
-        let map = Source {
-            store,
-            map: &PageMap::default(),
-        }
-        .decode(TABLE)?;
-        let state: State = Source { store, map: &map }.decode(STATE)?;
+        let (map, state) = fallback::load(store, job)?;
         state.image.check_cpu()?;
         latest = Some((map, state));
     }
@@ -516,8 +513,9 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
     }
 }
 
-/// Stores the remaining output and the result of a program that has ended.
-fn finish(process: &mut Process, host: &mut JobHost, exit: Exit) -> Result<()> {
+/// Stores the remaining output and the result of a program that has ended. If Plurix may have caused
+/// a failure, the exit `is_suspect`, and the job remains resumable.
+fn finish(process: &mut Process, host: &mut JobHost, exit: Exit, is_suspect: bool) -> Result<()> {
     let exit = match exit {
         Exit::Code(code) => EXITED + code as u64,
         Exit::Signal(signal) => match host.bundle.manifest.cpu.missing_on_host() {
@@ -538,12 +536,18 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit) -> Result<()> {
         unsynced.sync()?;
     }
     let _publisher = lock(&shared.publisher);
-    lock(&shared.output).finish()?;
+    // A program that has failed early need not have repeated all of its output.
+    let finished = lock(&shared.output).finish();
+    finished.or_else(|error| if is_suspect { Ok(()) } else { Err(error) })?;
     while !lock(&shared.output).is_published() {
         output::publish(&shared.output, &shared.heap)?;
     }
     if host.bundle.manifest.options.is_profiling {
         profile::print(&process.take_profile(), &host.bundle, &shared.heap)?;
+    }
+    let (code, crash) = describe_exit(exit);
+    if is_suspect && fallback::on_suspect_exit(&shared.heap, code, crash)? {
+        std::process::exit(0);
     }
     shared.heap.update(|_, state| {
         let _: () = state.exit = exit;
@@ -559,9 +563,8 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit) -> Result<()> {
     result
 }
 
-/// Ends the job of a program whose `exit` is recorded in the heap.
-fn end_job(station: &mut Station, number: u64, exit: u64) -> Result<()> {
-    crate::clean_up(station, number).map_err(host_error)?;
+/// Returns the exit code for a [`NativeState::exit`], and a description if it is a crash.
+fn describe_exit(exit: u64) -> (i32, Option<String>) {
     let signal = (exit < EXITED).then_some(exit as i32);
     let failure = signal.map(|it| {
         format!(
@@ -569,9 +572,19 @@ fn end_job(station: &mut Station, number: u64, exit: u64) -> Result<()> {
             plurix_process::signal_name(it)
         )
     });
+    (
+        signal.map_or(exit as i32 - EXITED as i32, |it| 128 + it),
+        failure,
+    )
+}
+
+/// Ends the job of a program whose `exit` is recorded in the heap.
+fn end_job(station: &mut Station, number: u64, exit: u64) -> Result<()> {
+    crate::clean_up(station, number).map_err(host_error)?;
+    let (exit_code, failure) = describe_exit(exit);
     let exit = JobExit {
         observer: station.incarnation(),
-        exit_code: signal.map_or(exit as i32 - EXITED as i32, |it| 128 + it),
+        exit_code,
         failure: failure.as_deref(),
         output_tail: &[],
     };

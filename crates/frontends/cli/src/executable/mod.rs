@@ -14,6 +14,7 @@ use std::io::{self, Write};
 use plurix::{ErrorKind, Ptr, Station, Transaction, plain};
 use plurix_apps::team::Placement;
 use plurix_apps::{App, AppError, Progress, Report};
+use plurix_jobs::native::{make_resumable, suspension};
 use plurix_jobs::{
     JobError, Language, OutputReader, State, Stream, Submission, WaitReporter, find, poll,
     set_checkpoint_policy, submit_with,
@@ -238,6 +239,9 @@ impl App for JobApp {
         // When `setup` is repeated after a lost session, keep the read position, so that no output
         // is printed twice.
         if self.output.number() != self.number {
+            if !self.is_temporary {
+                station.transaction(|tx| make_resumable(tx, self.number))?;
+            }
             // The final report always contains the whole output.
             let position = match self.captured {
                 Some(_) => Vec::new(),
@@ -279,7 +283,11 @@ impl App for JobApp {
             let _ = writeln!(io::stderr().lock(), "{report}");
         }
         let (state, checkpoints) = (job.state, job.progress_count);
-        let done = checkpoints + u64::from(state != State::Running || self.is_output_closed);
+        let is_suspended = station
+            .transaction(|tx| suspension(tx, self.number))?
+            .is_some();
+        let done = checkpoints
+            + u64::from(state != State::Running || is_suspended || self.is_output_closed);
         Ok(Progress {
             done,
             total: checkpoints + 1,
@@ -306,6 +314,16 @@ impl App for JobApp {
             let mut report = Report::default().with("exit_code", EXIT_BROKEN_PIPE);
             report.exit_code = Some(EXIT_BROKEN_PIPE);
             return Ok(report);
+        }
+        if let Some(code) = station.transaction(|tx| suspension(tx, self.number))? {
+            let mut report = Report::default()
+                .with("exit_code", code)
+                .with("state", "suspended");
+            report.exit_code = Some(code);
+            return Ok(match self.captured.take() {
+                Some(output) => report.with("output", output),
+                None => report,
+            });
         }
         // Repeating the command from now on prints the job's whole output as its stored result.
         store_position(station, &[])?;

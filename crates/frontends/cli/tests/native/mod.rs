@@ -8,6 +8,7 @@ mod packages;
 mod process;
 mod profile;
 mod streams;
+mod suspension;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -210,14 +211,20 @@ impl Run<'_> {
     #[track_caller]
     fn advance(&mut self) {
         self.wait_for_log("point 1");
+        self.wait_for_checkpoint();
+        self.sandbox.release(1);
+        self.wait_for_log("point 2");
+    }
+
+    /// Waits for a checkpoint that starts after this call.
+    #[track_caller]
+    fn wait_for_checkpoint(&mut self) {
         // One checkpoint may have been in progress, and another may not be counted yet.
         let target = self.checkpoints() + 3;
         wait_until("a checkpoint", || {
             assert!(!self.has_exited(), "{}", self.log());
             self.checkpoints() >= target
         });
-        self.sandbox.release(1);
-        self.wait_for_log("point 2");
     }
 
     /// Returns the program's process, which is the child of its companion.

@@ -1,0 +1,62 @@
+//! Failures after which a job keeps its checkpoint, and the same command resumes it.
+
+use std::fs;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{RESTORED, RUN, Sandbox};
+use crate::common::{assert_contains, concurrently, proc_status};
+
+const SUM: &str = "549755289600\n";
+
+#[test]
+fn failure_after_a_restore_returns_to_the_restored_checkpoint() {
+    concurrently([(11, 139), (0, 7)], |(signal, code)| {
+        let Some(sandbox) = Sandbox::with_program("fragile.c", "") else {
+            return;
+        };
+        let start = || sandbox.start(&format!("ulimit -c 0; exec {RUN} ../fragile {signal}"));
+        let mut run = start();
+        run.wait_for_log("point 1");
+        run.signal(Signal::TERM);
+        run.finish().assert_fails(85, "");
+
+        fs::write(sandbox.0.join("unsuitable"), "").unwrap();
+        sandbox.release(1);
+        let mut run = start();
+        run.wait_for_log("point 2");
+        run.wait_for_checkpoint();
+        // Neither checkpoints of the damage nor another restore displace the good checkpoint.
+        assert!(run.kill_program());
+        run.wait_for_checkpoint();
+        sandbox.release(2);
+        run.finish().assert_fails(code, "the same command");
+        start().finish().assert_fails(code, "the same command");
+
+        fs::remove_file(sandbox.0.join("unsuitable")).unwrap();
+        let outcome = start().finish();
+        let log = &outcome.log;
+        assert_eq!((outcome.code, outcome.text()), (Some(0), SUM), "{log}");
+        let files = Vec::from_iter(outcome.files.values().map(|it| &it.1[..]));
+        assert_eq!(files, [SUM.as_bytes()]);
+    });
+}
+
+#[test]
+fn crash_of_the_worker_keeps_the_checkpoint() {
+    let Some(sandbox) = Sandbox::with_program("fragile.c", "") else {
+        return;
+    };
+    let start = || sandbox.start(&format!("ulimit -c 0; exec {RUN} ../fragile 0"));
+    let mut run = start();
+    run.wait_for_log("point 1");
+    run.wait_for_checkpoint();
+    let parent = |pid| Pid::from_raw(proc_status(pid, "PPid:")? as i32);
+    let worker = run.program().and_then(parent).and_then(parent).unwrap();
+    kill_process(worker, Signal::ABORT).unwrap();
+    run.finish().assert_fails(134, "the same command");
+    (1..=2).for_each(|point| sandbox.release(point));
+    let outcome = start().finish();
+    assert_contains(&outcome.log, RESTORED);
+    assert_eq!(outcome.text(), SUM);
+}

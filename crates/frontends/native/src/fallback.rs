@@ -1,0 +1,117 @@
+//! Protects a job against a restore that succeeds, but leaves the program unable to continue.
+//!
+//! The checkpoints that follow such a restore may contain the damage. For a while they therefore
+//! also contain the checkpoint that was restored, the *fallback*. This needs no additional upload,
+//! because the first checkpoint after a restore stores all pages again.
+
+use std::time::{Duration, Instant};
+
+use plurix::team::job::CheckpointStore;
+use plurix_jobs::native::NativeState;
+use plurix_process::{Error, Exit, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::checkpoint::{Positions, State};
+use crate::heap::Heap;
+use crate::page_map::{PageMap, STATE, Source, TABLE};
+
+/// Time after a restore during which checkpoints contain the fallback.
+const RETENTION: Duration = Duration::from_secs(60);
+/// The fallback is dropped early if it keeps this many bytes in the job's journals.
+const JOURNAL_BYTES_MAX: u64 = 256 << 20;
+/// Time after a restore during which an error exit is not final.
+const SUSPECT_PERIOD: Duration = Duration::from_secs(600);
+
+/// Describes the fallback whose pages are [pinned](PageMap::pin) in a checkpoint.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Fallback {
+    /// The number of the checkpoint.
+    pub(crate) number: u64,
+    pub(crate) positions: Positions,
+    /// The value of [`NativeState::starts`] in the execution that retains the fallback.
+    execution: u64,
+    /// How long the program has run between the fallback and `restored`.
+    age: Duration,
+    #[serde(skip, default = "Instant::now")]
+    restored: Instant,
+}
+
+impl Fallback {
+    /// Chooses the fallback of a program that has just been restored from checkpoint `number`, and
+    /// pins its pages. A recent `inherited` one remains. Returns `None` if the heap is too small.
+    pub(crate) fn retain(
+        inherited: Option<Self>,
+        (number, positions): (u64, Positions),
+        execution: u64,
+        (map, capacity): (&mut PageMap, u32),
+    ) -> Option<Self> {
+        let (number, positions, age) = match inherited.filter(|it| it.age < RETENTION) {
+            Some(it) => (it.number, it.positions, it.age),
+            None if map.pin(capacity) => (number, positions, Duration::ZERO),
+            None => return None,
+        };
+        Some(Self {
+            number,
+            positions,
+            execution,
+            age,
+            restored: Instant::now(),
+        })
+    }
+
+    /// Returns the description to store in a checkpoint that is taken now.
+    pub(crate) fn aged(mut self) -> Self {
+        self.age += self.restored.elapsed();
+        self
+    }
+
+    /// Returns whether to drop the fallback, given the total length of the job's journals.
+    pub(crate) fn has_expired(&self, journal_bytes: u64) -> bool {
+        self.restored.elapsed() >= RETENTION
+            || journal_bytes > self.positions.total() + JOURNAL_BYTES_MAX
+    }
+}
+
+/// Loads everything but the program's pages from the latest checkpoint, or from its fallback if
+/// the program has failed since.
+pub(crate) fn load(store: &mut CheckpointStore, job: &NativeState) -> Result<(PageMap, State)> {
+    let table = &PageMap::default();
+    let mut map: PageMap = Source { store, map: table }.decode(TABLE)?;
+    let mut state: State = Source { store, map: &map }.decode(STATE)?;
+    if (state.fallback).is_some_and(|it| it.execution <= job.failed_execution) {
+        map.revert();
+        state = Source { store, map: &map }.decode(STATE)?;
+        state.fallback = None;
+    }
+    Ok((map, state))
+}
+
+/// Returns whether the restore at time `restored` may have caused `exit`. A crash is suspect at any
+/// time, because code that depends on the host may run rarely.
+pub(crate) fn is_suspect(exit: Exit, restored: Instant) -> bool {
+    match exit {
+        Exit::Code(code) => code != 0 && restored.elapsed() < SUSPECT_PERIOD,
+        _ => true,
+    }
+}
+
+/// Handles a [suspect](is_suspect) exit, which `crash` describes if a signal has caused it. Returns
+/// whether the job is suspended. Otherwise it cannot be resumed, and must end.
+///
+/// # Errors
+/// [`Error::Incompatible`] if another station should try first.
+pub(crate) fn on_suspect_exit(heap: &Heap, code: i32, crash: Option<String>) -> Result<bool> {
+    let can_move = crash.is_some() && heap.station().members() > 1;
+    let cause = crash.unwrap_or_else(|| format!("the program exited with code {code}"));
+    let reason = format!("{cause} after it was restored from a checkpoint");
+    let is_suspended = heap.update(|tx, state| {
+        let is_first = std::mem::replace(&mut state.failed_execution, state.starts) == 0;
+        // The rollback to the fallback invalidates the later checkpoints.
+        tx.durable();
+        match can_move && is_first {
+            true => Ok(None),
+            false => state.suspend(tx, code, &reason).map(Some),
+        }
+    })?;
+    is_suspended.ok_or(Error::Incompatible(reason))
+}
