@@ -120,7 +120,19 @@ pub(super) struct Userfault {
 }
 
 impl Userfault {
+    /// Fails unless the kernel performs every change of access. The feature flags do not show that:
+    /// Linux 5.19 to 6.3 accept all of them, but reject `CONTINUE` with write protection.
     pub(super) fn new(bytes: usize) -> io::Result<Self> {
+        use Access::{None, Read, Write};
+        let probe = Self::map(PAGE_BYTES)?;
+        for change in [None, Read, Write, Read, None, Write].windows(2) {
+            probe.set_access(0..PAGE_BYTES, change[0], change[1])?;
+        }
+        probe.unprotect_all()?;
+        Self::map(bytes)
+    }
+
+    fn map(bytes: usize) -> io::Result<Self> {
         let flags = USER_MODE_ONLY | UserfaultfdFlags::CLOEXEC | UserfaultfdFlags::NONBLOCK;
         // SAFETY: the descriptor is private to this type and is only used on its own mapping.
         let descriptor = unsafe { userfaultfd(flags) }.map_err(with_call_name("userfaultfd"))?;
