@@ -44,6 +44,7 @@ pub use files::{Files, Root, Unsynced};
 pub use image::Image;
 pub use memory::{Loader, PAGE_BYTES, PageSource, Tracker};
 pub use probe::{Probe, probe_host};
+pub use procfs::path_of;
 pub use ranges::RangeSet;
 pub use replay::{Diverged, Replay};
 pub use sys::namespaces::{Namespaces, enter_namespaces};

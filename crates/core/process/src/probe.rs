@@ -1,15 +1,12 @@
 //! Tries the kernel features that running and distributing a program needs, for `plurix doctor`.
 
-use std::fs::File;
-
 use rustix::process::{getppid, setpriority_process};
 
 use crate::distributed::check_host;
-use crate::error::{Context as _, Error, Result};
+use crate::enter_namespaces;
+use crate::error::{Error, Result};
 use crate::sys::Pid;
-use crate::sys::userfault::{self, ASYNC_WRITE_PROTECTION, Query};
 use crate::tracer::{Events, FIRST_PID, check_descriptors, install_filter};
-use crate::{PAGE_BYTES, enter_namespaces};
 
 const PID: Pid = FIRST_PID as Pid;
 
@@ -58,9 +55,7 @@ pub fn probe_host() -> Vec<Probe> {
 }
 
 fn try_tracking(events: &mut Events) -> Result<()> {
-    let pagemap = File::open(format!("/proc/{PID}/pagemap")).context("open /proc")?;
-    let can_scan = userfault::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}).is_ok();
-    if can_scan && events.userfault(PID, ASYNC_WRITE_PROTECTION)?.is_some() {
+    if events.write_tracking(PID)?.is_some() {
         return Ok(());
     }
     let text = "every checkpoint reads all of the program's memory while it is paused; use Linux \

@@ -6,9 +6,14 @@ use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
+
+/// A thread of the companion whose descriptors the program may open. The kernel denies that for a
+/// thread that has more capabilities than the program.
+pub(crate) static UNPRIVILEGED_THREAD: OnceLock<Pid> = OnceLock::new();
 
 /// Reads `/proc/PID/NAME`.
 pub(crate) fn read(pid: Pid, name: &str) -> Result<Vec<u8>> {
@@ -30,13 +35,10 @@ pub(crate) fn field(text: &str, name: &str, radix: u32) -> Option<u64> {
 }
 
 /// Returns the path through which the companion and the program can open a file of the companion.
-pub(crate) fn path_of(file: impl AsFd) -> PathBuf {
-    format!(
-        "/proc/{}/fd/{}",
-        std::process::id(),
-        file.as_fd().as_raw_fd()
-    )
-    .into()
+pub fn path_of(file: impl AsFd) -> PathBuf {
+    let thread = UNPRIVILEGED_THREAD.get().copied();
+    let thread = thread.unwrap_or_else(|| std::process::id() as Pid);
+    format!("/proc/{thread}/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
 /// Returns the path that a file had before it was unlinked, if `/proc` marks it as deleted.

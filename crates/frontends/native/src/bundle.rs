@@ -13,7 +13,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::ops::Range;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -257,7 +257,9 @@ impl Bundle {
         let executable = self.fetch(station, path, self.manifest.executable.clone())?;
         if let Some((loader, name)) = self.manifest.loader.clone() {
             let loader = self.fetch(station, Path::new(LOADER_NAME), loader)?;
-            let mut path = format!("/proc/1/fd/{}", loader.as_raw_fd()).into_bytes();
+            let mut path = plurix_process::path_of(&loader)
+                .into_os_string()
+                .into_encoded_bytes();
             // A loader with a very short path must exist on this host.
             if path.len() <= name.len() {
                 path.resize(name.len(), 0);

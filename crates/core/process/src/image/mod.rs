@@ -112,24 +112,21 @@ impl Image {
         self.cpu().check_host()
     }
 
-    /// Splits the stored `pages` into those that are loaded before the program continues, and the
-    /// mappings that are loaded afterwards.
-    fn split(&self, pages: &RangeSet) -> (RangeSet, Vec<std::ops::Range<u64>>) {
+    /// Returns the mappings whose stored `pages` are loaded while the program runs.
+    fn lazy_mappings(&self, pages: &RangeSet) -> Vec<std::ops::Range<u64>> {
         let stored = |it: &Mapping| pages.within(it.range.clone()).collect::<RangeSet>().len();
         let lazy = self
             .mappings
             .iter()
             .filter(|it| it.is_private_memory() && stored(it) >= LAZY_BYTES_MIN);
-        let lazy: Vec<_> = lazy.map(|it| it.range.clone()).collect();
-        // The kernel writes to these addresses on its own.
-        let pinned = self.threads.iter().flat_map(Thread::kernel_addresses);
-        let pinned: RangeSet = pinned.map(|it| whole_pages(it..it + PAGE_BYTES)).collect();
-        let deferred = lazy
-            .iter()
-            .cloned()
-            .collect::<RangeSet>()
-            .difference(&pinned);
-        (pages.difference(&deferred), lazy)
+        lazy.map(|it| it.range.clone()).collect()
+    }
+
+    /// Returns the pages that the restore modifies, or that the kernel accesses on its own.
+    fn pinned_pages(&self) -> RangeSet {
+        let addresses = self.threads.iter().flat_map(Thread::kernel_addresses);
+        let pages = addresses.map(|it| whole_pages(it..it + PAGE_BYTES));
+        pages.chain([self.executable.vdso.range.clone()]).collect()
     }
 }
 
@@ -243,7 +240,6 @@ impl Process {
             .try_for_each(|it| it.restore(&mut process))?;
         process.confine(launch, true, image.last_pid)?;
         set_limits(pid, &image.limits)?;
-        let loader = loader.map(|start| start()).transpose()?;
         process.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
         image
             .threads
@@ -252,21 +248,28 @@ impl Process {
         Ok((process, loader))
     }
 
-    /// Loads the pages that the program needs first. Returns a function that creates the loader of
-    /// the others, after which system calls can no longer access those.
+    /// Loads the pages that the program needs first. Returns the loader of the others, which
+    /// system calls cannot access yet.
     fn load_pages(
         &mut self,
         (image, pages): (&Image, &RangeSet),
         unnamed: &[(usize, File)],
         source: &mut dyn PageSource,
-    ) -> Result<Option<impl FnOnce() -> Result<Loader> + use<>>> {
-        let (eager, lazy) = image.split(pages);
+    ) -> Result<Option<Loader>> {
+        let lazy = image.lazy_mappings(pages);
         let userfault = if lazy.is_empty() {
             None
         } else {
             self.events.userfault(self.pid, 0)?
         };
-        let eager = if userfault.is_some() { &eager } else { pages };
+        let mut loader = userfault.and_then(|it| Loader::new(it, lazy.clone(), pages).ok());
+        let eager = match &mut loader {
+            Some(loader) => {
+                loader.preload(source, &image.pinned_pages())?;
+                &pages.difference(&lazy.into_iter().collect())
+            }
+            None => pages,
+        };
         let main = Tracee::main(self.pid);
         let of_files = image
             .mappings
@@ -289,8 +292,7 @@ impl Process {
                 }
             }
         })?;
-        let (rest, loaded) = (pages.difference(eager), eager.clone());
-        Ok(userfault.map(|it| move || Loader::new(it, lazy, rest, &loaded)))
+        Ok(loader)
     }
 }
 

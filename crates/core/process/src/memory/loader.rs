@@ -131,25 +131,24 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// Intercepts the accesses to `mappings`, of which `stored` must be loaded and `loaded` already
-    /// is.
+    /// Intercepts the accesses to `mappings`, and prepares to load their part of `stored`.
+    ///
+    /// Nothing may have accessed the mappings or their neighbors yet. The kernel could have
+    /// allocated a huge page, whose other pages would then be zero instead of missing. It neither
+    /// allocates nor collapses huge pages over the missing pages of a registered mapping.
     pub(crate) fn new(
         userfault: Userfault,
         mappings: Vec<Range<u64>>,
-        stored: RangeSet,
-        loaded: &RangeSet,
+        stored: &RangeSet,
     ) -> Result<Self> {
         for range in &mappings {
             userfault.register(range, MODE_MISSING).context(ACTION)?;
         }
         let state = State {
-            missing: mappings
-                .iter()
-                .cloned()
-                .collect::<RangeSet>()
-                .difference(loaded),
+            missing: mappings.iter().cloned().collect(),
             ..State::default()
         };
+        let stored = stored.intersection(&state.missing);
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).context(ACTION)?;
         Ok(Self {
             userfault,
@@ -164,6 +163,17 @@ impl Loader {
                 wake,
             }),
         })
+    }
+
+    /// Loads the missing pages among `pages`, so that the kernel and the companion can access them.
+    pub(crate) fn preload(&mut self, source: &mut dyn PageSource, pages: &RangeSet) -> Result<()> {
+        let pages = pages.intersection(&self.progress.state().missing);
+        for zeros in pages.difference(&self.stored).iter() {
+            self.install(zeros, &[]).context(ACTION)?;
+        }
+        let stored = pages.intersection(&self.stored);
+        self.stored = self.stored.difference(&pages);
+        load(source, &stored, |range, bytes| self.install(range, bytes))
     }
 
     /// Loads all pages, first those that the program waits for. Afterwards, wake
@@ -192,7 +202,7 @@ impl Loader {
             let wake = [self.userfault.as_fd(), self.progress.wake.as_fd()];
             for (range, bytes) in source.receive(&wake)? {
                 self.outstanding -= range.end - range.start;
-                self.install(range, &bytes)?;
+                self.install(range, &bytes).context(ACTION)?;
             }
         }
         for range in &self.mappings {
@@ -213,7 +223,7 @@ impl Loader {
             .collect();
         let stored: RangeSet = self.stored.within(range).collect();
         for zeros in missing.difference(&stored).iter() {
-            self.install(zeros, &[])?;
+            self.install(zeros, &[]).context(ACTION)?;
         }
         let stored = missing.intersection(&stored);
         stored.iter().try_for_each(|it| self.request(source, it))
@@ -243,7 +253,7 @@ impl Loader {
         first_from(self.cursor).or_else(|| first_from(0))
     }
 
-    fn install(&self, range: Range<u64>, bytes: &[u8]) -> Result<()> {
+    fn install(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
         // One request must not span several mappings.
         let overlapping = self
             .mappings
@@ -252,11 +262,8 @@ impl Loader {
         for part in overlapping.map(|it| it.start.max(range.start)..it.end.min(range.end)) {
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
             match bytes.get(offsets) {
-                Some(bytes) => self
-                    .userfault
-                    .copy(part.start, bytes, false)
-                    .context(ACTION)?,
-                None => self.userfault.zero(&part).context(ACTION)?,
+                Some(bytes) => self.userfault.copy(part.start, bytes, false)?,
+                None => self.userfault.zero(&part)?,
             }
         }
         self.progress.state().missing.remove(range);

@@ -21,12 +21,14 @@ use crate::error::{Context as _, Result};
 use crate::image::{Contents, Mapping};
 use crate::sys::userfault::{self, Query, Userfault, category};
 use crate::sys::{self, Pid};
-use crate::tracer::Process;
+use crate::tracer::{Events, Process};
 
 /// Maximum number of ranges in one `process_vm_readv` call.
 const RANGES_PER_READ: usize = 1024;
 /// Minimum size of a range without holes that is scanned separately.
 const DENSE_BYTES_MIN: u64 = 4 << 20;
+/// Number of bytes that one page table or one huge page maps.
+const TABLE_BYTES: u64 = 2 << 20;
 /// Number of pages whose entries are read from `/proc/PID/pagemap` at a time.
 const PAGEMAP_BATCH: u64 = 1 << 14;
 
@@ -53,6 +55,17 @@ pub struct Tracker {
     can_precopy: bool,
 }
 
+impl Events {
+    /// Returns a userfaultfd with which the kernel tracks the writes of a process, if it can.
+    pub(crate) fn write_tracking(&mut self, pid: Pid) -> Result<Option<Userfault>> {
+        let pagemap = File::open(format!("/proc/{pid}/pagemap")).context("open /proc")?;
+        match userfault::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}) {
+            Ok(()) => self.userfault(pid, userfault::ASYNC_WRITE_PROTECTION),
+            Err(_) => Ok(None),
+        }
+    }
+}
+
 impl Process {
     /// Starts to track the writes to the current mappings of the paused program. Pass the tracker
     /// of the previous checkpoint, if there is one.
@@ -74,9 +87,7 @@ impl Process {
                 execution: self.executions,
                 pagemap: open("pagemap")?,
                 memory: open("mem")?,
-                userfault: self
-                    .events
-                    .userfault(self.pid, userfault::ASYNC_WRITE_PROTECTION)?,
+                userfault: self.events.write_tracking(self.pid)?,
                 mappings: Vec::new(),
                 files: Vec::new(),
                 file_pages: RangeSet::default(),
@@ -236,6 +247,14 @@ impl Tracker {
             self.scan_private(next..dense.start, 0, &mut visit)?;
             visit(dense.clone(), false);
             next = dense.end;
+            // The query skips addresses without a page table, such as a discarded huge page.
+            for table in dense.start / TABLE_BYTES..dense.end.div_ceil(TABLE_BYTES) {
+                let (start, mut exists) = (dense.start.max(table * TABLE_BYTES), false);
+                self.scan_pagemap(&(start..start + PAGE_BYTES), |_, _| exists = true)?;
+                if !exists {
+                    visit(start..dense.end.min((table + 1) * TABLE_BYTES), true);
+                }
+            }
             userfault::scan(&self.pagemap, dense, query, &mut visit)?;
         }
         self.scan_private(next..range.end, 0, visit)

@@ -70,7 +70,8 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
                 "cannot {action}: {error}; running an unmodified executable requires user \
                  namespaces. Check the sysctl settings user.max_user_namespaces (above 0) and \
                  kernel.apparmor_restrict_unprivileged_userns (0), or start the container with \
-                 --security-opt seccomp=unconfined --security-opt systempaths=unconfined"
+                 --security-opt seccomp=unconfined --security-opt systempaths=unconfined \
+                 --security-opt apparmor=unconfined"
             ))
         }
     };
@@ -102,6 +103,8 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     mount(c"/", libc::MS_REC | libc::MS_SLAVE).map_err(forbidden("isolate the mounts"))?;
     let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     mount(c"/proc", flags).map_err(forbidden("mount /proc"))?;
+    let thread = start_unprivileged_thread().context("start a thread")?;
+    crate::procfs::UNPRIVILEGED_THREAD.get_or_init(|| thread);
     Ok(Namespaces {
         outer_pid,
         is_unprivileged,
@@ -158,13 +161,30 @@ fn set_signal_mask(mask: u64) -> io::Result<()> {
     check(unsafe { libc::syscall(call, how, &raw const mask, 0_usize, 8_usize) }).map(drop)
 }
 
-/// Drops all capabilities of the calling thread.
+/// Starts a thread that has no capabilities and only sleeps. Returns its id.
+fn start_unprivileged_thread() -> io::Result<Pid> {
+    let (sender, started) = std::sync::mpsc::channel();
+    std::thread::Builder::new().spawn(move || {
+        let dropped = set_signal_mask(!0).and(retain_capabilities(CapabilitySet::empty()));
+        let _ = sender.send(dropped.map(|()| thread::gettid().as_raw_nonzero().get()));
+        loop {
+            std::thread::park();
+        }
+    })?;
+    started.recv().map_err(io::Error::other)?
+}
+
+/// Drops the capabilities of the calling thread, except for the one that a tracer needs if
+/// `kernel.yama.ptrace_scope` is 2. That capability applies only inside the user namespace.
 pub(crate) fn drop_capabilities() -> io::Result<()> {
-    let [effective, permitted, inheritable] = [CapabilitySet::empty(); 3];
+    retain_capabilities(CapabilitySet::SYS_PTRACE)
+}
+
+fn retain_capabilities(retained: CapabilitySet) -> io::Result<()> {
     let sets = CapabilitySets {
-        effective,
-        permitted,
-        inheritable,
+        effective: retained,
+        permitted: retained,
+        inheritable: CapabilitySet::empty(),
     };
     Ok(thread::set_capabilities(None, sets)?)
 }

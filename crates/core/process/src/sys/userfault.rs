@@ -57,7 +57,7 @@ impl Userfault {
     }
 
     fn request<const N: usize>(&self, request: u64, mut words: [u64; N]) -> io::Result<()> {
-        // SAFETY: the callers pass addresses in the other process, and `copy` a readable slice.
+        // SAFETY: the callers pass addresses in the other process.
         unsafe { ioctl(&self.0, request, &mut words) }.map(drop)
     }
 
@@ -70,10 +70,31 @@ impl Userfault {
     }
 
     /// Fills missing pages with `bytes`, and wakes the threads that wait for them.
+    /// A page that already exists is an error.
     pub(crate) fn copy(&self, address: u64, bytes: &[u8], is_protected: bool) -> io::Result<()> {
         let (source, length) = (bytes.as_ptr() as u64, bytes.len() as u64);
         let mode = u64::from(is_protected) << 1;
-        self.request(0xc000_aa03, [address, source, length, mode, 0])
+        self.fill(0xc000_aa03, |done| {
+            [address + done, source + done, length - done, mode, 0]
+        })
+    }
+
+    /// Repeats a request that has filled only some pages, and has stored their size in its last
+    /// word. `words` returns the argument, given the number of bytes that are done.
+    fn fill<const N: usize>(
+        &self,
+        request: u64,
+        words: impl Fn(u64) -> [u64; N],
+    ) -> io::Result<()> {
+        let mut done = 0;
+        loop {
+            let mut words = words(done);
+            // SAFETY: the callers pass addresses in the other process, and `copy` a readable slice.
+            match unsafe { ioctl(&self.0, request, &mut words) } {
+                Err(_) if words[N - 1] as i64 > 0 => done += words[N - 1],
+                result => return result.map(drop),
+            }
+        }
     }
 
     /// Write-protects pages, or removes the protection and wakes the threads that wait for them.
@@ -84,7 +105,10 @@ impl Userfault {
 
     /// Fills missing pages with zeros, and wakes the threads that wait for them.
     pub(crate) fn zero(&self, range: &Range<u64>) -> io::Result<()> {
-        self.request(0xc000_aa04, [range.start, range.end - range.start, 0, 0])
+        let length = range.end - range.start;
+        self.fill(0xc000_aa04, |done| {
+            [range.start + done, length - done, 0, 0]
+        })
     }
 
     /// Returns some of the faults that threads wait for and that have not been returned yet.

@@ -192,12 +192,11 @@ impl Process {
         install_filter(&mut self.events, self.pid, &filter)?;
         let path = "/proc/sys/kernel/ns_last_pid";
         std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;
-        check_descriptors(self.pid)?;
         // The companion changes files on the program's behalf, so it must have the same rights.
         if self.namespaces.is_unprivileged {
             namespaces::drop_capabilities().context("drop capabilities")?;
         }
-        Ok(())
+        check_descriptors(self.pid)
     }
 }
 
@@ -326,8 +325,9 @@ fn start_traced(spawn: &Spawn<'_>, clock_shifts: [i64; 2]) -> Result<io::PipeWri
     })?;
     ptrace::seize(spawn.pid).map_err(|error| {
         Error::Incompatible(format!(
-            "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 0 or 1, \
-             allow ptrace in the container, and do not run Plurix under strace -f or a debugger"
+            "cannot trace the program: {error}; set the sysctl kernel.yama.ptrace_scope to 2 or \
+             less (lowering it from 3 requires a reboot), allow ptrace in the container, and do \
+             not run Plurix under strace -f or a debugger"
         ))
     })?;
     Ok(gate)

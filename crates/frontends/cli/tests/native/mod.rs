@@ -5,6 +5,7 @@
 mod distributed;
 mod files;
 mod packages;
+mod platform;
 mod process;
 mod profile;
 mod streams;

@@ -47,17 +47,6 @@ fn worker_of_a_station_that_has_exited_does_not_join() {
 }
 
 #[test]
-fn checkpoints_work_without_userfaultfd() {
-    let Some(sandbox) = Sandbox::with_program("process.c", "-DSPARSE_SHIFT=20") else {
-        return;
-    };
-    let outcome = sandbox
-        .start(&format!("../process forbid-userfaultfd {RUN} ../process"))
-        .roll_back();
-    outcome.assert_equals(&sandbox.native("../process"));
-}
-
-#[test]
 fn preempted_job_resumes_with_its_own_code_limits_and_clocks() {
     let Some(sandbox) = Sandbox::with_program("process.c", "") else {
         return;

@@ -181,11 +181,7 @@ impl Shadow {
 fn apply(range: Range<u64>, request: impl Fn(Range<u64>) -> io::Result<()>) -> io::Result<()> {
     request(range.clone()).or_else(|_| {
         let mut pages = range.step_by(PAGE_BYTES as usize);
-        pages.try_for_each(|page| match request(page..page + PAGE_BYTES) {
-            // The first attempt has already installed this page.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            result => result,
-        })
+        pages.try_for_each(|page| request(page..page + PAGE_BYTES))
     })
 }
 

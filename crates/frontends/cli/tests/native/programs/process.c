@@ -3,8 +3,6 @@
 #include "steps.h"
 
 #include <fenv.h>
-#include <linux/filter.h>
-#include <linux/seccomp.h>
 #include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
@@ -112,18 +110,6 @@ static void *finish(void *unused) {
     return unused;
 }
 
-/* Does what the default profile of a container runtime does. */
-static void forbid_userfaultfd(void) {
-    struct sock_filter filter[] = {
-        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, 0),
-        BPF_JUMP(BPF_JMP | BPF_JEQ, SYS_userfaultfd, 0, 1),
-        BPF_STMT(BPF_RET, SECCOMP_RET_ERRNO | EPERM),
-        BPF_STMT(BPF_RET, SECCOMP_RET_ALLOW),
-    };
-    CHECK(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0);
-    CHECK(prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &(struct sock_fprog){4, filter}) == 0);
-}
-
 static void start_threads(pthread_t workers[]) {
     pthread_mutexattr_t attributes;
     pthread_mutexattr_init(&attributes);
@@ -145,10 +131,6 @@ int main(int count, char **arguments) {
         main_thread = pthread_self();
         pthread_create(&thread, NULL, finish, NULL);
         pthread_exit(NULL);
-    }
-    if (count > 2 && strcmp(arguments[1], "forbid-userfaultfd") == 0) {
-        forbid_userfaultfd();
-        CHECK(execv(arguments[2], arguments + 2) == 0);
     }
     sigset_t blocked, pending;
     sigemptyset(&blocked), sigaddset(&blocked, SIGUSR2), sigprocmask(SIG_BLOCK, &blocked, NULL);
