@@ -16,6 +16,7 @@ mod shell;
 mod tidy;
 mod verify;
 mod violation;
+mod vm;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -61,6 +62,8 @@ enum Task {
     Loom,
     /// Build a local S3 server and run the backup tests against it.
     S3,
+    /// Test recovery in virtual machines: other kernels and CPUs, NFS, and power cuts.
+    Vm(vm::Options),
     /// Lint and test the separate workspace in gpu/, which needs a Vulkan driver.
     Gpu,
     /// Run the GPU benchmark, and update its table in docs/guide/how-to/gpu.md.
@@ -128,6 +131,7 @@ fn run(task: Task) -> Result<()> {
         Task::Bench { profile, arguments } => runners::bench(&root, &profile, &arguments),
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
+        Task::Vm(options) => vm::run(&root, &options),
         Task::Gpu => gpu::check(&root),
         Task::GpuBench { profile } => gpu::bench(&root, &profile),
         Task::Fix => verify::fix(&root),

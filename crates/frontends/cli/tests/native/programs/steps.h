@@ -2,7 +2,8 @@
  *
  * If STEPS_CONTROL names a directory, the program waits at step 60 until the file `1` exists there,
  * and at step 140 for the file `2`. In between it has a socket open, which prevents checkpoints. A
- * failure at the second point therefore rolls back exactly 80 steps.
+ * failure at the second point therefore rolls back exactly 80 steps. Once the file `started`
+ * exists, a program that starts over fails.
  */
 #ifndef _GNU_SOURCE
 #define _GNU_SOURCE
@@ -38,7 +39,11 @@ static void begin_step(int step) {
     static int blocker = -1;
     const char *control = getenv("STEPS_CONTROL"), *delay = getenv("STEPS_DELAY");
     if (delay) usleep(atoi(delay));
-    if (control && step == 60) {
+    if (control && step == 1) {
+        char started[4096];
+        snprintf(started, sizeof started, "%s/started", control);
+        CHECK(access(started, F_OK) != 0);
+    } else if (control && step == 60) {
         hold(control, 1);
         CHECK((blocker = socket(AF_UNIX, SOCK_DGRAM, 0)) >= 0);
     } else if (control && step == 140) {

@@ -1,0 +1,176 @@
+//! Boots QEMU guests, and runs shell scripts in them over a serial port.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::image::Images;
+use super::switch::Switch;
+use crate::shell::{KillOnDrop, command, run_checked};
+
+/// Deadline for a boot, a script or a condition. It allows for emulation on a busy host.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A kind of host.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Machine {
+    /// The series of Debian's kernel: `6.1` or `6.12`.
+    pub(super) kernel: &'static str,
+    /// The value of QEMU's `-cpu` option.
+    pub(super) cpu: &'static str,
+}
+
+/// The network and the disks of one scenario's guests.
+pub(super) struct Cluster {
+    dir: PathBuf,
+    _switch: Switch,
+}
+
+impl Cluster {
+    /// Creates a cluster without guests in the empty directory `dir`.
+    pub(super) fn new(images: &Images, dir: &Path) -> Result<Self> {
+        symlink(&images.system, dir.join("system"))?;
+        symlink(&images.programs, dir.join("programs.img"))?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            _switch: Switch::start(dir)?,
+        })
+    }
+
+    /// Boots `node1`, `node2` and so on, concurrently. A guest that has run before keeps its disk.
+    pub(super) fn boot<const N: usize>(&self, machines: [Machine; N]) -> Result<[Guest; N]> {
+        let guests = (1..).zip(machines).map(|(n, it)| self.power_on(n, it));
+        let mut guests = guests.collect::<Result<Vec<_>>>()?;
+        for guest in &mut guests {
+            let console = self.dir.join(format!("{}.console", guest.name));
+            wait_until("a guest to boot", || {
+                let text = String::from_utf8_lossy(&fs::read(&console)?).into_owned();
+                ensure!(guest.qemu.0.try_wait()?.is_none(), "QEMU exited: {text}");
+                Ok(text.contains("the guest is ready"))
+            })?;
+        }
+        guests.try_into().ok().context("a guest is missing")
+    }
+
+    fn power_on(&self, number: u8, Machine { kernel, cpu }: Machine) -> Result<Guest> {
+        let name = format!("node{number}");
+        let disk = format!("{name}.qcow2");
+        if !self.dir.join(&disk).exists() {
+            let create = format!("create -q -f qcow2 -F raw -b system/root.img {disk}");
+            let mut qemu_img = command("qemu-img", &self.dir);
+            run_checked(qemu_img.args(create.split(' ')), "cannot create a disk")?;
+        }
+        // An emulated guest's clock counts instructions, so that a busy host causes no timeouts.
+        // The emulator is slow at string instructions, and translates code again for each address.
+        let (accelerator, tuning) = match has_kvm() {
+            true => (format!("kvm -smp 2 -cpu {cpu}"), ""),
+            false => (
+                format!("tcg -icount shift=1 -cpu {cpu},-erms"),
+                "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests",
+            ),
+        };
+        let arguments = format!(
+            "-accel {accelerator} -m 2G -nodefaults -display none -no-reboot -device virtio-rng \
+             -kernel system/vmlinux-{kernel} -initrd system/initrd-{kernel} \
+             -drive file={disk},if=virtio -drive file=programs.img,if=virtio,format=raw,readonly=on \
+             -serial stdio -serial unix:{name}.control,server=on,wait=off {}",
+            Switch::qemu_arguments(number)
+        );
+        let console = File::create(self.dir.join(format!("{name}.console")))?;
+        let mut qemu = command("setpriv", &self.dir);
+        qemu.args(["--pdeathsig=KILL", "qemu-system-x86_64"]);
+        qemu.args(arguments.split(' ')).arg("-append");
+        qemu.arg(format!(
+            "console=ttyS0 quiet panic=-1 node={number} {tuning}"
+        ));
+        qemu.stdin(Stdio::null()).stdout(console.try_clone()?);
+        Ok(Guest {
+            transcript: console.try_clone()?,
+            start: Instant::now(),
+            qemu: KillOnDrop(qemu.stderr(console).spawn()?),
+            control: self.dir.join(format!("{name}.control")),
+            name,
+        })
+    }
+}
+
+/// Returns whether KVM can run unmodified kernels. Some cloud machines have a `/dev/kvm` without
+/// hardware virtualization, which supports only paravirtualized guests.
+pub(super) fn has_kvm() -> bool {
+    let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    cpu.split(' ').any(|flag| matches!(flag, "vmx" | "svm"))
+        && File::options().write(true).open("/dev/kvm").is_ok()
+}
+
+/// A running virtual machine.
+pub(super) struct Guest {
+    name: String,
+    qemu: KillOnDrop,
+    control: PathBuf,
+    /// The console log, to which each script is added.
+    transcript: File,
+    start: Instant,
+}
+
+impl Guest {
+    /// Runs a `bash -e` script without privileges, and returns its output. Fails if the script does.
+    pub(super) fn run(&self, script: &str) -> Result<String> {
+        self.run_as("user", script)
+    }
+
+    /// Like [`run`](Self::run), with privileges.
+    pub(super) fn run_as_root(&self, script: &str) -> Result<String> {
+        self.run_as("root", script)
+    }
+
+    /// Returns whether the shell command `condition` succeeds.
+    pub(super) fn holds(&self, condition: &str) -> Result<bool> {
+        let script = format!("if {{ {condition}; }} &>/dev/null; then echo yes; fi");
+        Ok(self.run(&script)? == "yes")
+    }
+
+    /// Stops the guest instantly. Its page cache is lost, and its connections are not closed.
+    pub(super) fn cut_power(self) {
+        drop(self.qemu);
+    }
+
+    fn run_as(&self, user: &str, script: &str) -> Result<String> {
+        let name = &self.name;
+        let mut transcript = &self.transcript;
+        writeln!(
+            transcript,
+            "[{:.1?}] {user}$ {script}",
+            self.start.elapsed()
+        )?;
+        let mut control = UnixStream::connect(&self.control)?;
+        control.set_read_timeout(Some(TIMEOUT))?;
+        write!(control, "{user} {script}\0")?;
+        let mut reply = Vec::new();
+        let received = BufReader::new(control).read_until(0, &mut reply);
+        received.with_context(|| format!("`{script}` did not finish on {name}"))?;
+        let reply = String::from_utf8_lossy(&reply);
+        let reply = reply.strip_suffix('\0').and_then(|it| it.split_once(' '));
+        let (code, output) = reply.with_context(|| format!("{name} crashed in `{script}`"))?;
+        ensure!(
+            code == "0",
+            "`{script}` exited with {code} on {name}:\n{output}"
+        );
+        Ok(output.to_owned())
+    }
+}
+
+/// Polls `condition` until it holds. `what` is phrased to follow "waiting for".
+pub(super) fn wait_until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    let start = Instant::now();
+    while !condition()? {
+        ensure!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    Ok(())
+}

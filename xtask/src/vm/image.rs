@@ -1,0 +1,111 @@
+//! Builds the guests' disks: a cached Debian system, and a disk with the programs under test.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use crate::shell::{command, run_checked};
+
+/// The programs that the host needs, each with its Debian package.
+const TOOLS: [(&str, &str); 7] = [
+    ("qemu-system-x86_64", "qemu-system-x86"),
+    ("qemu-img", "qemu-utils"),
+    ("mmdebstrap", "mmdebstrap"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("depmod", "kmod"),
+    ("zstdcat", "zstd"),
+    ("ssh-keygen", "openssh-client"),
+];
+const GUEST_FILES: &str = "xtask/guest";
+const TEST_PROGRAMS: &str = "crates/frontends/cli/tests/native/programs";
+
+/// The files from which guests boot.
+pub(super) struct Images {
+    /// The directory with `root.img`, `vmlinux-SERIES` and `initrd-SERIES`.
+    pub(super) system: PathBuf,
+    /// The disk that guests mount on `/usr/local/bin`.
+    pub(super) programs: PathBuf,
+}
+
+impl Images {
+    /// Builds the images in `dir`. `root` is the repository, and `plurix` the executable to test.
+    pub(super) fn build(root: &Path, dir: &Path, plurix: &Path) -> Result<Self> {
+        Ok(Self {
+            system: build_system(root, dir)?,
+            programs: build_programs(root, dir, plurix)?,
+        })
+    }
+}
+
+/// Installs the missing tools with `apt-get`.
+pub(super) fn install_tools() -> Result<()> {
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "building the guests' disk needs root"
+    );
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let is_installed = |tool| std::env::split_paths(&path).any(|dir| dir.join(tool).exists());
+    // One at a time, because installing QEMU removes a `qemu-utils` of another version.
+    for (_, package) in TOOLS.into_iter().filter(|(tool, _)| !is_installed(*tool)) {
+        let install = format!("apt-get -qq install --no-install-recommends {package}");
+        let mut shell = Command::new("sh");
+        shell.args([
+            "-c",
+            &format!("{install} || {{ apt-get -qq update; {install}; }}"),
+        ]);
+        shell.env("DEBIAN_FRONTEND", "noninteractive");
+        run_checked(&mut shell, &format!("cannot install {package}"))?;
+    }
+    Ok(())
+}
+
+/// Runs `build.sh`, unless the same script has already built the system.
+fn build_system(root: &Path, dir: &Path) -> Result<PathBuf> {
+    let (script, system) = (root.join(GUEST_FILES).join("build.sh"), dir.join("system"));
+    let stamp = system.join("build.sh");
+    if fs::read(&stamp).ok() != Some(fs::read(&script)?) {
+        println!("downloading and unpacking Debian 12 with Linux 6.1 and 6.12");
+        create_empty_dir(&system)?;
+        run_checked(&mut command(&script, &system), "cannot build the root disk")?;
+        fs::copy(script, stamp)?;
+    }
+    Ok(system)
+}
+
+fn build_programs(root: &Path, dir: &Path, plurix: &Path) -> Result<PathBuf> {
+    let (contents, disk) = (dir.join("programs"), dir.join("programs.img"));
+    create_empty_dir(&contents)?;
+    let mut strip = Command::new("strip");
+    strip.arg(plurix).arg("-o").arg(contents.join("plurix"));
+    run_checked(&mut strip, "cannot copy the plurix executable")?;
+    for script in ["init", "alignment"] {
+        fs::copy(root.join(GUEST_FILES).join(script), contents.join(script))?;
+    }
+    for (folder, name) in [
+        (GUEST_FILES, "arrays"),
+        (GUEST_FILES, "journal"),
+        (TEST_PROGRAMS, "files"),
+        (TEST_PROGRAMS, "process"),
+        ("examples/openmp", "nbody"),
+    ] {
+        let mut compile = command("cc", root);
+        compile.arg(format!("{folder}/{name}.c"));
+        compile.args(["-I", TEST_PROGRAMS, "-O1", "-fopenmp", "-lm", "-o"]);
+        let compile = compile.arg(contents.join(name));
+        run_checked(compile, &format!("cannot compile {name}.c"))?;
+    }
+    fs::File::create(&disk)?.set_len(1 << 30)?;
+    let mut format = Command::new("mkfs.ext4");
+    format.args(["-q", "-d"]).arg(contents).arg(&disk);
+    run_checked(&mut format, "cannot build the disk with the programs")?;
+    Ok(disk)
+}
+
+fn create_empty_dir(path: &Path) -> Result<()> {
+    if path.exists() {
+        fs::remove_dir_all(path)?;
+    }
+    Ok(fs::create_dir_all(path)?)
+}

@@ -1,0 +1,81 @@
+//! Tests Plurix in virtual machines with Debian's kernels.
+//!
+//! Unlike network namespaces, guests share no kernel, page cache or CPU model, and can lose power.
+
+mod guest;
+mod image;
+mod job;
+mod scenarios;
+mod switch;
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+
+use crate::metadata;
+use crate::shell::{cargo, run_checked};
+use guest::Cluster;
+use image::Images;
+use scenarios::{ALL, SHORT};
+
+/// Options of `cargo xtask vm`.
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Scenarios to run (default: all).
+    #[arg(value_parser = ALL.map(|(name, _)| name))]
+    scenarios: Vec<String>,
+    /// Run only the scenarios of every CI run.
+    #[arg(long, conflicts_with = "scenarios")]
+    short: bool,
+    /// Test this executable instead of building one.
+    #[arg(long, value_name = "FILE")]
+    plurix: Option<PathBuf>,
+}
+
+impl Options {
+    fn selects(&self, name: &str) -> bool {
+        match self.short {
+            true => SHORT.contains(&name),
+            false => self.scenarios.is_empty() || self.scenarios.iter().any(|it| it == name),
+        }
+    }
+}
+
+/// Builds the guests' disks, and runs the selected scenarios one after another.
+pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
+    if plurix_skip::or_skip("qemu", image::install_tools()).is_none() {
+        return Ok(());
+    }
+    let target = metadata(root)?.target_directory.into_std_path_buf();
+    let plurix = match &options.plurix {
+        Some(path) => path.clone(),
+        None => {
+            let mut build = cargo(root, "build --quiet --workspace --bin plurix");
+            run_checked(&mut build, "plurix could not be built")?;
+            target.join("debug/plurix")
+        }
+    };
+    let images = Images::build(root, &target.join("vm"), &plurix)?;
+    if !guest::has_kvm() {
+        println!("KVM is not available, so the guests are emulated");
+    }
+    let mut failed = Vec::new();
+    for (name, scenario) in ALL.into_iter().filter(|(name, _)| options.selects(name)) {
+        println!("{name}: running");
+        let (start, dir) = (
+            Instant::now(),
+            tempfile::TempDir::with_prefix("plurix-vm-")?,
+        );
+        match scenario(&Cluster::new(&images, dir.path())?) {
+            Ok(()) => println!("{name}: passed in {} s", start.elapsed().as_secs()),
+            Err(error) => {
+                println!("{name}: FAILED: {error:#}");
+                println!("the disks and console logs are in {}", dir.keep().display());
+                failed.push(name);
+            }
+        }
+    }
+    ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
+    Ok(())
+}

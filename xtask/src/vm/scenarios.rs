@@ -1,0 +1,209 @@
+//! The test matrix. Plurix always runs without privileges.
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::guest::{Cluster, Guest, Machine, wait_until};
+use super::job::Job;
+
+// Each CPU has more features and a larger XSAVE area than the one before. QEMU cannot emulate
+// AVX-512, but the AVX and MPX registers enlarge the area in the same way.
+const WESTMERE: Machine = Machine {
+    kernel: "6.12",
+    cpu: "Westmere,+xsave,+xsaveopt",
+};
+const HASWELL: Machine = Machine {
+    kernel: "6.1",
+    cpu: "Haswell-noTSX",
+};
+const SKYLAKE: Machine = Machine {
+    kernel: "6.12",
+    cpu: "Skylake-Client-noTSX-IBRS,+mpx,+pku",
+};
+
+const HOME: &str = "/home/user";
+const NFS: &str = "/nfs";
+
+/// A test, which boots the guests that it needs.
+pub(super) type Scenario = fn(&Cluster) -> Result<()>;
+
+/// The scenarios of every CI run.
+pub(super) const SHORT: [&str; 3] = ["linux-6.1", "power-cut", "nfs-4.2"];
+
+/// All scenarios by name.
+pub(super) const ALL: [(&str, Scenario); 11] = [
+    ("linux-6.1", |it| kernel(it, HASWELL)),
+    ("linux-6.12", |it| kernel(it, SKYLAKE)),
+    ("power-cut", |it| power_cut(it, HASWELL, SKYLAKE)),
+    ("power-cut-older-kernel", |it| {
+        power_cut(it, WESTMERE, HASWELL)
+    }),
+    ("nfs-3", |it| nfs_rollback(it, "3")),
+    ("nfs-4.2", |it| nfs_rollback(it, "4.2")),
+    ("nfs-takeover", nfs_takeover),
+    ("ptrace-scope", ptrace_scope),
+    ("docker", docker),
+    ("mixed-hosts", mixed_hosts),
+    ("fasttree", fasttree),
+];
+
+/// Teams and executables recover on a kernel in its default configuration.
+fn kernel(cluster: &Cluster, machine: Machine) -> Result<()> {
+    let [guest] = cluster.boot([machine])?;
+    guest.run("grep -F '[always]' /sys/kernel/mm/transparent_hugepage/enabled")?;
+    guest.run("plurix doctor")?;
+    for program in ["arrays", "process"] {
+        Job::start(&guest, HOME, program)?.roll_back(&guest)?;
+    }
+    for model in ["weak", "sequential"] {
+        jacobi(&guest, &format!("--stations 2 --model {model}"))?;
+    }
+    nbody(&guest, "--stations 2")
+}
+
+/// The power fails during four jobs, which resume after a boot with another kernel and a newer CPU.
+fn power_cut(cluster: &Cluster, before: Machine, after: Machine) -> Result<()> {
+    let [guest] = cluster.boot([before])?;
+    let mut jobs = Vec::new();
+    for program in ["arrays", "files", "journal", "journal sync"] {
+        jobs.push(Job::start(&guest, HOME, program)?);
+    }
+    // Starting a job syncs the disk, so no job advances until all have started.
+    jobs.iter().try_for_each(|job| job.advance(&guest))?;
+    guest.cut_power();
+    let [guest] = cluster.boot([after])?;
+    for job in jobs {
+        job.resume(&guest)?;
+        job.finish(&guest)?;
+    }
+    Ok(())
+}
+
+fn nfs_rollback(cluster: &Cluster, version: &str) -> Result<()> {
+    let [server, client] = cluster.boot([SKYLAKE, HASWELL])?;
+    share(&server, &[&client], version)?;
+    Job::start(&client, NFS, "files")?.roll_back(&client)
+}
+
+/// A client resumes the jobs of a dead one, whose locks and delegations the server still holds.
+fn nfs_takeover(cluster: &Cluster) -> Result<()> {
+    let [server, first, second] = cluster.boot([SKYLAKE, WESTMERE, HASWELL])?;
+    share(&server, &[&first, &second], "4.2")?;
+    let jobs = [
+        Job::start(&first, NFS, "files")?,
+        Job::start(&first, NFS, "journal")?,
+    ];
+    jobs.iter().try_for_each(|job| job.advance(&first))?;
+    first.cut_power();
+    jobs.iter().try_for_each(|job| job.resume(&second))?;
+    jobs.iter().try_for_each(|job| job.finish(&second))
+}
+
+/// Under each of Yama's restrictions, `plurix doctor` predicts whether a job works.
+fn ptrace_scope(cluster: &Cluster) -> Result<()> {
+    let [guest] = cluster.boot([HASWELL])?;
+    for scope in [1, 2] {
+        guest.run_as_root(&format!("sysctl -w kernel.yama.ptrace_scope={scope}"))?;
+        guest.run("plurix doctor")?;
+        Job::start(&guest, HOME, "files")?.roll_back(&guest)?;
+    }
+    guest.run_as_root("sysctl -w kernel.yama.ptrace_scope=3")?;
+    for command in ["doctor", "run journal"] {
+        let advice = guest.run(&format!("! plurix {command}"))?;
+        ensure!(advice.contains("ptrace_scope"), "no remedy in: {advice}");
+    }
+    Ok(())
+}
+
+/// In a container with AppArmor, the options that the error message recommends are sufficient.
+fn docker(cluster: &Cluster) -> Result<()> {
+    let [guest] = cluster.boot([HASWELL])?;
+    guest.run_as_root(
+        "mount -t securityfs security /sys/kernel/security; mount -t cgroup2 cgroup /sys/fs/cgroup
+        dockerd --iptables=false --bridge=none --group=user &>/run/docker.log &",
+    )?;
+    wait_until("Docker", || guest.holds("docker info | grep apparmor"))?;
+    guest.run("tar -c --no-recursion /tmp /etc/passwd | docker import - empty")?;
+    let docker = "docker run --rm --user 1000:1000 --workdir /tmp \
+                  -v /bin:/bin -v /lib:/lib -v /lib64:/lib64 -v /usr:/usr";
+    guest.run(&format!("! {docker} empty plurix doctor"))?;
+    let advice = guest.run(&format!("! {docker} empty plurix run journal"))?;
+    let words = advice.split(|it: char| !it.is_alphabetic() && it != '=');
+    let options = words.filter(|word| word.ends_with("=unconfined"));
+    let options: Vec<_> = options.map(|it| format!("--security-opt {it}")).collect();
+    let docker = format!("{docker} {} empty", options.join(" "));
+    guest
+        .run(&format!("{docker} plurix doctor"))
+        .context(advice)?;
+    guest
+        .run(&format!("diff <(journal) <({docker} plurix run journal)"))
+        .map(drop)
+}
+
+/// A team and the threads of an executable span two kernels and CPUs.
+fn mixed_hosts(cluster: &Cluster) -> Result<()> {
+    let [first, _second] = cluster.boot([SKYLAKE, HASWELL])?;
+    first.run("plurix doctor --hosts node1,node2")?;
+    let options = "--hosts node1,node2 --stations 2 --failure-timeout 20s";
+    jacobi(&first, options)?;
+    nbody(&first, options)
+}
+
+/// FastTree runs on three different hosts with its files on NFS, and its host loses power.
+fn fasttree(cluster: &Cluster) -> Result<()> {
+    let [login, hosts @ ..] = cluster.boot([HASWELL, SKYLAKE, HASWELL, SKYLAKE])?;
+    share(&login, &[&login, &hosts[0], &hosts[1], &hosts[2]], "4.2")?;
+    login.run("alignment 150 >/nfs/alignment.fa")?;
+    let options = "--hosts node2,node3,node4 --checkpoint-interval 2s --failure-timeout 20s";
+    let program = "fasttreeMP -nt -log progress -out tree /nfs/alignment.fa";
+    let job = Job::start_with(&login, NFS, options, program)?;
+    job.wait_for(&login, "grep 'Total branch-length' log")?;
+    job.wait_for_checkpoint(&login, "--via node2 --dir state")?;
+    let mut survivors = Vec::new();
+    for host in hosts {
+        match host.holds("pidof fasttreeMP")? {
+            true => host.cut_power(),
+            false => survivors.push(host),
+        }
+    }
+    ensure!(survivors.len() == 2, "FastTree ended before the power cut");
+    job.wait_for(&login, "grep -x 0 exit")?;
+    // FastTree writes the elapsed time after each stage both to its standard error, which is not
+    // rolled back, and to a file, which is. The two would differ if a stage had been repeated.
+    let compare = "times() { grep -m 2 -oE '(Initial topology|Total branch-length).* sec' $1; }
+        diff <(times log) <(times work/progress); rm {native,work}/progress";
+    job.run(&login, compare)?;
+    job.finish(&login)
+}
+
+/// Exports a directory from `server`, which must be `node1`, and mounts it with default options.
+fn share(server: &Guest, clients: &[&Guest], version: &str) -> Result<()> {
+    let daemons = "pidof rpcbind || { mkdir -p /run/rpcbind; rpcbind; rpc.statd --no-notify; }";
+    // A new server has no clients that could reclaim locks, so its grace period can end.
+    server.run_as_root(&format!(
+        "{daemons}; mount -t nfsd nfsd /proc/fs/nfsd; touch /var/lib/nfs/etab
+        exportfs -a; rpc.mountd; rpc.nfsd 8
+        echo Y | tee /proc/fs/nfsd/v4_end_grace /proc/fs/lockd/nlm_end_grace"
+    ))?;
+    let mount = format!("{daemons}; mount -t nfs -o vers={version} node1:/export {NFS}");
+    clients
+        .iter()
+        .try_for_each(|it| it.run_as_root(&mount).map(drop))
+}
+
+fn jacobi(guest: &Guest, options: &str) -> Result<()> {
+    let run = format!("plurix run {options} jacobi --side 128 --iterations 40 --json");
+    guest
+        .run(&format!(
+            "{run} >summary; grep '\"verified\": *true' summary"
+        ))
+        .map(drop)
+}
+
+fn nbody(guest: &Guest, options: &str) -> Result<()> {
+    let warnings = guest.run(&format!(
+        "export OMP_NUM_THREADS=2; plurix run {options} nbody 256 10 >bodies
+        nbody 256 10 | diff - bodies"
+    ))?;
+    ensure!(!warnings.contains("warning"), "{warnings}");
+    Ok(())
+}
