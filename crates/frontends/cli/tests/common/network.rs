@@ -7,12 +7,13 @@
 //! ```
 //!
 //! All namespaces are anonymous and private to the test, so tests can run concurrently with the
-//! same addresses and ports. Hosts share the file system. Dropping the network kills every process
-//! in it, including daemons.
+//! same addresses and ports. Each host has its own `/tmp`, `/run` and `/dev/shm`, and shares all
+//! other files, including the [`Scratch`] directories. Dropping the network kills every process in
+//! it, including daemons.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -20,12 +21,27 @@ use plurix_netns::Lan;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::namespace::Namespace;
-use super::{Scratch, TestPath, WAIT_TIMEOUT, all_processes, issue_machine_keys, json, wait_until};
+use super::{
+    PLURIX, Scratch, TestPath, WAIT_TIMEOUT, all_processes, issue_machine_keys, json, wait_until,
+};
 
 const SWITCH_IP: &str = "10.78.0.254";
 
 /// A MAC address that no host has. Frames sent to it vanish without an error at the sender.
 const UNUSED_MAC: &str = "02:00:00:00:00:01";
+
+/// A script that mounts the host-local directories from `$0`, keeps the directories `$1` to `$3`
+/// visible, and executes its other arguments.
+const ENTER_HOST: &str = r#"
+    mkdir -p -m 1777 "$0/tmp" "$0/dev/shm"; mkdir -p -m 755 "$0/run/sshd"
+    for shared in "$1" "$2" "$3"; do
+        case $shared in /tmp/* | /run/* | /dev/shm/*)
+            mkdir -p "$0$shared"; mount -n --bind "$shared" "$0$shared"
+        esac
+    done
+    (cd "$0"; for own in /tmp /run /dev/shm; do mount -nc --rbind ".$own" $own; done)
+    cd "$PWD"; unset OLDPWD; shift 3; exec "$@"
+"#;
 
 /// Hosts on one bridge. Host numbers start at 0.
 pub(crate) struct Network {
@@ -37,6 +53,8 @@ pub(crate) struct Network {
 /// A network namespace with an address on the bridge, and a certificate for that address.
 pub(crate) struct Host {
     namespace: Namespace,
+    /// Holds the contents of the host-local directories.
+    disk: TestPath,
     /// The IPv4 address, such as `10.78.0.1`.
     pub(crate) ip: String,
     /// The directory to pass to `--keys`.
@@ -53,6 +71,7 @@ impl Network {
         json(&format!("keys init {authority} --json"));
         let host = |namespace, name: &str, ip: String| Host {
             namespace: Namespace(namespace),
+            disk: dir.join(format!("disk-of-{name}")),
             keys: issue_machine_keys(&authority, name, &format!("--host {ip}")),
             ip,
         };
@@ -144,12 +163,17 @@ impl Network {
 impl Host {
     /// A command that runs `program` on this host. `arguments` are separated by spaces.
     pub(crate) fn command(&self, program: &str, arguments: &str) -> Command {
-        self.namespace.command(program, arguments)
+        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3);
+        let mut command = self.namespace.command("unshare", "--mount sh -ec");
+        command.arg(ENTER_HOST).arg(&self.disk).arg(Scratch::base());
+        command.args([repository, Path::new(PLURIX).parent()].map(Option::unwrap));
+        command.arg(program).args(arguments.split_whitespace());
+        command
     }
 
     /// A command that runs `plurix` on this host, without keys.
     pub(crate) fn plurix(&self, arguments: &str) -> Command {
-        self.namespace.plurix(arguments)
+        self.command(PLURIX, arguments)
     }
 
     /// A command that runs `plurix` on this host, with the host's keys in `PLURIX_KEYS`.

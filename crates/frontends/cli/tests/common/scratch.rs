@@ -46,8 +46,16 @@ pub(crate) struct Scratch(TestPath, tempfile::TempDir);
 
 impl Scratch {
     pub(crate) fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir_in(Self::base()).unwrap();
         Self(TestPath(dir.path().to_owned()), dir)
+    }
+
+    /// The parent of all scratch directories, which the hosts of a test network share.
+    pub(super) fn base() -> PathBuf {
+        let user = rustix::process::geteuid().as_raw();
+        let base = std::env::temp_dir().join(format!("tests-{user}"));
+        std::fs::create_dir_all(&base).unwrap();
+        base
     }
 }
 

@@ -40,7 +40,6 @@ impl Cluster {
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &key]);
         assert!(keygen.status().unwrap().success());
-        fs::create_dir_all("/run/sshd").unwrap();
         let mut aliases = String::new();
         for (number, host) in cluster.network.hosts().iter().enumerate() {
             let (tmp, pid_file) = (cluster.tmp(number), dir.join(format!("sshd{number}.pid")));
@@ -56,7 +55,7 @@ impl Cluster {
             if bare == Some(number) {
                 start = format!("mount --bind /dev/null '{PLURIX}' && {start}");
             }
-            let mut command = host.command("unshare", "--mount sh -c");
+            let mut command = host.command("sh", "-c");
             let daemon = command.arg(start).stdout(Stdio::null()).spawn();
             cluster.daemons.push(KillOnDrop(daemon.unwrap()));
             wait_until("sshd", || pid_file.exists());

@@ -31,7 +31,7 @@ static void hold(const char *control, int point) {
     char path[4096];
     snprintf(path, sizeof path, "%s/%d", control, point);
     fprintf(stderr, "point %d\n", point);
-    while (access(path, F_OK) != 0) usleep(2000);
+    for (int delay = 2000; access(path, F_OK) != 0; delay += delay < 50000 ? 100 : 0) usleep(delay);
 }
 
 /* Call this at the start of each step. STEPS_DELAY makes a step take that many microseconds. */
