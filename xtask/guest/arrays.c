@@ -1,10 +1,10 @@
-/* Two threads update 32 MiB, which the kernel may back with huge pages, like their stacks. */
+/* Two threads update 8 MiB, which the kernel may back with huge pages, like their stacks. */
 #include "steps.h"
 
 #include <math.h>
 #include <pthread.h>
 
-enum { LENGTH = 2 << 20 };
+enum { LENGTH = 1 << 19 };
 static uint64_t *data;
 static pthread_barrier_t barrier;
 

@@ -16,6 +16,7 @@ use crate::shell::{KillOnDrop, command, run_checked};
 
 /// Deadline for a boot, a script or a condition. It allows for emulation on a busy host.
 const TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A kind of host.
 #[derive(Debug, Clone, Copy)]
@@ -170,7 +171,8 @@ pub(super) fn wait_until(what: &str, mut condition: impl FnMut() -> Result<bool>
     let start = Instant::now();
     while !condition()? {
         ensure!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(500));
+        // Back off, because each poll takes processor time from an emulated guest.
+        std::thread::sleep((start.elapsed() / 4).clamp(POLL_INTERVAL, 8 * POLL_INTERVAL));
     }
     Ok(())
 }

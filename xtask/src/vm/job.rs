@@ -4,7 +4,6 @@
 //! failure at the second point rolls back a known amount of work.
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
 
 use super::guest::{Guest, wait_until};
 
@@ -17,7 +16,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Runs `program` natively in a new directory in `parent`, and then starts it under Plurix.
+    /// Starts `program` under Plurix, in a new directory in `parent`.
     pub(super) fn start(guest: &Guest, parent: &str, program: &'static str) -> Result<Self> {
         Self::start_with(guest, parent, "--checkpoint-interval 1s", program)
     }
@@ -35,10 +34,7 @@ impl Job {
             program,
             options,
         };
-        job.run(
-            guest,
-            &format!("mkdir native work; cd native; {program} >../expected; sync"),
-        )?;
+        job.run(guest, "mkdir native work; sync . ..")?;
         job.resume(guest)?;
         Ok(job)
     }
@@ -78,22 +74,19 @@ impl Job {
     /// on, the program fails if it starts over.
     pub(super) fn advance(&self, guest: &Guest) -> Result<()> {
         self.wait_for(guest, "grep 'point 1' log")?;
-        self.wait_for_checkpoint(guest, "--join unix:state/socket")?;
+        self.wait_for_checkpoint(guest)?;
         self.run(guest, "touch started 1; sync started 1 .")?;
         self.wait_for(guest, "grep 'point 2' log")
     }
 
-    /// Waits for a checkpoint that starts after this call. `address` tells `plurix jobs` how to reach
-    /// the job.
-    pub(super) fn wait_for_checkpoint(&self, guest: &Guest, address: &str) -> Result<()> {
-        let count = || -> Result<u64> {
-            let jobs = self.run(guest, &format!("plurix jobs --json {address}"))?;
-            let count = serde_json::from_str::<Value>(&jobs)?[0]["checkpoints"].as_u64();
-            Ok(count.unwrap_or(0))
-        };
-        // One checkpoint may be in progress, and another may not be counted yet.
-        let target = count()? + 3;
-        wait_until("a checkpoint", || Ok(count()? >= target)).with_context(|| self.log(guest))
+    /// Waits until a checkpoint that starts after this call has committed.
+    pub(super) fn wait_for_checkpoint(&self, guest: &Guest) -> Result<()> {
+        // The third part of a shard's name is the number of its checkpoint. The first new shard may
+        // be in progress now, and the third shows that the second has committed.
+        let latest = "$(find state -name '*.shard' -printf '%f\n' 2>/dev/null |
+            awk -F- '$3 + 0 > n { n = $3 + 0 } END { print n + 0 }')";
+        let target = self.run(guest, &format!("echo $(({latest} + 3))"))?;
+        self.wait_for(guest, &format!("test {latest} -ge {target}"))
     }
 
     /// Kills the program at its second hold point, and checks the result.
@@ -107,6 +100,7 @@ impl Job {
     pub(super) fn finish(&self, guest: &Guest) -> Result<()> {
         self.run(guest, "touch 2")?;
         self.wait_for(guest, "grep -x 0 exit")?;
+        self.run(guest, &format!("cd native; {} >../expected", self.program))?;
         let compare = r"
             list() { (cd $1; find . -printf '%p %M %l\n' -type f -exec cksum {} + | sort); }
             diff expected output; diff <(list native) <(list work)";

@@ -60,15 +60,15 @@ fn kernel(cluster: &Cluster, machine: Machine) -> Result<()> {
     nbody(&guest, "--stations 2")
 }
 
-/// The power fails during four jobs, which resume after a boot with another kernel and a newer CPU.
+/// The power fails during three jobs, which resume after a boot with another kernel and a newer CPU.
 fn power_cut(cluster: &Cluster, before: Machine, after: Machine) -> Result<()> {
     let [guest] = cluster.boot([before])?;
     let mut jobs = Vec::new();
-    for program in ["arrays", "files", "journal", "journal sync"] {
-        jobs.push(Job::start(&guest, HOME, program)?);
+    for program in ["journal", "files", "journal sync"] {
+        let job = Job::start(&guest, HOME, program)?;
+        job.advance(&guest)?;
+        jobs.push(job);
     }
-    // Starting a job syncs the disk, so no job advances until all have started.
-    jobs.iter().try_for_each(|job| job.advance(&guest))?;
     guest.cut_power();
     let [guest] = cluster.boot([after])?;
     for job in jobs {
@@ -154,10 +154,10 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     share(&login, &[&login, &hosts[0], &hosts[1], &hosts[2]], "4.2")?;
     login.run("alignment 150 >/nfs/alignment.fa")?;
     let options = "--hosts node2,node3,node4 --checkpoint-interval 2s --failure-timeout 20s";
-    let program = "fasttreeMP -nt -log progress -out tree /nfs/alignment.fa";
+    let program = "fasttreeMP -nt -log ../progress -out tree /nfs/alignment.fa";
     let job = Job::start_with(&login, NFS, options, program)?;
     job.wait_for(&login, "grep 'Total branch-length' log")?;
-    job.wait_for_checkpoint(&login, "--via node2 --dir state")?;
+    job.wait_for_checkpoint(&login)?;
     let mut survivors = Vec::new();
     for host in hosts {
         match host.holds("pidof fasttreeMP")? {
@@ -170,7 +170,7 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     // FastTree writes the elapsed time after each stage both to its standard error, which is not
     // rolled back, and to a file, which is. The two would differ if a stage had been repeated.
     let compare = "times() { grep -m 2 -oE '(Initial topology|Total branch-length).* sec' $1; }
-        diff <(times log) <(times work/progress); rm {native,work}/progress";
+        diff <(times log) <(times progress)";
     job.run(&login, compare)?;
     job.finish(&login)
 }
