@@ -34,9 +34,16 @@ impl CpuFeatures {
             .into_iter()
             .flat_map(|it| it.lines().map_while(Result::ok));
         let flags = lines.find(|line| line.starts_with("flags"));
-        let is_extension = |flag: &&str| EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
+        let is_extension =
+            |flag: &&str| *flag == "xsave" || EXTENSIONS.split(' ').any(|it| flag.starts_with(it));
         let flags = flags.iter().flat_map(|line| line.split(' '));
         Self(flags.filter(is_extension).map(str::to_owned).collect())
+    }
+
+    /// Returns the names of the extensions, as in `/proc/cpuinfo`.
+    #[must_use]
+    pub fn into_names(self) -> BTreeSet<String> {
+        self.0
     }
 
     /// Checks that this host has all of these extensions.

@@ -37,6 +37,7 @@ mod replay;
 #[allow(unsafe_code)]
 mod sys;
 mod tracer;
+mod xsave;
 
 pub use cpu::CpuFeatures;
 pub use error::{Error, Result};

@@ -58,6 +58,9 @@ pub(crate) struct Options {
     /// Run nothing until `plurix run` has resumed its job under this id.
     #[arg(long, hide = true)]
     resume_id: Option<u64>,
+    /// Let station 1 start unmodified executables, because its CPU has the fewest extensions.
+    #[arg(long, hide = true)]
+    prefer_first_station: bool,
     /// Print the ready message as JSON.
     #[arg(long)]
     json: bool,
@@ -156,6 +159,7 @@ fn run_session(
         address: options.server.address.clone(),
         security_env: options.server.security.environment(),
         credentials: config.credentials.clone(),
+        prefers_first_station: options.prefer_first_station,
     });
     while !stop.is_requested() {
         let polled = station.snapshot();

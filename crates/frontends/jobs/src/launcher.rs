@@ -40,6 +40,8 @@ const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
 /// load. Each rank in that order waits this much longer.
 const NATIVE_STAGGER: Duration = Duration::from_millis(30);
 const NATIVE_RANK_MAX: u32 = 32;
+/// How long the other stations wait if station 1 is preferred. Less than [`EXCLUDED_DELAY`].
+const PREFERENCE_DELAY: Duration = Duration::from_secs(3);
 /// Interval between calls of [`Launcher::poll`] while a deadline is pending.
 const BUSY_PERIOD: Duration = Duration::from_millis(10);
 const IDLE_PERIOD: Duration = Duration::from_millis(100);
@@ -53,6 +55,8 @@ pub struct LauncherOptions {
     pub security_env: Vec<(&'static str, OsString)>,
     /// Credentials for the launcher's own additional sessions.
     pub credentials: Credentials,
+    /// Whether new native jobs start on station 1, unless it cannot run them.
+    pub prefers_first_station: bool,
 }
 
 /// Runs the worker processes of jobs on one station. Dropping it kills them.
@@ -311,6 +315,10 @@ impl Launcher {
             return Ok(());
         }
         if is_native && *first == 0 {
+            let defers = self.options.prefers_first_station && station.number() > 1;
+            if defers && record.claims[0] == 0 && since.elapsed() < PREFERENCE_DELAY {
+                return Ok(());
+            }
             let rank = 2 * self.running.len() as u32 + u32::from(station.number() > 1);
             if station.members() > 1 && since.elapsed() < NATIVE_STAGGER * rank.min(NATIVE_RANK_MAX)
             {

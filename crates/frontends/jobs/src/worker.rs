@@ -159,7 +159,9 @@ impl Executable {
 
 /// Creates an anonymous in-memory file that contains `bytes`.
 fn memory_file(name: &str, bytes: &[u8]) -> io::Result<OwnedFd> {
-    let file = memfd_create(name, MemfdFlags::CLOEXEC)?;
+    // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
+    let create = |flags| memfd_create(name, MemfdFlags::CLOEXEC | flags);
+    let file = create(MemfdFlags::EXEC).or_else(|_| create(MemfdFlags::empty()))?;
     File::from(file.try_clone()?).write_all(bytes)?;
     Ok(file)
 }

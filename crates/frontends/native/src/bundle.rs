@@ -321,7 +321,10 @@ impl Bundle {
 pub(crate) fn memory_file(station: &mut Station, name: &OsStr, bytes: Ptr<[u8]>) -> Result<File> {
     // The kernel limits the length of the name.
     let name = &name.as_bytes()[..name.len().min(200)];
-    let mut file = File::from(memfd_create(name, MemfdFlags::CLOEXEC).map_err(host_error)?);
+    // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
+    let create = |flags| memfd_create(name, MemfdFlags::CLOEXEC | flags);
+    let file = create(MemfdFlags::EXEC).or_else(|_| create(MemfdFlags::empty()));
+    let mut file = File::from(file.map_err(host_error)?);
     for chunk in station.read_chunks(bytes) {
         file.write_all(&chunk.map_err(host_error)?)
             .map_err(host_error)?;

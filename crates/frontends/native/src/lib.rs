@@ -36,6 +36,10 @@ pub use worker::run_worker;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// An executable that checks whether it is restored correctly. It creates the file `ready`, and
+/// waits for the file `resumed`. It exits with 0 only if it was started before that file existed.
+pub const TEST_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/test_program"));
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Error, Result};
+use crate::sys::Pid;
 use crate::sys::ptrace::{self, Registers};
-use crate::sys::{self, Pid};
+use crate::xsave::{HOST, Layout};
 
 /// The parts of the XSAVE area that are the same on all CPUs: the x87 and SSE registers, and the
 /// bitmap of the components that are in use.
@@ -31,15 +32,22 @@ impl Context {
     /// Combines `registers` with the floating-point and vector registers of a stopped thread.
     pub(crate) fn read(tid: Pid, registers: Registers) -> Result<Self> {
         let area = ptrace::xsave(tid).context(ACTION)?;
+        Ok(Self::decode(registers, &area, &HOST))
+    }
+
+    /// Combines `registers` with an XSAVE `area` that has the given `layout`.
+    pub(crate) fn decode(registers: Registers, area: &[u8], layout: &Layout) -> Self {
         let bytes = area[XSAVE_BITMAP].iter();
         let bitmap = bytes.rfold(0, |all, it| all << 8 | u64::from(*it));
-        let used = (2..64).filter(|index| bitmap >> index & 1 == 1);
-        let components = used.map(|index| (index, area[xsave_component(index)].to_vec()));
-        Ok(Self {
+        let read = |(index, range): (&u32, &Range<usize>)| {
+            Some((*index, area.get(range.clone())?.to_vec()))
+        };
+        let components = layout.select(bitmap).filter_map(read);
+        Self {
             registers,
             legacy_registers: area[XSAVE_LEGACY].to_vec(),
             components: components.collect(),
-        })
+        }
     }
 
     /// Returns whether the AMX tile registers are in use. A new process may not use them.
@@ -59,12 +67,14 @@ impl Context {
         area[XSAVE_LEGACY].copy_from_slice(&self.legacy_registers);
         let mut bitmap = 0b11_u64;
         for (index, bytes) in &self.components {
-            match area
-                .get_mut(xsave_component(*index))
+            match HOST
+                .component(*index)
+                .and_then(|it| area.get_mut(it))
                 .filter(|it| it.len() == bytes.len())
             {
                 Some(component) => component.copy_from_slice(bytes),
-                None if *index == XSAVE_PKRU => continue,
+                // A CPU may report a component as in use although it has its initial value.
+                None if *index == XSAVE_PKRU || bytes.iter().all(|it| *it == 0) => continue,
                 None => {
                     return Err(Error::Incompatible(format!(
                         "the CPU lacks registers that the program uses (XSAVE component {index}); \
@@ -77,14 +87,4 @@ impl Context {
         area[XSAVE_BITMAP].copy_from_slice(bitmap.as_bytes());
         Ok(area)
     }
-}
-
-/// Returns where this CPU stores an XSAVE component. The answers are cached, because the query is
-/// slow in a virtual machine.
-fn xsave_component(index: u32) -> Range<usize> {
-    use std::sync::OnceLock;
-    static RANGES: [OnceLock<Range<usize>>; 64] = [const { OnceLock::new() }; 64];
-    RANGES[index as usize]
-        .get_or_init(|| sys::xsave_component(index))
-        .clone()
 }

@@ -196,10 +196,24 @@ pub fn signal_name(signal: i32) -> String {
         .into_owned()
 }
 
-/// Returns where this CPU stores an XSAVE state component. The range is empty if it has none.
-pub(crate) fn xsave_component(index: u32) -> Range<usize> {
+/// Returns where this CPU stores each XSAVE component that the kernel has enabled, from AVX on.
+pub(crate) fn xsave_components() -> std::collections::BTreeMap<u32, Range<usize>> {
+    use std::arch::x86_64::{__cpuid_count, _xgetbv};
+    const OSXSAVE: u32 = 1 << 27;
     // SAFETY: every x86-64 CPU has the instruction. Newer compilers consider it safe.
     #[allow(unused_unsafe)]
-    let leaf = unsafe { std::arch::x86_64::__cpuid_count(0xd, index) };
-    leaf.ebx as usize..(leaf.ebx + leaf.eax) as usize
+    let cpuid = |leaf, index| unsafe { __cpuid_count(leaf, index) };
+    let enabled = match cpuid(1, 0).ecx & OSXSAVE {
+        0 => 0,
+        // SAFETY: the kernel has enabled the instruction.
+        _ => unsafe { _xgetbv(0) },
+    };
+    let locate = |index| {
+        let leaf = cpuid(0xd, index);
+        (index, leaf.ebx as usize..(leaf.ebx + leaf.eax) as usize)
+    };
+    (2..64)
+        .filter(|it| enabled >> it & 1 == 1)
+        .map(locate)
+        .collect()
 }

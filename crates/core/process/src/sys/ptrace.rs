@@ -259,12 +259,22 @@ pub(crate) fn rseq(tid: Pid) -> io::Result<[u64; 3]> {
 pub(crate) fn xsave(tid: Pid) -> io::Result<Vec<u8>> {
     let mut area = vec![0; XSAVE_BYTES_MAX];
     let mut iovec = [area.as_mut_ptr() as u64, area.len() as u64];
-    transfer(libc::PTRACE_GETREGSET, tid, NT_X86_XSTATE, &mut iovec)?;
-    area.truncate(iovec[1] as usize);
+    transfer_xsave(libc::PTRACE_GETREGSET, tid, &mut iovec)?;
+    area.truncate(crate::xsave::BASE_BYTES.max(iovec[1] as usize));
     Ok(area)
 }
 
 pub(crate) fn set_xsave(tid: Pid, area: &[u8]) -> io::Result<()> {
     let mut iovec = [area.as_ptr() as u64, area.len() as u64];
-    transfer(libc::PTRACE_SETREGSET, tid, NT_X86_XSTATE, &mut iovec).map(drop)
+    transfer_xsave(libc::PTRACE_SETREGSET, tid, &mut iovec).map(drop)
+}
+
+/// Without XSAVE, as in QEMU's default CPU model, only the x87 and SSE registers are transferred.
+fn transfer_xsave(request: c_uint, tid: Pid, iovec: &mut [u64; 2]) -> io::Result<c_long> {
+    match transfer(request, tid, NT_X86_XSTATE, iovec) {
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
+            transfer(request, tid, libc::NT_PRFPREG as u64, iovec)
+        }
+        result => result,
+    }
 }

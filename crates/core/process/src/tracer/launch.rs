@@ -16,7 +16,7 @@ use crate::image::Vdso;
 use crate::sys::namespaces::{self, Namespaces, Spawn};
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Limit, Pid};
-use crate::{CpuFeatures, procfs};
+use crate::{CpuFeatures, procfs, xsave};
 
 /// The range of process ids for a new program. The companion's threads use lower ids, and every
 /// host permits these.
@@ -166,6 +166,7 @@ impl Process {
     pub(super) fn on_executed(&mut self) -> Result<()> {
         let main = Tracee::main(self.pid);
         self.events.install_stub(main)?;
+        xsave::make_portable(main)?;
         let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
         let vdso = Vdso::find(main)?;
         self.kernel_code = vdso.range.clone();
@@ -173,6 +174,7 @@ impl Process {
             path: path.unwrap_or_default().into(),
             vdso,
             cpu: CpuFeatures::of_host(),
+            xsave: vec![xsave::HOST.clone()],
             ..Executable::default()
         };
         self.allocations = Default::default();
@@ -188,7 +190,10 @@ impl Process {
         adjusts_cpu_time: bool,
         last_pid: Pid,
     ) -> Result<()> {
-        let filter = seccomp::filter(&self.executable.loader, adjusts_cpu_time, launch);
+        if !self.executable.xsave.contains(&xsave::HOST) {
+            self.executable.xsave.push(xsave::HOST.clone());
+        }
+        let filter = seccomp::filter(&self.executable, adjusts_cpu_time, launch);
         install_filter(&mut self.events, self.pid, &filter)?;
         let path = "/proc/sys/kernel/ns_last_pid";
         std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;

@@ -120,6 +120,8 @@ pub(crate) struct Executable {
     pub(crate) loader: Range<u64>,
     pub(crate) vdso: Vdso,
     pub(crate) cpu: CpuFeatures,
+    /// The distinct XSAVE layouts of the hosts that the process has been on.
+    pub(crate) xsave: Vec<crate::xsave::Layout>,
     /// Whether the main thread has exited and is only kept for the other threads.
     pub(crate) has_main_exited: bool,
     /// Whether the program has opened a System V semaphore or message queue.
@@ -136,6 +138,8 @@ pub(crate) struct Task {
     is_suspended: bool,
     /// A system call whose result must be adjusted when it returns.
     pending: Option<Syscall>,
+    /// A signal that has interrupted the vDSO, until its handler has ended.
+    vdso_signal: Option<i32>,
     pub(crate) timed_wait: Option<TimedWait>,
     /// The system call that `restart_syscall` would continue.
     pub(crate) interrupted_call: i64,
@@ -290,6 +294,7 @@ impl Process {
         let task = self.task(tid);
         task.is_suspended = stop == Stop::Suspended;
         let tracee = Tracee { tid, pid: task.pid };
+        self.follow_vdso_signal(tracee, stop)?;
         let mut signal = 0;
         match stop {
             Stop::Suspended => return ptrace::listen(tid).context("suspend the program"),
@@ -362,7 +367,9 @@ impl Process {
     }
 
     pub(crate) fn resume_task(&mut self, tid: Pid, signal: i32) -> Result<()> {
-        let is_watched = |task: &Task| task.pending.is_some() || task.timed_wait.is_some();
+        let is_watched = |task: &Task| {
+            task.pending.is_some() || task.timed_wait.is_some() || task.vdso_signal.is_some()
+        };
         let stops = self.loading.is_some() || self.tasks.get(&tid).is_some_and(is_watched);
         ptrace::resume(tid, signal, stops).context("resume the program")
     }

@@ -67,10 +67,41 @@ impl Process {
     /// Stops the threads while all of them run in this process.
     pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
         let paused = self.stop_threads(host).and_then(|()| self.check_children());
+        let paused = paused.and_then(|()| self.check_vdso_signals());
         if paused.is_err() {
             self.resume()?;
         }
         paused
+    }
+
+    /// Notes when a signal interrupts the vDSO, and when its handler has ended. The signal is
+    /// blocked in between.
+    pub(super) fn follow_vdso_signal(&mut self, tracee: Tracee, stop: Stop) -> Result<()> {
+        const ACTION: &str = "follow a signal handler";
+        let mut current = self.task(tracee.tid).vdso_signal;
+        if let Some(signal) = current
+            && ptrace::signal_mask(tracee.tid).context(ACTION)? >> (signal - 1) & 1 == 0
+        {
+            current = None;
+        }
+        if let (None, Stop::Signal(signal)) = (current, stop) {
+            let instruction = ptrace::registers(tracee.tid).context(ACTION)?.rip;
+            current = self.kernel_code.contains(&instruction).then_some(signal);
+        }
+        self.task(tracee.tid).vdso_signal = current;
+        Ok(())
+    }
+
+    /// Checks that no paused thread will return to the vDSO, whose code a restore replaces.
+    fn check_vdso_signals(&mut self) -> Result<()> {
+        for tid in self.threads() {
+            self.follow_vdso_signal(Tracee { tid, pid: self.pid }, Stop::Interrupted)?;
+            if self.task(tid).vdso_signal.is_some() {
+                let text = "is in a signal handler that has interrupted the reading of a clock";
+                return Err(Error::Unsupported(text.to_owned()));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the paused program has not been killed. Otherwise, memory that was read during

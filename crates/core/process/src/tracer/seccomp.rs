@@ -1,11 +1,9 @@
 //! The seccomp filter that selects the system calls at which the program stops for the companion.
 //! All other calls run at their native speed.
 
-use std::ops::Range;
-
 use libc::*;
 
-use super::{Allocations, Launch};
+use super::{Allocations, Executable, Launch};
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -99,9 +97,10 @@ fn is_call(call: c_long) -> Condition {
     (NUMBER, BPF_JEQ, call as u32, true)
 }
 
-/// Builds the filter. `loader` is the code of the dynamic loader, whose files are redirected.
+/// Builds the filter. The files of the dynamic loader of `executable` are redirected.
 /// `adjusts_cpu_time` also selects the calls that read a CPU-time clock.
-pub(super) fn filter(loader: &Range<u64>, adjusts_cpu_time: bool, launch: &Launch) -> Vec<u64> {
+pub(super) fn filter(executable: &Executable, adjusts_cpu_time: bool, launch: &Launch) -> Vec<u64> {
+    let loader = &executable.loader;
     let has = |index, bits: c_int| (argument(index), BPF_JSET, bits as u32, true);
     let equals = |index, value: c_int| (argument(index), BPF_JEQ, value as u32, true);
     let mut program = Program::default();
@@ -120,6 +119,9 @@ pub(super) fn filter(loader: &Range<u64>, adjusts_cpu_time: bool, launch: &Launc
     // The companion could not inspect an undumpable process, so the call succeeds without effect.
     let undumpable = [is_call(SYS_prctl), equals(0, PR_SET_DUMPABLE), equals(1, 0)];
     program.rule(&undumpable, SECCOMP_RET_ERRNO);
+    if executable.xsave.len() > 1 {
+        program.trace(SYS_rt_sigreturn, &[]);
+    }
     if launch.is_profiling {
         (Allocations::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
     }

@@ -40,6 +40,7 @@ impl Process {
             libc::SYS_readlink | libc::SYS_readlinkat if is_program => {
                 self.read_link(tracee, &call)
             }
+            libc::SYS_rt_sigreturn => return self.return_from_handler(tracee),
             libc::SYS_exit if is_program => self.exit_thread(tracee)?,
             libc::SYS_kill | libc::SYS_tkill | libc::SYS_tgkill => {
                 if [0, self.pid, -self.pid].contains(&(call.arguments[0] as i32)) {

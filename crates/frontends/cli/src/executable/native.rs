@@ -10,8 +10,8 @@ use plurix::{Station, Transaction};
 use plurix_apps::AppError;
 use plurix_jobs::native::NativeState;
 use plurix_jobs::{OutputReader, Submission};
-pub(crate) use plurix_native::run_worker;
 use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input, Invalidation};
+pub(crate) use plurix_native::{TEST_PROGRAM, run_worker};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::StartOptions;
@@ -181,11 +181,16 @@ pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppErro
 /// The name of a kernel feature, whether it is required, and the problem if it is missing.
 type Probe = (&'static str, bool, Option<String>);
 
-/// Tries the kernel's features, and returns the CPU's extensions. The process must exit afterwards.
-pub(crate) fn probe_host() -> (Vec<Probe>, CpuFeatures) {
+/// Tries the kernel's features. The process must exit afterwards.
+pub(crate) fn probe_host() -> Vec<Probe> {
     let probes = plurix_native::probe_host().into_iter();
     let probes = probes.map(|it| (it.name, it.is_required, it.problem));
-    (probes.collect(), CpuFeatures::of_host())
+    probes.collect()
+}
+
+/// Returns the instruction set extensions of this host.
+pub(crate) fn cpu() -> crate::run::hosts::cpus::Cpu {
+    CpuFeatures::of_host().into_names()
 }
 
 fn to_app_error(error: ClientError) -> AppError {

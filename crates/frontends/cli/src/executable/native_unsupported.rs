@@ -48,9 +48,15 @@ pub(crate) fn run_worker() -> ! {
 /// The name of a kernel feature, whether it is required, and the problem if it is missing.
 type Probe = (&'static str, bool, Option<String>);
 
-pub(crate) fn probe_host() -> (Vec<Probe>, Vec<String>) {
+pub(crate) fn probe_host() -> Vec<Probe> {
     let problem = format!("{UNSUPPORTED}; only Rust jobs can use this host");
-    (vec![("architecture", false, Some(problem))], Vec::new())
+    vec![("architecture", false, Some(problem))]
+}
+
+pub(crate) const TEST_PROGRAM: &[u8] = &[];
+
+pub(crate) fn cpu() -> crate::run::hosts::cpus::Cpu {
+    Default::default()
 }
 
 pub(super) fn acknowledge(_: &mut Station, _: &OutputReader) -> plurix::Result<()> {

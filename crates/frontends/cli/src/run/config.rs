@@ -38,6 +38,7 @@ pub(super) fn resolve(
 ) -> anyhow::Result<Config> {
     let has_dir = options.dir.is_some();
     let is_native = matches!(&app, Workload::Program(program) if program.is_native(has_dir));
+    options.is_native = is_native;
     if is_native && !options.forwarded.has_stations {
         options.stations = 1;
     }

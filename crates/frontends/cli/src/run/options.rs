@@ -35,6 +35,9 @@ pub(crate) struct Options {
     /// Whether the app keeps state in its stations' memory, and not only in the heap.
     #[arg(skip)]
     pub(super) exchanges_pages: bool,
+    /// Whether the app is an unmodified executable.
+    #[arg(skip)]
+    pub(super) is_native: bool,
     #[arg(skip)]
     pub(super) forwarded: ForwardedArgs,
     /// Number of stations. With several hosts, the default is one per host. An unmodified

@@ -1,7 +1,12 @@
 //! Kernels that lack features, and hosts whose CPUs differ.
 
-use super::{RUN, Sandbox};
-use crate::common::{assert_contains, concurrently};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use super::{HOSTS, RESTORED, RUN, Sandbox};
+use crate::common::{PLURIX, assert_contains, assert_succeeds, concurrently, write_file};
+use crate::launcher::sshd::Cluster;
 
 /// Features whose fallbacks do not depend on each other.
 const OPTIMIZATIONS: &str = "fallocate,sched_setattr,MADV_HUGEPAGE,MADV_POPULATE_WRITE,\
@@ -50,4 +55,101 @@ fn host_that_forbids_tracing_is_refused_with_the_remedy() {
     };
     let outcome = sandbox.native("../without ptrace $PLURIX run true");
     outcome.assert_fails(1, "kernel.yama.ptrace_scope");
+}
+
+#[test]
+fn checkpoint_depends_neither_on_the_xsave_area_nor_on_the_vdso() {
+    let Some(sandbox) = Sandbox::with_program("portable.c", "-Wl,-z,lazy") else {
+        return;
+    };
+    let mut run = sandbox.start(&format!("{RUN} ../portable"));
+    run.advance();
+    run.wait_for_log("is in a signal handler");
+    let outcome = run.kill_and_finish();
+    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
+}
+
+/// Returns the option for a remote shell with which each host has one additional CPU extension.
+fn with_extensions(sandbox: &Sandbox, extensions: [&str; 3]) -> String {
+    let (cpus, dir) = (
+        fs::read_to_string("/proc/cpuinfo").unwrap(),
+        sandbox.0.join(""),
+    );
+    for (host, extension) in HOSTS.split(',').zip(extensions) {
+        fs::write(dir.join(host), format!("flags : {extension}\n{cpus}")).unwrap();
+    }
+    let script = format!(
+        "#!/bin/sh\nhost=$1; shift\n\
+         printf '%s\\n' \"mount --bind {dir}/$host /proc/cpuinfo; $*\" >{dir}/command-$$\n\
+         exec ssh $host unshare --mount sh {dir}/command-$$\n"
+    );
+    let shell = write_file(&dir, "shell", script.as_bytes());
+    fs::set_permissions(&shell, PermissionsExt::from_mode(0o755)).unwrap();
+    format!("--ssh {shell}")
+}
+
+#[test]
+fn job_on_mixed_cpus_survives_the_loss_of_its_host() {
+    let (Some(sandbox), Some(cluster)) =
+        (Sandbox::with_program("streams.c", ""), Cluster::start(None))
+    else {
+        return;
+    };
+    let shell = with_extensions(&sandbox, ["avx9000", "avx8000", ""]);
+    let mut run = sandbox.start_on(&cluster, &format!("{shell} ../streams count"));
+    run.wait_for_log("point 1");
+    run.wait_for_remote_checkpoint(&cluster);
+    run.crash_host(&cluster);
+    run.wait_for_log(RESTORED);
+    (1..=2).for_each(|point| sandbox.release(point));
+    run.finish()
+        .assert_equals(&sandbox.native("../streams count"));
+}
+
+#[test]
+fn mixed_cpus_are_examined_before_a_failure() {
+    let (sandbox, Some(cluster)) = (Sandbox::new(), Cluster::start(None)) else {
+        return;
+    };
+    let shell = with_extensions(&sandbox, ["avx9000", "avx8000", ""]);
+    let line = format!("doctor --hosts node0,node2 {shell}");
+    let outcome = sandbox
+        .spawn(cluster.command(cluster.network.switch(), &line))
+        .finish();
+    assert_contains(outcome.text(), "ok       resume from node2");
+    assert_contains(outcome.text(), "no check failed");
+    let command = sandbox.command_on(&cluster, "node0,node1", &format!("{shell} true"));
+    assert_contains(
+        &sandbox.spawn(command).finish().log,
+        "no other host can take over",
+    );
+}
+
+#[test]
+fn the_doctor_fails_if_only_a_restore_fails() {
+    let Some(sandbox) = Sandbox::with_program("without.c", "") else {
+        return;
+    };
+    let outcome = sandbox.native("../without PR_SET_MM $PLURIX doctor");
+    assert_contains(outcome.text(), "FAILED   checkpoint and restore");
+    assert_contains(outcome.text(), "cannot restore the program break");
+    assert_contains(outcome.text(), "1 check failed");
+}
+
+#[test]
+fn executables_run_where_memory_files_are_not_executable_by_default() {
+    const SETTING: &str = "/proc/sys/vm/memfd_noexec";
+    if !rustix::process::geteuid().is_root() || !fs::exists(SETTING).unwrap() {
+        return plurix_skip::skip("root", "vm.memfd_noexec requires root and Linux 6.3");
+    }
+    // The setting applies only to the PID namespace.
+    let script = format!("echo 1 >{SETTING} && {PLURIX} run true </dev/null");
+    assert_succeeds(Command::new("unshare").args([
+        "--pid",
+        "--fork",
+        "--mount-proc",
+        "sh",
+        "-c",
+        &script,
+    ]));
 }

@@ -314,6 +314,7 @@ impl Connections {
             answer @ (Reply::Prepared(_)
             | Reply::Reached(_)
             | Reply::Examined(_)
+            | Reply::Resumed(_)
             | Reply::Committed) => {
                 host.answer = Some(answer);
             }

@@ -13,6 +13,7 @@
 
 pub(crate) mod agent;
 mod connections;
+pub(crate) mod cpus;
 pub(crate) mod doctor;
 mod keys;
 mod layout;

@@ -9,7 +9,8 @@ use std::time::Duration;
 use plurix::net::Address;
 use serde::{Deserialize, Serialize};
 
-use super::doctor::Findings;
+use super::cpus::Cpu;
+use super::doctor::{Check, Findings};
 use super::keys::JobKeys;
 use super::layout::{HostState, Layout};
 use super::network::Endpoint;
@@ -34,6 +35,8 @@ pub(super) enum Request {
     },
     /// Run the checks of `plurix doctor`, including the connections to these hosts.
     Examine { endpoints: Vec<Endpoint> },
+    /// Resume the test program of `plurix doctor` from a checkpoint of the host `origin`.
+    Resume { origin: String, checkpoint: Vec<u8> },
     /// Run the job as host number `host`. For the job that already runs, this only updates
     /// [`Job::is_committed`].
     Start { job: Box<Job>, host: usize },
@@ -51,6 +54,7 @@ pub(super) enum Reply {
     /// The reachable addresses of each endpoint.
     Reached(Vec<Vec<IpAddr>>),
     Examined(Findings),
+    Resumed(Check),
     /// Confirms that the agent runs the job and has set `Job::is_committed`.
     Committed,
     /// A line of a member's output.
@@ -109,6 +113,7 @@ pub(super) enum Recovery {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct HostInfo {
     pub(super) endpoint: Endpoint,
+    pub(super) cpu: Cpu,
     /// The most recent replica in the data directory.
     pub(super) replica: Option<Replica>,
     /// Names of the directories within the data directory that hold shards.

@@ -473,6 +473,14 @@ impl Startup<'_> {
             failure_timeout: options.settings.failure_timeout,
             keys: JobKeys::generate(addresses.into_iter().collect())?,
         };
+        let cpu = |index: &usize| Some(&infos.iter().find(|it| it.0 == *index)?.1.cpu);
+        if options.is_native
+            && seed.is_none()
+            && let Some(text) =
+                job.start_on_portable_cpu(&Vec::from_iter(up.iter().filter_map(cpu)))
+        {
+            self.run.view().warning(text);
+        }
         let count = (options.hosts.shard_servers).map_or(up.len(), |it| it as usize);
         let arguments = [&options.forwarded.settings[..], &options.forwarded.logging].concat();
         job.plan_stores(&candidates, count, &arguments);

@@ -14,7 +14,7 @@ use anyhow::Context;
 use super::members::Members;
 use super::{is_same_user, replicas};
 use crate::run::clock::ActiveClock;
-use crate::run::hosts::doctor::examine;
+use crate::run::hosts::doctor::{check_resume, examine};
 use crate::run::hosts::network::{Responder, reach};
 use crate::run::hosts::protocol::{HostInfo, Reply, Request, spawn_writer};
 use crate::signals;
@@ -178,6 +178,7 @@ impl Daemon {
                 let replica = dir.map(replicas::newest);
                 let info = HostInfo {
                     endpoint: self.responder.insert(responder).endpoint.clone(),
+                    cpu: crate::executable::native::cpu(),
                     replica: replica.transpose()?.flatten(),
                     shard_dirs: dir.map(replicas::with_shards).unwrap_or_default(),
                 };
@@ -189,6 +190,9 @@ impl Daemon {
             } => self.reply(number, Reply::Reached(reach(&endpoints, is_thorough)?)),
             Request::Examine { endpoints } => {
                 self.reply(number, Reply::Examined(examine(&endpoints)?));
+            }
+            Request::Resume { origin, checkpoint } => {
+                self.reply(number, Reply::Resumed(check_resume(&origin, &checkpoint)));
             }
             Request::Start { job, host } => {
                 let is_committed = job.is_committed;

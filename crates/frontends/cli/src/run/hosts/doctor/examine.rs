@@ -1,6 +1,5 @@
 //! The checks that run on each host.
 
-use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
@@ -8,9 +7,10 @@ use std::time::{Duration, SystemTime};
 use rustix::process::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 
-use super::{Check, Status};
-use crate::executable::native::probe_host;
+use super::{Check, Status, trial};
+use crate::executable::native::{cpu, probe_host};
 use crate::output;
+use crate::run::hosts::cpus::Cpu;
 use crate::run::hosts::link::OWN_EXECUTABLE;
 use crate::run::hosts::network::{Endpoint, round_trips};
 
@@ -21,8 +21,11 @@ const OPEN_FILES_MIN: u64 = 4096;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::run::hosts) struct Findings {
     pub(super) checks: Vec<Check>,
-    /// The instruction set extensions of the CPU.
-    pub(super) cpu: BTreeSet<String>,
+    pub(super) cpu: Cpu,
+    /// The kernel release and the CPU model.
+    pub(super) platform: String,
+    /// A checkpoint of the test program, if this host has taken and restored one.
+    pub(super) checkpoint: Option<Vec<u8>>,
     /// The round-trip time to each endpoint that it has reached.
     pub(super) round_trips: Vec<Option<Duration>>,
     /// The host's time at the end of the examination.
@@ -35,35 +38,65 @@ pub(in crate::run::hosts) fn examine(endpoints: &[Endpoint]) -> std::io::Result<
     let mut command = Command::new(OWN_EXECUTABLE);
     command.arg0("plurix").args(["doctor", "--probe"]);
     let probe = command.stdin(Stdio::null()).output()?;
-    let (mut checks, cpu) = serde_json::from_slice(&probe.stdout).unwrap_or_else(|_| {
+    let mut checks = serde_json::from_slice(&probe.stdout).unwrap_or_else(|_| {
         let text = format!(
             "the test process has failed ({}); run 'plurix doctor --probe' there to see why",
             probe.status
         );
-        let check = Check::new("kernel", Status::Failed, text);
-        (vec![check], BTreeSet::new())
+        vec![Check::new("kernel", Status::Failed, text)]
     });
     checks.extend(limits());
+    checks.push(Check::of("team", &trial::team()));
+    let mut checkpoint = None;
+    if cfg!(target_arch = "x86_64") {
+        let restored = trial::checkpoint().and_then(|it| trial::resume(&it).map(|()| it));
+        checks.push(Check::of("checkpoint and restore", &restored));
+        checkpoint = restored.ok();
+        if checks.iter().all(|it| it.status != Status::Failed) {
+            checks.push(Check::of("distributed threads", &trial::distribute()));
+        }
+    }
     Ok(Findings {
         checks,
-        cpu,
+        cpu: cpu(),
+        platform: platform(),
+        checkpoint,
         round_trips: round_trips(endpoints)?,
         time: SystemTime::now(),
     })
 }
 
+/// Checks that this host can resume from a `checkpoint` of the host `origin`.
+pub(in crate::run::hosts) fn check_resume(origin: &str, checkpoint: &[u8]) -> Check {
+    Check::of(&format!("resume from {origin}"), &trial::resume(checkpoint))
+}
+
+fn platform() -> String {
+    let [release, cpus] = ["/proc/sys/kernel/osrelease", "/proc/cpuinfo"]
+        .map(|it| std::fs::read_to_string(it).unwrap_or_default());
+    let model = cpus
+        .lines()
+        .find_map(|it| it.strip_prefix("model name\t: "));
+    format!(
+        "Linux {}, {}",
+        release.trim(),
+        model.unwrap_or("unknown CPU")
+    )
+}
+
 /// Tries the kernel's features in this process, and prints the results for [`examine`].
 pub(super) fn probe() -> anyhow::Result<()> {
-    let (probes, cpu) = probe_host();
-    let checks = probes.into_iter().map(|(name, is_required, problem)| {
-        let status = match problem {
-            None => Status::Ok,
-            Some(_) if is_required => Status::Failed,
-            Some(_) => Status::Warning,
-        };
-        Check::new(name, status, problem.unwrap_or_default())
-    });
-    output::print_line(serde_json::to_string(&(Vec::from_iter(checks), cpu))?);
+    let checks = probe_host()
+        .into_iter()
+        .map(|(name, is_required, problem)| {
+            let status = match problem {
+                None => Status::Ok,
+                Some(_) if is_required => Status::Failed,
+                Some(_) => Status::Warning,
+            };
+            Check::new(name, status, problem.unwrap_or_default())
+        });
+    output::print_line(serde_json::to_string(&Vec::from_iter(checks))?);
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 //! `plurix run`.
 
 mod examine;
+mod trial;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,13 +12,16 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 
 use super::connections::{Host, State};
+use super::cpus::{Cpu, missing, most_portable};
 use super::network::PORTS;
 use super::protocol::{Reply, Request};
 use super::{Connections, Hosts};
 use crate::{Exit, output};
-pub(super) use examine::{Findings, examine};
+pub(super) use examine::{Findings, check_resume, examine};
 
-/// Time allowed for each step on a host.
+/// Time allowed for the test jobs of a host.
+const JOBS_TIMEOUT: Duration = trial::TIMEOUT.saturating_mul(5);
+/// Time allowed for any other step on a host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 /// Larger clock offsets are reported. The measurement includes the latency of the remote shell.
@@ -60,7 +64,7 @@ enum Status {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Check {
+pub(super) struct Check {
     name: String,
     status: Status,
     /// The measured value, or the problem and its remedy.
@@ -68,6 +72,13 @@ struct Check {
 }
 
 impl Check {
+    fn of<T>(name: &str, result: &anyhow::Result<T>) -> Self {
+        match result {
+            Ok(_) => Self::new(name, Status::Ok, ""),
+            Err(error) => Self::new(name, Status::Failed, crate::format_error_chain(error)),
+        }
+    }
+
     fn new(name: impl Into<String>, status: Status, detail: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -132,12 +143,13 @@ fn print(report: &Report) {
 /// host's answer was first seen.
 fn wait(
     remote: &mut Connections,
+    timeout: Duration,
     is_pending: impl Fn(&Host) -> bool,
 ) -> anyhow::Result<Vec<Option<SystemTime>>> {
     let (start, mut times) = (remote.clock.now(), vec![None; remote.hosts.len()]);
     while times.contains(&None) {
         remote.poll(POLL_PERIOD)?;
-        let is_late = remote.clock.now() - start > TIMEOUT;
+        let is_late = remote.clock.now() - start > timeout;
         for (host, time) in remote.hosts.iter_mut().zip(&mut times) {
             if matches!(host.state, State::Closed | State::Excluded) || !is_pending(host) {
                 time.get_or_insert_with(SystemTime::now);
@@ -150,12 +162,16 @@ fn wait(
 }
 
 /// Sends `request` to all reachable hosts, and waits for their answers.
-fn ask(remote: &mut Connections, request: &Request) -> anyhow::Result<Vec<Option<SystemTime>>> {
+fn ask(
+    remote: &mut Connections,
+    request: &Request,
+    timeout: Duration,
+) -> anyhow::Result<Vec<Option<SystemTime>>> {
     for host in &mut remote.hosts {
         host.answer = None;
         host.send(request.clone());
     }
-    wait(remote, |it| it.answer.is_none())
+    wait(remote, timeout, |it| it.answer.is_none())
 }
 
 fn check_hosts(hosts: Hosts) -> anyhow::Result<Vec<HostReport>> {
@@ -167,29 +183,30 @@ fn check_hosts(hosts: Hosts) -> anyhow::Result<Vec<HostReport>> {
 }
 
 fn ask_hosts(remote: &mut Connections) -> anyhow::Result<Vec<HostReport>> {
-    wait(remote, |it| it.state == State::Connecting)?;
-    ask(remote, &Request::Prepare { dir: None })?;
+    wait(remote, TIMEOUT, |it| it.state == State::Connecting)?;
+    ask(remote, &Request::Prepare { dir: None }, TIMEOUT)?;
     let prepared = remote.hosts.iter().filter_map(|host| match &host.answer {
         Some(Reply::Prepared(info)) => Some((host.name.clone(), info.endpoint.clone())),
         _ => None,
     });
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
     let own_round_trips = super::network::round_trips(&endpoints)?;
-    let times = ask(remote, &Request::Examine { endpoints })?;
-    let mut cpu = BTreeSet::new();
-    for host in &remote.hosts {
-        if let Some(Reply::Examined(findings)) = &host.answer {
-            cpu.extend(findings.cpu.clone());
-        }
-    }
-    let report = |(host, time): (&Host, Option<SystemTime>)| {
-        let (Some(Reply::Examined(findings)), Some(time)) = (&host.answer, time) else {
+    let times = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
+    let all = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
+        Some(Reply::Examined(findings)) => Some(findings),
+        _ => None,
+    }));
+    let cpus = Vec::from_iter(all.iter().flatten().map(|it| &it.cpu));
+    let (first, resumed) = (most_portable(&cpus), resume_between_kinds(remote, &all)?);
+    let report = |(index, host): (usize, &Host)| {
+        let (Some(findings), Some(time)) = (&all[index], times[index]) else {
             return unreachable_host(host);
         };
-        let mut checks = vec![Check::new("remote shell", Status::Ok, "")];
+        let mut checks = vec![Check::new("remote shell", Status::Ok, &findings.platform)];
         checks.extend(findings.checks.clone());
+        checks.extend(resumed[index].clone());
         checks.extend([
-            check_cpu(&findings.cpu, &cpu),
+            check_cpu(&findings.cpu, cpus[first], &cpus),
             check_clock(findings.time, time),
         ]);
         for (index, peer) in peers.iter().enumerate() {
@@ -201,7 +218,40 @@ fn ask_hosts(remote: &mut Connections) -> anyhow::Result<Vec<HostReport>> {
         let host = host.name.clone();
         HostReport { host, checks }
     };
-    Ok(remote.hosts.iter().zip(times).map(report).collect())
+    Ok(remote.hosts.iter().enumerate().map(report).collect())
+}
+
+/// Resumes a checkpoint from each kind of host on each other kind that has the necessary CPU
+/// extensions. Returns the checks of each host.
+fn resume_between_kinds(
+    remote: &mut Connections,
+    all: &[Option<Findings>],
+) -> anyhow::Result<Vec<Vec<Check>>> {
+    let mut seen = BTreeSet::new();
+    let kinds = Vec::from_iter(all.iter().enumerate().filter_map(|(index, it)| {
+        let (it, checkpoint) = (it.as_ref()?, it.as_ref()?.checkpoint.as_ref()?);
+        seen.insert((&it.platform, &it.cpu))
+            .then_some((index, &it.cpu, checkpoint))
+    }));
+    let mut checks = vec![Vec::new(); all.len()];
+    for &(origin, cpu, checkpoint) in &kinds {
+        for &(target, ..) in kinds
+            .iter()
+            .filter(|it| it.0 != origin && it.1.is_superset(cpu))
+        {
+            let [origin, name] = [origin, target].map(|it| remote.hosts[it].name.clone());
+            let checkpoint = checkpoint.clone();
+            remote.hosts[target].send(Request::Resume { origin, checkpoint });
+            wait(remote, JOBS_TIMEOUT, |it| {
+                it.name == name && it.answer.is_none()
+            })?;
+            checks[target].extend(match remote.hosts[target].answer.take() {
+                Some(Reply::Resumed(check)) => vec![check],
+                _ => unreachable_host(&remote.hosts[target]).checks,
+            });
+        }
+    }
+    Ok(checks)
 }
 
 fn unreachable_host(Host { name, problem, .. }: &Host) -> HostReport {
@@ -215,18 +265,23 @@ fn unreachable_host(Host { name, problem, .. }: &Host) -> HostReport {
     }
 }
 
-/// Compares a host's instruction set extensions with those of `all` hosts.
-fn check_cpu(own: &BTreeSet<String>, all: &BTreeSet<String>) -> Check {
-    let missing = Vec::from_iter(all.difference(own).map(String::as_str));
-    if missing.is_empty() {
-        return Check::new("CPU", Status::Ok, "");
+/// Compares a host's CPU with the one on which programs start, and with `all` others.
+fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
+    if let Some(names) = missing(first, own) {
+        let text = format!(
+            "lacks extensions of the host on which programs start ({names}), so it cannot run their \
+             threads or resume them; use hosts of one CPU family"
+        );
+        return Check::new("CPU", Status::Failed, text);
     }
+    let Some(names) = all.iter().find_map(|it| missing(it, own)) else {
+        return Check::new("CPU", Status::Ok, "");
+    };
     let text = format!(
-        "lacks extensions that other hosts have ({}), so it cannot run threads or resume programs \
-         that have started there; use hosts with the same CPU generation",
-        missing.join(", ")
+        "lacks extensions of another host ({names}), so it may be unable to resume a job that was \
+         started without this host"
     );
-    Check::new("CPU", Status::Failed, text)
+    Check::new("CPU", Status::Warning, text)
 }
 
 fn check_clock(remote: SystemTime, local: SystemTime) -> Check {
@@ -265,7 +320,9 @@ mod tests {
     #[test]
     fn hosts_that_differ_are_reported() {
         let all = BTreeSet::from(["avx2", "avx512f"].map(str::to_owned));
-        let check = check_cpu(&BTreeSet::from(["avx2".to_owned()]), &all);
+        let own = BTreeSet::from(["avx2".to_owned()]);
+        assert_eq!(check_cpu(&own, &own, &[&all]).status, Status::Warning);
+        let check = check_cpu(&own, &all, &[&all]);
         assert!(check.status == Status::Failed && check.detail.contains("(avx512f)"));
         let [early, late] = [0, 5].map(|it| SystemTime::UNIX_EPOCH + Duration::from_secs(it));
         assert_eq!(check_clock(early, late).status, Status::Warning);

@@ -1,0 +1,58 @@
+//! Chooses the host on which an unmodified executable starts, if the hosts have different CPUs.
+//!
+//! A program selects its instructions at startup, and can then move only to a CPU that has all
+//! extensions of the first one.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use super::protocol::Job;
+
+/// The instruction set extensions of a CPU.
+pub(crate) type Cpu = BTreeSet<String>;
+
+/// Returns the index of the first CPU from which a program can move to the most others.
+pub(super) fn most_portable(cpus: &[&Cpu]) -> usize {
+    let targets = |index: usize| cpus.iter().filter(|it| it.is_superset(cpus[index])).count();
+    (0..cpus.len())
+        .min_by_key(|it| Reverse(targets(*it)))
+        .unwrap_or(0)
+}
+
+/// Lists the extensions of `origin` that `target` lacks, if there are any.
+pub(super) fn missing(origin: &Cpu, target: &Cpu) -> Option<String> {
+    let names = Vec::from_iter(origin.difference(target).map(String::as_str));
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+impl Job {
+    /// Makes the program start on the most portable of the hosts' `cpus`. Returns a warning if some
+    /// hosts still cannot take over.
+    pub(super) fn start_on_portable_cpu(&mut self, cpus: &[&Cpu]) -> Option<String> {
+        let first = most_portable(cpus);
+        if cpus.iter().all(|it| *it == cpus[first]) {
+            return None;
+        }
+        match self.homes.iter().position(|it| *it == first) {
+            Some(station) => self.homes.swap(0, station),
+            None => self.homes[0] = first,
+        }
+        self.station_arguments.push("--prefer-first-station".into());
+        let lacking =
+            self.hosts.iter().zip(cpus).filter_map(|(host, cpu)| {
+                Some(format!("{host} lacks {}", missing(cpus[first], cpu)?))
+            });
+        let lacking = Vec::from_iter(lacking);
+        let subject = match lacking.len() {
+            0 => return None,
+            count if count + 1 == cpus.len() => "no other host",
+            _ => "not every host",
+        };
+        Some(format!(
+            "{subject} can take over the program from {}, because the CPUs differ ({}); use hosts \
+             of one CPU family",
+            self.hosts[first],
+            lacking.join("; ")
+        ))
+    }
+}

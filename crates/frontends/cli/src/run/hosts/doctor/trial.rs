@@ -1,0 +1,133 @@
+//! Runs small jobs on this host, with the same commands as a user.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
+use flate2::read::{GzDecoder, GzEncoder};
+use rustix::fs::{Access, access};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::POLL_PERIOD;
+use crate::executable::native::TEST_PROGRAM;
+use crate::run::EXIT_PREEMPTED;
+use crate::run::hosts::link::OWN_EXECUTABLE;
+
+/// Time allowed for one command.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout tolerates a busy host. A resumed job may wait that long for its previous worker.
+const RUN: &str = "run --quiet --failure-timeout 5s";
+
+/// A private directory. Commands run in its subdirectory `work`, which has the test program.
+struct Workspace(TempDir);
+
+impl Workspace {
+    fn new() -> Result<Self> {
+        // The temporary directory may be mounted with `noexec`.
+        Self::new_in(&std::env::temp_dir())
+            .or_else(|error| Self::new_in(&std::env::home_dir().ok_or(error)?))
+            .context("cannot store a test program; set TMPDIR to a directory that allows execution")
+    }
+
+    fn new_in(parent: &Path) -> Result<Self> {
+        let private = fs::Permissions::from_mode(0o700);
+        let mut builder = tempfile::Builder::new();
+        builder
+            .prefix("plurix-doctor-")
+            .permissions(private.clone());
+        let workspace = Self(builder.tempdir_in(parent)?);
+        let program = workspace.path("test-program");
+        fs::create_dir(workspace.path(""))?;
+        fs::write(&program, TEST_PROGRAM)?;
+        fs::set_permissions(&program, private)?;
+        access(&program, Access::EXEC_OK)?;
+        Ok(workspace)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join("work").join(name)
+    }
+
+    /// Runs `plurix`, and checks its exit `code`. If that is the code of a preempted job, the job
+    /// gets SIGTERM once the test program is ready.
+    fn run(&self, arguments: &str, code: u8) -> Result<()> {
+        let mut log = tempfile::tempfile_in(&self.0)?;
+        let mut command = Command::new(OWN_EXECUTABLE);
+        command.arg0("plurix").args(arguments.split(' '));
+        // Without Slurm's variables, the job stays on this host.
+        command.env_clear().env("TMPDIR", std::env::temp_dir());
+        command.current_dir(self.path("")).stdin(Stdio::null());
+        let mut child = command
+            .stdout(Stdio::null())
+            .stderr(log.try_clone()?)
+            .spawn()?;
+        let (start, mut should_stop) = (Instant::now(), code == EXIT_PREEMPTED);
+        let outcome = loop {
+            match child.try_wait()? {
+                Some(status) if status.code() == Some(code.into()) => return Ok(()),
+                Some(status) => break status.to_string(),
+                None if start.elapsed() > TIMEOUT => {
+                    child.kill().and_then(|()| child.wait())?;
+                    break "timed out".to_owned();
+                }
+                None if should_stop && self.path("ready").exists() => {
+                    should_stop = false;
+                    kill_process(Pid::from_child(&child), Signal::TERM)?;
+                }
+                None => std::thread::sleep(POLL_PERIOD),
+            }
+        };
+        log.rewind()?;
+        let log = std::io::read_to_string(log)?;
+        let lines = Vec::from_iter(log.lines());
+        let last = lines[lines.len().saturating_sub(3)..].join("; ");
+        bail!("a test job has failed ({outcome}): {last}")
+    }
+}
+
+/// Runs a team whose stations exchange pages, and which verifies its result.
+pub(super) fn team() -> Result<()> {
+    Workspace::new()?.run(
+        &format!("{RUN} jacobi --stations 2 --side 64 --iterations 10"),
+        0,
+    )
+}
+
+/// Runs the test program with its threads on two stations, and checkpoints and restores it.
+pub(super) fn distribute() -> Result<()> {
+    let line = format!("{RUN} --stations 2 --always-distribute --dir ../heap ./test-program");
+    let workspace = Workspace::new()?;
+    workspace.run(&line, EXIT_PREEMPTED)?;
+    File::create(workspace.path("resumed"))?;
+    workspace.run(&line, 0)
+}
+
+/// Starts and preempts the test program. Returns its exported and compressed checkpoint.
+pub(super) fn checkpoint() -> Result<Vec<u8>> {
+    let workspace = Workspace::new()?;
+    workspace.run(
+        &format!("{RUN} --dir ../heap ./test-program"),
+        EXIT_PREEMPTED,
+    )?;
+    workspace.run("checkpoint export ../export --dir ../heap", 0)?;
+    let (file, mut bytes) = (File::open(workspace.path("../export"))?, Vec::new());
+    GzEncoder::new(file, flate2::Compression::fast()).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Resumes the test program from the result of [`checkpoint`], which may come from another host.
+pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
+    let workspace = Workspace::new()?;
+    let mut file = File::create(workspace.path("../export"))?;
+    std::io::copy(&mut GzDecoder::new(checkpoint), &mut file)?;
+    workspace.run("checkpoint import ../export --dir ../heap", 0)?;
+    File::create(workspace.path("ready"))?;
+    File::create(workspace.path("resumed"))?;
+    workspace.run(&format!("{RUN} --dir ../heap ./test-program"), 0)
+}

@@ -1,0 +1,22 @@
+//! Compiles the test program of `plurix doctor`.
+
+use std::env::var;
+
+const SOURCE: &str = "src/test_program.c";
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed={SOURCE}");
+    if var("CARGO_CFG_TARGET_ARCH")? != "x86_64" || var("CARGO_CFG_TARGET_OS")? != "linux" {
+        return Ok(());
+    }
+    let mut command = cc::Build::new().try_get_compiler()?.to_command();
+    command.args([SOURCE, "-s", "-pthread", "-Wl,-z,lazy", "-o"]);
+    match command
+        .arg(var("OUT_DIR")? + "/test_program")
+        .status()?
+        .success()
+    {
+        true => Ok(()),
+        false => Err(format!("cannot compile {SOURCE}").into()),
+    }
+}
