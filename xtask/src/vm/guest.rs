@@ -72,7 +72,7 @@ impl Cluster {
         let (accelerator, tuning) = match has_kvm() {
             true => (format!("kvm -smp 2 -cpu {cpu}"), ""),
             false => (
-                format!("tcg -icount shift=1 -cpu {cpu},-erms"),
+                format!("tcg -icount shift=2 -cpu {cpu},-erms"),
                 "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests",
             ),
         };

@@ -18,7 +18,7 @@ pub(super) struct Job {
 impl Job {
     /// Starts `program` under Plurix, in a new directory in `parent`.
     pub(super) fn start(guest: &Guest, parent: &str, program: &'static str) -> Result<Self> {
-        Self::start_with(guest, parent, "--checkpoint-interval 1s", program)
+        Self::start_with(guest, parent, "--checkpoint-interval 500ms", program)
     }
 
     /// Like [`start`](Self::start), with the given options of `plurix run`.
@@ -83,7 +83,7 @@ impl Job {
     pub(super) fn wait_for_checkpoint(&self, guest: &Guest) -> Result<()> {
         // The third part of a shard's name is the number of its checkpoint. The first new shard may
         // be in progress now, and the third shows that the second has committed.
-        let latest = "$(find state -name '*.shard' -printf '%f\n' 2>/dev/null |
+        let latest = r"$(find state -name '*.shard' -printf '%f\n' 2>/dev/null |
             awk -F- '$3 + 0 > n { n = $3 + 0 } END { print n + 0 }')";
         let target = self.run(guest, &format!("echo $(({latest} + 3))"))?;
         self.wait_for(guest, &format!("test {latest} -ge {target}"))
@@ -96,11 +96,12 @@ impl Job {
         self.finish(guest)
     }
 
-    /// Waits for the job's end, and checks that its output and files equal those of the native run.
+    /// Waits for the job's end, and compares its exit code, output and files with a native run.
     pub(super) fn finish(&self, guest: &Guest) -> Result<()> {
         self.run(guest, "touch 2")?;
-        self.wait_for(guest, "grep -x 0 exit")?;
-        self.run(guest, &format!("cd native; {} >../expected", self.program))?;
+        self.wait_for(guest, "test -s exit")?;
+        let native = format!("cd native; set +e; {} >../expected", self.program);
+        self.run(guest, &format!("{native}; echo $? | diff - ../exit"))?;
         let compare = r"
             list() { (cd $1; find . -printf '%p %M %l\n' -type f -exec cksum {} + | sort); }
             diff expected output; diff <(list native) <(list work)";

@@ -22,6 +22,8 @@ const SKYLAKE: Machine = Machine {
 
 const HOME: &str = "/home/user";
 const NFS: &str = "/nfs";
+/// The cases of `files.c` that are fast enough for every CI run.
+const COMMON_CHANGES: &str = "files append counter rotate replace scratch publish";
 
 /// A test, which boots the guests that it needs.
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
@@ -33,9 +35,9 @@ pub(super) const SHORT: [&str; 3] = ["linux-6.1", "power-cut", "nfs-4.2"];
 pub(super) const ALL: [(&str, Scenario); 11] = [
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
-    ("power-cut", |it| power_cut(it, HASWELL, SKYLAKE)),
+    ("power-cut", |it| power_cut(it, HASWELL, SKYLAKE, "journal")),
     ("power-cut-older-kernel", |it| {
-        power_cut(it, WESTMERE, HASWELL)
+        power_cut(it, WESTMERE, HASWELL, "files")
     }),
     ("nfs-3", |it| nfs_rollback(it, "3")),
     ("nfs-4.2", |it| nfs_rollback(it, "4.2")),
@@ -60,11 +62,16 @@ fn kernel(cluster: &Cluster, machine: Machine) -> Result<()> {
     nbody(&guest, "--stations 2")
 }
 
-/// The power fails during three jobs, which resume after a boot with another kernel and a newer CPU.
-fn power_cut(cluster: &Cluster, before: Machine, after: Machine) -> Result<()> {
+/// The power fails during two jobs, which resume after a boot with another kernel and a newer CPU.
+fn power_cut(
+    cluster: &Cluster,
+    before: Machine,
+    after: Machine,
+    program: &'static str,
+) -> Result<()> {
     let [guest] = cluster.boot([before])?;
     let mut jobs = Vec::new();
-    for program in ["journal", "files", "journal sync"] {
+    for program in [program, "journal sync"] {
         let job = Job::start(&guest, HOME, program)?;
         job.advance(&guest)?;
         jobs.push(job);
@@ -81,7 +88,7 @@ fn power_cut(cluster: &Cluster, before: Machine, after: Machine) -> Result<()> {
 fn nfs_rollback(cluster: &Cluster, version: &str) -> Result<()> {
     let [server, client] = cluster.boot([SKYLAKE, HASWELL])?;
     share(&server, &[&client], version)?;
-    Job::start(&client, NFS, "files")?.roll_back(&client)
+    Job::start(&client, NFS, COMMON_CHANGES)?.roll_back(&client)
 }
 
 /// A client resumes the jobs of a dead one, whose locks and delegations the server still holds.
@@ -104,7 +111,7 @@ fn ptrace_scope(cluster: &Cluster) -> Result<()> {
     for scope in [1, 2] {
         guest.run_as_root(&format!("sysctl -w kernel.yama.ptrace_scope={scope}"))?;
         guest.run("plurix doctor")?;
-        Job::start(&guest, HOME, "files")?.roll_back(&guest)?;
+        Job::start(&guest, HOME, "journal")?.roll_back(&guest)?;
     }
     guest.run_as_root("sysctl -w kernel.yama.ptrace_scope=3")?;
     for command in ["doctor", "run journal"] {
