@@ -37,6 +37,8 @@ spec:
       securityContext:
         runAsUser: 7700
         fsGroup: 7700
+        # Otherwise each mount makes the heap's files group-writable, which Plurix refuses.
+        fsGroupChangePolicy: OnRootMismatch
       initContainers:
         # Plurix rejects group-readable keys, and fsGroup makes a mounted secret group-readable.
         - name: keys

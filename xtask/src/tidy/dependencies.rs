@@ -21,7 +21,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
     // `memory` needs `protocol` because it implements that crate's page access traits.
     ("memory", "sys wire protocol"),
     ("store", "sys wire"),
-    ("backup", "wire store"),
+    ("backup", "sys wire store"),
     ("net", "sys wire net"),
     ("server", "sys wire protocol memory store net"),
     ("coherence", "wire"),

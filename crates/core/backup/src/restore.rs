@@ -1,7 +1,6 @@
 //! Lists and verifies backups, and restores one into a new data directory.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use std::time::Duration;
 use plurix_store::{
     CheckpointFileError, CheckpointFileRef, FileRange, Imported, Progress, RealDisk, import_files,
 };
+use plurix_sys::private;
 use plurix_wire::message::shards::ShardRef;
 
 use crate::catalog::{self, file_object_name, find_shard};
@@ -93,7 +93,7 @@ impl Backups {
 
     /// Downloads the object `name` to the file `to`.
     fn get(&self, name: &str, to: &Path) -> io::Result<()> {
-        self.0.objects.get(name, &mut File::create(to)?)
+        self.0.objects.get(name, &mut private::create(to)?)
     }
 
     /// Calls `verify` to download the object `name` to a temporary directory and check it. Returns
@@ -108,6 +108,7 @@ impl Backups {
             source,
         };
         let scratch = tempfile::tempdir().map_err(local)?;
+        private::secure_dir(scratch.path()).map_err(local)?;
         match verify(scratch.path()) {
             Ok(Ok(())) => Ok(None),
             Ok(Err(damage)) => Ok(Some(format!("{name} is damaged: {damage}"))),

@@ -169,7 +169,7 @@ pub(crate) fn load_id(dir: &Path) -> io::Result<Option<u64>> {
 /// Gives a data directory a new timeline id, durably.
 pub(crate) fn create_id(dir: &Path) -> io::Result<u64> {
     let id = getrandom::u64()?.max(1);
-    let mut file = File::create(dir.join(TIMELINE_FILE))?;
+    let mut file = plurix_sys::private::create(&dir.join(TIMELINE_FILE))?;
     file.write_all(format!("{id:016x}\n").as_bytes())?;
     file.sync_all()?;
     File::open(dir)?.sync_all()?;

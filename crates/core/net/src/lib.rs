@@ -13,6 +13,7 @@ pub mod handshake;
 pub mod keys;
 mod leader_discovery;
 mod listener;
+mod peer_user;
 mod secret;
 mod spinner;
 mod tls;

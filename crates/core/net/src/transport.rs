@@ -130,6 +130,14 @@ impl Transport {
         matches!(self.stream, Stream::Unix(_))
     }
 
+    /// Returns the user id of the peer, which must be on this host.
+    pub(super) fn peer_user(&self) -> io::Result<u32> {
+        match &self.stream {
+            Stream::Unix(stream) => plurix_sys::peer_uid(stream),
+            Stream::Tcp(stream) => crate::peer_user::of_tcp(stream),
+        }
+    }
+
     /// Returns the name of the transport: `ring`, `unix`, `tls` or `tcp`.
     pub(super) fn kind(&self) -> &'static str {
         match (&self.rings, &self.stream) {

@@ -11,14 +11,14 @@ use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
-use std::os::unix::net::{self, UnixListener, UnixStream};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plurix_sys::peer_uid;
+use rustix::fs::{Mode, fchmod};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::address::SOCKET_PATH_MAX;
@@ -56,10 +56,6 @@ pub(crate) fn connect_alias(address: SocketAddr, timeout: Duration) -> Option<Un
 /// the listening process is stopped.
 fn connect_timeout(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
     let (address, _directory) = socket_address(path)?;
-    let address = match address.as_abstract_name() {
-        Some(name) => SockAddr::unix(OsStr::from_bytes(&[b"\0", name].concat()))?,
-        None => SockAddr::unix(address.as_pathname().ok_or(io::ErrorKind::NotFound)?)?,
-    };
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // A zero timeout would mean no timeout.
     socket.set_write_timeout(Some(timeout.max(Duration::from_millis(1))))?;
@@ -89,12 +85,21 @@ pub(crate) fn connect(path: &Path, timeout: Duration) -> io::Result<UnixStream> 
 /// Binds a listener, replacing a stale socket file that a crashed process has left.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     let (address, _directory) = socket_address(path)?;
-    match UnixListener::bind_addr(&address) {
+    let listen = || -> io::Result<UnixListener> {
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        // The file inherits this mode. If a sandbox cannot set it, the handshake still rejects
+        // other users.
+        let _ = fchmod(&socket, Mode::RUSR | Mode::WUSR);
+        socket.bind(&address)?;
+        socket.listen(i32::MAX)?;
+        Ok(socket.into())
+    };
+    match listen() {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_socket_file(path) => {
             match connect_timeout(path, Duration::ZERO) {
                 Err(refused) if refused.kind() == io::ErrorKind::ConnectionRefused => {
                     std::fs::remove_file(path)?;
-                    UnixListener::bind_addr(&address)
+                    listen()
                 }
                 _ => Err(error),
             }
@@ -128,23 +133,24 @@ pub(crate) fn abstract_name(path: &Path) -> Option<&OsStr> {
 
 /// The socket address for `path`. A path that is too long for the kernel is shortened through a
 /// descriptor of its directory, which must stay open while the address is used.
-fn socket_address(path: &Path) -> io::Result<(net::SocketAddr, Option<File>)> {
+fn socket_address(path: &Path) -> io::Result<(SockAddr, Option<File>)> {
     if let Some(name) = abstract_name(path) {
-        return Ok((net::SocketAddr::from_abstract_name(name.as_bytes())?, None));
+        let name = [b"\0", name.as_bytes()].concat();
+        return Ok((SockAddr::unix(OsStr::from_bytes(&name))?, None));
     }
     match path.parent().zip(path.file_name()) {
         Some((parent, file)) if path.as_os_str().len() > SOCKET_PATH_MAX => {
             let directory = File::open(parent.join("."))?;
             let short = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string());
-            let address = net::SocketAddr::from_pathname(short.join(file))?;
+            let address = SockAddr::unix(short.join(file))?;
             Ok((address, Some(directory)))
         }
-        _ => Ok((net::SocketAddr::from_pathname(path)?, None)),
+        _ => Ok((SockAddr::unix(path)?, None)),
     }
 }
 
-/// Whether the peer is trusted. On an abstract socket, it must run as the same user. A socket file
-/// is already protected by its permissions.
+/// Whether the peer is trusted. On an abstract socket, it must run as the same user. On a socket
+/// file, the handshake authenticates it.
 fn is_trusted(path: &Path, stream: &UnixStream) -> bool {
     let own_uid = rustix::process::geteuid().as_raw();
     let is_own = |user| user == own_uid && user != OVERFLOW_UID;

@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 
 pub use plurix_store::{
     CheckpointDiff, CheckpointFileError, CheckpointFileInfo, ExportOptions, Exported, FileRange,
-    FileState, FileVerification, ImportError, Imported, InspectError, Inspector, PageDiff,
-    Progress, Pruned, ShardSource,
+    FileState, FileVerification, ImportError, Imported, InspectError, Inspector, LEASE_PREFIX,
+    LOCK_FILE, PageDiff, Progress, Pruned, ShardSource,
 };
 use plurix_store::{ImportOptions, RealDisk};
 use plurix_wire::ClusterId;

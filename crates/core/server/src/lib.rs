@@ -155,9 +155,15 @@ pub enum ServerError {
          start with an empty directory to receive a snapshot"
     )]
     ConflictingHeap(String),
-    /// The directory of a store-only page server belongs to another cluster than the leader.
+    /// The directory holds the identity of the page server at another address.
     #[error(
-        "{} holds checkpoint shards of cluster {stored}, but the leader belongs to cluster \
+        "{0} is the directory of the page server at {1}, or a copy of it; start this server with \
+         its own directory, or with an empty one to receive a snapshot"
+    )]
+    OtherMember(PathBuf, String),
+    /// The directory belongs to another cluster than the other page servers.
+    #[error(
+        "{} holds data of cluster {stored}, but the other page servers belong to cluster \
          {joined}; join the right cluster, or choose an empty directory",
         dir.display()
     )]
@@ -166,7 +172,7 @@ pub enum ServerError {
         dir: PathBuf,
         /// The cluster that the directory belongs to.
         stored: ClusterId,
-        /// The leader's cluster.
+        /// The cluster of the other page servers.
         joined: ClusterId,
     },
     /// This leader's disk is full, and a quorum of up-to-date followers can take over.

@@ -7,13 +7,20 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
-use rustix::fs::{FlockOperation, flock};
+use plurix_sys::private;
+use rustix::fs::{FlockOperation, OFlags, flock, statvfs};
+use rustix::process::geteuid;
+use tracing::warn;
 
 /// Number of random hexadecimal digits at the end of a directory name.
 const SUFFIX_DIGITS: usize = 16;
+/// Free space that a new heap needs: two WAL segments of the default size.
+const FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// A private directory under the system's temporary directory.
 ///
@@ -21,14 +28,34 @@ const SUFFIX_DIGITS: usize = 16;
 #[derive(Debug)]
 pub struct TemporaryDir {
     path: PathBuf,
-    _lock: File,
+    lock: File,
 }
 
 impl TemporaryDir {
     /// Creates a temporary directory, after removing any that killed processes have left.
+    ///
+    /// If `TMPDIR` is missing, read-only or nearly full, the first usable one of `/tmp`,
+    /// `/var/tmp`, the home directory and `/dev/shm` replaces it.
     pub fn new() -> io::Result<Self> {
-        let (parent, prefix) = (std::env::temp_dir(), prefix());
-        remove_abandoned(&parent, &prefix);
+        static WARN: Once = Once::new();
+        let (preferred, prefix) = (std::env::temp_dir(), prefix());
+        let parents = [preferred.clone(), "/tmp".into(), "/var/tmp".into()].into_iter();
+        let home = std::env::var_os("HOME").map(PathBuf::from);
+        for parent in parents.chain(home).chain(["/dev/shm".into()]) {
+            remove_abandoned(&parent, &prefix);
+            if has_space(&parent)
+                && let Ok(created) = Self::create_in(&parent, &prefix)
+            {
+                if parent != preferred {
+                    WARN.call_once(|| warn!(target: "plurix::progress", "{} is missing, read-only or full; using {} for temporary files", preferred.display(), parent.display()));
+                }
+                return Ok(created);
+            }
+        }
+        Self::create_in(&preferred, &prefix)
+    }
+
+    fn create_in(parent: &Path, prefix: &str) -> io::Result<Self> {
         loop {
             let mut random = [0; SUFFIX_DIGITS / 2];
             getrandom::fill(&mut random).map_err(io::Error::other)?;
@@ -37,7 +64,7 @@ impl TemporaryDir {
             DirBuilder::new().mode(0o700).create(&path)?;
             // Retry if the directory has disappeared. Until it is locked, another process may
             // remove it as abandoned.
-            let lock = match File::open(&path) {
+            let lock = match open_own(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
             };
@@ -45,7 +72,7 @@ impl TemporaryDir {
             // the directory either, so they never remove it as abandoned.
             let _ = flock(&lock, FlockOperation::LockShared);
             if path.exists() {
-                return Ok(Self { path, _lock: lock });
+                return Ok(Self { path, lock });
             }
         }
     }
@@ -54,6 +81,13 @@ impl TemporaryDir {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns a path through `/proc` that leads to this directory even if another user renames it
+    /// or one of its parents.
+    #[must_use]
+    pub fn pinned_path(&self) -> PathBuf {
+        format!("/proc/{}/fd/{}", std::process::id(), self.lock.as_raw_fd()).into()
     }
 
     /// Returns the path of the subdirectory for a heap.
@@ -67,6 +101,22 @@ impl Drop for TemporaryDir {
     fn drop(&mut self) {
         // Any leftovers are removed by the next process that creates a temporary directory.
         let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+fn has_space(directory: &Path) -> bool {
+    // A file system without a size limit reports zero blocks.
+    statvfs(directory).is_ok_and(|it| {
+        it.f_blocks == 0 || it.f_bavail.saturating_mul(it.f_frsize) >= FREE_BYTES_MIN
+    })
+}
+
+/// Opens a directory of this user. Never follows a link or blocks on a named pipe.
+fn open_own(path: &Path) -> io::Result<File> {
+    let directory = private::open_with(path, OFlags::DIRECTORY | OFlags::NOFOLLOW)?;
+    match directory.metadata()?.uid() == geteuid().as_raw() {
+        true => Ok(directory),
+        false => Err(io::ErrorKind::PermissionDenied.into()),
     }
 }
 
@@ -91,7 +141,10 @@ fn remove_abandoned(parent: &Path, prefix: &str) {
         let path = entry.path();
         // Also lock the heap, because a page server may briefly outlive the process that started
         // it.
-        if is_ours && let Some(_locks) = lock(&path).zip(lock(&heap_in(&path))) {
+        if is_ours
+            && let Some(_lock) = lock(&path)
+            && let Some(_heap_lock) = lock(&heap_in(&path))
+        {
             // Any leftovers are left to the operating system's cleanup.
             let _ = fs::remove_dir_all(&path);
         }
@@ -101,7 +154,7 @@ fn remove_abandoned(parent: &Path, prefix: &str) {
 /// Locks `directory` exclusively. Returns `None` if it is in use, and `Some(None)` if it does not
 /// exist.
 fn lock(directory: &Path) -> Option<Option<File>> {
-    match File::open(directory) {
+    match open_own(directory) {
         Ok(file) => {
             let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
             locked.is_ok().then_some(Some(file))

@@ -19,7 +19,9 @@ pub(crate) const INCOMING_DIR: &str = "incoming";
 /// The file in which backups record the timeline of the data directory.
 pub const TIMELINE_FILE: &str = "timeline";
 /// The lock file, which gives one process exclusive access to the directory.
-pub(crate) const LOCK_FILE: &str = "lock";
+pub const LOCK_FILE: &str = "lock";
+/// Prefix of the files with which `plurix run` reserves the directory. The store ignores them.
+pub const LEASE_PREFIX: &str = "lease-";
 
 /// Upper bound on the size of an identity file in any format version.
 const IDENTITY_BYTES_MAX: u64 = 4096;
@@ -77,7 +79,11 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
         "lost+found",
     ];
     let foreign = entries.iter().find(|entry| {
-        !known.contains(&entry.as_str()) && entry.strip_suffix(TEMP_SUFFIX) != Some(identity::NAME)
+        // NFS renames a file that is removed while it is open, as a lease can be.
+        let is_lease = entry.starts_with(LEASE_PREFIX) || entry.starts_with(".nfs");
+        !is_lease
+            && !known.contains(&entry.as_str())
+            && entry.strip_suffix(TEMP_SUFFIX) != Some(identity::NAME)
     });
     match foreign {
         Some(entry) => Err(OpenError::Foreign {

@@ -49,7 +49,7 @@ pub use checkpoint::{
     CheckpointRequest, CollectedPage, Pruned, RecoveryBase, Skipped, StoredPages, prune,
 };
 pub use checkpoint_file::CHECKPOINT_FILE_VERSION;
-pub use directory::TIMELINE_FILE;
+pub use directory::{LEASE_PREFIX, LOCK_FILE, TIMELINE_FILE};
 pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 pub use error::{
     AppendError, CheckpointError, CheckpointFileError, FileError, ImportError, InspectError,

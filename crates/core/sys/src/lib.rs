@@ -5,6 +5,7 @@
 //! - [`Rings`]: shared-memory ring buffers between two processes on one host.
 //! - [`mapping`]: the raw memory beneath both, and beneath a station's heap and views.
 //! - [`peer_uid`]: the user at the other end of a Unix socket.
+//! - [`private`]: files and directories that are protected from other users.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
 //! - [`exit_immediately`]: process exit without exit handlers.
 //! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
@@ -17,6 +18,7 @@ pub mod mapping;
 #[cfg(loom)]
 pub mod model_check;
 mod peer_credentials;
+pub mod private;
 mod promiscuous;
 mod ring;
 mod scheduler;

@@ -50,4 +50,5 @@ mod teams;
 mod timeline;
 mod top;
 mod traces;
+mod users;
 mod wal_recovery;

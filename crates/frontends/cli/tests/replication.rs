@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use crate::common::workload::Workload;
 use crate::common::{
-    Member, Scratch, TestPath, assert_contains, assert_fails, fails, files_in, flip_bit, join,
-    json, output, page_servers, status_json, text, verified, wait_for, wait_until,
+    Member, Scratch, TestPath, assert_contains, assert_fails, copy_dir, fails, files_in, flip_bit,
+    join, json, output, page_servers, status_json, text, verified, wait_for, wait_until,
 };
 
 /// Three replicated page servers, each with its own directory.
@@ -214,6 +214,35 @@ fn cluster_restarts_at_new_addresses() {
     });
     let status = status_json(&after.address(0));
     assert!(status["commit"].as_u64() > Some(0), "{status}");
+}
+
+#[test]
+fn directory_of_another_member_or_cluster_is_refused() {
+    let (dir, other) = (Scratch::new(), Scratch::new());
+    drop(Servers::start(&other));
+    let mut servers = Servers::start(&dir);
+    servers.members[1..].fill_with(|| None);
+    let copy = dir.join("copy");
+    copy_dir(&servers.heap(1), &copy);
+    let [first, second, third, new] = [0, 1, 2, 3].map(|index| servers.address(index));
+    let assert_refused = |heap: &TestPath, listen: &str, peers: &str, reason: &str| {
+        let line = format!("page-server --dir {heap} --listen {listen} --peers {peers}");
+        Member::start(&line).assert_fails(1, &[reason]);
+    };
+    assert_refused(&copy, &third, &servers.addresses(), &second);
+    (1..3).for_each(|index| servers.launch(index));
+    servers.wait_for_catch_up();
+    servers.members[2] = None;
+    assert_refused(
+        &other.join("2"),
+        &third,
+        &servers.addresses(),
+        "data of cluster",
+    );
+    // With these peers, only the running original shows that the server has not simply moved.
+    assert_refused(&copy, &new, &format!("{first},{new},{third}"), &second);
+    servers.launch(2);
+    servers.wait_for_catch_up();
 }
 
 #[test]

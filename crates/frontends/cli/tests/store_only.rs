@@ -44,7 +44,7 @@ fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
     let stored = files_in(&shards.join("shards"));
     let (_other, other) = Member::temporary_server("");
     let foreign = format!("{} --listen {own}", store(&other));
-    fails(&foreign, 1, &["holds checkpoint shards of cluster"]);
+    fails(&foreign, 1, &["holds data of cluster"]);
     assert!(!stored.is_empty() && stored.iter().all(|it| fs::exists(it).unwrap()));
     let wildcard = format!("{} --listen 0.0.0.0:0", store(&leader));
     fails(&wildcard, 1, &["--address"]);

@@ -136,7 +136,8 @@ impl Executable {
         let directory = Path::new(&self.invocation.directory);
         let directory = match directory.is_dir() {
             true => directory.to_owned(),
-            false => std::env::temp_dir(),
+            // Not a temporary directory, where other users could supply the job's input files.
+            false => PathBuf::from("/"),
         };
         command.current_dir(directory);
         let channel = if let Some(settings) = &self.rust {

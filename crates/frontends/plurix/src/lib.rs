@@ -95,6 +95,8 @@ pub use plurix_server::{
     ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, StoreServer, TemporaryDir,
     Witness, checkpoints,
 };
+#[doc(hidden)]
+pub use plurix_sys::private;
 pub use plurix_sys::retain_freed_memory;
 pub use plurix_wire::{
     CheckpointStrategy, Coherence, Compression, Durability, Incarnation, Snooping,

@@ -130,6 +130,7 @@ impl Cluster {
         let files = RunDir(settings.directory.clone());
         fs::create_dir_all(files.histories())?;
         let secret = format!("a secret of run {:032}\n", settings.seed);
+        plurix::private::create(&files.secret())?;
         fs::write(files.secret(), secret)?;
         let archives = (0..scenario.servers).map(|server| {
             let log = files.heap(server).join("log");

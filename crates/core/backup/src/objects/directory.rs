@@ -11,6 +11,8 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use plurix_sys::private;
+
 use super::{ObjectStore, timed_out};
 
 /// Suffix of a file that is still being written.
@@ -68,10 +70,11 @@ impl ObjectStore for DirectoryStore {
         let path = self.root.join(name);
         let folder = path.parent().expect("names include a folder").to_owned();
         let temp_path = self.root.join(format!("{name}{TEMP_SUFFIX}"));
-        let (parent, created) = (folder.clone(), temp_path.clone());
+        let (root, parent, created) = (self.root.clone(), folder.clone(), temp_path.clone());
         let mut file = self.with_timeout(move || {
-            fs::create_dir_all(parent)?;
-            File::create(created)
+            private::secure_dir(&root)?;
+            private::create_dir(&parent)?;
+            private::create(&created)
         })?;
         let mut remaining = length;
         while remaining > 0 {
@@ -94,7 +97,7 @@ impl ObjectStore for DirectoryStore {
 
     fn get(&self, name: &str, into: &mut dyn Write) -> io::Result<()> {
         let path = self.root.join(name);
-        let mut file = self.with_timeout(move || File::open(path))?;
+        let mut file = self.with_timeout(move || private::open(&path))?;
         loop {
             let chunk;
             (chunk, file) =

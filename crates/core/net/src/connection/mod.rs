@@ -104,6 +104,12 @@ impl Connection {
         self.transport.is_local()
     }
 
+    /// Returns the user id of the peer, or `None` if TLS has authenticated the peer.
+    pub(super) fn plaintext_user(&self) -> io::Result<Option<u32>> {
+        let is_plaintext = self.transport.tls.is_none();
+        is_plaintext.then(|| self.transport.peer_user()).transpose()
+    }
+
     /// Encrypts all further traffic with `session`. Input that is buffered but not yet consumed is
     /// treated as TLS records.
     pub(super) fn start_tls(&mut self, mut session: Session) -> Result<(), NetError> {

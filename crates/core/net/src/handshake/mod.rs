@@ -1,5 +1,5 @@
 //! The handshake defined in [`plurix_wire::handshake`], and its client side. It checks the protocol
-//! version and the cluster id, and authenticates both sides with the shared secret.
+//! version and the cluster id, and authenticates both sides by shared secret or user id.
 
 mod server;
 
@@ -20,6 +20,7 @@ use super::address::Address;
 use super::connection::{Connection, NetError};
 use super::credentials::Credentials;
 use super::leader_discovery::LeaderLocator;
+use super::peer_user::is_trusted_server;
 use super::secret::{ProofContext, Side};
 use super::tls::{Session, TlsError};
 use super::transport::Stream;
@@ -60,6 +61,17 @@ pub enum ConnectError {
          plurix keys issue), or allow unencrypted traffic with --insecure-plain"
     )]
     KeysNeeded(Address),
+    /// The server runs as another user, and neither a secret nor TLS authenticates it.
+    #[error(
+        "{address} belongs to another user (id {user}); check the address, or share the cluster by \
+         passing --secret-file or --keys on both sides"
+    )]
+    OtherUser {
+        /// The server's address.
+        address: Address,
+        /// The id of the server's user.
+        user: u32,
+    },
     /// The peer did not finish the handshake in time.
     #[error("handshake with {0} timed out; check that the host is up and runs a page server")]
     TimedOut(Address),
@@ -92,7 +104,7 @@ impl ConnectError {
     pub fn is_transient(&self) -> bool {
         !matches!(
             self,
-            Self::Rejected { .. } | Self::Tls { .. } | Self::KeysNeeded(_)
+            Self::Rejected { .. } | Self::Tls { .. } | Self::KeysNeeded(_) | Self::OtherUser { .. }
         )
     }
 
@@ -105,7 +117,7 @@ impl ConnectError {
             Rejection::NotPlurix,
         ];
         match self {
-            Self::Tls { .. } => true,
+            Self::Tls { .. } | Self::OtherUser { .. } => true,
             Self::Rejected { reason, .. } => unauthenticated.contains(reason),
             _ => false,
         }
@@ -244,10 +256,19 @@ fn client_handshake(
         channel_binding: connection.channel_binding().map_err(handshake_error)?,
     };
     let secret = client.credentials.secret.as_ref();
-    if let Some(secret) = secret
-        && !proof.is_some_and(|proof| secret.verify(Side::Server, &context, &proof))
-    {
-        return Err(rejected(Rejection::BadSecret));
+    match (secret, proof) {
+        (Some(secret), Some(proof)) if secret.verify(Side::Server, &context, &proof) => {}
+        (Some(_), _) => return Err(rejected(Rejection::BadSecret)),
+        (None, _) => match connection.plaintext_user() {
+            Ok(None) => {}
+            Ok(Some(user)) if is_trusted_server(user, address) => {}
+            _ if proof.is_some() => return Err(rejected(Rejection::BadSecret)),
+            Ok(Some(user)) => {
+                let address = address.clone();
+                return Err(ConnectError::OtherUser { address, user });
+            }
+            Err(error) => return Err(handshake_error(error.into())),
+        },
     }
     let proof = ClientProof {
         proof: secret.map(|secret| secret.proof(Side::Client, &context)),

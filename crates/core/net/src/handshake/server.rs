@@ -11,6 +11,7 @@ use plurix_wire::handshake::{ClientKind, ClientProof, Greeting, Rejection, Serve
 use super::random_nonce;
 use crate::connection::{Connection, NetError};
 use crate::credentials::Credentials;
+use crate::peer_user::is_trusted;
 use crate::secret::{ProofContext, Side};
 use crate::tls::Session;
 
@@ -114,10 +115,11 @@ impl ServerHandshake {
                     };
                     self.caller = proof.kind;
                     let servers = self.role.servers.clone();
-                    let is_authentic = self.credentials.secret.as_ref().is_none_or(|secret| {
-                        let is_valid = |proof| secret.verify(Side::Client, context, &proof);
-                        proof.proof.is_some_and(is_valid)
-                    });
+                    let is_authentic = match &self.credentials.secret {
+                        Some(secret) => (proof.proof)
+                            .is_some_and(|it| secret.verify(Side::Client, context, &it)),
+                        None => connection.plaintext_user()?.is_none_or(is_trusted),
+                    };
                     match self.role.redirect_for(proof.kind, self.cluster) {
                         _ if !is_authentic => ServerFrame::Rejected(Rejection::BadSecret),
                         Some(leader) => ServerFrame::Redirect { leader, servers },

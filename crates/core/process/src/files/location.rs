@@ -104,9 +104,12 @@ impl Root {
     /// Returns a directory that has been deleted, in which every relative path fails.
     pub fn deleted() -> Result<Self> {
         let name = format!("{BACKUP_PREFIX}{:x}", super::random());
-        let path = std::env::temp_dir().join(name);
-        let directory = fs::create_dir(&path).and_then(|()| open_directory(&path));
-        let directory = fs::remove_dir(&path).and(directory);
+        let parents = [std::env::temp_dir(), "/tmp".into(), "/dev/shm".into()];
+        let paths = parents.map(|it| it.join(&name));
+        let created = paths.iter().find(|it| fs::create_dir(it).is_ok());
+        let path = created.unwrap_or(&paths[0]);
+        let directory = open_directory(path);
+        let directory = fs::remove_dir(path).and(directory);
         Ok(Self {
             directory: directory.context(format_args!("create {}", path.display()))?,
             has_original_inodes: true,

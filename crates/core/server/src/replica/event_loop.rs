@@ -15,7 +15,7 @@ use plurix_wire::server_membership::Servers;
 
 use super::links::ReplicaLinks;
 use super::snapshot_transfer::SnapshotTransfers;
-use super::startup::Bootstrap;
+use super::startup::{Bootstrap, check_member};
 use crate::event_loop::LoopAction;
 use crate::events::ServerEvent;
 use crate::peers::Peers;
@@ -47,8 +47,8 @@ impl PageServer {
         on_ready: impl FnOnce(),
     ) -> Result<Self, ServerError> {
         // Create the directory before listening, because the Unix socket may be located in it.
-        let created = std::fs::create_dir_all(&options.dir);
-        created.map_err(system_error("cannot create the heap directory"))?;
+        let created = plurix_sys::private::secure_dir(&options.dir);
+        created.map_err(system_error("cannot use the heap directory"))?;
         let mut peers = Peers::listen(&options, Default::default(), &wakers)?;
         let mut bootstrap = Bootstrap::run(&options, &mut peers)?;
         let origin = Instant::now();
@@ -60,7 +60,9 @@ impl PageServer {
         })?;
         info.repaired = repaired;
         peers.set_cluster(info.cluster);
-        let id = core.replica().expect("the server is replicated").id();
+        let replica = core.replica().expect("the server is replicated");
+        let id = replica.id();
+        check_member(&options, (id, &bootstrap.own_address), replica.servers())?;
         let (address, dialed) = (bootstrap.own_address.clone(), Arc::clone(&wakers.dialed));
         let links = ReplicaLinks::new(address, (id, false), info.cluster, &options, dialed);
         let address = bootstrap.own_address.clone();
@@ -73,6 +75,9 @@ impl PageServer {
         });
         let mut pending = Vec::new();
         while !server.has_joined() {
+            if let Some(replicated) = &server.replicated {
+                replicated.links.check_identity(&server.options)?;
+            }
             match server.run_iteration(&mut pending)? {
                 LoopAction::Continue => {}
                 LoopAction::Shutdown(_) | LoopAction::Leave | LoopAction::RollBack => {

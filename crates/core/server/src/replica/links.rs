@@ -18,13 +18,14 @@ use plurix_net::handshake::{Client, ClientKind, ConnectError, Connected, connect
 use plurix_net::{Address, Credentials};
 use plurix_protocol::ConnectionId;
 use plurix_protocol::replication::Event;
+use plurix_wire::handshake::Rejection;
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::{ClusterId, ServerId};
 use rustix::fd::OwnedFd;
 use tracing::{debug, info, warn};
 
 use crate::peers::Peers;
-use crate::{ServerOptions, wake};
+use crate::{ServerError, ServerOptions, wake};
 
 /// Initial timeout of a connection attempt. It is short so that a link returns soon after a
 /// partition heals.
@@ -50,6 +51,8 @@ type DialResult = (String, Result<Connected, ConnectError>);
 struct Target {
     server: Option<ServerId>,
     is_witness: bool,
+    /// The cluster of the server at this address, if the latest attempt found a different one.
+    other_cluster: Option<ClusterId>,
     is_dialing: bool,
     retry_at: Instant,
     backoff: Duration,
@@ -59,9 +62,12 @@ struct Target {
 #[derive(Debug, Default)]
 struct Link {
     server: Option<ServerId>,
+    /// The address that `server` has announced.
+    address: String,
     /// Bytes received as of the previous heartbeat.
     received: u64,
     silent_periods: u32,
+    is_rejected: bool,
 }
 
 /// Maintains a connection to every other page server.
@@ -73,6 +79,8 @@ pub(crate) struct ReplicaLinks {
     credentials: Credentials,
     targets: BTreeMap<String, Target>,
     links: BTreeMap<ConnectionId, Link>,
+    /// The addresses that have announced an id which was already in use, with that id.
+    duplicates: BTreeMap<String, ServerId>,
     dialed: Receiver<DialResult>,
     dialer: Sender<DialResult>,
     wake: Arc<OwnedFd>,
@@ -98,6 +106,7 @@ impl ReplicaLinks {
             credentials: options.credentials.clone(),
             targets: BTreeMap::new(),
             links: BTreeMap::new(),
+            duplicates: BTreeMap::new(),
             dialed,
             dialer,
             wake,
@@ -114,6 +123,7 @@ impl ReplicaLinks {
             self.targets.entry(address).or_insert_with(|| Target {
                 server: None,
                 is_witness: false,
+                other_cluster: None,
                 is_dialing: false,
                 retry_at: Instant::now(),
                 backoff: BACKOFF_MIN,
@@ -166,7 +176,7 @@ impl ReplicaLinks {
         if !self.links.contains_key(&connection) {
             self.send_hello(peers, connection);
         }
-        let link = self.links.get_mut(&connection)?;
+        let link = self.links.get(&connection)?;
         if message.is_election() {
             debug!(target: "plurix::server", from = ?link.server, ?message, "election message");
         }
@@ -178,7 +188,16 @@ impl ReplicaLinks {
         else {
             return link.server.map(|server| Event::Message(server, message));
         };
-        link.server = Some(id);
+        if self.is_duplicate(id, &address) {
+            if self.duplicates.insert(address.clone(), id).is_none() {
+                warn!(target: "plurix::progress", %id, address, "ignoring a page server whose id is in use at another address");
+            }
+            // Keep the connection until `poll`, so that the peer receives this server's `Hello`.
+            self.links.get_mut(&connection)?.is_rejected = true;
+            return None;
+        }
+        let link = self.links.get_mut(&connection)?;
+        (link.server, link.address) = (Some(id), address.clone());
         info!(target: "plurix::server", %id, address, "connected to page server");
         self.add_targets([&address]);
         if let Some(target) = self.targets.get_mut(&address) {
@@ -190,6 +209,33 @@ impl ReplicaLinks {
             address,
             is_witness,
         })
+    }
+
+    /// Whether this server or a connected one has the id `id` at another address than `address`.
+    fn is_duplicate(&self, id: ServerId, address: &str) -> bool {
+        let linked = self.links.values().map(|it| (it.server, &it.address));
+        let mut known = linked.chain([(Some(self.id), &self.own_address)]);
+        known.any(|(server, known)| server == Some(id) && known != address)
+    }
+
+    /// Fails if another server has this server's id, or if most of `options.servers` belong to
+    /// another cluster.
+    pub(super) fn check_identity(&self, options: &ServerOptions) -> Result<(), ServerError> {
+        let dir = options.dir.clone();
+        if let Some((address, _)) = self.duplicates.iter().find(|(_, id)| **id == self.id) {
+            return Err(ServerError::OtherMember(dir, address.clone()));
+        }
+        let other_cluster = |it: &Address| self.targets.get(&it.to_string())?.other_cluster;
+        let mut others = options.servers.iter().filter_map(other_cluster);
+        let stored = self.cluster;
+        match others.nth(options.servers.len() / 2) {
+            Some(joined) => Err(ServerError::WrongCluster {
+                dir,
+                stored,
+                joined,
+            }),
+            None => Ok(()),
+        }
     }
 
     /// Handles a closed connection. Returns an event for the replica if it was the last connection
@@ -274,7 +320,7 @@ impl ReplicaLinks {
                 // A local connection also expires if its peer has sent no `Hello`, because a server
                 // that is still starting completes handshakes but then ignores the connection.
                 let may_expire = peers.is_remote(*id) || link.server.is_none();
-                if may_expire && link.silent_periods >= SILENT_PERIODS_MAX {
+                if link.is_rejected || (may_expire && link.silent_periods >= SILENT_PERIODS_MAX) {
                     silent.push(*id);
                 }
             }
@@ -311,6 +357,13 @@ impl ReplicaLinks {
         target.is_dialing = false;
         target.retry_at = Instant::now() + target.backoff;
         target.backoff = (target.backoff * 2).min(BACKOFF_MAX);
+        target.other_cluster = match connected {
+            Err(ConnectError::Rejected {
+                reason: Rejection::WrongCluster(cluster),
+                ..
+            }) => Some(cluster),
+            _ => None,
+        };
         target.timeout = match connected {
             Err(ConnectError::TimedOut(_)) => (target.timeout * 2).min(CONNECT_TIMEOUT_MAX),
             _ => CONNECT_TIMEOUT_MIN,

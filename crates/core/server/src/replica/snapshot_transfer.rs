@@ -154,7 +154,7 @@ fn receive(link: &TransferLink, dir: &Path, segment_bytes: u64) -> io::Result<Fe
     let mut disk = RealDisk::new(&incoming_dir);
     let mut rest = Bytes::new();
     let mut receive_file = |file_ref: &plurix_store::CheckpointFileRef, path: &Path| {
-        let mut file = File::create(path)?;
+        let mut file = plurix_sys::private::create(path)?;
         let mut left = file_ref.bytes as usize;
         while left > 0 {
             if rest.is_empty() {

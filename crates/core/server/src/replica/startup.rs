@@ -17,6 +17,7 @@ use plurix_net::handshake::ServerRole;
 use plurix_protocol::Time;
 use plurix_protocol::replication::Settings as ReplicaSettings;
 use plurix_store::{install_snapshot, mark_recovering, remove_heap};
+use plurix_wire::server_membership::Servers;
 use plurix_wire::{ClusterId, ServerId};
 use rustix::fd::OwnedFd;
 use tracing::{info, warn};
@@ -61,6 +62,21 @@ pub(super) fn own_address(options: &ServerOptions) -> Result<String, ServerError
             .or_else(|| find(&|server| matches_wildcard_listener(server, options))),
     };
     Ok(own.ok_or(ServerError::OwnAddressUnknown)?.to_string())
+}
+
+/// Fails if the directory, which holds `id` and `members`, is that of another server in
+/// `options.servers`. A server may move only if its previous address is no longer listed.
+pub(super) fn check_member(
+    options: &ServerOptions,
+    (id, own_address): (ServerId, &str),
+    members: &Servers,
+) -> Result<(), ServerError> {
+    let recorded = members.get(id).map(|it| &it.address);
+    let mut listed = options.servers.iter().map(ToString::to_string);
+    match listed.find(|it| it != own_address && Some(it) == recorded) {
+        Some(member) => Err(ServerError::OtherMember(options.dir.clone(), member)),
+        None => Ok(()),
+    }
 }
 
 /// Returns whether `server` is a local address whose port this server has bound on all interfaces.

@@ -23,7 +23,7 @@ use plurix_wire::wal_record::Body;
 use plurix_wire::{ClusterId, Durability, ServerId};
 
 use super::links::{ReplicaLinks, connect};
-use super::startup::{own_address, pause, random_server_id};
+use super::startup::{check_member, own_address, pause, random_server_id};
 use crate::peers::{PeerEvent, PeerEventKind, Peers};
 use crate::{IntoSpan as _, ServerError, ServerOptions, StopHandle, Wakers, system_error};
 
@@ -65,8 +65,8 @@ impl Witness {
         let election_timeout = options.election_timeout.into_span();
         let wakers = Wakers::new()?;
         let boot = boot_id().map_err(system_error("cannot read the boot id"))?;
-        let created = std::fs::create_dir_all(&options.dir);
-        created.map_err(system_error("cannot create the witness directory"))?;
+        let created = plurix_sys::private::secure_dir(&options.dir);
+        created.map_err(system_error("cannot use the witness directory"))?;
         let own_address = own_address(options)?;
         let (store, found) = WitnessStore::open(&options.dir, boot)?;
         let mut peers = Peers::listen(options, ClusterId::default(), &wakers)?;
@@ -96,6 +96,7 @@ impl Witness {
                 servers: Servers::default(),
             },
         };
+        check_member(options, (hard_state.id, &own_address), &confirmed.servers)?;
         peers.set_cluster(confirmed.cluster);
         let (address, wake) = (own_address.clone(), Arc::clone(&wakers.dialed));
         let identity = (hard_state.id, true);

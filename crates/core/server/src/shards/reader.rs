@@ -120,7 +120,7 @@ impl RemoteShards {
     fn fetch(&self, shard: ShardRef, holder: &Holder) -> Result<FileRange, Failure> {
         let fetch = || -> Result<FileRange, Failure> {
             let mut connection = (self.leader).connect_to_store(&holder.address, &self.client())?;
-            std::fs::create_dir_all(&self.scratch)?;
+            plurix_sys::private::secure_dir(&self.scratch)?;
             let disk = RealShardDisk::new(&self.scratch);
             let store = ShardStore::open(disk, self.compression, self.reserved_bytes)?;
             let mut copy = ShardCopy::start(&Arc::new(store), shard)?;

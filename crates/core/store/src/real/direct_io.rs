@@ -1,13 +1,14 @@
 //! Writes checkpoint files from background jobs, using direct I/O and large buffers.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
 use std::mem;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use plurix_sys::private;
 use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -176,12 +177,9 @@ impl Files for RealFiles {
         if let Some(parent) = path.parent() {
             make_directory(parent)?;
         }
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true);
-        let mut direct = options.clone();
-        direct.custom_flags(OFlags::DIRECT.bits() as i32);
         let temp = temp_path(&path);
-        let file = direct.open(&temp).or_else(|_| options.open(&temp))?;
+        let file =
+            private::create_with(&temp, OFlags::DIRECT).or_else(|_| private::create(&temp))?;
         self.pending = Some(PendingFile {
             path,
             file: Arc::new(file),

@@ -5,11 +5,12 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::iter;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use plurix_sys::private;
 use rustix::fs::{Advice, OFlags, SeekFrom, fadvise};
 use rustix::io::Errno;
 
@@ -70,13 +71,12 @@ impl RealDirectory {
         if let Some(file) = open.get(name) {
             return Ok(Arc::clone(file));
         }
-        let (path, mut direct) = (self.path(name), File::options());
-        direct.read(true).custom_flags(OFlags::DIRECT.bits() as i32);
+        let path = self.path(name);
         let file = Arc::new(OpenFile {
-            buffered: File::open(&path)?,
+            buffered: private::open(&path)?,
             direct: self
                 .is_for_shards
-                .then(|| direct.open(&path).ok())
+                .then(|| private::open_with(&path, OFlags::DIRECT).ok())
                 .flatten(),
         });
         if self.is_for_shards && open.len() >= OPEN_SHARDS_MAX {
@@ -162,7 +162,7 @@ fn list(path: &Path) -> io::Result<Vec<String>> {
 }
 
 fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
-    let file = File::open(path)?;
+    let file = private::open(path)?;
     let length = file.metadata()?.len();
     buffer.clear();
     if !skip.is_empty() {
@@ -228,7 +228,7 @@ pub(crate) fn temp_path(path: &Path) -> PathBuf {
 /// Atomically creates or replaces the file at `path`.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = temp_path(path);
-    let mut file = File::create(&temp_path)?;
+    let mut file = private::create(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     rename(&temp_path, path)
@@ -244,7 +244,7 @@ pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    fs::create_dir_all(path)?;
+    private::create_dir(path)?;
     sync_parent(path)
 }
 

@@ -10,16 +10,16 @@ mod syncer;
 mod witness;
 mod worker;
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
-use plurix_sys::MappedFile;
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise};
+use plurix_sys::{MappedFile, private};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags, fadvise};
 use rustix::io::Errno;
 
 use crate::directory::LOCK_FILE;
@@ -35,6 +35,7 @@ use syncer::Syncer;
 pub use witness::{WitnessState, WitnessStore};
 use worker::Worker;
 
+const READ_WRITE: OFlags = OFlags::RDWR.union(OFlags::NOFOLLOW);
 const BLOCK_BYTES: usize = 4096;
 const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -119,7 +120,13 @@ impl Disk for RealDisk {
     fn lock(&mut self) -> Result<(), LockError> {
         let (directory, path) = (self.directory.path(""), self.directory.path(LOCK_FILE));
         make_directory(&directory)?;
-        let mut file = read_write().create(true).truncate(false).open(&path)?;
+        private::secure_dir(&directory)?;
+        // The files of a copied directory may be readable by other users.
+        let mode = directory.metadata()?.permissions().mode();
+        if mode & 0o077 != 0 {
+            fs::set_permissions(&directory, PermissionsExt::from_mode(mode & !0o077))?;
+        }
+        let mut file = private::open_with(&path, READ_WRITE | OFlags::CREATE)?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => {
@@ -156,7 +163,7 @@ impl Disk for RealDisk {
         offset: u64,
         cold: bool,
     ) -> io::Result<MappedSegment> {
-        let file = read_write().open(self.directory.path(name))?;
+        let file = private::open_with(&self.directory.path(name), READ_WRITE)?;
         allocate(&file, bytes)?;
         if cold {
             // Readahead has filled the page cache with large folios, and a sync writes a whole
@@ -276,10 +283,6 @@ impl SegmentFile for MappedSegment {
     }
 }
 
-fn read_write() -> OpenOptions {
-    OpenOptions::new().read(true).write(true).clone()
-}
-
 /// Creates a segment under a temporary name and renames it after it has been synced.
 fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
     let path = directory.join(&segment.name);
@@ -297,7 +300,7 @@ fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
 }
 
 fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
-    let file = read_write().create(true).truncate(true).open(path)?;
+    let file = private::create(path)?;
     allocate(&file, segment.bytes)?;
     if segment.zero_fill {
         write_zeros(&file, segment.bytes)?;
@@ -312,7 +315,7 @@ fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
 /// disk with the rest of the header's block.
 fn rewrite(directory: &dyn Directory, range: &UnsyncedRange) -> io::Result<()> {
     let path = directory.path(&range.name);
-    let file = read_write().open(path)?;
+    let file = private::open_with(&path, READ_WRITE)?;
     let bytes = &range.bytes;
     let records = bytes.start.max(segment::SEGMENT_HEADER_BYTES as u64)..bytes.end;
     let mut block = [0; BLOCK_BYTES];

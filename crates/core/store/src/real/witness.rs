@@ -25,12 +25,14 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use plurix_sys::private;
 use plurix_wire::message::replication::LogId;
 use plurix_wire::server_membership::{HardState, Servers};
 use plurix_wire::{ClusterId, CommitNumber, Generation, Term};
+use rustix::fs::OFlags;
 
 use super::directory::sync_parent;
-use super::{RealDisk, read_write};
+use super::{READ_WRITE, RealDisk};
 use crate::directory::lock;
 use crate::disk::Disk as _;
 use crate::error::OpenError;
@@ -101,7 +103,7 @@ impl WitnessStore {
         let directory = disk.directory();
         let failed = |action, source| directory.file_error(action, NAME, source);
         let path = dir.join(NAME);
-        let file = read_write().create(true).truncate(false).open(&path);
+        let file = private::open_with(&path, READ_WRITE | OFlags::CREATE);
         let file = file.map_err(|error| failed("open", error))?;
         // Sync the directory entry now, because `save_state` syncs only the file's contents.
         sync_parent(&path).map_err(|error| failed("sync", error))?;

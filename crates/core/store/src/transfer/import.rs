@@ -3,7 +3,6 @@
 //! The identity file is written last. Until then the directory is not a valid store, and a page
 //! server will not mistake it for an empty one.
 
-use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
@@ -15,7 +14,7 @@ use crate::checkpoint::{create_segment, run};
 use crate::checkpoint_file::format::{self, Entry};
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::checkpoint_file::writer::{CheckpointFileWriter, WrittenFile};
-use crate::directory::{self, LOCK_FILE};
+use crate::directory::{self, LEASE_PREFIX, LOCK_FILE};
 use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointError, CheckpointFileError, ImportError, OpenError};
 use crate::identity::{self, BootId, Identity};
@@ -80,7 +79,7 @@ pub fn import(
     let directory = &*disk.directory();
     let copied = shards.iter().try_for_each(|(shard, copy)| {
         import_shard(directory, *shard, |path| {
-            let mut file = File::create(path)?;
+            let mut file = plurix_sys::private::create(path)?;
             copy.copy(|chunk| file.write_all(chunk))
         })
     });
@@ -187,7 +186,8 @@ fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
         // Ignore empty subdirectories and the lock file, which a failed import may have left.
         let is_store_dir =
             [segment::DIRECTORY, format::DIRECTORY, SHARDS_DIRECTORY].contains(&&*entry);
-        let is_ignored = entry == LOCK_FILE || entry == "lost+found";
+        let is_ignored =
+            entry == LOCK_FILE || entry == "lost+found" || entry.starts_with(LEASE_PREFIX);
         if is_ignored || is_store_dir && directory.list(&entry).map_err(OpenError::from)?.is_empty()
         {
             continue;

@@ -1,6 +1,7 @@
 //! Options shared by the commands that connect to a page server: its address, and the credentials
 //! to authenticate with.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Once;
 
@@ -73,8 +74,26 @@ impl SecurityArgs {
         [keys, secret, plain].into_iter().flatten().collect()
     }
 
+    /// Warns about a secret that all users can access, and about a CA certificate that they can replace.
+    fn warn_if_exposed(&self) {
+        let in_keys = |name| self.keys.as_ref().map(|it| it.join(name));
+        let secret = self.secret_file.clone().or(in_keys("secret"));
+        for (path, access) in [(secret, 0o006), (in_keys("authority.pem"), 0o002)] {
+            if let Some(path) = path
+                && path.metadata().is_ok_and(|it| it.mode() & access != 0)
+            {
+                let path = path.display();
+                output::eprint_line(format_args!(
+                    "warning: the permissions of {path} can let any user join the cluster and run \
+                     code; restrict them with: chmod o= {path}"
+                ));
+            }
+        }
+    }
+
     /// Loads the keys and the secret. Warns if encryption is off or the certificate expires soon.
     pub(crate) fn load_credentials(&self) -> anyhow::Result<Credentials> {
+        static CHECK: Once = Once::new();
         static WARN: Once = Once::new();
         let mut credentials = match &self.keys {
             Some(dir) => Credentials::from_dir(dir)?,
@@ -84,6 +103,7 @@ impl SecurityArgs {
             credentials.secret = Some(Secret::from_file(file)?);
         }
         credentials.insecure_plain = self.insecure_plain;
+        CHECK.call_once(|| self.warn_if_exposed());
         WARN.call_once(|| match &credentials.keys {
             None if self.insecure_plain => output::eprint_line(PLAIN_WARNING),
             None => {}

@@ -264,7 +264,7 @@ fn build(runner: &Runner, program: &Program, path: &str, out: &Path) -> anyhow::
     let text = |path: &Path| Ok(std::path::absolute(path)?.to_string_lossy().into_owned());
     let mut source = Path::new(path).to_owned();
     let dir = out.join("programs");
-    fs::create_dir_all(&dir)?;
+    plurix::private::secure_dir(&dir)?;
     if let (Some(example), Some(name)) = (program.example_source(), source.file_name()) {
         source = dir.join(name);
         fs::write(&source, example)?;

@@ -35,7 +35,7 @@ pub(super) fn simulate_all(
     let mut cases: Vec<_> = plan.studies.iter().flat_map(cases).collect();
     cases.sort_by_key(|(case, program)| (&program.name, &program.arguments, case.stations));
     let groups = cases.chunk_by(|a, b| a.1 == b.1 && a.0.stations == b.0.stations);
-    let (dir, mut done) = (tempfile::tempdir()?, 0);
+    let (dir, mut done) = (plurix::TemporaryDir::new()?, 0);
     let trace = dir.path().join("trace").to_string_lossy().into_owned();
     for group in groups {
         let mut is_recorded = false;

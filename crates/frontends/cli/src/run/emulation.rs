@@ -9,13 +9,14 @@
 //! Traffic is not encrypted, which allows snooping.
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use plurix::net::{Credentials, Secret};
+use plurix::{TemporaryDir, private};
 use plurix_netns::{Lan, Link};
-use tempfile::TempDir;
 
 use super::kill_spec::MemberId;
 use super::options::Options;
@@ -31,7 +32,7 @@ const SECRET_FILE: &str = "secret";
 pub(super) struct Emulation {
     lan: Lan,
     /// Holds the cluster's secret and the data of the store-only page servers.
-    dir: TempDir,
+    dir: TemporaryDir,
     /// Number of store-only page servers.
     pub(super) stores: u32,
 }
@@ -79,11 +80,11 @@ impl Emulation {
         };
         let hosts = options.stations + 1;
         let lan = create_network(hosts as usize, link)?;
-        let dir = tempfile::tempdir()?;
+        let dir = TemporaryDir::new()?;
         // No process outside the namespaces can reach their ports, so the secret need not be
         // strong.
         let secret = format!("{:016x}{:016x}", random(), random());
-        std::fs::write(dir.path().join(SECRET_FILE), secret)?;
+        private::create(&dir.path().join(SECRET_FILE))?.write_all(secret.as_bytes())?;
         let stores = options.hosts.shard_servers.unwrap_or(hosts) - 1;
         Ok(Some(Self { lan, dir, stores }))
     }

@@ -1,10 +1,15 @@
 //! Data directories and socket addresses of a local run's page servers.
 
+use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use plurix::TemporaryDir;
+use plurix::checkpoints::LEASE_PREFIX;
 use plurix::net::Address;
+use plurix::{TemporaryDir, private};
+
+use super::lease::Lease;
+use crate::output;
 
 /// Maximum value of `--page-servers`.
 pub(super) const SERVERS_MAX: u32 = 9;
@@ -21,6 +26,7 @@ pub(super) struct RunDir {
     servers: u32,
     /// Whether the heap outlives the run.
     pub(super) is_persistent: bool,
+    lease: Option<Lease>,
     _temporary: Option<TemporaryDir>,
 }
 
@@ -49,14 +55,23 @@ impl RunDir {
             heap,
             servers,
             is_persistent,
+            lease: None,
             _temporary: temporary,
         })
     }
 
+    /// Reserves a persistent data directory for this run.
+    pub(super) fn reserve(&mut self) -> anyhow::Result<()> {
+        let acquire = || Lease::acquire(&self.heap, super::random(), output::eprint_line);
+        self.lease = self.is_persistent.then(acquire).transpose()?;
+        Ok(())
+    }
+
     /// Returns whether the data directory may hold the heap of an earlier run.
     pub(super) fn has_files(&self) -> bool {
-        let mut entries = std::fs::read_dir(&self.heap).into_iter().flatten();
-        self.is_persistent && entries.next().is_some()
+        let entries = std::fs::read_dir(&self.heap).into_iter().flatten();
+        let mut names = entries.flatten().map(|it| it.file_name());
+        self.is_persistent && names.any(|it| !it.to_string_lossy().starts_with(LEASE_PREFIX))
     }
 
     /// Fails if the page servers of this run do not match those of the run in the data directory.
@@ -131,8 +146,8 @@ impl RunDir {
             return Ok(());
         };
         let path = self.heap.join(PEERS_FILE);
-        std::fs::create_dir_all(&self.heap)
-            .and_then(|()| std::fs::write(&path, peers.to_string()))
+        private::create(&path)
+            .and_then(|mut file| file.write_all(peers.to_string().as_bytes()))
             .with_context(|| format!("cannot write {}", path.display()))
     }
 

@@ -3,6 +3,8 @@
 
 use std::ffi::OsString;
 use std::fs;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::exit;
@@ -54,7 +56,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     let recorded = match options.app {
         Some(app) if native.is_empty() => app.record()?,
         None if !native.is_empty() => {
-            let directory = tempfile::tempdir()?;
+            let directory = plurix::TemporaryDir::new()?;
             let temp_path = directory.path().to_owned();
             signals::on_stop(move || {
                 // Ctrl-C also reaches the recorded program, so only the temporary files need to be
@@ -75,7 +77,10 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         }
     };
     let encoded = recorded.trace.encode();
-    fs::write(&out, &encoded).with_context(|| format!("cannot write {}", out.display()))?;
+    let mut private = fs::File::options();
+    private.write(true).create(true).truncate(true).mode(0o600);
+    let written = private.open(&out).and_then(|mut it| it.write_all(&encoded));
+    written.with_context(|| format!("cannot write {}", out.display()))?;
     let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
     let untraced = recorded.untraced_time.as_secs_f64();
     let traced = recorded.traced_time.as_secs_f64();

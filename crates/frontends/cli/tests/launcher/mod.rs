@@ -1,9 +1,12 @@
 //! `plurix run` on several hosts: with a stand-in remote shell, a real `sshd`, and a real Slurm.
 
+mod bootstrap;
 mod crashes;
 mod disk_loss;
 #[cfg(target_arch = "x86_64")]
 mod doctor;
+#[cfg(target_arch = "x86_64")]
+mod lease;
 mod load;
 mod resize;
 mod shell;

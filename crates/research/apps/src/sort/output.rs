@@ -39,7 +39,9 @@ impl Output {
     /// Creates the temporary file with space for `keys` keys.
     pub(super) fn prepare(&self, keys: usize) -> Result<(), AppError> {
         let bytes = keys as u64 * file::KEY_BYTES;
-        let created = File::create(&self.temp_path).and_then(|file| file.set_len(bytes));
+        // Replace a leftover instead of opening it, because another user may have put a link there.
+        let _ = fs::remove_file(&self.temp_path);
+        let created = File::create_new(&self.temp_path).and_then(|file| file.set_len(bytes));
         created.map_err(AppError::file(&self.temp_path))
     }
 

@@ -311,7 +311,10 @@ impl Connections {
                 bail!("the job on host {name} has ended");
             }
             Reply::Stopping => bail!("another plurix run with the same --dir has stopped the job"),
-            answer @ (Reply::Prepared(_)
+            answer @ (Reply::Reserved
+            | Reply::Waiting(_)
+            | Reply::InUse(_)
+            | Reply::Prepared(_)
             | Reply::Reached(_)
             | Reply::Examined(_)
             | Reply::Resumed(_)

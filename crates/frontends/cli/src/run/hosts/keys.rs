@@ -36,7 +36,7 @@ impl JobKeys {
     /// Creates keys for hosts with these IP addresses.
     pub(super) fn generate(addresses: Vec<String>) -> anyhow::Result<Self> {
         let temporary = temporary_dir()?;
-        let dir = temporary.path().join("authority");
+        let dir = temporary.pinned_path().join("authority");
         Authority::init(&dir, VALID_DAYS, false)?;
         Self::issue(&dir, addresses)
     }
@@ -44,7 +44,7 @@ impl JobKeys {
     /// Returns keys from the same authority for a host with other IP addresses.
     pub(super) fn reissue(&self, addresses: Vec<String>) -> anyhow::Result<Self> {
         let temporary = temporary_dir()?;
-        let dir = temporary.path().join("authority");
+        let dir = temporary.pinned_path().join("authority");
         let _files = expose(&self.authority, &dir)?;
         Self::issue(&dir, addresses)
     }
@@ -71,7 +71,7 @@ impl JobKeys {
 
     pub(super) fn credentials(&self) -> anyhow::Result<Credentials> {
         let temporary = temporary_dir()?;
-        let dir = temporary.path().join("keys");
+        let dir = temporary.pinned_path().join("keys");
         let _files = self.expose(&dir)?;
         Ok(Credentials::from_dir(&dir)?)
     }

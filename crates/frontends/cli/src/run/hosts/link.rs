@@ -81,25 +81,16 @@ pub(super) fn executable_identity() -> io::Result<String> {
 /// It is a single compound command, so `sh` has read all of it before anything else is sent.
 pub(super) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
     let bytes = std::fs::metadata(OWN_EXECUTABLE)?.len();
-    let mut script = b"{ for p in '".to_vec();
+    let mut script = b"{ installed='".to_vec();
     for byte in std::env::current_exe()?.as_os_str().as_bytes() {
         match byte {
             b'\'' => script.extend(b"'\\''"),
             byte => script.push(*byte),
         }
     }
+    let body = include_str!("bootstrap.sh");
     let rest = format!(
-        r#"' "$(command -v plurix)"; do
-  [ "$("$p" agent --identify 2>/dev/null </dev/null)" = {identity} ] && exec "$p" agent {arguments}
-done
-f=$(mktemp) && chmod 700 "$f" && exec 3>"$f" 4<"$f" && rm -f "$f" || exit
-echo "{COPY}$(uname -sm)"
-$(command -v timeout >/dev/null && echo timeout 300) head -c {bytes} >&3 || exit
-exec 3>&-
-[ "$(/proc/self/fd/4 agent --identify </dev/null)" = {identity} ] && exec /proc/self/fd/4 agent {arguments}
-echo "cannot run the copy of plurix in ${{TMPDIR:-/tmp}}" >&2
-exit 1; }}
-"#
+        "' bytes={bytes} identity={identity} arguments='{arguments}' copy='{COPY}'\n{body}}}\n"
     );
     script.extend(rest.as_bytes());
     Ok(script)

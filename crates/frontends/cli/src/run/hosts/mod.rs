@@ -22,6 +22,7 @@ mod network;
 mod options;
 mod placement;
 mod protocol;
+mod reserve;
 pub(crate) mod resize;
 mod startup;
 mod stores;

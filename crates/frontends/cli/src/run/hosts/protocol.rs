@@ -26,6 +26,8 @@ const FIRST_AGENT: u32 = 1_000_000;
 /// From a launcher to an agent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Request {
+    /// Acquire a lease on the data directory for the run with this id.
+    Reserve { dir: OsString, run: u64 },
     /// Stop the current job, reserve a port, and list the replicas in the data directory.
     Prepare { dir: Option<OsString> },
     /// Test which addresses of these hosts can be reached.
@@ -50,6 +52,12 @@ pub(super) enum Reply {
     /// The first message on a connection. It carries the agent's job, if the job's cluster has
     /// fully started.
     Hello(Option<Box<Job>>),
+    /// Confirms that the agent holds the requested lease.
+    Reserved,
+    /// A message about the holder for which the requested lease has to wait.
+    Waiting(String),
+    /// The error message for a data directory that another run is using.
+    InUse(String),
     Prepared(HostInfo),
     /// The reachable addresses of each endpoint.
     Reached(Vec<Vec<IpAddr>>),
@@ -127,6 +135,26 @@ pub(super) struct Replica {
     pub(super) name: String,
     /// Latest commit in its latest checkpoint, or 0.
     pub(super) commit: u64,
+    pub(super) cluster: String,
+    pub(super) has_shards: bool,
+}
+
+impl Replica {
+    /// Fails if resuming from this replica would delete the checkpoints of another job.
+    pub(super) fn check_same_job<'a>(
+        &self,
+        all: impl IntoIterator<Item = &'a Self>,
+    ) -> anyhow::Result<()> {
+        for other in all.into_iter().filter(|it| it.has_shards) {
+            anyhow::ensure!(
+                other.cluster == self.cluster,
+                "{} and {} in --dir belong to different jobs; move one job's directories away",
+                self.name,
+                other.name
+            );
+        }
+        Ok(())
+    }
 }
 
 /// Everything that is needed to run a job on any of its hosts, or to attach to it.
@@ -153,6 +181,8 @@ pub(super) struct Job {
     /// The host on which each station runs while that host is alive.
     pub(super) homes: Vec<usize>,
     pub(super) dir: Option<OsString>,
+    /// The id of the run in its leases on `dir`.
+    pub(super) lease: u64,
     pub(super) station_arguments: Vec<OsString>,
     pub(super) failure_timeout: Duration,
     pub(super) keys: JobKeys,

@@ -44,7 +44,7 @@ use crate::units::format_duration;
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Deadline for a host to connect while most hosts have not answered yet, and for an agent's answer
 /// to a request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Deadline for a cluster to form, unless a heap of unknown size has to be copied.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which the launcher prints which hosts have not answered yet.
@@ -82,10 +82,17 @@ pub(in crate::run) fn start(
     run: &mut dyn Launcher,
     remote: &mut Connections,
 ) -> anyhow::Result<(Address, Credentials)> {
-    let mut startup = Startup { run, remote };
+    let mut startup = Startup {
+        run,
+        remote,
+        lease: random(),
+    };
     startup.connect()?;
     if let Some(job) = startup.running_job(|host| host.state != State::Up) {
         return startup.attach(job);
+    }
+    if startup.has_majority() {
+        startup.reserve()?;
     }
     // Each unsuccessful attempt excludes a host, so this loop ends.
     loop {
@@ -95,14 +102,16 @@ pub(in crate::run) fn start(
     }
 }
 
-struct Startup<'a> {
-    run: &'a mut dyn Launcher,
-    remote: &'a mut Connections,
+pub(super) struct Startup<'a> {
+    pub(super) run: &'a mut dyn Launcher,
+    pub(super) remote: &'a mut Connections,
+    /// The id of this run in its leases on the data directory.
+    pub(super) lease: u64,
 }
 
 impl Startup<'_> {
     /// Waits briefly for events, and returns the time on the clock of the connections.
-    fn poll(&mut self) -> anyhow::Result<Duration> {
+    pub(super) fn poll(&mut self) -> anyhow::Result<Duration> {
         let events = self.remote.poll(POLL_PERIOD)?;
         self.run.handle_host_events(events);
         self.run.check_continue()?;
@@ -284,7 +293,7 @@ impl Startup<'_> {
     }
 
     /// Sends a request to all hosts that are up, and returns those hosts.
-    fn send_all(&mut self, request: &Request) -> Vec<usize> {
+    pub(super) fn send_all(&mut self, request: &Request) -> Vec<usize> {
         let up = self.up();
         for index in &up {
             let host = &mut self.remote.hosts[*index];
@@ -399,6 +408,7 @@ impl Startup<'_> {
         let seed = chosen.iter().map(|(at, _)| *at).min();
         let seed = seed.and_then(|at| Some((at, replica(at)?)));
         if let Some((at, replica)) = seed {
+            replica.check_same_job(infos.iter().flat_map(|(_, it)| &it.replica))?;
             let (host, name) = (&self.remote.hosts[infos[at].0].name, &replica.name);
             let text = format_args!("resuming from the heap {name} in --dir on host {host}");
             self.run.view().announce(text);
@@ -466,6 +476,7 @@ impl Startup<'_> {
             stores: Vec::new(),
             homes: slots.cycle().take(options.stations as usize).collect(),
             dir: self.remote.config.dir.clone().map(OsString::from),
+            lease: self.lease,
             station_arguments: logging
                 .chain(cache)
                 .chain(seed.map(|_| station_argument(id)))

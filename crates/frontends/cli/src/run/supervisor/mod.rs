@@ -143,7 +143,10 @@ impl Supervisor {
         // A run on several hosts keeps nothing on this machine, so it needs no temporary directory.
         let unused = hosts.is_some().then(PathBuf::new);
         let dir = unused.or(options.dir.take());
-        let run_dir = RunDir::new(dir, options.listen.take(), options.page_servers)?;
+        let mut run_dir = RunDir::new(dir, options.listen.take(), options.page_servers)?;
+        if hosts.is_none() {
+            run_dir.reserve()?;
+        }
         let resumption = run_dir.has_files().then(|| Resumption {
             id: super::random(),
             stations: options.stations,

@@ -79,6 +79,7 @@ fn checkpoint_times(
 ) -> Result<Vec<f64>> {
     let (directory, plurix) = (tempfile::tempdir()?, plurix_cli::find_executable()?);
     let secret_file = directory.path().join("secret");
+    plurix::private::create(&secret_file)?;
     std::fs::write(&secret_file, "the secret of a benchmark's private network")?;
     let address = |host: usize| format!("{}:7700", Lan::address(host));
     let data_directory = |host: usize| directory.path().join(host.to_string());

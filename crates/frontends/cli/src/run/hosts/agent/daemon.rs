@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader};
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use crate::run::clock::ActiveClock;
 use crate::run::hosts::doctor::{check_resume, examine};
 use crate::run::hosts::network::{Responder, reach};
 use crate::run::hosts::protocol::{HostInfo, Reply, Request, spawn_writer};
+use crate::run::lease::{InUse, Lease};
 use crate::signals;
 use crate::threads::spawn;
 
@@ -35,6 +36,8 @@ enum Input {
     Connected(UnixStream),
     /// A request or heartbeat from the launcher with this number.
     Received(u64, Option<Request>),
+    /// The outcome of the `Reserve` request of the launcher with this number.
+    Reserved(u64, anyhow::Result<Lease>),
     Closed(u64),
     Terminate,
 }
@@ -55,6 +58,8 @@ struct Daemon {
     /// Reserves the page server's port between `Prepare` and `Start`.
     responder: Option<Responder>,
     members: Option<Members>,
+    /// The lease on the data directory, and the number of the launcher that last used it.
+    lease: Option<(Lease, u64)>,
 }
 
 /// Serves launchers on `listener` until the job is over. Must be called on the main thread.
@@ -80,6 +85,7 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
         last_seen: Duration::ZERO,
         responder: None,
         members: None,
+        lease: None,
     };
     let result = daemon.serve(&inbox);
     if let Err(error) = &result {
@@ -115,6 +121,7 @@ impl Daemon {
                 std::thread::sleep(FLUSH_DELAY);
                 return Ok(());
             }
+            self.update_lease(now);
             if self.is_abandoned(now) {
                 return Ok(());
             }
@@ -133,6 +140,13 @@ impl Daemon {
                 if let Some(request) = request {
                     return self.execute(number, request);
                 }
+            }
+            Input::Reserved(number, Ok(lease)) => {
+                self.lease = Some((lease, number));
+                self.reply(number, Reply::Reserved);
+            }
+            Input::Reserved(number, Err(error)) => {
+                self.reply(number, Reply::InUse(error.downcast::<InUse>()?.to_string()));
             }
             Input::Closed(number) => {
                 if let Some(launcher) = self.launchers.remove(&number) {
@@ -171,6 +185,7 @@ impl Daemon {
     /// Executes a request of the launcher `number`. Returns `false` if the daemon should exit.
     fn execute(&mut self, number: u64, request: Request) -> anyhow::Result<bool> {
         match request {
+            Request::Reserve { dir, run } => self.reserve(number, dir.into(), run)?,
             Request::Prepare { dir } => {
                 self.stop_members();
                 let responder = Responder::start().context("cannot listen on a TCP port")?;
@@ -196,6 +211,9 @@ impl Daemon {
             }
             Request::Start { job, host } => {
                 let is_committed = job.is_committed;
+                if let Some(dir) = &job.dir {
+                    self.ensure_lease(number, Path::new(dir), job.lease)?;
+                }
                 if self.members.as_ref().is_none_or(|it| it.job.id != job.id) {
                     self.stop_members();
                     self.responder = None;
@@ -217,6 +235,56 @@ impl Daemon {
         Ok(true)
     }
 
+    /// Starts to acquire a lease for the launcher `number`, which has found no job with a quorum.
+    /// The remains of a job are stopped, unless another launcher is working on them.
+    fn reserve(&mut self, number: u64, dir: PathBuf, run: u64) -> io::Result<()> {
+        if !self.is_lease_attended(self.last_seen) {
+            self.stop_members();
+            self.lease = None;
+        }
+        let replies = self.launchers.get(&number).map(|it| it.replies.clone());
+        let inputs = self.inputs.clone();
+        spawn("plurix-reserve", move || {
+            let report = |text| drop(replies.as_ref().map(|it| it.try_send(Reply::Waiting(text))));
+            let _ = inputs.send(Input::Reserved(number, Lease::acquire(&dir, run, report)));
+        })
+    }
+
+    /// Acquires the lease of `run` if this host joins the run late or its agent was restarted.
+    fn ensure_lease(&mut self, number: u64, dir: &Path, run: u64) -> anyhow::Result<()> {
+        let lease = match self.lease.take_if(|(lease, _)| lease.run == run) {
+            Some((lease, _)) => lease,
+            None => {
+                self.stop_members();
+                self.lease = None;
+                Lease::acquire(dir, run, |text| self.reply(number, Reply::Notice(text)))?
+            }
+        };
+        self.lease = Some((lease, number));
+        Ok(())
+    }
+
+    /// Whether the launcher that uses the lease is connected and responsive.
+    fn is_lease_attended(&self, now: Duration) -> bool {
+        let launcher = self
+            .lease
+            .as_ref()
+            .and_then(|(_, it)| self.launchers.get(it));
+        launcher.is_some_and(|it| now - it.last_seen < SHORT_GRACE_TIMEOUTS * FAILURE_TIMEOUT)
+    }
+
+    /// Releases an unused lease, and lets other runs wait for a job that cannot continue.
+    fn update_lease(&mut self, now: Duration) {
+        let members = self.members.as_ref();
+        self.lease
+            .take_if(|(_, it)| members.is_none() && !self.launchers.contains_key(it));
+        let is_running =
+            members.is_some_and(|it| it.job.is_committed && it.blocked_for(now) < FAILURE_TIMEOUT);
+        if let Some((lease, _)) = &self.lease {
+            lease.set_active(is_running || self.is_lease_attended(now));
+        }
+    }
+
     fn reply(&self, number: u64, reply: Reply) {
         // A launcher that does not read loses messages rather than blocking the job.
         if let Some(launcher) = self.launchers.get(&number) {
@@ -232,6 +300,7 @@ impl Daemon {
 
     /// Stops this host's processes, and reports a failed final backup to the launchers.
     fn stop_members(&mut self) {
+        self.lease.iter().for_each(|(it, _)| it.set_active(false));
         if let Some(error) = self.members.take().and_then(Members::stop) {
             self.broadcast(&Reply::BackupFailed(error));
             std::thread::sleep(FLUSH_DELAY);

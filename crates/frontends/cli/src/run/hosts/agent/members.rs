@@ -75,8 +75,8 @@ impl Members {
         let runtime = temporary_dir()?;
         // The agent's executable may be an unlinked copy, or be replaced during a long job.
         let executable = format!("/proc/{}/exe", std::process::id());
-        symlink(executable, runtime.path().join("plurix"))?;
-        let keys = runtime.path().join("keys");
+        symlink(executable, runtime.pinned_path().join("plurix"))?;
+        let keys = runtime.pinned_path().join("keys");
         let key_files = if job.revision == 0 {
             job.keys.expose(&keys)?
         } else {
@@ -175,7 +175,7 @@ impl Members {
     }
 
     fn launch(&mut self, member: MemberId) -> anyhow::Result<()> {
-        let runtime = self.runtime.path();
+        let runtime = self.runtime.pinned_path();
         let mut arguments: Vec<OsString> = Vec::new();
         if let MemberId::Station(number) = member {
             arguments.extend(["station".into(), format!("--station={number}").into()]);

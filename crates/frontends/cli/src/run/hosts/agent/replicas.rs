@@ -37,24 +37,23 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
             Ok(found) => {
                 let commits = found.checkpoints().iter().map(|it| it.status().commit);
                 let commit = commits.max().unwrap_or(0);
-                replicas.push(Replica { name, commit });
+                replicas.push(Replica {
+                    name,
+                    commit,
+                    cluster: found.cluster().to_string(),
+                    has_shards: shard_files(&path).next().is_some(),
+                });
             }
             Err(error) => failure = Some((path, error)),
         }
     }
-    // If only a minority of the replicas is locked, skip those: a partitioned host may still hold
-    // them. Otherwise the job is probably running under other host names, so keep the locked
-    // replicas as candidates. Opening one then fails, which prevents a second copy of the job.
-    let is_free = |replica: &Replica| lock(&dir.join(&replica.name)).is_some();
-    let free: Vec<_> = replicas.iter().filter(|it| is_free(it)).cloned().collect();
-    if 2 * free.len() > replicas.len() {
-        replicas = free;
-    }
+    let newest = replicas.iter().max_by_key(|it| it.commit);
+    newest.map_or(Ok(()), |it| it.check_same_job(&replicas))?;
     match failure {
         Some((path, error)) if replicas.is_empty() => {
             Err(error).with_context(|| format!("cannot resume from {}", path.display()))
         }
-        _ => Ok(replicas.into_iter().max_by_key(|it| it.commit)),
+        _ => Ok(newest.cloned()),
     }
 }
 
@@ -72,7 +71,7 @@ pub(super) fn inherit_shards(dir: &Path, server: &Server) -> anyhow::Result<()> 
     for name in &server.inherited {
         let source = dir.join(name);
         let inherit = || -> io::Result<()> {
-            fs::create_dir_all(&target)?;
+            plurix::private::create_dir(&target)?;
             let sync = |path: &Path| File::open(path)?.sync_all();
             target.ancestors().skip(1).take(2).try_for_each(sync)?;
             for file in shard_files(&source) {

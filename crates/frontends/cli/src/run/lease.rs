@@ -1,0 +1,275 @@
+//! Reserves a data directory for one run, on any number of hosts.
+//!
+//! Each holder (the launcher of a local run, or each agent of a run on several hosts) has a file in
+//! the directory. A process creates its file and then lists the directory, and withdraws if it
+//! finds the file of another run. Of two concurrent runs, at least one sees the other.
+//!
+//! A holder locks its file and rewrites it periodically. Neither suffices: some file systems keep
+//! locks on one host, NFS retains the locks of a crashed host, and a suspended process does not
+//! write. A file is removed only if both indicate that its holder has ended.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use plurix::checkpoints::{LEASE_PREFIX, LOCK_FILE};
+use plurix::private::{self, is_gone};
+
+use super::random;
+use crate::output;
+
+const RENEW_PERIOD: Duration = Duration::from_secs(1);
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// An unlocked lease of another host expires after this long without a renewal.
+const EXPIRY: Duration = Duration::from_secs(15);
+/// Number of consecutive renewals after which an active holder is not expected to end soon.
+const RENEWALS_MAX: u32 = 2;
+/// Time after which the wait for a holder on this host is reported.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+/// Longest wait for other holders. NFS 4 releases the locks of a crashed host after 90 s.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
+/// The start of a lease file whose holder is running its job.
+const ACTIVE: &str = "active";
+
+/// Another run holds the data directory.
+#[derive(Debug, thiserror::Error)]
+#[error("{dir} is in use by another run ({holder}); stop that run, or choose another --dir")]
+pub(super) struct InUse {
+    dir: PathBuf,
+    holder: String,
+}
+
+/// This process's reservation of a data directory. It is released on drop.
+#[derive(Debug)]
+pub(super) struct Lease {
+    pub(super) run: u64,
+    path: PathBuf,
+    is_active: Arc<AtomicBool>,
+    stop: Sender<()>,
+    renewer: Option<JoinHandle<()>>,
+}
+
+impl Lease {
+    /// Creates or checks the private directory `dir`, and reserves it for the run with the id
+    /// `run`. Waits for holders that are stopping or may have crashed, and passes a message about
+    /// each of them to `report`. Fails with [`InUse`] if a holder is active.
+    pub(super) fn acquire(dir: &Path, run: u64, report: impl Fn(String)) -> anyhow::Result<Self> {
+        let context = || format!("cannot use --dir {}", dir.display());
+        ensure!(!dir.is_file(), "{} is not a directory", dir.display());
+        private::secure_dir(dir).with_context(context)?;
+        let acquired = Self::wait(dir, run, report).with_context(context)?;
+        let dir = dir.to_owned();
+        Ok(acquired.map_err(|holder| InUse { dir, holder })?)
+    }
+
+    /// Returns the lease, or a description of the holder that does not release the directory.
+    fn wait(dir: &Path, run: u64, report: impl Fn(String)) -> io::Result<Result<Self, String>> {
+        let mut holders = BTreeMap::new();
+        loop {
+            let (own, others) = list(dir, run)?;
+            if others.is_empty() {
+                let lease = Self::create(dir, run)?;
+                let (own, others) = list(dir, run)?;
+                // Another run may have removed the file before it was locked.
+                if others.is_empty() && own.iter().any(|it| lease.path.ends_with(it)) {
+                    return Ok(Ok(lease));
+                }
+                drop(lease);
+                thread::sleep(POLL_PERIOD * (random() % 8) as u32);
+            }
+            for name in others {
+                let path = dir.join(&name);
+                let holder = holders.entry(name).or_insert_with_key(|it| Holder::new(it));
+                // Report first, because NFS can block the access to a crashed host's file.
+                if holder.waited == REPORT_AFTER * u32::from(holder.is_local) {
+                    let (dir, holder) = (dir.display(), &holder.description);
+                    report(format!(
+                        "{dir} is held by {holder}; waiting in case it has failed or is stopping"
+                    ));
+                }
+                // Page servers briefly outlive the process that started them.
+                match holder.observe(&path, || own.is_empty() && has_page_server(dir)) {
+                    Err(error) if is_gone(&error) => {}
+                    observed => observed?,
+                }
+                if holder.renewals >= RENEWALS_MAX || holder.waited > WAIT_MAX {
+                    return Ok(Err(holder.description.clone()));
+                }
+            }
+            thread::sleep(POLL_PERIOD);
+        }
+    }
+
+    fn create(dir: &Path, run: u64) -> io::Result<Self> {
+        let (kernel, unique, pid) = (kernel_id(), random() as u32, std::process::id());
+        let host = fs::read_to_string("/proc/sys/kernel/hostname")?;
+        let host = host.trim();
+        let path = dir.join(format!(
+            "{LEASE_PREFIX}{run:x}-{kernel}-{unique:x}-{pid}-{host}"
+        ));
+        let file = private::create(&path)?;
+        // If the file system has no locks, the renewals alone protect the lease.
+        let _ = file.lock();
+        let (is_active, (stop, stopped)) = (Arc::new(AtomicBool::new(true)), channel());
+        let (state, dir) = (Arc::clone(&is_active), dir.to_owned());
+        let renew_until_stopped = move || {
+            while stopped.recv_timeout(RENEW_PERIOD) == Err(RecvTimeoutError::Timeout) {
+                if renew(&file, state.load(Ordering::Relaxed)).is_err_and(|it| is_gone(&it)) {
+                    output::eprint_line(format_args!(
+                        "error: {} has been removed, or taken over by another run; stopping",
+                        dir.display()
+                    ));
+                    // The members end with this process.
+                    std::process::exit(1);
+                }
+            }
+        };
+        let renewer = thread::Builder::new().name("plurix-lease".to_owned());
+        let renewer = Some(renewer.spawn(renew_until_stopped)?);
+        Ok(Self {
+            run,
+            path,
+            is_active,
+            stop,
+            renewer,
+        })
+    }
+
+    /// Sets whether other runs are refused. Otherwise they wait for this lease to be released.
+    pub(super) fn set_active(&self, is_active: bool) {
+        self.is_active.store(is_active, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let _ = self.stop.send(());
+        self.renewer.take().map(JoinHandle::join);
+        // The next run removes a file that remains.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// Changes the contents of a lease file, unless the file has been removed.
+fn renew(file: &File, is_active: bool) -> io::Result<()> {
+    if file.metadata()?.nlink() == 0 {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let state = if is_active { ACTIVE } else { "ending" };
+    let text = format!("{state} {:016x}\n", random());
+    // Closing a descriptor sends the data to an NFS server, and is free on a local disk.
+    file.try_clone()?.write_all_at(text.as_bytes(), 0)
+}
+
+/// What has been observed of a lease of another run. Durations count polls, so that a stalled file
+/// server does not make the lease expire.
+#[derive(Debug, Default)]
+struct Holder {
+    description: String,
+    /// Whether the holder runs on this kernel, so that its lock is certain to be visible.
+    is_local: bool,
+    contents: Option<Vec<u8>>,
+    /// Number of consecutive renewals as an active holder.
+    renewals: u32,
+    waited: Duration,
+    renewed_at: Duration,
+}
+
+impl Holder {
+    fn new(name: &str) -> Self {
+        let (kernel, description) = parse_name(name).unwrap_or_default();
+        Self {
+            description,
+            is_local: kernel == kernel_id(),
+            ..Self::default()
+        }
+    }
+
+    /// Reads the lease file, and removes it if its holder and the holder's members have ended.
+    fn observe(&mut self, path: &Path, has_members: impl Fn() -> bool) -> io::Result<()> {
+        self.waited += POLL_PERIOD;
+        let (mut file, mut contents) = (private::open(path)?, Vec::new());
+        file.read_to_end(&mut contents)?;
+        if self.contents.as_ref().is_some_and(|it| *it != contents) {
+            let is_active = contents.starts_with(ACTIVE.as_bytes());
+            self.renewals = if is_active { self.renewals + 1 } else { 0 };
+            self.renewed_at = self.waited;
+        }
+        self.contents = Some(contents);
+        let has_ended = match file.try_lock_shared() {
+            Err(TryLockError::WouldBlock) => false,
+            Ok(()) if self.is_local => true,
+            _ => self.waited - self.renewed_at > EXPIRY,
+        };
+        if has_ended && !has_members() {
+            fs::remove_file(path)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the kernel id and a description of the holder, if `name` is that of a lease file.
+fn parse_name(name: &str) -> Option<(&str, String)> {
+    let parts: Vec<_> = name.strip_prefix(LEASE_PREFIX)?.splitn(5, '-').collect();
+    let [_run, kernel, _unique, pid, host] = parts.try_into().ok()?;
+    let pid: u32 = pid.parse().ok()?;
+    Some((kernel, format!("process {pid} on host {host}")))
+}
+
+/// Returns the names of the lease files of `run`, and of those of other runs.
+fn list(dir: &Path, run: u64) -> io::Result<(Vec<String>, Vec<String>)> {
+    let entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
+    let names = entries.iter().flat_map(|it| it.file_name().into_string());
+    let own = format!("{LEASE_PREFIX}{run:x}-");
+    let leases = names.filter(|it| parse_name(it).is_some());
+    Ok(leases.partition(|it| it.starts_with(&own)))
+}
+
+/// Whether a page server has locked `dir` or one of its subdirectories.
+fn has_page_server(dir: &Path) -> bool {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let dirs = entries.map(|it| it.path()).chain([dir.to_owned()]);
+    let mut locks = dirs.flat_map(|it| private::open(&it.join(LOCK_FILE)));
+    locks.any(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Identifies the running kernel. Without a boot id, no two results are equal.
+fn kernel_id() -> String {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    boot.map_or_else(|_| random().to_string(), |it| it.trim().replace('-', ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_of_another_host_expires_only_if_unlocked_and_not_renewed() {
+        let (dir, name) = (tempfile::tempdir().unwrap(), "lease-1-2-3-4-node-5");
+        let (path, mut holder) = (dir.path().join(name), Holder::new(name));
+        let file = private::create(&path).unwrap();
+        let mut survives = |time: Duration| {
+            for _ in 0..time.as_millis() / POLL_PERIOD.as_millis() {
+                let _ = holder.observe(&path, || false);
+            }
+            path.exists()
+        };
+        for _ in 0..4 {
+            renew(&file, true).unwrap();
+            assert!(survives(EXPIRY / 2), "the lock may be invisible");
+        }
+        file.lock().unwrap();
+        assert!(survives(EXPIRY * 2), "the holder may be suspended");
+        file.unlock().unwrap();
+        assert!(!survives(POLL_PERIOD));
+        assert!(is_gone(&renew(&file, true).unwrap_err()));
+    }
+}

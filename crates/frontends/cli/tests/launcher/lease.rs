@@ -1,0 +1,63 @@
+//! A data directory is used by one run at a time.
+
+use std::fs;
+use std::process::Stdio;
+
+use super::shell::Hosts;
+use super::{Launcher, script};
+use crate::common::{assert_contains, plurix, wait_for, wait_until};
+
+/// Starts a job that records each of its starts, and then waits for the file `finish`.
+fn start(hosts: &Hosts, names: &str) -> Launcher {
+    let mut command = match names {
+        "" => plurix("run"),
+        _ => hosts.command(&format!("run --hosts {names}")),
+    };
+    let program = "echo started >>starts; until [ -e finish ]; do sleep 0.2; done";
+    command.args(["--dir", "job", "sh", "-c", program]);
+    command.current_dir(&*hosts.dir).stdin(Stdio::null());
+    Launcher::spawn(command)
+}
+
+#[track_caller]
+fn assert_refused(mut run: Launcher) {
+    assert_eq!(run.wait(), Some(1), "{}", run.log());
+    assert_contains(&run.log(), "in use by another run");
+}
+
+#[track_caller]
+fn assert_ran_once(hosts: &Hosts, mut run: Launcher) {
+    fs::write(hosts.dir.join("finish"), "").unwrap();
+    assert_eq!(run.wait(), Some(0), "{}", run.log());
+    assert_eq!(fs::read(hosts.dir.join("starts")).unwrap(), b"started\n");
+}
+
+#[test]
+fn only_one_of_two_simultaneous_runs_starts() {
+    for names in [["a,b", "c,d"], ["a,b", "b,c"], ["", "a"]] {
+        let hosts = Hosts::new();
+        // Hold the remote shells until both launchers have started theirs.
+        let count = names.concat().matches(char::is_alphabetic).count();
+        let wait = format!("echo >>shells; until [ $(wc -l <shells) -ge {count} ]; do :; done");
+        script(&hosts.dir, "shell", &format!("{wait}; exec sh"));
+        let mut runs = Vec::from(names.map(|it| start(&hosts, it)));
+        let has_exited = |run: &mut Launcher| run.child.0.try_wait().unwrap().is_some();
+        let loser = wait_for("a refusal", || runs.iter_mut().position(has_exited));
+        assert_eq!(runs.remove(loser).wait(), Some(1));
+        assert_ran_once(&hosts, runs.remove(0));
+    }
+}
+
+#[test]
+fn agents_hold_the_directory_without_their_launcher() {
+    let hosts = Hosts::new();
+    let first = start(&hosts, "a,b");
+    wait_until("the start", || hosts.dir.join("starts").exists());
+    drop(first);
+    for run in ["c,d", ""].map(|it| start(&hosts, it)) {
+        assert_refused(run);
+    }
+    let mut attached = start(&hosts, "a,b");
+    attached.wait_for_log("attaching");
+    assert_ran_once(&hosts, attached);
+}
