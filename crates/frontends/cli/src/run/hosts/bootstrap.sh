@@ -20,7 +20,8 @@ for dir in "$TMPDIR" /tmp /var/tmp "$XDG_RUNTIME_DIR" /dev/shm "$HOME" "$PWD"; d
     {
         # Executing the empty file fails on a noexec mount, and filling it fails on a full disk.
         { rm -f "$file" && is_trusted 0 && chmod 700 $exe && $exe </dev/null &&
-            head -c "$bytes" /dev/zero >$exe; } 2>/dev/null || continue
+            { fallocate -l "$bytes" $exe || head -c "$bytes" /dev/zero >$exe; }
+        } 2>/dev/null || continue
         echo "$copy$(uname -sm)"
         $(command -v timeout >/dev/null && echo timeout 300) head -c "$bytes" 1<>$exe && start
         echo "cannot run the copy of plurix in $dir" >&2
