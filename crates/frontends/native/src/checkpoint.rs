@@ -20,7 +20,7 @@ use plurix::team::CheckpointPolicy;
 use plurix::team::job::CheckpointStore;
 use plurix_jobs::native::tag;
 use plurix_process::{
-    Error, Files, Image, Loader, PAGE_BYTES, RangeSet, Result, Tracker, Unsynced,
+    Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, RangeSet, Result, Tracker, Unsynced,
 };
 use serde::{Deserialize, Serialize};
 use tracing::debug;
@@ -293,8 +293,9 @@ impl Checkpointer {
             false => self.precopy()?,
         };
         let mut buffer = plurix_process::resident_buffer(buffer_bytes as usize);
+        let flags = MappingFlags::read(self.main.call(|process, _| Ok(process.id()))?)?;
         let paused = Instant::now();
-        let (mut state, mut tracker) = self.capture()?;
+        let (mut state, mut tracker) = self.capture(flags)?;
         if !is_blocking {
             self.main.call(|process, _| process.resume_on_nodes())?;
         }
@@ -378,11 +379,12 @@ impl Checkpointer {
     }
 
     /// Pauses the program, and captures everything but its pages.
-    fn capture(&mut self) -> Result<(State, Tracker)> {
+    fn capture(&mut self, flags: MappingFlags) -> Result<(State, Tracker)> {
         let (mut tracker, shared) = (self.tracker.take(), Arc::clone(&self.shared));
         // Only output that is published before the pause is certain to precede the checkpoint.
         let output_position = shared.heap.read(|_, state| Ok(state.output.end))?;
         let (tracker, captured) = self.main.call(move |process, host| {
+            process.set_mapping_flags(flags);
             let captured = process
                 .pause(host)
                 .and_then(|()| process.capture(host, &mut tracker));

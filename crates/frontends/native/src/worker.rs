@@ -260,7 +260,7 @@ fn run(
     is_running: &mut bool,
 ) -> Result<()> {
     let start = Instant::now();
-    // The worker opens every file that a restored program has open.
+    // The worker opens every unnamed file of the program.
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).map_err(host_error)?;
@@ -321,6 +321,8 @@ fn run(
         true => peers::wait_for_all(&shared, &links, job.workers)?,
         false => Vec::new(),
     };
+    let warnings = saved.map_or(Ok(Vec::new()), |it| it.image.check_limits())?;
+    warnings.into_iter().for_each(|it| host.warn(it));
     let root = open_root(&mut host)?;
     let files = Files::roll_back(root, &mut host, saved.map(|it| &it.image))?;
     let (mut process, loader) = match &latest {

@@ -1,27 +1,31 @@
 //! The file descriptors of a process.
 //!
-//! The companion opens the files of a restored process, which inherits them. Descriptors of other
+//! The companion opens the files of a restored process, and passes them to it. Descriptors of other
 //! kinds than [`Object`] prevent a checkpoint, because their other end cannot be rolled back.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use libc::*;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, epoll, eventfd, poll};
-use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
+use rustix::event::{PollFd, PollFlags, epoll, poll};
+use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 use serde::{Deserialize, Serialize};
 
+use super::channel::{Channel, renumber};
+use super::epoll::Interest;
+use super::eventfd;
+use super::unnamed::Unnamed;
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Location, NamedFile, Root, is_unlinked};
 use crate::procfs;
-use crate::sys::{self, Pid};
+use crate::sys::{self, Pid, abi};
 use crate::tracer::{Batch, Process, Tracee};
 
 /// Devices that have no state.
@@ -31,6 +35,13 @@ const STATELESS_DEVICES: [&str; 5] = [
     "/dev/full",
     "/dev/random",
     "/dev/urandom",
+];
+/// The magic numbers of internal file systems whose objects look like regular files in `/`.
+const SPECIAL_FILES: [(i64, &str); 4] = [
+    (0x1980_0202, "a POSIX message queue"),
+    (0x5345_434d, "a memfd_secret descriptor"),
+    (0x444d_4142, "a DMA buffer"),
+    (HUGETLBFS_MAGIC, "a hugetlb memfd"),
 ];
 /// The flags of `open(2)` that remain in effect afterwards.
 const STATUS_FLAGS: c_int =
@@ -42,8 +53,8 @@ const ACTION: &str = "restore the program's file descriptors";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Descriptors {
     descriptors: Vec<Descriptor>,
-    /// The size and mode of each unnamed file, and the directory that it was in, by index.
-    unnamed: BTreeMap<usize, (u64, u32, Option<Location>)>,
+    /// The unnamed files, by index.
+    unnamed: BTreeMap<usize, Unnamed>,
     /// The capacity and the contents of each pipe, by inode number.
     pipes: BTreeMap<u64, (usize, Vec<u8>)>,
 }
@@ -56,6 +67,8 @@ struct Descriptor {
     offset: u64,
     object: Object,
     locks: Vec<Lock>,
+    /// The `struct f_owner_ex` and the signal for asynchronous I/O.
+    owner: Option<([i32; 2], u64)>,
 }
 
 /// What a descriptor refers to.
@@ -75,8 +88,7 @@ enum Object {
         count: u64,
         is_semaphore: bool,
     },
-    /// An epoll instance with its descriptors, event masks and user data.
-    Epoll(Vec<[u64; 3]>),
+    Epoll(Vec<Interest>),
 }
 
 /// A file lock, as the arguments of the system call that takes it.
@@ -127,9 +139,21 @@ fn list(pid: Pid) -> Result<Vec<(i32, PathBuf, Metadata)>> {
     Ok(entries.filter_map(describe).collect())
 }
 
+/// Returns whether `path` is in the directory of a process in `/proc`.
+fn is_of_process(path: &Path) -> bool {
+    let path = path.to_string_lossy();
+    path.strip_prefix("/proc/")
+        .is_some_and(|it| it.starts_with(char::is_numeric))
+}
+
 impl Process {
-    /// Fails if the program has a descriptor that cannot be restored.
+    /// Fails if the program has a descriptor or a working directory that cannot be restored.
     pub(crate) fn check_descriptors(&self) -> Result<()> {
+        if fs::read_link(format!("/proc/{}/cwd", self.pid)).is_ok_and(|it| is_of_process(&it)) {
+            return Err(Error::Unsupported(
+                "has its working directory in /proc".to_owned(),
+            ));
+        }
         let descriptors = list(self.pid)?;
         descriptors
             .iter()
@@ -144,9 +168,6 @@ impl Process {
             target.to_string_lossy(),
             FileId::of(metadata),
         );
-        let is_of_process = name
-            .strip_prefix("/proc/")
-            .is_some_and(|it| it.starts_with(char::is_numeric));
         let text = if self.streams.contains(&Some(id))
             || (kind.is_socket()
                 && Tracee::main(self.pid)
@@ -160,7 +181,15 @@ impl Process {
             return Ok(());
         } else if kind.is_socket() {
             "a socket"
-        } else if !target.is_absolute() || is_of_process || !(kind.is_file() || kind.is_dir()) {
+        } else if target.parent() == Some(Path::new("/"))
+            && let Ok(system) = rustix::fs::statfs(format!("/proc/{}/fd/{number}", self.pid))
+            && let Some((_, name)) = SPECIAL_FILES.iter().find(|it| it.0 == system.f_type)
+        {
+            name
+        } else if !target.is_absolute()
+            || is_of_process(target)
+            || !(kind.is_file() || kind.is_dir())
+        {
             &name
         } else if is_unlinked(target) && kind.is_dir() {
             "a deleted directory"
@@ -184,13 +213,21 @@ impl Descriptors {
         const ACTION: &str = "inspect the program's file descriptors";
         let (mut all, mut unnamed) = (Self::default(), Vec::new());
         let (pid, listed) = (process.pid, list(process.pid)?);
-        let mut by_file = BTreeMap::<FileId, Vec<usize>>::new();
+        let mut by_file = BTreeMap::<(FileId, u64), Vec<usize>>::new();
         for (index, (number, target, metadata)) in listed.iter().enumerate() {
             process.check_descriptor(*number, target, metadata)?;
             let info = procfs::read_text(pid, &format!("fdinfo/{number}"))?;
             let flags = procfs::field(&info, "flags", 8).unwrap_or(0) as i32;
+            let locks = info.lines().filter(|it| it.starts_with("lock:"));
+            let locks = locks
+                .map(Lock::parse)
+                .collect::<Option<_>>()
+                .ok_or_else(|| {
+                    Error::Unsupported(format!("holds a lease on {}", target.display()))
+                })?;
             let id = FileId::of(metadata);
-            let candidates = by_file.entry(id).or_default();
+            let offset = procfs::field(&info, "pos", 10).unwrap_or(0);
+            let candidates = by_file.entry((id, offset)).or_default();
             let is_same = |it: &&usize| {
                 sys::is_same_description(pid, listed[**it].0, *number).unwrap_or(false)
             };
@@ -212,13 +249,20 @@ impl Descriptors {
                 all.pipes.insert(metadata.ino(), pipe);
                 Object::Pipe(metadata.ino())
             } else if let Some(count) = procfs::field(&info, "eventfd-count", 16) {
-                let is_semaphore = procfs::field(&info, "eventfd-semaphore", 10) == Some(1);
+                let is_semaphore = match procfs::field(&info, "eventfd-semaphore", 10) {
+                    None if process.observed.has_semaphores => {
+                        let event = Tracee::main(pid).descriptor(*number).context(ACTION)?;
+                        eventfd::is_semaphore(&event, count).context(ACTION)?
+                    }
+                    mode => mode == Some(1),
+                };
                 Object::Event {
                     count,
                     is_semaphore,
                 }
             } else if !target.is_absolute() {
-                Object::Epoll(info.lines().filter_map(parse_epoll_entry).collect())
+                let open = Vec::from_iter(listed.iter().map(|it| it.0 as u64));
+                Object::Epoll(Interest::capture(pid, *number, &info, &open)?)
             } else if let Some(name) = process
                 .files
                 .other_name(metadata.ino())
@@ -227,17 +271,10 @@ impl Descriptors {
                 Object::Named(NamedFile::new(name.clone(), metadata))
             } else if is_unlinked(target) {
                 let index = process.files.unnamed_index(id);
-                let directory = target.parent().filter(|it| *it != Path::new("/"));
-                let directory = directory.map(|it| process.files.root().locate(it));
-                if all
-                    .unnamed
-                    .insert(index, (metadata.len(), metadata.mode(), directory))
-                    .is_none()
-                {
-                    unnamed.push((
-                        index,
-                        File::open(format!("/proc/{pid}/fd/{number}")).context(ACTION)?,
-                    ));
+                let file = File::open(format!("/proc/{pid}/fd/{number}")).context(ACTION)?;
+                let it = Unnamed::capture(process.files.root(), &file, target).context(ACTION)?;
+                if all.unnamed.insert(index, it).is_none() {
+                    unnamed.push((index, file));
                 }
                 Object::Unnamed(index)
             } else {
@@ -250,12 +287,55 @@ impl Descriptors {
             all.descriptors.push(Descriptor {
                 number: *number,
                 flags,
-                offset: procfs::field(&info, "pos", 10).unwrap_or(0),
+                offset,
                 object,
-                locks: info.lines().filter_map(Lock::parse).collect(),
+                locks,
+                owner: None,
             });
         }
+        if process.observed.has_owners {
+            all.capture_owners(process)?;
+        }
         Ok((all, unnamed))
+    }
+
+    fn capture_owners(&mut self, process: &mut Process) -> Result<()> {
+        let mut batch = Batch::default();
+        let queries = Vec::from_iter(self.descriptors.iter().map(|it| {
+            let (number, owner) = (it.number as u64, batch.put(&0_u64));
+            batch.try_call(SYS_fcntl, &[number, abi::F_GETOWN_EX as u64, owner]);
+            (
+                owner,
+                batch.try_call(SYS_fcntl, &[number, abi::F_GETSIG as u64]),
+            )
+        }));
+        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        for (descriptor, (owner, signal)) in self.descriptors.iter_mut().zip(queries) {
+            let owner = (batch.get(owner), batch.result(signal).unwrap_or(0));
+            descriptor.owner = Some(owner).filter(|it| *it != ([0; 2], 0));
+        }
+        Ok(())
+    }
+
+    fn is_open(&self, number: u64) -> bool {
+        self.descriptors
+            .binary_search_by_key(&number, |it| it.number as u64)
+            .is_ok()
+    }
+
+    /// Returns the lowest number that is not in use.
+    pub(super) fn spare(&self) -> u64 {
+        (0..)
+            .zip(&self.descriptors)
+            .take_while(|(index, it)| it.number == *index)
+            .count() as u64
+    }
+
+    /// Returns the lowest `RLIMIT_NOFILE` that permits a restore.
+    pub(super) fn required_limit(&self) -> u64 {
+        self.spare()
+            .max(self.descriptors.last().map_or(0, |it| it.number as u64))
+            + 1
     }
 
     pub(super) fn has_locks(&self) -> bool {
@@ -276,53 +356,49 @@ impl Descriptors {
         })
     }
 
-    /// Opens all descriptors in the companion. The unnamed files have their size, but no contents.
-    pub(super) fn open(&self, root: &Root, streams: &[OwnedFd; 3]) -> Result<Opened> {
-        let mut opened = Opened::default();
-        for (index, (size, _, directory)) in &self.unnamed {
-            let mut options = File::options();
-            options
-                .read(true)
-                .write(true)
-                .custom_flags(O_TMPFILE)
-                .mode(0o600);
-            let on_disk = directory
-                .as_ref()
-                .and_then(|it| options.open(root.resolve(it)).ok());
-            let in_memory = || memfd_create("plurix-unnamed", MemfdFlags::CLOEXEC).map(File::from);
-            let file = on_disk.map_or_else(in_memory, Ok).context(ACTION)?;
-            file.set_len(*size).context(ACTION)?;
-            opened.unnamed.push((*index, file));
-        }
-        // Both ends stay open until all descriptors are, because opening one end waits for the
-        // other.
+    /// Creates the unnamed files without their contents, in ascending order of their indexes.
+    pub(super) fn create_unnamed(&self, root: &Root) -> Result<Vec<(usize, File)>> {
+        let create =
+            |(index, it): (&usize, &Unnamed)| Ok((*index, it.create(root).context(ACTION)?));
+        self.unnamed.iter().map(create).collect()
+    }
+
+    /// Gives all descriptors to the process. The `unnamed` files must be mapped and filled.
+    pub(super) fn restore(
+        &self,
+        process: &mut Process,
+        channel: Channel,
+        streams: &[OwnedFd; 3],
+        unnamed: &[(usize, File)],
+    ) -> Result<()> {
+        let main = Tracee::main(process.pid);
+        // A descriptor of each restored pipe.
         let mut pipes = BTreeMap::new();
-        for (inode, (capacity, contents)) in &self.pipes {
-            let (reader, mut writer) = io::pipe().context(ACTION)?;
-            fcntl_setpipe_size(&writer, *capacity).context(ACTION)?;
-            writer.write_all(contents).context(ACTION)?;
-            pipes.insert(*inode, (reader, writer));
-        }
         for descriptor in &self.descriptors {
-            let flags = descriptor.flags & STATUS_FLAGS;
-            let reopen = |file: BorrowedFd<'_>| {
+            let (flags, root) = (descriptor.flags & STATUS_FLAGS, process.files.root());
+            let reopen = |file: &File| {
                 let flags = OFlags::from_bits_retain(flags as u32) | OFlags::CLOEXEC;
                 Ok(rustix::fs::open(procfs::path_of(file), flags, 0.into())?)
             };
             let file: io::Result<OwnedFd> = match &descriptor.object {
-                Object::Duplicate(index) => opened.files[*index].1.try_clone().map(Into::into),
+                Object::Duplicate(index) => main
+                    .descriptor(self.descriptors[*index].number)
+                    .map(Into::into),
                 Object::Stream(index) => streams[*index].try_clone(),
                 Object::Named(file) => Ok(file.open(root, flags)?.into()),
                 Object::Unnamed(index) => {
-                    let position = opened.unnamed.partition_point(|it| it.0 < *index);
-                    reopen(opened.unnamed[position].1.as_fd())
+                    let position = unnamed.partition_point(|it| it.0 < *index);
+                    reopen(&unnamed[position].1)
                 }
                 Object::OrphanedSocket => UnixStream::pair().map(|(own, _)| own.into()),
-                Object::Pipe(inode) => reopen(pipes[inode].0.as_fd()),
+                Object::Pipe(inode) => reopen(&match pipes.insert(inode, descriptor.number) {
+                    Some(other) => main.descriptor(other).context(ACTION)?,
+                    None => create_pipe(&self.pipes[inode])?,
+                }),
                 Object::Event {
                     count,
                     is_semaphore,
-                } => create_event(*count, *is_semaphore),
+                } => eventfd::create(*count, *is_semaphore),
                 Object::Epoll(_) => epoll::create(epoll::CreateFlags::CLOEXEC).map_err(Into::into),
             };
             let mut file = File::from(file.context(ACTION)?);
@@ -333,44 +409,48 @@ impl Descriptors {
             if flags & O_NONBLOCK != 0 {
                 fcntl_setfl(&file, OFlags::from_bits_retain(flags as u32)).context(ACTION)?;
             }
-            opened.files.push((descriptor.number, file));
+            let mut batch = Batch::default();
+            let number = channel.pass(process, &mut batch, file.as_fd())?;
+            renumber(&mut batch, number, descriptor.number as u64);
+            process.events.run(main, &mut batch)?;
         }
-        for ((_, file), (_, mode, _)) in opened.unnamed.iter().zip(self.unnamed.values()) {
-            file.set_permissions(PermissionsExt::from_mode(*mode))
-                .context(ACTION)?;
+        for ((_, file), it) in unnamed.iter().zip(self.unnamed.values()) {
+            it.protect(file).context(ACTION)?;
         }
-        Ok(opened)
-    }
-
-    /// Adds the calls that complete the inherited descriptors, and close those from `first_spare`
-    /// on.
-    pub(super) fn restore(&self, batch: &mut Batch, first_spare: i32) {
-        batch.call(
-            ACTION,
-            SYS_close_range,
-            &[first_spare as u64, u32::MAX.into()],
-        );
+        let mut batch = Batch::default();
+        batch.call(ACTION, SYS_close, &[channel.number]);
         for descriptor in &self.descriptors {
-            let number = descriptor.number as u64;
-            if descriptor.flags & O_CLOEXEC != 0 {
-                batch.call(
-                    ACTION,
-                    SYS_fcntl,
-                    &[number, F_SETFD as u64, FD_CLOEXEC as u64],
-                );
-            }
-            if let Object::Epoll(entries) = &descriptor.object {
-                for [target, events, data] in entries {
-                    // `struct epoll_event` is packed.
-                    let event = batch.put(&[*events as u32, *data as u32, (data >> 32) as u32]);
-                    batch.call(
-                        ACTION,
-                        SYS_epoll_ctl,
-                        &[number, EPOLL_CTL_ADD as u64, *target, event],
-                    );
+            if let Object::Epoll(interests) = &descriptor.object {
+                for it in interests {
+                    it.restore(&mut batch, descriptor.number as u64, channel.number, |it| {
+                        self.is_open(it)
+                    });
                 }
             }
         }
+        process.events.run(main, &mut batch)
+    }
+
+    /// Sets the flags and owners of the descriptors. All threads must exist.
+    pub(super) fn restore_flags(&self, process: &mut Process) -> Result<()> {
+        let mut batch = Batch::default();
+        for it in &self.descriptors {
+            let commands = [
+                (it.flags & O_CLOEXEC != 0).then_some((F_SETFD, FD_CLOEXEC as u64)),
+                (it.flags & O_ASYNC != 0).then_some((F_SETFL, it.flags as u64)),
+                it.owner
+                    .map(|(owner, _)| (abi::F_SETOWN_EX, batch.put(&owner))),
+                it.owner.map(|(_, signal)| (abi::F_SETSIG, signal)),
+            ];
+            for (command, argument) in commands.into_iter().flatten() {
+                batch.call(
+                    ACTION,
+                    SYS_fcntl,
+                    &[it.number as u64, command as u64, argument],
+                );
+            }
+        }
+        process.events.run(Tracee::main(process.pid), &mut batch)
     }
 
     /// Takes the file locks again, which the previous process may hold until it has exited.
@@ -405,21 +485,14 @@ impl Descriptors {
     }
 }
 
-/// The files that a restored process inherits.
-#[derive(Debug, Default)]
-pub(super) struct Opened {
-    files: Vec<(i32, File)>,
-    /// The unnamed files with their indexes, in ascending order.
-    pub(super) unnamed: Vec<(usize, File)>,
-}
-
-impl Opened {
-    pub(super) fn numbered(&self) -> Vec<(i32, BorrowedFd<'_>)> {
-        self.files
-            .iter()
-            .map(|(number, file)| (*number, file.as_fd()))
-            .collect()
-    }
+/// Creates a pipe from the result of [`peek`], and returns its read end.
+fn create_pipe((capacity, contents): &(usize, Vec<u8>)) -> Result<File> {
+    let (reader, mut writer) = io::pipe().context(ACTION)?;
+    fcntl_setpipe_size(&writer, *capacity).context(format_args!(
+        "create a pipe of {capacity} bytes within fs.pipe-max-size and fs.pipe-user-pages-soft"
+    ))?;
+    writer.write_all(contents).context(ACTION)?;
+    Ok(OwnedFd::from(reader).into())
 }
 
 /// Returns the capacity and the contents of the pipe at `path`, without consuming them.
@@ -451,19 +524,4 @@ fn is_orphaned(socket: &File) -> bool {
         && poll(&mut fds, Some(&Default::default()))
             .is_ok_and(|_| fds[0].revents() == PollFlags::HUP)
         && rustix::io::ioctl_fionread(&stream) == Ok(0)
-}
-
-fn create_event(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
-    let mut flags = EventfdFlags::CLOEXEC;
-    flags.set(EventfdFlags::SEMAPHORE, is_semaphore);
-    let event = eventfd(0, flags)?;
-    rustix::io::write(&event, &count.to_ne_bytes())?;
-    Ok(event)
-}
-
-/// Parses a line such as `tfd: 5 events: 19 data: 5 pos:0`.
-fn parse_epoll_entry(line: &str) -> Option<[u64; 3]> {
-    let mut values = line.strip_prefix("tfd:")?.split_whitespace().step_by(2);
-    let mut next = |radix| u64::from_str_radix(values.next()?, radix).ok();
-    Some([next(10)?, next(16)?, next(16)?])
 }

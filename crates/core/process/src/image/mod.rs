@@ -3,17 +3,25 @@
 //! A restore executes the program again, stops it before its first instruction, and replaces its
 //! whole address space. Each submodule captures and restores one kind of state.
 
+mod attributes;
+mod channel;
 mod clocks;
 mod context;
 mod descriptors;
+mod epoll;
+mod eventfd;
+mod limits;
 mod mappings;
+mod settings;
 mod signals;
 mod threads;
+mod unnamed;
 mod vdso;
 
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -23,14 +31,20 @@ use crate::files::{self, Files, Location, NamedFile, Unsynced};
 use crate::memory::{self, Loader, PAGE_BYTES, PageSource, Tracker, file_position, whole_pages};
 use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Limit, Pid};
-use crate::tracer::{Batch, Executable, Host, Launch, Process, Skeleton, Tracee, set_limits};
+use crate::tracer::{
+    Batch, Executable, Host, Launch, Observed, Process, Skeleton, Tracee, set_limits,
+};
 use crate::{RangeSet, procfs};
+pub use attributes::MappingFlags;
+use channel::Channel;
 use clocks::Clocks;
 pub(crate) use clocks::{CpuTime, monotonic_clocks};
 pub(crate) use context::Context;
 use descriptors::Descriptors;
 use mappings::Layout;
 pub(crate) use mappings::{ADDRESS_END, Contents, Mapping, clear_address_space, is_system_file};
+pub(crate) use settings::Setting;
+use settings::Tunables;
 use signals::Signals;
 use threads::Thread;
 pub(crate) use vdso::Vdso;
@@ -55,6 +69,8 @@ pub struct Image {
     directory: Option<Location>,
     umask: u32,
     limits: Vec<Limit>,
+    observed: Observed,
+    tunables: Tunables,
     files: files::Snapshot,
 }
 
@@ -130,7 +146,41 @@ impl Image {
     }
 }
 
+/// The parts of an [`Image`] that may prevent a checkpoint.
+pub(crate) struct Parts {
+    descriptors: Descriptors,
+    /// The unnamed files, each with its index.
+    unnamed: Vec<(usize, File)>,
+    mappings: Vec<Mapping>,
+    threads: Vec<Thread>,
+    signals: Signals,
+}
+
 impl Process {
+    /// Examines the paused program, and fails if it has state that cannot be restored.
+    pub(crate) fn describe(&mut self) -> Result<Parts> {
+        self.was_refused = true;
+        let (descriptors, unnamed) = Descriptors::capture(self)?;
+        let threads = self
+            .threads()
+            .into_iter()
+            .map(|tid| Thread::capture(self, tid));
+        let threads = threads.collect::<Result<_>>()?;
+        let signals = Signals::capture(self)?;
+        let mut mappings = self.mappings(&unnamed)?;
+        mappings::check_shared(&mappings)?;
+        limits::check(descriptors.required_limit(), mappings.len())?;
+        self.capture_attributes(&mut mappings)?;
+        self.was_refused = false;
+        Ok(Parts {
+            descriptors,
+            unnamed,
+            mappings,
+            threads,
+            signals,
+        })
+    }
+
     /// Captures the [paused](Self::pause) program. `tracker` is updated, or created if it is
     /// `None`, and must then be [scanned](Tracker::scan) before the program resumes. The returned
     /// files must be synced before the checkpoint commits.
@@ -142,14 +192,14 @@ impl Process {
         host: &mut dyn Host,
         tracker: &mut Option<Tracker>,
     ) -> Result<(Image, Unsynced)> {
-        let (descriptors, unnamed) = Descriptors::capture(self)?;
-        let mappings = self.mappings(&unnamed)?;
-        let threads = self
-            .threads()
-            .into_iter()
-            .map(|tid| Thread::capture(self, tid));
-        let threads = threads.collect::<Result<_>>()?;
-        let (layout, signals) = (Layout::capture(self)?, Signals::capture(self)?);
+        let Parts {
+            descriptors,
+            unnamed,
+            mappings,
+            threads,
+            signals,
+        } = self.describe()?;
+        let layout = Layout::capture(self)?;
         let clocks = Clocks::capture(self)?;
         let directory = std::fs::read_link(format!("/proc/{}/cwd", self.pid));
         let directory = directory.context("read the program's working directory")?;
@@ -175,11 +225,12 @@ impl Process {
             signals,
             clocks,
             descriptors,
-            directory: procfs::strip_deleted(&directory)
-                .is_none()
+            directory: (!files::is_unlinked(&directory))
                 .then(|| self.files.root().locate(&directory)),
             umask: procfs::field(&status, "Umask", 8).unwrap_or(0o22) as u32,
             limits,
+            observed: self.observed.clone(),
+            tunables: Tunables::capture(self.pid),
             files,
         };
         Ok((image, unsynced))
@@ -195,35 +246,37 @@ impl Process {
     pub fn restore(
         namespaces: Namespaces,
         launch: &Launch,
-        mut files: Files,
+        files: Files,
         (image, pages): (&Image, &RangeSet),
         source: &mut dyn PageSource,
     ) -> Result<(Self, Option<Loader>)> {
         let pid = image.threads[0].tid;
-        let opened = image.descriptors.open(files.root(), &launch.streams)?;
-        let mut descriptors = opened.numbered();
-        let first_spare = descriptors.iter().map(|it| it.0 + 1).max().unwrap_or(0);
-        let mapped = mappings::open(&image.mappings, &mut files, &opened.unnamed)?;
-        descriptors.extend((first_spare..).zip(mapped.iter().map(AsFd::as_fd)));
+        let unnamed = image.descriptors.create_unnamed(files.root())?;
+        let (socket, peer) = UnixDatagram::pair().context("create a socket")?;
         let directory = files.root().open_directory(image.directory.as_ref())?;
         let skeleton = Skeleton {
             pid,
-            descriptors,
+            descriptors: vec![(0, peer.as_fd())],
             directory: directory.as_fd(),
             umask: image.umask,
-            limits: &limits_while_restoring(&image.limits),
+            limits: &image.limits_while_restoring(&launch.limits),
             clock_shifts: Some(image.clocks.shifts()),
         };
         let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
         let vdso = std::mem::replace(&mut process.executable, image.executable.clone()).vdso;
-        let vdso = mappings::replace(&mut process, &image.mappings, first_spare, vdso)?;
-        let loader = process.load_pages((image, pages), &opened.unnamed, source)?;
+        process.observed = image.observed.clone();
+        let channel = Channel::new(&mut process, socket, image.descriptors.spare())?;
+        let vdso = mappings::replace(&mut process, &image.mappings, (&channel, &unnamed), vdso)?;
+        let loader = process.load_pages((image, pages), &unnamed, source)?;
         let main = Tracee::main(pid);
         image.executable.vdso.redirect(main, &vdso)?;
+        mappings::protect(&mut process, &image.mappings)?;
+        image
+            .descriptors
+            .restore(&mut process, channel, &launch.streams, &unnamed)?;
 
         let mut batch = Batch::default();
         image.layout.restore(&mut batch);
-        image.descriptors.restore(&mut batch, first_spare);
         image.threads[1..]
             .iter()
             .for_each(|it| it.create(&mut batch));
@@ -232,6 +285,8 @@ impl Process {
         image.threads[1..]
             .iter()
             .try_for_each(|it| process.events.wait_for(it.tid).map(drop))?;
+        image.descriptors.restore_flags(&mut process)?;
+        image.tunables.restore(pid);
         image.signals.restore(&mut process)?;
         image.clocks.restore(&mut process);
         image
@@ -239,6 +294,7 @@ impl Process {
             .iter()
             .try_for_each(|it| it.restore(&mut process))?;
         process.confine(launch, true, image.last_pid)?;
+        process.restore_future_locks()?;
         set_limits(pid, &image.limits)?;
         process.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
         image
@@ -294,14 +350,4 @@ impl Process {
         })?;
         Ok(loader)
     }
-}
-
-/// Returns `limits` without those that could prevent the restore itself.
-fn limits_while_restoring(limits: &[Limit]) -> Vec<Limit> {
-    let unlimited = Limit { soft: !0, hard: !0 };
-    let relax = |(resource, limit): (u32, &Limit)| match resource {
-        libc::RLIMIT_STACK => *limit,
-        _ => unlimited,
-    };
-    (0..).zip(limits).map(relax).collect()
 }

@@ -5,11 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
+use crate::sys::Pid;
 use crate::sys::ptrace::{self, SignalInfo};
 use crate::tracer::{Batch, Process, Tracee};
 
 /// The kernel assigns timer ids in sequence, so restoring one takes as many calls as its id.
 const TIMER_ID_MAX: u64 = 50_000;
+/// Maximum length of a signal queue, so that its restore fits into a [`Batch`].
+const PENDING_MAX: usize = 20_000;
 
 /// The interval and the remaining time of a timer: an `itimerval` or an `itimerspec`.
 type Setting = [u64; 4];
@@ -41,7 +44,46 @@ fn catchable() -> impl Iterator<Item = u64> {
         .map(|it| it as u64)
 }
 
+/// Returns the signal queue of thread `tid`, or the one that it shares with the other threads.
+pub(super) fn pending_signals(tid: Pid, is_shared: bool) -> Result<Vec<SignalInfo>> {
+    let queue = ptrace::pending_signals(tid, is_shared).context("read pending signals")?;
+    match queue.len() {
+        ..=PENDING_MAX => Ok(queue),
+        count => Err(Error::Unsupported(format!("has {count} pending signals"))),
+    }
+}
+
 impl Timer {
+    /// Checks that the threads which the timer refers to are among `threads`, and makes its clock
+    /// independent of the thread that creates the timer.
+    fn resolve(&mut self, threads: &[Pid]) -> Result<()> {
+        // A CPU-time clock has the complement of an id, zero for the caller, above three flag bits.
+        const PER_THREAD: i32 = 4;
+        let target = self.event[2] as Pid;
+        if self.clock == CLOCK_THREAD_CPUTIME_ID {
+            self.clock = -2;
+        }
+        let mut owner = if self.clock < 0 {
+            !(self.clock >> 3)
+        } else {
+            0
+        };
+        if self.clock < 0 && owner == 0 && self.clock & PER_THREAD != 0 {
+            // The kernel does not show the creator. Profilers signal the thread that they measure.
+            if threads.len() > 1 && self.event[1] >> 32 != SIGEV_THREAD_ID as u64 {
+                let text = "has a timer for the CPU time of an unknown thread";
+                return Err(Error::Unsupported(text.to_owned()));
+            }
+            (owner, self.clock) = (target, !target << 3 | self.clock & 7);
+        }
+        match threads.contains(&target) && (owner == 0 || threads.contains(&owner)) {
+            true => Ok(()),
+            false => Err(Error::Unsupported(
+                "has a timer for a thread that has exited".to_owned(),
+            )),
+        }
+    }
+
     /// Parses an entry of `/proc/PID/timers`, without its leading `ID: `.
     fn parse(text: &str) -> Option<Self> {
         let mut values = text.lines().filter_map(|it| it.rsplit(' ').next());
@@ -81,6 +123,8 @@ impl Signals {
         let unsupported = || Error::Unsupported("has created too many timers".to_owned());
         let mut timers = timers.ok_or_else(unsupported)?;
         timers.sort_by_key(|it| it.id);
+        let threads = process.threads();
+        timers.iter_mut().try_for_each(|it| it.resolve(&threads))?;
 
         let mut batch = Batch::default();
         let mut query =
@@ -100,7 +144,7 @@ impl Signals {
         Ok(Self {
             actions: actions.into_iter().map(|it| batch.get(it)).collect(),
             // Read after the timers, so that the signal of a timer that expires now is not lost.
-            pending: ptrace::pending_signals(process.pid, true).context("read pending signals")?,
+            pending: pending_signals(process.pid, true)?,
             interval_timers: interval_timers.map(|it| batch.get(it)),
             timers,
         })

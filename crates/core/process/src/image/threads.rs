@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::CpuTime;
 use super::context::{Context, XSAVE_TILE_DATA};
+use super::settings::Value;
+use super::signals::pending_signals;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, SignalInfo};
@@ -38,6 +40,7 @@ pub(super) struct Thread {
     /// The result of `getpriority(2)`, which is 20 minus the nice value.
     priority: u64,
     cpu_time: CpuTime,
+    settings: Vec<Value>,
 }
 
 fn affinity(tid: Pid) -> Option<Vec<usize>> {
@@ -95,11 +98,12 @@ impl Thread {
             context,
             may_use_tiles: batch.get::<u64>(permitted) >> XSAVE_TILE_DATA & 1 == 1,
             signal_mask: ptrace::signal_mask(tid).context(ACTION)?,
-            pending_signals: ptrace::pending_signals(tid, false).context(ACTION)?,
+            pending_signals: pending_signals(tid, false)?,
             signal_stack: batch.get(signal_stack),
             clear_tid: batch.get(clear_tid),
             robust_list: batch.get(robust_list),
             rseq,
+            settings: Value::capture(&mut process.events, tracee, &process.observed.settings)?,
             affinity: affinity(tid).filter(|it| Some(it) != affinity(0).as_ref()),
             cpu_time: cpu_time(&batch) + process.task(tid).cpu_time,
         })
@@ -135,6 +139,7 @@ impl Thread {
         if address != 0 {
             batch.call(ACTION, SYS_rseq, &[address, size, 0, signature]);
         }
+        self.settings.iter().for_each(|it| it.restore(&mut batch));
         // This fails if the station runs with a lower priority.
         batch.try_call(SYS_setpriority, &[0, 0, 20_u64.wrapping_sub(self.priority)]);
         if self.may_use_tiles {

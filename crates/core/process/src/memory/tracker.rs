@@ -70,6 +70,10 @@ impl Process {
     /// Starts to track the writes to the current mappings of the paused program. Pass the tracker
     /// of the previous checkpoint, if there is one.
     pub fn track(&mut self, tracker: Option<Tracker>) -> Result<Tracker> {
+        // Do not copy pages again and again for checkpoints that will be refused.
+        if self.was_refused {
+            self.describe()?;
+        }
         let mappings = self.mappings(&[])?;
         self.track_mappings(tracker, &mappings)
     }

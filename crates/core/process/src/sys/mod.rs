@@ -1,6 +1,7 @@
 //! Safe wrappers for the system calls that `rustix` does not provide. All unsafe code of this crate
 //! is in this module.
 
+pub(crate) mod abi;
 pub(crate) mod namespaces;
 pub(crate) mod ptrace;
 pub(crate) mod stub;
@@ -20,7 +21,6 @@ pub(crate) type Pid = i32;
 
 /// Number of resource limits that Linux defines.
 const LIMITS: u32 = 16;
-const F_SETSIG: c_int = 10;
 
 fn check(result: impl Into<c_long>) -> io::Result<c_long> {
     match result.into() {
@@ -125,10 +125,17 @@ pub fn resident_buffer(bytes: usize) -> Vec<u8> {
 
 /// Returns whether two descriptors of a process share one open file description.
 pub(crate) fn is_same_description(pid: Pid, one: i32, other: i32) -> io::Result<bool> {
-    const KCMP_FILE: c_int = 0;
-    let [one, other] = [one, other].map(c_long::from);
-    // SAFETY: the call takes no pointers.
-    let order = unsafe { libc::syscall(libc::SYS_kcmp, pid, pid, KCMP_FILE, one, other) };
+    is_shared([pid; 2], abi::KCMP_FILE, [one as u64, other as u64])
+}
+
+/// Returns whether two threads share a kernel object, as `kcmp(2)` identifies it.
+pub(crate) fn is_shared(
+    threads: [Pid; 2],
+    kind: c_int,
+    [one, other]: [u64; 2],
+) -> io::Result<bool> {
+    // SAFETY: the call does not write to memory.
+    let order = unsafe { libc::syscall(libc::SYS_kcmp, threads[0], threads[1], kind, one, other) };
     check(order).map(|order| order == 0)
 }
 
@@ -136,7 +143,7 @@ pub(crate) fn is_same_description(pid: Pid, one: i32, other: i32) -> io::Result<
 /// process has the file open: in any mode for an exclusive lease, and otherwise for writing.
 pub(crate) fn lease(file: &File, is_exclusive: bool) -> io::Result<()> {
     // A process that opens the file triggers a signal. Choose one that is ignored by default.
-    fcntl(file.as_fd(), F_SETSIG, libc::SIGURG)?;
+    fcntl(file.as_fd(), abi::F_SETSIG, libc::SIGURG)?;
     let kind = [libc::F_RDLCK, libc::F_WRLCK][usize::from(is_exclusive)];
     fcntl(file.as_fd(), libc::F_SETLEASE, kind)
 }

@@ -26,6 +26,9 @@ use crate::sys::{self, Pid, stub};
 pub(crate) const RESERVED: Range<u64> = 0x7ec0_0000_0000..0x7ec0_0100_0000;
 pub(crate) const DATA: u64 = RESERVED.start + PAGE_BYTES;
 pub(crate) const VDSO: u64 = RESERVED.end - (1 << 20);
+/// The part of the data area that is mapped only while a large batch runs, because it would count
+/// against the program's limits on virtual and locked memory.
+pub(crate) const OVERFLOW: Range<u64> = DATA + (128 << 10)..VDSO;
 
 /// A list of system calls, with the memory that their arguments point to.
 #[derive(Debug, Default)]
@@ -58,6 +61,18 @@ impl Batch {
         self.calls.push(call);
         self.actions.push(None);
         self.calls.len() - 1
+    }
+
+    /// Adds a call that maps readable memory with the additional `access`.
+    fn map(&mut self, action: &'static str, range: Range<u64>, access: i32) {
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+        let flags = (flags | libc::MAP_FIXED_NOREPLACE) as u64;
+        let (length, access) = (range.end - range.start, (access | libc::PROT_READ) as u64);
+        self.call(
+            action,
+            libc::SYS_mmap,
+            &[range.start, length, access, flags, !0],
+        );
     }
 
     /// Returns the address at which the calls find `value`.
@@ -150,19 +165,8 @@ impl Events {
     pub(crate) fn install_stub(&mut self, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "map the stub into the program";
         let mut batch = Batch::default();
-        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        let flags = (flags | libc::MAP_FIXED_NOREPLACE) as u64;
-        for (range, access) in [
-            (RESERVED.start..DATA, libc::PROT_EXEC),
-            (DATA..VDSO, libc::PROT_WRITE),
-        ] {
-            let (length, access) = (range.end - range.start, (access | libc::PROT_READ) as u64);
-            batch.call(
-                ACTION,
-                libc::SYS_mmap,
-                &[range.start, length, access, flags, !0],
-            );
-        }
+        batch.map(ACTION, RESERVED.start..DATA, libc::PROT_EXEC);
+        batch.map(ACTION, DATA..OVERFLOW.start, libc::PROT_WRITE);
         // Borrow the page of the entry point for the code, and unused stack for the table.
         self.complete_syscall(tracee.tid)?;
         let registers = ptrace::registers(tracee.tid).context(ACTION)?;
@@ -179,10 +183,25 @@ impl Events {
 
     /// Runs `batch` in a stopped thread, whose registers and signal mask are preserved.
     pub(crate) fn run(&mut self, tracee: Tracee, batch: &mut Batch) -> Result<()> {
-        if DATA + (batch.data.len() + batch.calls.as_bytes().len()) as u64 > VDSO {
+        const ACTION: &str = "map memory for system calls in the program";
+        let end = DATA + (batch.data.len() + batch.calls.as_bytes().len()) as u64;
+        let mut run = |batch: &mut Batch| self.run_at(tracee, batch, RESERVED.start, DATA);
+        if end == DATA {
+            return Ok(());
+        } else if end <= OVERFLOW.start {
+            return run(batch);
+        } else if end > OVERFLOW.end {
             return Err(Error::Unsupported("has too many kernel objects".to_owned()));
         }
-        self.run_at(tracee, batch, RESERVED.start, DATA)
+        let (mut before, mut after) = (Batch::default(), Batch::default());
+        before.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
+        after.call(
+            ACTION,
+            libc::SYS_munmap,
+            &[OVERFLOW.start, end - OVERFLOW.start],
+        );
+        run(&mut before)?;
+        run(batch).and(run(&mut after))
     }
 
     fn run_at(&mut self, tracee: Tracee, batch: &mut Batch, code: u64, data: u64) -> Result<()> {

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::{Batch, Events, Executable, Process, Tracee, seccomp};
+use super::{Batch, Events, Executable, Process, Tracee, observed, seccomp};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
 use crate::image::Vdso;
@@ -133,6 +133,9 @@ impl Process {
             tasks: Default::default(),
             files,
             executable: Executable::default(),
+            observed: Default::default(),
+            mapping_flags: None,
+            was_refused: false,
             executions: 0,
             kernel_code: 0..0,
             streams: launch.streams.each_ref().map(id),
@@ -178,6 +181,7 @@ impl Process {
             ..Executable::default()
         };
         self.allocations = Default::default();
+        (self.observed.memory, self.mapping_flags) = Default::default();
         self.executions += 1;
         Ok(())
     }
@@ -195,6 +199,7 @@ impl Process {
         }
         let filter = seccomp::filter(&self.executable, adjusts_cpu_time, launch);
         install_filter(&mut self.events, self.pid, &filter)?;
+        self.observed.credentials = observed::credentials(self.pid)?;
         let path = "/proc/sys/kernel/ns_last_pid";
         std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;
         // The companion changes files on the program's behalf, so it must have the same rights.

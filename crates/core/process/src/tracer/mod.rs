@@ -3,6 +3,7 @@
 mod allocations;
 mod inject;
 mod launch;
+mod observed;
 mod pause;
 mod seccomp;
 mod syscalls;
@@ -22,16 +23,17 @@ use serde::{Deserialize, Serialize};
 use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
-use crate::image::{CpuTime, Vdso};
+use crate::image::{CpuTime, MappingFlags, Vdso};
 use crate::memory::Progress;
 use crate::sys::namespaces::Namespaces;
 use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::{self, Pid};
 use crate::{CpuFeatures, procfs};
 pub use allocations::{Allocations, Origin};
-pub(crate) use inject::{Batch, Events, RESERVED, VDSO};
+pub(crate) use inject::{Batch, Events, OVERFLOW, RESERVED, VDSO};
 pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
+pub(crate) use observed::Observed;
 pub(crate) use pause::TimedWait;
 pub(crate) use tracee::Tracee;
 
@@ -124,8 +126,6 @@ pub(crate) struct Executable {
     pub(crate) xsave: Vec<crate::xsave::Layout>,
     /// Whether the main thread has exited and is only kept for the other threads.
     pub(crate) has_main_exited: bool,
-    /// Whether the program has opened a System V semaphore or message queue.
-    pub(crate) uses_system_v: bool,
 }
 
 /// A traced thread of the program or of one of its descendants.
@@ -140,6 +140,8 @@ pub(crate) struct Task {
     pending: Option<Syscall>,
     /// A signal that has interrupted the vDSO, until its handler has ended.
     vdso_signal: Option<i32>,
+    /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
+    obstacle: Option<String>,
     pub(crate) timed_wait: Option<TimedWait>,
     /// The system call that `restart_syscall` would continue.
     pub(crate) interrupted_call: i64,
@@ -156,6 +158,11 @@ pub struct Process {
     pub(crate) tasks: BTreeMap<Pid, Task>,
     pub(crate) files: Files,
     pub(crate) executable: Executable,
+    pub(crate) observed: Observed,
+    /// See [`set_mapping_flags`](Self::set_mapping_flags).
+    pub(crate) mapping_flags: Option<MappingFlags>,
+    /// Whether the last capture has failed.
+    pub(crate) was_refused: bool,
     /// Number of programs that the process has executed. Each has its own address space.
     pub(crate) executions: u64,
     /// The code of the kernel's vDSO, in which no thread may be paused.
@@ -329,8 +336,12 @@ impl Process {
             }
             Stop::Interrupted => self.hide_interruption(tracee)?,
             Stop::Executed => {
-                self.tasks.retain(|_, task| task.pid != tid);
-                self.task(tid);
+                let former =
+                    ptrace::child(tid).context("find the thread that has called execve")?;
+                let obstacle = self.task(former).obstacle.take();
+                self.tasks
+                    .retain(|id, task| task.pid != tid && *id != former);
+                self.task(tid).obstacle = obstacle;
                 if tid == self.pid {
                     self.on_executed()?;
                 }
@@ -339,7 +350,9 @@ impl Process {
                 // The child counts from now on, although its first event may come much later.
                 let child = ptrace::child(tid).context("find a new thread")?;
                 if procfs::read(child, "stat").is_ok_and(|it| !is_zombie(&it)) {
-                    self.task(child);
+                    let inherited = self.task(tid).obstacle.clone();
+                    let child = self.task(child);
+                    child.obstacle = child.obstacle.take().or(inherited);
                 }
             }
             Stop::Exited(_) | Stop::Killed(_) => {}

@@ -68,6 +68,7 @@ impl Process {
     pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
         let paused = self.stop_threads(host).and_then(|()| self.check_children());
         let paused = paused.and_then(|()| self.check_vdso_signals());
+        let paused = paused.and_then(|()| self.check_threads());
         if paused.is_err() {
             self.resume()?;
         }
@@ -131,9 +132,7 @@ impl Process {
         if self.exit.is_some() {
             return Err(Error::Gone);
         }
-        if self.executable.uses_system_v {
-            return unsupported("uses System V semaphores or message queues");
-        }
+        self.check_obstacles()?;
         if self.loading.is_some() {
             return unsupported("is still being restored");
         }

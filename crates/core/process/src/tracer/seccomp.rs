@@ -3,7 +3,7 @@
 
 use libc::*;
 
-use super::{Allocations, Executable, Launch};
+use super::{Allocations, Executable, Launch, observed};
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -38,8 +38,6 @@ const TRACED: &[c_long] = &[
     SYS_readlink,
     SYS_readlinkat,
     SYS_bind,
-    SYS_semget,
-    SYS_msgget,
     SYS_exit,
 ];
 /// Calls that would change files without the companion's knowledge. They fail with `ENOSYS`, as on
@@ -55,6 +53,9 @@ const UNAVAILABLE: &[c_long] = &[
     SYS_openat2,
     SYS_fchmodat2,
 ];
+/// The last system call whose effects have been reviewed: `file_setattr` of Linux 6.17. Later calls
+/// could create state that a checkpoint misses, so they fail with `ENOSYS`.
+const LAST_KNOWN_CALL: u32 = 469;
 
 /// Offsets in `struct seccomp_data`. Only the lower half of each 64-bit field is examined.
 const NUMBER: u32 = 0;
@@ -137,6 +138,26 @@ pub(super) fn filter(executable: &Executable, adjusts_cpu_time: bool, launch: &L
         // The CPU-time clock of a given process or thread has a negative id.
         program.trace(SYS_clock_gettime, &[has(0, c_int::MIN)]);
     }
+    observed::CALLS
+        .iter()
+        .for_each(|call| program.trace(*call, &[]));
+    program.trace(SYS_mmap, &[has(3, observed::MAP_FLAGS)]);
+    program.trace(SYS_eventfd2, &[has(1, EFD_SEMAPHORE)]);
+    for &(call, index, values) in observed::CALLS_WITH {
+        values
+            .iter()
+            .for_each(|it| program.trace(call, &[equals(index, *it)]));
+    }
+    for &(call, values) in observed::CALLS_EXCEPT {
+        let differs = |it: &c_int| (argument(0), BPF_JEQ, *it as u32, false);
+        program.trace(call, &Vec::from_iter(values.iter().map(differs)));
+    }
+    // The number -1 marks a call that the companion has skipped.
+    let is_unknown = [
+        (NUMBER, BPF_JGT, LAST_KNOWN_CALL, true),
+        (NUMBER, BPF_JEQ, !0, false),
+    ];
+    program.rule(&is_unknown, SECCOMP_RET_ERRNO | ENOSYS as u32);
     TRACED.iter().for_each(|call| program.trace(*call, &[]));
     for call in UNAVAILABLE {
         program.rule(&[is_call(*call)], SECCOMP_RET_ERRNO | ENOSYS as u32);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::inject::DATA;
-use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer};
+use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer, observed};
 use crate::error::{Context as _, Result};
 use crate::files::{FileId, Outcome, Request, Write, without_backups};
 use crate::procfs;
@@ -27,6 +27,9 @@ impl Process {
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
         let is_program = tracee.pid == self.pid;
+        self.observed.memory.has_flags |= is_program
+            && call.number == libc::SYS_mmap
+            && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
         let outcome = match call.number {
             _ if !call.is_64_bit() => {
                 self.files.warn_unlogged(host, "runs 32-bit code");
@@ -52,8 +55,9 @@ impl Process {
                 self.task(tracee.tid).pending = is_program.then_some(call);
                 Outcome::Proceed
             }
-            libc::SYS_semget | libc::SYS_msgget => {
-                self.executable.uses_system_v |= is_program;
+            number if observed::is_observed(number) => {
+                let needs_result = is_program && self.observed.on_entry(&call);
+                self.task(tracee.tid).pending = needs_result.then_some(call);
                 Outcome::Proceed
             }
             libc::SYS_getdents64 => {
@@ -187,6 +191,10 @@ impl Process {
         let Some(call) = self.task(tracee.tid).pending.take().filter(|_| result >= 0) else {
             return Ok(());
         };
+        if observed::is_observed(call.number) {
+            self.on_observed(tracee, &call, result as u64);
+            return Ok(());
+        }
         if Allocations::CALLS.contains(&call.number) {
             self.allocations.record(tracee, &call, result as u64);
             return Ok(());

@@ -8,6 +8,7 @@ mod packages;
 mod platform;
 mod process;
 mod profile;
+mod resources;
 mod streams;
 mod suspension;
 
@@ -234,7 +235,11 @@ impl Run<'_> {
         let parent = |pid: &Pid| Pid::from_raw(proc_status(*pid, "PPid:")? as i32);
         let directory = |pid: &Pid| fs::read_link(format!("/proc/{}/cwd", pid.as_raw_nonzero()));
         all_processes().find(|pid| {
-            directory(pid).is_ok_and(|it| it == self.directory)
+            // A program that has left its directory is recognized by its environment.
+            (directory(pid).is_ok_and(|it| it == self.directory)
+                || (directory(pid).is_ok_and(|it| !it.exists() || it.starts_with(&self.directory))
+                    && proc_file(*pid, "environ")
+                        .contains(&format!("PWD={}\0", self.directory.display()))))
                 && parent(pid).is_some_and(|it| is_worker(&it))
         })
     }

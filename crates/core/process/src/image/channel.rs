@@ -1,0 +1,78 @@
+//! Passes files to a process that is being restored. They are passed one at a time, so that neither
+//! process needs many more descriptors than the program had.
+
+use std::io::IoSlice;
+use std::mem::{MaybeUninit, offset_of};
+use std::os::fd::BorrowedFd;
+use std::os::unix::net::UnixDatagram;
+
+use libc::{SYS_close, SYS_dup2, SYS_recvmsg, cmsghdr, msghdr};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+
+use crate::error::{Context as _, Result};
+use crate::tracer::{Batch, Process, Tracee};
+
+const ACTION: &str = "pass a file to the program";
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
+
+/// A socket whose peer belongs to the program.
+#[derive(Debug)]
+pub(super) struct Channel {
+    socket: UnixDatagram,
+    /// The peer's descriptor number, which the program does not use.
+    pub(super) number: u64,
+}
+
+impl Channel {
+    /// Takes a `socket` whose peer is descriptor 0 of `process`, and moves the peer to `number`.
+    pub(super) fn new(process: &mut Process, socket: UnixDatagram, number: u64) -> Result<Self> {
+        let mut batch = Batch::default();
+        renumber(&mut batch, 0, number);
+        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        Ok(Self { socket, number })
+    }
+
+    /// Runs and empties `batch`, then gives `file` to the process. Returns its descriptor number.
+    pub(super) fn pass(
+        &self,
+        process: &mut Process,
+        batch: &mut Batch,
+        file: BorrowedFd<'_>,
+    ) -> Result<u64> {
+        let (files, mut space) = ([file], [MaybeUninit::uninit(); CONTROL_BYTES]);
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&files));
+        sendmsg(
+            &self.socket,
+            &[IoSlice::new(&[0])],
+            &mut control,
+            SendFlags::empty(),
+        )
+        .context(ACTION)?;
+
+        let mut batch = std::mem::take(batch);
+        let control = batch.put(&[u8::MAX; CONTROL_BYTES]);
+        let mut header = [0_u64; size_of::<msghdr>() / 8];
+        header[offset_of!(msghdr, msg_control) / 8] = control;
+        header[offset_of!(msghdr, msg_controllen) / 8] = CONTROL_BYTES as u64;
+        let header = batch.put(&header);
+        batch.call(
+            ACTION,
+            SYS_recvmsg,
+            &[self.number, header, libc::MSG_DONTWAIT as u64],
+        );
+        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        let number: i32 = batch.get(control + size_of::<cmsghdr>() as u64);
+        u64::try_from(number)
+            .map_err(|_| rustix::io::Errno::MFILE)
+            .context(ACTION)
+    }
+}
+
+/// Adds the calls that move a descriptor.
+pub(super) fn renumber(batch: &mut Batch, from: u64, to: u64) {
+    if from != to {
+        batch.call(ACTION, SYS_dup2, &[from, to]);
+        batch.call(ACTION, SYS_close, &[from]);
+    }
+}

@@ -1,0 +1,76 @@
+//! Checks that a process can be restored within the limits of a host.
+
+use libc::*;
+
+use super::Image;
+use crate::error::{Context as _, Error, Result};
+use crate::sys::{self, Limit};
+
+/// Number of mappings that a restore needs in addition to those of the program.
+const SPARE_MAPPINGS: usize = 16;
+/// Limits that can make a program fail, with their option of `ulimit`.
+const NAMES: [(u32, &str, char); 6] = [
+    (RLIMIT_CPU, "CPU time", 't'),
+    (RLIMIT_FSIZE, "file size", 'f'),
+    (RLIMIT_DATA, "data size", 'd'),
+    (RLIMIT_NOFILE, "open files", 'n'),
+    (RLIMIT_MEMLOCK, "locked memory", 'l'),
+    (RLIMIT_AS, "virtual memory", 'v'),
+];
+const ACTION: &str = "read the resource limits";
+
+/// Checks that this host permits a restore that needs so many descriptor numbers and mappings.
+pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
+    let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(ACTION)?.hard;
+    if descriptors > limit {
+        return Err(Error::Unsupported(format!(
+            "needs a limit of {descriptors} open files to be restored, but 'ulimit -Hn' is {limit}"
+        )));
+    }
+    let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
+    match limit.trim().parse::<usize>() {
+        Ok(limit) if mappings + SPARE_MAPPINGS > limit => Err(Error::Unsupported(format!(
+            "has {mappings} mappings, too many to restore while vm.max_map_count is {limit}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+impl Image {
+    /// Checks that this host's hard limits permit a restore. Returns a warning for each limit that
+    /// will be lower than before.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if the program already uses more than a limit.
+    pub fn check_limits(&self) -> Result<Vec<String>> {
+        check(self.descriptors.required_limit(), self.mappings.len())?;
+        let own = sys::limits().context(ACTION)?;
+        let size: u64 = self
+            .mappings
+            .iter()
+            .map(|it| it.range.end - it.range.start)
+            .sum();
+        if size > own[RLIMIT_AS as usize].hard {
+            let text = format!("has mapped {} KiB, which exceeds 'ulimit -Hv'", size >> 10);
+            return Err(Error::Unsupported(text));
+        }
+        let lower = NAMES
+            .iter()
+            .filter(|it| own[it.0 as usize].hard < self.limits[it.0 as usize].soft);
+        let warn = |(_, name, option): &(u32, &str, char)| {
+            format!("this host lowers the program's limit on {name}; see 'ulimit -H{option}'")
+        };
+        Ok(lower.map(warn).collect())
+    }
+
+    /// Returns limits that do not hinder the restore. The stack limit determines where the kernel
+    /// places new mappings, so it is the larger of the `initial` one and the current one.
+    pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Vec<Limit> {
+        let mut limits = vec![Limit { soft: !0, hard: !0 }; self.limits.len()];
+        let stack = RLIMIT_STACK as usize;
+        limits[stack].soft = self.limits[stack]
+            .soft
+            .max(initial.get(stack).map_or(0, |it| it.soft));
+        limits
+    }
+}

@@ -1,0 +1,165 @@
+//! Settings of threads and of the process that one system call reads and another one sets.
+
+use std::collections::BTreeSet;
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Result;
+use crate::procfs;
+use crate::sys::ptrace::Syscall;
+use crate::sys::{Pid, abi};
+use crate::tracer::{Batch, Events, Tracee};
+
+/// Options of `prctl(2)`, each with its query, and whether that stores the value at an address.
+const OPTIONS: [(c_int, c_int, bool); 9] = [
+    (PR_SET_PDEATHSIG, PR_GET_PDEATHSIG, true),
+    (PR_SET_KEEPCAPS, PR_GET_KEEPCAPS, false),
+    (PR_SET_TSC, PR_GET_TSC, true),
+    (PR_SET_TIMERSLACK, PR_GET_TIMERSLACK, false),
+    (PR_MCE_KILL, PR_MCE_KILL_GET, false),
+    (PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER, true),
+    (PR_SET_THP_DISABLE, PR_GET_THP_DISABLE, false),
+    (abi::PR_SET_MDWE, abi::PR_GET_MDWE, false),
+    (abi::PR_SET_MEMORY_MERGE, abi::PR_GET_MEMORY_MERGE, false),
+];
+/// Settings in `/proc/PID`, each with the prefix that its value needs when it is written.
+const FILES: [(&str, &str); 2] = [("oom_score_adj", ""), ("coredump_filter", "0x")];
+const IOPRIO_WHO_PROCESS: u64 = 1;
+const SCHED_ATTR_BYTES: u64 = 48;
+/// The `maxnode` argument for a [`NodeMask`].
+pub(super) const NODE_BITS: u64 = 1025;
+
+/// A set of NUMA nodes.
+pub(super) type NodeMask = [u64; 16];
+
+/// A setting that is captured for every thread once the program has changed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Setting {
+    Scheduling,
+    IoPriority,
+    MemoryPolicy,
+    Personality,
+    /// The control of one kind of speculative execution.
+    Speculation(u64),
+    /// An entry of [`OPTIONS`].
+    Option((c_int, c_int, bool)),
+}
+
+impl Setting {
+    /// Returns the setting that `call` changes, if any.
+    pub(crate) fn changed_by(call: &Syscall) -> Option<Self> {
+        Some(match (call.number, call.arguments[0] as c_int) {
+            (SYS_sched_setattr | SYS_sched_setscheduler | SYS_sched_setparam, _) => {
+                Self::Scheduling
+            }
+            (SYS_ioprio_set, _) => Self::IoPriority,
+            (SYS_set_mempolicy, _) => Self::MemoryPolicy,
+            (SYS_personality, _) => Self::Personality,
+            (SYS_prctl, PR_SET_SPECULATION_CTRL) => Self::Speculation(call.arguments[1]),
+            (SYS_prctl, option) => Self::Option(OPTIONS.into_iter().find(|it| it.0 == option)?),
+            _ => return None,
+        })
+    }
+}
+
+/// The value of a [`Setting`] in one thread.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Value {
+    setting: Setting,
+    number: u64,
+    /// A [`NodeMask`] or a `struct sched_attr`.
+    structure: NodeMask,
+}
+
+impl Value {
+    /// Reads those `settings` of a stopped thread that this kernel has.
+    pub(super) fn capture(
+        events: &mut Events,
+        tracee: Tracee,
+        settings: &BTreeSet<Setting>,
+    ) -> Result<Vec<Self>> {
+        let (mut batch, mut queries) = (Batch::default(), Vec::new());
+        for &setting in settings {
+            let (number, structure) = (batch.put(&0_u64), batch.put(&NodeMask::default()));
+            let (call, arguments) = match setting {
+                Setting::Scheduling => (SYS_sched_getattr, [0, structure, SCHED_ATTR_BYTES]),
+                Setting::IoPriority => (SYS_ioprio_get, [IOPRIO_WHO_PROCESS, 0, 0]),
+                Setting::MemoryPolicy => (SYS_get_mempolicy, [number, structure, NODE_BITS]),
+                Setting::Personality => (SYS_personality, [u32::MAX.into(), 0, 0]),
+                Setting::Speculation(kind) => {
+                    (SYS_prctl, [PR_GET_SPECULATION_CTRL as u64, kind, 0])
+                }
+                Setting::Option((_, query, true)) => (SYS_prctl, [query as u64, number, 0]),
+                Setting::Option((_, query, false)) => (SYS_prctl, [query as u64, 0, 0]),
+            };
+            queries.push((setting, batch.try_call(call, &arguments), number, structure));
+        }
+        events.run(tracee, &mut batch)?;
+        let value = |(setting, call, number, structure)| {
+            Some(Self {
+                setting,
+                // A query either returns its value, or stores it and returns zero.
+                number: batch.result(call).ok()? | batch.get::<u64>(number),
+                structure: batch.get(structure),
+            })
+        };
+        Ok(queries.into_iter().filter_map(value).collect())
+    }
+
+    /// Adds the call that sets the value. Tuning that this host rejects, such as a NUMA node that
+    /// it lacks, is dropped.
+    pub(super) fn restore(&self, batch: &mut Batch) {
+        let (number, structure) = (self.number, batch.put(&self.structure));
+        let prctl = |option: c_int, first, second| (SYS_prctl, [option as u64, first, second]);
+        let (call, arguments) = match self.setting {
+            Setting::Scheduling => (SYS_sched_setattr, [0, structure, 0]),
+            Setting::IoPriority => (SYS_ioprio_set, [IOPRIO_WHO_PROCESS, 0, number]),
+            Setting::MemoryPolicy => (SYS_set_mempolicy, [number, structure, NODE_BITS]),
+            Setting::Personality => (SYS_personality, [number, 0, 0]),
+            Setting::Speculation(kind) => prctl(
+                PR_SET_SPECULATION_CTRL,
+                kind,
+                number & !u64::from(PR_SPEC_PRCTL),
+            ),
+            Setting::Option((PR_MCE_KILL, ..)) => {
+                prctl(PR_MCE_KILL, PR_MCE_KILL_SET as u64, number)
+            }
+            Setting::Option((PR_SET_THP_DISABLE, ..)) => {
+                prctl(PR_SET_THP_DISABLE, number & 1, number & !1)
+            }
+            Setting::Option((option, ..)) => prctl(option, number, 0),
+        };
+        match self.setting {
+            Setting::Option((abi::PR_SET_MDWE, ..)) => batch.call(
+                "restore PR_SET_MDWE, which needs Linux 6.3",
+                call,
+                &arguments,
+            ),
+            _ => batch.try_call(call, &arguments),
+        };
+    }
+}
+
+/// The values of those [`FILES`] in which the program differs from the companion.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Tunables([Option<String>; FILES.len()]);
+
+impl Tunables {
+    pub(super) fn capture(pid: Pid) -> Self {
+        Self(FILES.map(|(name, _)| {
+            let [program, own] =
+                [pid, std::process::id() as Pid].map(|it| procfs::read_text(it, name).ok());
+            program.filter(|it| Some(it) != own.as_ref())
+        }))
+    }
+
+    pub(super) fn restore(&self, pid: Pid) {
+        for ((name, prefix), value) in FILES.iter().zip(&self.0) {
+            if let Some(value) = value {
+                // This host may enforce a higher OOM score.
+                let _ = std::fs::write(format!("/proc/{pid}/{name}"), format!("{prefix}{value}"));
+            }
+        }
+    }
+}
