@@ -142,7 +142,8 @@ impl Process {
         let address: u64 = tracee.read(pointer).ok()?;
         let [_, bitmap, size]: [u64; 3] =
             tracee.read(address.checked_add(FRAME_DESCRIPTION)?).ok()?;
-        let size = size as u32 as usize;
+        // The area of a CPU without XSAVE has no header.
+        let size = BASE_BYTES.max(size as u32 as usize);
         let mut others = self.executable.xsave.iter().filter(|it| **it != *HOST);
         let layout = others.find(|it| it.matches(bitmap, size))?;
         let mut area = vec![0; size];
