@@ -208,7 +208,7 @@ fn jacobi(guest: &Guest, options: &str) -> Result<()> {
 
 fn nbody(guest: &Guest, options: &str) -> Result<()> {
     let warnings = guest.run(&format!(
-        "export OMP_NUM_THREADS=2; plurix run {options} nbody 256 10 >bodies
+        "export OMP_NUM_THREADS=2; plurix run --always-distribute {options} nbody 256 10 >bodies
         nbody 256 10 | diff - bodies"
     ))?;
     ensure!(!warnings.contains("warning"), "{warnings}");
