@@ -8,6 +8,7 @@
 //! - [`private`]: files and directories that are protected from other users.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
 //! - [`exit_immediately`]: process exit without exit handlers.
+//! - [`report_stop_signals`]: survival of a SIGTERM that is meant for the whole job.
 //! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
 
 mod error;
@@ -22,6 +23,7 @@ pub mod private;
 mod promiscuous;
 mod ring;
 mod scheduler;
+mod stop_signals;
 
 pub use error::Error;
 pub use exit::exit_immediately;
@@ -31,3 +33,4 @@ pub use peer_credentials::peer_uid;
 pub use promiscuous::enable_promiscuous_mode;
 pub use ring::{Rings, WakeOn};
 pub use scheduler::request_time_slice;
+pub use stop_signals::{STOP_REPORT, report_stop_signals};

@@ -17,6 +17,7 @@ mod client;
 mod compare;
 mod drain;
 mod executable;
+mod final_checkpoint;
 mod inspect;
 mod jobs;
 mod keys;
@@ -90,6 +91,8 @@ impl UsageError {
 
 /// Exit code after Ctrl-C. Follows the shell convention of 128 + SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
+/// Exit code of a process that SIGPIPE has terminated.
+const EXIT_BROKEN_PIPE: u8 = 141;
 /// Exit code for a usage error. Matches clap's.
 const EXIT_USAGE: u8 = 2;
 /// Exit code of a station that would fail again if it were restarted on the same host.
@@ -102,6 +105,7 @@ fn main() -> ExitCode {
         .is_some_and(|it| it == plurix_jobs::native::WORKER_COMMAND)
     {
         logging::LogArgs::from_environment().init();
+        signals::survive_user_signals();
         executable::native::run_worker();
     }
     let (command, logging, matches) = match arguments::parse(std::env::args_os()) {
@@ -151,8 +155,14 @@ fn main() -> ExitCode {
         Command::Logs(options) => jobs::logs(&options),
         Command::Cancel(options) => jobs::cancel(&options),
     };
-    let code = match exit {
+    conclude(exit)
+}
+
+/// Reports the error of a command or of writing its results, and returns the exit code.
+fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
+    let code = match exit.and_then(|exit| output::finish().map(|()| exit)) {
         Ok(exit) => exit.into(),
+        Err(error) if is_broken_pipe(&error) => ExitCode::from(EXIT_BROKEN_PIPE),
         Err(error) => {
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
             if error.is::<UsageError>() || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
@@ -178,6 +188,12 @@ fn format_error_chain(error: &anyhow::Error) -> String {
             false => format!("{text}: {cause}"),
         }
     })
+}
+
+/// Returns whether the reader of a job's output has exited.
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
+    let kind = std::io::ErrorKind::BrokenPipe;
+    matches!(error.downcast_ref(), Some(AppError::File { source, .. }) if source.kind() == kind)
 }
 
 /// Returns whether restarting the process with the same options would fail again.

@@ -1,18 +1,25 @@
 //! Output to stdout and stderr that tolerates a closed or blocked reader.
 //!
-//! Write errors are ignored, so `plurix … | head` does not abort a command.
+//! A write error does not abort a command, but [`finish`] reports it. A closed pipe, as in
+//! `plurix … | head`, is not an error.
 //!
 //! A reader can also block, for example on a full pipe or after Ctrl-S. A cluster member must not
 //! block with it. Members therefore write through a background thread, and drop lines when its
 //! queue is full.
 
 use std::fmt::Display;
+use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
+use anyhow::{Context, bail};
+use rustix::fs::FileType;
+use rustix::io::Errno;
 use serde::Serialize;
 
 use crate::Exit;
@@ -27,6 +34,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 static QUEUE: OnceLock<SyncSender<Line>> = OnceLock::new();
 /// Number of lines that did not fit into the queue since the last report.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
+/// The first error in writing a result.
+static FAILURE: OnceLock<String> = OnceLock::new();
 
 #[derive(Debug)]
 enum Line {
@@ -90,9 +99,53 @@ pub(crate) fn print_line(text: impl Display) {
 }
 
 fn write_stdout(text: impl Display) {
+    print_bytes(format!("{text}\n").as_bytes());
+}
+
+/// Writes to standard output. Returns `false` if that has failed.
+pub(crate) fn print_bytes(bytes: &[u8]) -> bool {
     let mut out = io::stdout().lock();
-    // Ignore write errors: the reader may have closed the pipe.
-    let _ = writeln!(out, "{text}").and_then(|()| out.flush());
+    check(
+        "standard output",
+        out.write_all(bytes).and_then(|()| out.flush()),
+    )
+}
+
+/// Returns whether a write to `stream` has succeeded. Keeps an error for [`finish`].
+pub(crate) fn check(stream: &str, result: io::Result<()>) -> bool {
+    if let Err(error) = &result
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        defer_failure(format_args!("cannot write to {stream}: {error}"));
+    }
+    result.is_ok()
+}
+
+/// Lets the command continue, but makes [`finish`] fail.
+pub(crate) fn defer_failure(error: impl Display) {
+    FAILURE.get_or_init(|| error.to_string());
+}
+
+/// Fails unless all results of the command have been written.
+pub(crate) fn finish() -> anyhow::Result<()> {
+    check("standard output", sync(io::stdout()));
+    FAILURE.get().map_or(Ok(()), |error| bail!("{error}"))
+}
+
+/// Flushes `file` to disk if it is a regular file. NFS reports a full disk or quota only then.
+pub(crate) fn sync(file: impl AsFd) -> io::Result<()> {
+    let is_file = FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode).is_file();
+    match is_file.then(|| rustix::fs::fdatasync(file)) {
+        None | Some(Err(Errno::INVAL)) => Ok(()),
+        Some(synced) => Ok(synced?),
+    }
+}
+
+/// Creates or overwrites a file, and [syncs](sync) it.
+pub(crate) fn write_file(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> anyhow::Result<()> {
+    let write = |mut file: File| file.write_all(bytes.as_ref()).and_then(|()| sync(file));
+    let written = File::create(&path).and_then(write);
+    written.with_context(|| format!("cannot write {}", path.as_ref().display()))
 }
 
 /// Writes a line to standard error.

@@ -12,7 +12,6 @@ use anyhow::Context;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix::{PageServer, ServerError, ServerOptions, StopHandle, StoreServer};
-use rustix::process::Signal;
 
 use crate::backup::{
     BackupArgs, FINAL_BACKUP_FAILED, FINAL_BACKUP_UNCONFIRMED, SharedBackupStatus,
@@ -106,10 +105,11 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exit> {
-    // Shut down gracefully (SIGTERM) when the supervisor exits, so that the write-ahead log is
-    // marked clean. An unclean log forces a rollback if the machine loses power before the next
-    // start.
-    options.supervised.exit_with_supervisor(Signal::TERM)?;
+    // Shut down gracefully when the supervisor exits, so that the write-ahead log is marked clean.
+    // An unclean log forces a rollback if the machine loses power before the next start.
+    options
+        .supervised
+        .exit_with_supervisor(signals::SHUT_DOWN)?;
     let placeholder = Address::Unix(PathBuf::new());
     let mut config = ServerOptions::new(&options.dir, placeholder);
     let peers = options.peers.clone();
@@ -130,27 +130,29 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
     let served = match join {
-        Some(join) => serve_shards(&config, join, &reporter, options.json),
+        Some(join) => serve_shards(&config, join, &reporter, options),
         None => serve(config, &reporter, options),
     };
     served.and(reporter.finish()).map(|()| Exit::Done)
 }
 
-/// Makes SIGINT and SIGTERM stop the server whose handle is stored in the result. Call this early,
+/// Makes a signal stop the server whose handle is stored in the result. Call this early,
 /// because PID 1 of a container ignores signals that have no handler.
-fn stop_on_signal() -> anyhow::Result<Arc<Mutex<Option<Arc<StopHandle>>>>> {
+fn stop_on_signal(options: &Options) -> anyhow::Result<Arc<Mutex<Option<Arc<StopHandle>>>>> {
     let stop = Arc::new(Mutex::new(None::<Arc<StopHandle>>));
     let signal_stop = Arc::clone(&stop);
-    signals::on_stop(move || match &*lock(&signal_stop) {
-        _ if IS_BACKING_UP.load(Ordering::Acquire) => {
-            output::eprint_line(FINAL_BACKUP_UNCONFIRMED);
-            exit(1)
-        }
-        Some(stop) => stop.stop(),
-        // Exiting immediately is safe: the server is still reading its data and has written
-        // nothing.
-        None => exit(0),
-    })?;
+    options
+        .supervised
+        .on_stop(move || match &*lock(&signal_stop) {
+            _ if IS_BACKING_UP.load(Ordering::Acquire) => {
+                output::eprint_line(FINAL_BACKUP_UNCONFIRMED);
+                exit(1)
+            }
+            Some(stop) => stop.stop(),
+            // Exiting immediately is safe: the server is still reading its data and has written
+            // nothing.
+            None => exit(0),
+        })?;
     Ok(stop)
 }
 
@@ -159,9 +161,9 @@ fn serve_shards(
     config: &ServerOptions,
     join: &Address,
     reporter: &Reporter,
-    json: bool,
+    options: &Options,
 ) -> anyhow::Result<()> {
-    let stop = stop_on_signal()?;
+    let stop = stop_on_signal(options)?;
     let mut server = StoreServer::open(config, join)?;
     *lock(&stop) = Some(server.stop_handle());
     let event_reporter = reporter.clone();
@@ -170,12 +172,12 @@ fn serve_shards(
         cluster: server.cluster().to_string(),
         address: server.address().to_string(),
     };
-    reporter.ready(&Ready::Store(ready), json);
+    reporter.ready(&Ready::Store(ready), options.json);
     Ok(server.run()?)
 }
 
 fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
-    let stop = stop_on_signal()?;
+    let stop = stop_on_signal(options)?;
     let monitor = Arc::new(OnceLock::new());
     let backup_status = SharedBackupStatus::default();
     let metrics = (options.metrics).serve(Arc::clone(&monitor), Arc::clone(&backup_status))?;

@@ -1,27 +1,53 @@
-//! Handles SIGINT and SIGTERM on a dedicated thread.
+//! Handles signals on a dedicated thread.
+//!
+//! Schedulers send a *stop signal* (SIGTERM, SIGINT or SIGHUP) to every process of a job. The
+//! processes of `plurix run` therefore only report it, and the launcher stops them in order after
+//! the final checkpoint.
+//!
+//! ```text
+//!   program ──► companion ──► worker ──► station, page server ──► (agent) ──► launcher
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use anyhow::Context;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use rustix::process::Signal;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
 use crate::threads::spawn;
 
+/// The signal with which a launcher or an agent shuts down a member.
+pub(crate) const SHUT_DOWN: Signal = Signal::POWER;
+
 /// Calls `handler` for every subsequent SIGINT or SIGTERM.
 pub(crate) fn on_stop(mut handler: impl FnMut() + Send + 'static) -> anyhow::Result<()> {
-    on_signal(false, move |_| handler())
+    on_signals([SIGINT, SIGTERM], move |_| handler())
 }
 
-/// Like [`on_stop`], but passes the number of the signal to `handler`. If `has_hangup` is
-/// set, SIGHUP is handled too, unless this process was started with `nohup`.
-pub(crate) fn on_signal(
-    has_hangup: bool,
+/// Returns the stop signals. They exclude SIGHUP if this process was started with `nohup`.
+pub(crate) fn stop_signals() -> impl Iterator<Item = i32> {
+    let hangup = (!is_ignored(SIGHUP)).then_some(SIGHUP);
+    [SIGINT, SIGTERM].into_iter().chain(hangup)
+}
+
+/// Calls `handler` whenever this process receives one of `signals`.
+pub(crate) fn on_signals(
+    signals: impl IntoIterator<Item = i32>,
     handler: impl FnMut(i32) + Send + 'static,
 ) -> anyhow::Result<()> {
-    let hangup = (has_hangup && !is_ignored(SIGHUP)).then_some(SIGHUP);
-    let mut signals = Signals::new([SIGINT, SIGTERM].into_iter().chain(hangup))
-        .context("cannot install signal handlers")?;
+    let mut signals = Signals::new(signals).context("cannot install signal handlers")?;
     let forward = move || signals.forever().for_each(handler);
     spawn("plurix-signals", forward).context("cannot start a thread")
+}
+
+/// Keeps this process alive when a scheduler sends SIGUSR1 or SIGUSR2 to the whole job.
+pub(crate) fn survive_user_signals() {
+    for signal in [SIGUSR1, SIGUSR2] {
+        // Registration fails only for signals that cannot be caught.
+        let _ = signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false)));
+    }
 }
 
 fn is_ignored(signal: i32) -> bool {

@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
+use plurix::net::{Address, Credentials};
 use plurix::{ErrorKind, Interrupt};
 use plurix_jobs::{Launcher, LauncherOptions};
 use rustix::process::Signal;
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::client::args::ConnectArgs;
 use crate::client::join::{is_lost_session, is_shutdown, join};
@@ -19,7 +21,7 @@ use crate::reporter::supervised::SupervisorArgs;
 use crate::threads::lock;
 use crate::timeline::{Lane, TimelineFile};
 use crate::units::{parse_bytes, parse_duration};
-use crate::{Exit, resume_gate, signals};
+use crate::{Exit, final_checkpoint, output, resume_gate, signals};
 
 /// Maximum time between two checks of the [`resume_gate`].
 const GATE_PERIOD: Duration = Duration::from_millis(20);
@@ -72,6 +74,8 @@ pub(crate) struct Options {
 #[derive(Debug, Default)]
 struct StopSignal {
     requested: AtomicBool,
+    /// Whether the station runs a worker process of a job.
+    has_workers: AtomicBool,
     /// Interrupt handle of the current session.
     interrupt: Mutex<Option<Interrupt>>,
 }
@@ -103,7 +107,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     config.credentials = options.server.credentials()?;
     let stop = Arc::new(StopSignal::default());
     let handler = Arc::clone(&stop);
-    signals::on_stop(move || handler.request())?;
+    if options.supervised.report_signals {
+        options.supervised.on_stop(move || handler.request())?;
+    } else {
+        stop_after_checkpoint(
+            options.server.address.clone(),
+            config.credentials.clone(),
+            handler,
+        )?;
+    }
     let lane = Lane::Station(options.station.unwrap_or_default());
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(lane, timeline)?;
@@ -111,6 +123,29 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let written = reporter.finish();
     served?;
     written.map(|()| Exit::Done)
+}
+
+/// Handles the signals of a station in a permanent cluster. SIGINT stops it immediately, and
+/// SIGTERM after a checkpoint. A stop signal to a worker process causes only the checkpoint.
+fn stop_after_checkpoint(
+    address: Address,
+    credentials: Credentials,
+    stop: Arc<StopSignal>,
+) -> anyhow::Result<()> {
+    let interrupt = Arc::clone(&stop);
+    signals::on_signals([SIGINT], move |_| interrupt.request())?;
+    signals::on_signals([SIGTERM, plurix::STOP_REPORT.as_raw()], move |signal| {
+        if stop.has_workers.load(Ordering::Relaxed)
+            && let Err(error) = final_checkpoint::take_if_running(&address, &credentials)
+        {
+            output::eprint_line(format_args!(
+                "warning: there is no final checkpoint: {error}"
+            ));
+        }
+        if signal == SIGTERM {
+            stop.request();
+        }
+    })
 }
 
 /// Runs the station until it is stopped, and rejoins whenever its session is lost.
@@ -166,6 +201,8 @@ fn run_session(
         if let Some(warning) = launcher.poll(&mut station)? {
             reporter.notice(warning);
         }
+        stop.has_workers
+            .store(launcher.has_workers(), Ordering::Relaxed);
         // An update that arrived after the poll does not end the wait.
         if !station.run_next_task()? && station.snapshot() == polled {
             station.wait_for_update(launcher.poll_interval())?;

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use crate::common::job::{stencil, stencil_output};
+use crate::common::signals::{process_tree, signal_all};
 use crate::common::{
     KillOnDrop, Member, Scratch, assert_contains, assert_succeeds, concurrently, fails, json,
     members_of, output, plurix, stderr_text, wait_for, wait_until, write_file,
@@ -128,7 +129,7 @@ fn a_preempted_executable_resumes_on_other_stations_and_prints_each_line_once() 
     let preempt = |options: &str, is_ready: &dyn Fn()| {
         let mut run = KillOnDrop(command(options).stderr(Stdio::null()).spawn().unwrap());
         is_ready();
-        kill_process(Pid::from_child(&run.0), Signal::TERM).unwrap();
+        signal_all(&process_tree(Pid::from_child(&run.0)), Signal::TERM);
         let status = wait_for("the final checkpoint", || run.0.try_wait().unwrap());
         assert_eq!(status.code(), Some(85));
     };

@@ -237,6 +237,12 @@ impl Launcher {
         }
     }
 
+    /// Returns whether this station runs a worker process.
+    #[must_use]
+    pub fn has_workers(&self) -> bool {
+        !self.running.is_empty()
+    }
+
     /// This station's workers of a job, with their slots.
     fn workers(&self, number: u64) -> impl Iterator<Item = (usize, &Supervisor)> {
         let workers = self.running.range((number, 0)..(number + 1, 0));

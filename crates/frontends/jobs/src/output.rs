@@ -11,6 +11,9 @@ use plurix::{Result, Station};
 
 use crate::record::record;
 
+/// The sequence number of the first entry of a tail.
+const TAIL: u64 = 1 << 63;
+
 /// The stream that an entry was printed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Stream {
@@ -43,19 +46,20 @@ impl Entry {
 
     /// Decodes the entries of a tail, and stops at the first malformed one.
     fn decode_all(mut tail: &[u8], into: &mut Vec<Self>) {
+        let mut sequence = TAIL;
         while let Some((length, rest)) = tail.split_first_chunk()
             && let Some((stream, rest)) = rest.split_first_chunk()
             && let Some((text, rest)) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)
         {
             into.push(Self {
-                sequence: u64::MAX,
+                sequence,
                 stream: match u32::from_le_bytes(*stream) {
                     0 => Stream::Stdout,
                     _ => Stream::Stderr,
                 },
                 bytes: text.to_vec(),
             });
-            tail = rest;
+            (tail, sequence) = (rest, sequence + 1);
         }
     }
 }
@@ -67,7 +71,6 @@ pub struct OutputReader {
     /// Number of chunks of a Rust job's published output that were read, or the position in a
     /// native job's output.
     chunks: u64,
-    has_read_tail: bool,
     omits_recoveries: bool,
     is_finished: bool,
 }
@@ -82,35 +85,19 @@ impl OutputReader {
         }
     }
 
-    /// Creates a reader for job `number` that continues at the [`position`](Self::position) of an
-    /// earlier reader. An empty position is the beginning.
+    /// Creates a reader for job `number` that starts with the entry that has this
+    /// [`sequence`](Entry::sequence) number.
     #[must_use]
-    pub fn at(number: u64, position: &[u64]) -> Self {
-        let [chunks, has_read_tail] = position else {
-            return Self::new(number);
-        };
+    pub fn at(number: u64, sequence: u64) -> Self {
         Self {
-            chunks: *chunks,
-            has_read_tail: *has_read_tail != 0,
+            chunks: sequence,
             ..Self::new(number)
         }
-    }
-
-    /// Encodes how much output has been read, for storage in the heap.
-    #[must_use]
-    pub fn position(&self) -> Vec<u64> {
-        vec![self.chunks, self.has_read_tail.into()]
     }
 
     /// Makes the reader skip the reports of a native job's recoveries.
     pub fn omit_recoveries(&mut self) {
         self.omits_recoveries = true;
-    }
-
-    /// Returns the position up to which the output of a native job has been read.
-    #[must_use]
-    pub fn native_position(&self) -> u64 {
-        self.chunks
     }
 
     /// Returns the job's number.
@@ -138,9 +125,10 @@ impl OutputReader {
         let (mut next, has_recoveries) = (self.chunks, !self.omits_recoveries);
         crate::rust_job::read_output(station, number, &mut next, &mut entries)?;
         crate::native::read_output(station, number, &mut next, has_recoveries, &mut entries)?;
-        if !self.has_read_tail && !job.output_tail.is_null() {
+        if !job.output_tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(job.output_tail).collect();
             Entry::decode_all(&tail?.concat(), &mut entries);
+            entries.retain(|it| it.sequence >= self.chunks);
         }
         // If the job has expired meanwhile, the collector may have freed the output that was read.
         if station.transaction(find)?.is_none() {
@@ -148,7 +136,6 @@ impl OutputReader {
         }
         self.chunks = next;
         self.is_finished = !job.is_running();
-        self.has_read_tail = self.is_finished;
         Ok(entries)
     }
 }

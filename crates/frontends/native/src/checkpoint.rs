@@ -47,8 +47,9 @@ const BUFFER_BYTES_BASE: u64 = 24 << 20;
 /// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
 /// program's memory.
 const JOURNAL_BYTES_BASE: u64 = 32 << 20;
-/// Printed output is freed once the job has produced this much.
-const RETAINED_OUTPUT_BYTES: u64 = 64 << 20;
+/// Printed output is freed once a temporary job, or a resumable one, has produced this much. The
+/// latter prints it again if its output file is truncated.
+const RETAINED_OUTPUT_BYTES: [u64; 2] = [64 << 20, 256 << 20];
 
 /// What a checkpoint contains in addition to the program's pages.
 #[derive(Debug, Serialize, Deserialize)]
@@ -493,7 +494,7 @@ impl Checkpointer {
             heap.read(|tx, state| tx.set(self.progress, self.store.count()).map(|()| *state))?;
         heap.trim(|it| &mut it.undo, positions.undo)?;
         heap.trim(|it| &mut it.input, positions.input)?;
-        if state.output.end > RETAINED_OUTPUT_BYTES {
+        if state.output.end > RETAINED_OUTPUT_BYTES[usize::from(state.is_resumable != 0)] {
             heap.trim(
                 |it| &mut it.output,
                 positions.output.min(state.output_printed),

@@ -26,6 +26,7 @@ mod output;
 mod page_map;
 mod peers;
 mod profile;
+mod signals;
 mod worker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};

@@ -185,6 +185,7 @@ impl Host for JobHost {
 /// exits. The process must have only one thread.
 pub fn run_worker() -> ! {
     let mut is_running = false;
+    plurix::report_stop_signals();
     // The keys may be links into `/proc`, which the namespaces replace.
     let environment = WorkerEnvironment::read()
         .map_err(|error| host_error(format!("invalid environment of a worker: {error}")));
@@ -380,6 +381,7 @@ fn run(
     spawn("plurix-streams", move || {
         run_streams(&streams, &signals, is_attached)
     })?;
+    crate::signals::watch_blocked(main.clone())?;
     let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
     let is_suspect = restored.is_some_and(|at| fallback::is_suspect(exit, at));
     finish(&mut process, &mut host, exit, is_suspect)

@@ -7,6 +7,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, SignalInfo};
+use crate::sys::stop_signals::is_external;
 use crate::tracer::{Batch, Process, Tracee};
 
 /// The kernel assigns timer ids in sequence, so restoring one takes as many calls as its id.
@@ -158,7 +159,7 @@ impl Signals {
             let action = batch.put(action);
             batch.call(ACTION, SYS_rt_sigaction, &[signal, action, 0, 8]);
         }
-        for info in &self.pending {
+        for info in self.pending.iter().filter(|it| !is_external(it)) {
             let arguments = [process.pid as u64, info[0] as u64, batch.put(info)];
             batch.call(ACTION, SYS_rt_sigqueueinfo, &arguments);
         }

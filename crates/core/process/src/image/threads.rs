@@ -10,6 +10,7 @@ use super::signals::pending_signals;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, SignalInfo};
+use crate::sys::stop_signals::is_external;
 use crate::tracer::{Batch, Process, Tracee};
 
 const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
@@ -149,7 +150,7 @@ impl Thread {
                 &[ARCH_REQ_XCOMP_PERM, XSAVE_TILE_DATA.into()],
             );
         }
-        for info in &self.pending_signals {
+        for info in self.pending_signals.iter().filter(|it| !is_external(it)) {
             let arguments = [pid as u64, tid as u64, info[0] as u64, batch.put(info)];
             batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
         }

@@ -4,6 +4,7 @@
 pub(crate) mod abi;
 pub(crate) mod namespaces;
 pub(crate) mod ptrace;
+pub(crate) mod stop_signals;
 pub(crate) mod stub;
 pub(crate) mod userfault;
 

@@ -16,8 +16,9 @@ use libc::{c_char, c_int};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{self, PidfdFlags, Signal, WaitOptions};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
+use zerocopy::IntoBytes as _;
 
-use super::{Pid, adopt, check};
+use super::{Pid, adopt, check, stop_signals};
 use crate::error::{Context as _, Error, Result};
 
 /// Proof that this process is a companion. See [`enter_namespaces`].
@@ -41,10 +42,17 @@ impl Namespaces {
         PollFd::new(&self.child_events, PollFlags::IN)
     }
 
-    /// Resets that descriptor. Call this before collecting the events.
+    /// Resets that descriptor, and passes on the stop signals that the companion has received from
+    /// outside. Call this before collecting the events.
     pub(crate) fn reset_children(&self) {
-        // The read fails if no signal is pending.
-        let _ = (&self.child_events).read(&mut [0; 128]);
+        // One `struct signalfd_siginfo` for each signal. The read fails if none is pending.
+        let mut signals = [[0_i32; 32]; 4];
+        let _ = (&self.child_events).read(signals.as_mut_bytes());
+        for [signal, _, _, sender, ..] in signals {
+            if ![0, libc::SIGCHLD].contains(&signal) && sender == 0 {
+                stop_signals::pass_on(signal);
+            }
+        }
     }
 }
 
@@ -53,7 +61,8 @@ impl Namespaces {
 ///
 /// Returns only in the copy. The original process waits for it, and exits with the same status.
 /// If either is killed, or `parent`, the process that started the original, has exited, all
-/// processes in the namespace die.
+/// processes in the namespace die. A SIGTERM, SIGINT or SIGHUP that any of them receives from
+/// outside is redirected to the process group of the original.
 ///
 /// # Errors
 /// [`Error::Incompatible`] if the system forbids the namespaces, and [`Error::Gone`] if `parent`
@@ -144,9 +153,10 @@ fn exit_like_child() -> ! {
     std::process::abort()
 }
 
-/// Blocks SIGCHLD in this thread and its future threads, and returns a signalfd for it.
+/// Blocks SIGCHLD and the stop signals in this thread and its future threads, and returns a
+/// signalfd for them.
 fn watch_children() -> io::Result<OwnedFd> {
-    let mask = 1_u64 << (libc::SIGCHLD - 1);
+    let mask = 1_u64 << (libc::SIGCHLD - 1) | stop_signals::MASK;
     set_signal_mask(mask)?;
     let flags = libc::SFD_CLOEXEC | libc::SFD_NONBLOCK;
     // SAFETY: `mask` is a kernel signal set of 8 bytes.

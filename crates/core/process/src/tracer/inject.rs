@@ -242,6 +242,15 @@ impl Events {
                     }
                     was_suspended = true;
                 }
+                // A SIGCONT causes this stop, and may have discarded the stub's SIGSTOP.
+                Stop::Interrupted
+                    if ptrace::registers(tid).context(ACTION)?.rip == code + stub::END =>
+                {
+                    let pending = ptrace::pending_signals(tid, false).context(ACTION)?;
+                    if pending.iter().all(|it| it[0] != libc::SIGSTOP) {
+                        break;
+                    }
+                }
                 Stop::Signal(signal) => {
                     return Err(io::Error::other(format!("signal {signal}"))).context(ACTION);
                 }

@@ -145,6 +145,7 @@ impl Process {
             allocations: Default::default(),
             held: Vec::new(),
             last_signal: (0, false),
+            is_pending_examined: None,
             exit: None,
             report_orphans_at: None,
             spin_after: Instant::now(),

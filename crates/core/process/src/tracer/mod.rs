@@ -6,6 +6,7 @@ mod launch;
 mod observed;
 mod pause;
 mod seccomp;
+mod stop_signals;
 mod syscalls;
 mod tracee;
 
@@ -181,6 +182,8 @@ pub struct Process {
     held: Vec<(Pid, i32)>,
     /// The latest signal that the process has received, and whether it came from outside.
     last_signal: (i32, bool),
+    /// Set while a stop signal is pending: whether its sender has been examined.
+    is_pending_examined: Option<bool>,
     exit: Option<Exit>,
     /// When to warn that the job waits for processes which outlive the program.
     report_orphans_at: Option<Instant>,
@@ -322,9 +325,12 @@ impl Process {
             }
             Stop::Signal(number) => {
                 self.hide_interruption(tracee)?;
+                let info = ptrace::signal_info(tid).context("read a signal")?;
+                if sys::stop_signals::intercept(&info) {
+                    return self.resume_task(tid, 0);
+                }
                 if tracee.pid == self.pid {
                     // A sender outside the PID namespace has no id.
-                    let info = ptrace::signal_info(tid).context("read a signal")?;
                     self.last_signal = (number, info[2] == libc::SI_USER && info[4] == 0);
                 }
                 // The kernel cannot write a signal frame to a page that is not loaded.
@@ -370,9 +376,7 @@ impl Process {
             Stop::Killed(signal) if self.last_signal == (signal, false) => {
                 Some(Exit::Signal(signal))
             }
-            Stop::Killed(
-                signal @ (libc::SIGKILL | libc::SIGTERM | libc::SIGINT | libc::SIGHUP),
-            ) => Some(Exit::Killed(signal)),
+            Stop::Killed(libc::SIGKILL) => Some(Exit::Killed(libc::SIGKILL)),
             Stop::Killed(signal) => Some(Exit::Signal(signal)),
             Stop::Exited(code) => Some(Exit::Code(code)),
             _ => None,

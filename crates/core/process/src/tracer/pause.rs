@@ -200,6 +200,7 @@ impl Process {
     /// Makes a system call that a stop has interrupted continue, unless a signal handler runs.
     pub(crate) fn hide_interruption(&mut self, tracee: Tracee) -> Result<()> {
         const ACTION: &str = "restart a system call";
+        self.examine_pending(tracee)?;
         let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         let (task, number) = (self.task(tracee.tid), registers.orig_rax);
         if registers.rax == -ERESTART_RESTARTBLOCK && number != libc::SYS_restart_syscall {

@@ -37,6 +37,8 @@ const TRACED: &[c_long] = &[
     SYS_getdents64,
     SYS_readlink,
     SYS_readlinkat,
+    SYS_rt_sigtimedwait,
+    SYS_rt_sigpending,
     SYS_bind,
     SYS_exit,
 ];

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::inject::DATA;
+use super::stop_signals::{after_sigpending, after_sigtimedwait};
 use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer, observed};
 use crate::error::{Context as _, Result};
 use crate::files::{FileId, Outcome, Request, Write, without_backups};
@@ -49,6 +50,10 @@ impl Process {
                 if [0, self.pid, -self.pid].contains(&(call.arguments[0] as i32)) {
                     self.last_signal = (libc::SIGKILL, false);
                 }
+                Outcome::Proceed
+            }
+            libc::SYS_rt_sigtimedwait | libc::SYS_rt_sigpending => {
+                self.before_signal_call(tracee, call)?;
                 Outcome::Proceed
             }
             libc::SYS_getrusage | libc::SYS_times | libc::SYS_clock_gettime => {
@@ -188,9 +193,15 @@ impl Process {
 
     /// Adjusts the outcome of a system call that has returned `result`.
     pub(super) fn on_syscall_return(&mut self, tracee: Tracee, result: i64) -> Result<()> {
-        let Some(call) = self.task(tracee.tid).pending.take().filter(|_| result >= 0) else {
+        let Some(call) = self.task(tracee.tid).pending.take() else {
             return Ok(());
         };
+        match call.number {
+            libc::SYS_rt_sigtimedwait => return after_sigtimedwait(tracee, &call, result),
+            _ if result < 0 => return Ok(()),
+            libc::SYS_rt_sigpending => return after_sigpending(tracee, &call),
+            _ => {}
+        }
         if observed::is_observed(call.number) {
             self.on_observed(tracee, &call, result as u64);
             return Ok(());
@@ -218,7 +229,7 @@ impl Process {
 }
 
 /// Makes a thread execute its current system call instruction again.
-fn repeat_syscall(tracee: Tracee, number: i64) -> Result<()> {
+pub(super) fn repeat_syscall(tracee: Tracee, number: i64) -> Result<()> {
     let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
     (registers.orig_rax, registers.rax) = (-1, number);
     registers.rip -= SYSCALL_BYTES;

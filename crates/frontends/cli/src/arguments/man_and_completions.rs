@@ -1,7 +1,6 @@
 //! `plurix completions` and `plurix man`: generate shell completions and manual pages from the clap
 //! definition.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -42,8 +41,7 @@ pub(crate) fn completions(options: &CompletionsOptions) -> anyhow::Result<Exit> 
     let mut script = Vec::new();
     let mut cli = super::definition();
     clap_complete::generate(options.shell, &mut cli, "plurix", &mut script);
-    // Ignore write errors: the reader may have closed the pipe.
-    let _ = std::io::stdout().write_all(&script);
+    output::print_bytes(&script);
     Ok(Exit::Done)
 }
 
@@ -74,7 +72,7 @@ fn write_man_pages(
     let path = dir.join(format!("{name}.1"));
     let mut text = Vec::new();
     clap_mangen::Man::new(command.name(title)).render(&mut text)?;
-    std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    output::write_file(&path, text)?;
     pages.push(path.display().to_string());
     Ok(())
 }

@@ -175,9 +175,11 @@ pub(crate) fn parse(
             output::eprint_line(format_args!("error: {message}"));
             return ExitCode::from(EXIT_USAGE);
         }
-        // Ignore write errors: stdout may be closed.
-        let _ = error.print();
-        ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE))
+        output::check("standard output", error.print());
+        match error.exit_code() {
+            0 => crate::conclude(Ok(crate::Exit::Done)),
+            _ => ExitCode::from(EXIT_USAGE),
+        }
     })
 }
 

@@ -156,7 +156,7 @@ fn write_results(
 ) -> anyhow::Result<PathBuf> {
     let simulations: Vec<Simulation> = load_json(&out.join("estimates.json"))?;
     let (outcomes, page) = (journal.outcomes(), out.join("report.html"));
-    fs::write(&page, render_report(plan, outcomes, &simulations, machine))?;
+    output::write_file(&page, render_report(plan, outcomes, &simulations, machine))?;
     journal.write_csv(&out.join("runs.csv"))?;
     #[cfg(feature = "parquet")]
     journal.write_parquet(&out.join("runs.parquet"))?;
@@ -184,7 +184,7 @@ fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
         fs::read_dir(out)?.next().is_none(),
         "{dir} is not empty and holds no comparison; choose another --out"
     );
-    Ok(fs::write(file, text)?)
+    output::write_file(file, text)
 }
 
 /// Returns the description of the machine that took the measurements in `out`, which is saved when
@@ -197,7 +197,7 @@ fn measuring_machine(
 ) -> anyhow::Result<Option<Machine>> {
     let (file, current) = (out.join("machine.json"), describe_machine());
     if journal.outcomes().is_empty() {
-        fs::write(&file, serde_json::to_vec_pretty(&current)?)?;
+        output::write_file(&file, serde_json::to_vec_pretty(&current)?)?;
     }
     let bytes = fs::read(&file).unwrap_or_default();
     let Ok(saved) = serde_json::from_slice::<Machine>(&bytes) else {
@@ -249,6 +249,6 @@ fn load_json<T: DeserializeOwned + Default>(file: &Path) -> anyhow::Result<T> {
 /// Replaces a JSON file atomically, in case this process is killed.
 fn save_json(file: &Path, value: &impl Serialize) -> anyhow::Result<()> {
     let new = file.with_extension("new");
-    fs::write(&new, serde_json::to_vec_pretty(value)?)?;
+    output::write_file(&new, serde_json::to_vec_pretty(value)?)?;
     Ok(fs::rename(&new, file)?)
 }

@@ -3,6 +3,7 @@
 //! The executable is submitted to the heap as a job and run by the stations. Its output is
 //! forwarded to this process.
 
+mod delivery;
 mod inputs;
 #[cfg_attr(not(target_arch = "x86_64"), path = "native_unsupported.rs")]
 pub(crate) mod native;
@@ -11,24 +12,21 @@ mod stdin;
 
 use std::io::{self, Write};
 
-use plurix::{ErrorKind, Ptr, Station, Transaction, plain};
+use plurix::{Ptr, Station, Transaction, plain};
 use plurix_apps::team::Placement;
 use plurix_apps::{App, AppError, Progress, Report};
 use plurix_jobs::native::{make_resumable, suspension};
 use plurix_jobs::{
-    JobError, Language, OutputReader, State, Stream, Submission, WaitReporter, find, poll,
-    set_checkpoint_policy, submit_with,
+    JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,
+    submit_with,
 };
 
+use delivery::Delivery;
 use inputs::Inputs;
 use native::Native;
 pub(crate) use options::{Options, StartOptions, search_path};
 
 pub(crate) const NAME: &str = "program";
-/// The heap root of the [`OutputReader::position`] up to which `plurix run` has printed the output.
-const PRINTED: &str = "program/printed";
-/// The exit code of a process that SIGPIPE has terminated.
-const EXIT_BROKEN_PIPE: i32 = 141;
 
 /// The heap record that identifies the job of this run.
 #[plain]
@@ -43,35 +41,6 @@ fn store_inputs(tx: &mut Transaction<'_>, inputs: &Inputs) -> plurix::Result<Ptr
     tx.alloc_slice_from(&json)
 }
 
-/// Returns the output position that an earlier `plurix run` has stored, which may be empty.
-fn load_position(tx: &mut Transaction<'_>) -> plurix::Result<Vec<u64>> {
-    let position = tx.find_root::<[u64]>(PRINTED)?;
-    position.map_or(Ok(Vec::new()), |position| Ok(tx.get(position)?.to_vec()))
-}
-
-/// Stores the position up to which the output has been printed, or removes it if it is empty.
-fn store_position(station: &mut Station, position: &[u64]) -> plurix::Result<()> {
-    let stored = station.transaction(|tx| {
-        if let Some(old) = tx.find_root::<[u64]>(PRINTED)? {
-            if old.len() == position.len() {
-                return tx.set_slice(old, position);
-            }
-            tx.free(old)?;
-            tx.remove_root(PRINTED)?;
-        }
-        if position.is_empty() {
-            return Ok(());
-        }
-        let new = tx.alloc_slice_from(position)?;
-        tx.set_root(PRINTED, new)
-    });
-    match stored {
-        // A full disk must not stop the job. A later run then repeats some output.
-        Err(error) if matches!(error.kind(), ErrorKind::LogFull) => Ok(()),
-        stored => stored,
-    }
-}
-
 /// The [`App`] that submits an executable as a job and monitors it.
 pub(crate) struct JobApp {
     submission: Submission,
@@ -82,18 +51,12 @@ pub(crate) struct JobApp {
     /// The value of `--workers`, if it was given.
     workers: Option<u16>,
     number: u64,
-    output: OutputReader,
-    /// Whether output has been printed since the position was last stored.
-    has_unrecorded_output: bool,
+    output: Delivery,
     waits: WaitReporter,
-    /// The output so far, if it is captured.
-    captured: Option<String>,
     /// Set if the executable is not linked with Plurix.
     native: Option<Native>,
     is_quiet: bool,
     is_temporary: bool,
-    /// Whether the reader of this process's output has exited.
-    is_output_closed: bool,
 }
 
 impl JobApp {
@@ -110,57 +73,22 @@ impl JobApp {
             inputs,
             submission,
             workers: start.workers,
-            has_unrecorded_output: false,
             number: 0,
-            output: OutputReader::new(0),
+            output: Delivery::new(options.keeps_output, start.is_temporary)?,
             waits: WaitReporter::default(),
-            captured: options.keeps_output.then(String::new),
             native,
             is_quiet: options.is_quiet,
             is_temporary: start.is_temporary,
-            is_output_closed: false,
         })
     }
 
-    fn print(&mut self, station: &mut Station) -> Result<(), AppError> {
-        for entry in self.output.read(station)? {
-            if let Some(captured) = &mut self.captured {
-                *captured += &String::from_utf8_lossy(&entry.bytes);
-            }
-            if self.captured.is_none() || matches!(entry.stream, Stream::Stderr) {
-                match print(entry.stream, &entry.bytes) {
-                    Err(error)
-                        if error.kind() == io::ErrorKind::BrokenPipe && self.native.is_some() =>
-                    {
-                        self.is_output_closed = true;
-                        return Ok(());
-                    }
-                    printed => printed.map_err(AppError::file("standard output"))?,
-                }
-            }
-            // Captured output reaches the user only in the final report.
-            self.has_unrecorded_output = self.captured.is_none();
-        }
-        if self.native.is_some() {
-            native::acknowledge(station, &self.output)?;
-        }
-        if self.has_unrecorded_output {
-            store_position(station, &self.output.position())?;
-            self.has_unrecorded_output = false;
+    /// Cancels a job that cannot be resumed, and deletes the backups of its files.
+    fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
+        if self.is_temporary && self.native.is_some() {
+            plurix_jobs::cancel(station, self.number)?;
+            native::clean_up(station, self.number)?;
         }
         Ok(())
-    }
-}
-
-/// Writes job output to the corresponding standard stream of this process.
-pub(crate) fn print(stream: Stream, bytes: &[u8]) -> io::Result<()> {
-    match stream {
-        Stream::Stdout => {
-            let mut output = io::stdout().lock();
-            output.write_all(bytes)?;
-            output.flush()
-        }
-        Stream::Stderr => io::stderr().lock().write_all(bytes),
     }
 }
 
@@ -238,21 +166,13 @@ impl App for JobApp {
         };
         // When `setup` is repeated after a lost session, keep the read position, so that no output
         // is printed twice.
-        if self.output.number() != self.number {
+        if self.output.reader.number() != self.number {
+            self.output.attach(station, self.number)?;
             if !self.is_temporary {
                 station.transaction(|tx| make_resumable(tx, self.number))?;
             }
-            // The final report always contains the whole output.
-            let position = match self.captured {
-                Some(_) => Vec::new(),
-                None => station.transaction(load_position)?,
-            };
-            self.output = OutputReader::at(self.number, &position);
-            if self.native.is_some() && !position.is_empty() {
-                native::warn_if_truncated(station, self.number)?;
-            }
             if self.is_quiet {
-                self.output.omit_recoveries();
+                self.output.reader.omit_recoveries();
             }
         }
         Ok(())
@@ -266,8 +186,15 @@ impl App for JobApp {
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
-        self.print(station)?;
         let job = poll(station, self.number).map_err(to_app_error)?;
+        let is_suspended = station
+            .transaction(|tx| suspension(tx, self.number))?
+            .is_some();
+        let printed = self.output.print(station);
+        if let Err(AppError::File { .. }) = printed {
+            self.discard_if_temporary(station)?;
+        }
+        let is_printed = printed?;
         if let Some(native) = &mut self.native {
             native.forward(station, self.number, job.state == State::Running)?;
         }
@@ -283,11 +210,8 @@ impl App for JobApp {
             let _ = writeln!(io::stderr().lock(), "{report}");
         }
         let (state, checkpoints) = (job.state, job.progress_count);
-        let is_suspended = station
-            .transaction(|tx| suspension(tx, self.number))?
-            .is_some();
-        let done = checkpoints
-            + u64::from(state != State::Running || is_suspended || self.is_output_closed);
+        let has_ended = state != State::Running || is_suspended;
+        let done = checkpoints + u64::from(has_ended && is_printed);
         Ok(Progress {
             done,
             total: checkpoints + 1,
@@ -299,34 +223,22 @@ impl App for JobApp {
     }
 
     fn interrupt(&mut self, station: &mut Station) -> Result<(), AppError> {
-        if self.is_temporary && self.native.is_some() {
-            plurix_jobs::cancel(station, self.number)?;
-            native::clean_up(station, self.number)?;
-        }
-        Ok(())
+        self.discard_if_temporary(station)?;
+        self.output.close(station)
     }
 
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
-        station.latest()?;
-        self.print(station)?;
-        if self.is_output_closed {
-            self.interrupt(station)?;
-            let mut report = Report::default().with("exit_code", EXIT_BROKEN_PIPE);
-            report.exit_code = Some(EXIT_BROKEN_PIPE);
-            return Ok(report);
-        }
+        self.output.close(station)?;
         if let Some(code) = station.transaction(|tx| suspension(tx, self.number))? {
             let mut report = Report::default()
                 .with("exit_code", code)
                 .with("state", "suspended");
             report.exit_code = Some(code);
-            return Ok(match self.captured.take() {
+            return Ok(match self.output.captured.take() {
                 Some(output) => report.with("output", output),
                 None => report,
             });
         }
-        // Repeating the command from now on prints the job's whole output as its stored result.
-        store_position(station, &[])?;
         let job = find(station, self.number).map_err(to_app_error)?;
         if let Some(failure) = &job.failure {
             let _ = writeln!(io::stderr().lock(), "{failure}");
@@ -342,7 +254,7 @@ impl App for JobApp {
             report = report.with("checkpoints", job.progress_count);
         }
         report.exit_code = Some(job.exit_code);
-        Ok(match self.captured.take() {
+        Ok(match self.output.captured.take() {
             Some(output) => report.with("output", output),
             None => report,
         })

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use plurix::team::Consistency;
 use plurix::{Station, Transaction};
 use plurix_apps::AppError;
+use plurix_jobs::Submission;
 use plurix_jobs::native::NativeState;
-use plurix_jobs::{OutputReader, Submission};
 use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input, Invalidation};
 pub(crate) use plurix_native::{TEST_PROGRAM, run_worker};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
@@ -140,37 +140,6 @@ impl Native {
         }
         Ok(())
     }
-}
-
-/// Tells the job's worker that the output up to the position of `reader` has been printed.
-pub(super) fn acknowledge(station: &mut Station, reader: &OutputReader) -> plurix::Result<()> {
-    let (number, position) = (reader.number(), reader.native_position());
-    station.transaction(|tx| {
-        if NativeState::get(tx, number)?.output_printed == position {
-            return Ok(());
-        }
-        NativeState::update(tx, number, |_, state| {
-            state.output_printed = position;
-            Ok(())
-        })
-    })
-}
-
-/// Warns if a resumed job has printed output, but standard output is an empty file. The shell has
-/// then probably truncated that file.
-pub(super) fn warn_if_truncated(station: &mut Station, number: u64) -> plurix::Result<()> {
-    let printed = station
-        .transaction(|tx| NativeState::get(tx, number))?
-        .output_bytes[0];
-    let file = std::fs::metadata("/proc/self/fd/1");
-    if printed > 0 && file.is_ok_and(|it| it.is_file() && it.len() == 0) {
-        output::eprint_line(
-            "warning: standard output is an empty file, and gets only the rest of the job's \
-             output; resume with >> to append, or repeat the command after the job has finished to \
-             get all of it",
-        );
-    }
-    Ok(())
 }
 
 /// Deletes the hidden backups of the files of a job that will not be resumed.

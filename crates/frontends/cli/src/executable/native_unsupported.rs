@@ -4,7 +4,7 @@ use std::path::Path;
 
 use plurix::{Station, Transaction};
 use plurix_apps::AppError;
-use plurix_jobs::{OutputReader, Submission};
+use plurix_jobs::Submission;
 
 use super::StartOptions;
 
@@ -57,14 +57,6 @@ pub(crate) const TEST_PROGRAM: &[u8] = &[];
 
 pub(crate) fn cpu() -> crate::run::hosts::cpus::Cpu {
     Default::default()
-}
-
-pub(super) fn acknowledge(_: &mut Station, _: &OutputReader) -> plurix::Result<()> {
-    Ok(())
-}
-
-pub(super) fn warn_if_truncated(_: &mut Station, _: u64) -> plurix::Result<()> {
-    Ok(())
 }
 
 pub(crate) fn clean_up(_: &mut Station, _: u64) -> Result<(), AppError> {

@@ -1,17 +1,17 @@
 //! `plurix logs`: prints a job's committed output, which a rollback after a station failure cannot
 //! undo.
 
+use std::io::{Write as _, stderr};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use plurix::Station;
-use plurix_jobs::{Job, JobError, OutputReader, State, WaitReporter, find};
+use plurix_jobs::{Job, JobError, OutputReader, State, Stream, WaitReporter, find};
 
 use crate::client::args::ConnectArgs;
 use crate::client::join::{
     is_lost_session, is_shutdown, join, join_running, observer_options, report_wait,
 };
-use crate::executable::print;
 use crate::{Exit, output};
 
 /// Maximum interval between two checks for new output.
@@ -53,7 +53,7 @@ pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
     let job = loop {
         match reader.read(&mut station) {
             Ok(Some(job)) => break job,
-            // The reader of the standard output has exited.
+            // `output::finish` reports the cause, unless the reader has exited.
             Ok(None) => return Ok(Exit::Done),
             Err(JobError::Heap(error))
                 if (is_lost_session(&error) || is_shutdown(&error))
@@ -87,7 +87,7 @@ struct Reader<'o> {
 }
 
 impl Reader<'_> {
-    /// Prints the output, and returns the job's last state. Returns `None` if stdout is closed.
+    /// Prints the output, and returns the job's last state. Returns `None` if a write fails.
     fn read(&mut self, station: &mut Station) -> Result<Option<Job>, JobError> {
         let number = self.options.number;
         let mut waits = WaitReporter::default();
@@ -97,11 +97,17 @@ impl Reader<'_> {
                 return Err(JobError::Unknown(number));
             }
             for entry in self.printed.read(station)? {
-                if self.options.json {
+                let is_printed = if self.options.json {
                     let stream = format!("{:?}", entry.stream).to_lowercase();
                     let text = String::from_utf8_lossy(&entry.bytes);
-                    output::print_line(serde_json::json!({ "stream": stream, "text": text }));
-                } else if print(entry.stream, &entry.bytes).is_err() {
+                    let line = serde_json::json!({ "stream": stream, "text": text });
+                    output::print_bytes(format!("{line}\n").as_bytes())
+                } else if entry.stream == Stream::Stdout {
+                    output::print_bytes(&entry.bytes)
+                } else {
+                    output::check("standard error", stderr().write_all(&entry.bytes))
+                };
+                if !is_printed {
                     return Ok(None);
                 }
             }

@@ -27,6 +27,10 @@ use crate::timestamp::Timestamp;
 pub(crate) enum MemberLine {
     Ready(Ready),
     Event(MemberEvent),
+    /// The member or one of its worker processes has received a stop signal.
+    Signaled {
+        signal: i32,
+    },
 }
 
 /// An event in a member process.

@@ -5,7 +5,10 @@ use std::sync::{Arc, Mutex};
 use clap::Args;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
+use crate::output;
 use crate::reporter::Reporter;
+use crate::reporter::events::MemberLine;
+use crate::signals::{self, SHUT_DOWN};
 use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile};
 use crate::timestamp::Timestamp;
 
@@ -15,6 +18,9 @@ pub(crate) struct SupervisorArgs {
     /// Process id of the supervisor.
     #[arg(long, value_name = "PID", hide = true)]
     supervisor: Option<i32>,
+    /// Report stop signals to the supervisor instead of exiting.
+    #[arg(long, hide = true)]
+    pub(crate) report_signals: bool,
 }
 
 impl SupervisorArgs {
@@ -33,6 +39,21 @@ impl SupervisorArgs {
         };
         reporter.switch_span(SpanKind::Start, "start");
         Ok(reporter)
+    }
+
+    /// Calls `handler` whenever this process should shut down.
+    pub(crate) fn on_stop(&self, mut handler: impl FnMut() + Send + 'static) -> anyhow::Result<()> {
+        let reports = self.report_signals;
+        signals::survive_user_signals();
+        let others = [Some(SHUT_DOWN), reports.then_some(plurix::STOP_REPORT)];
+        let others = others.into_iter().flatten().map(Signal::as_raw);
+        signals::on_signals(
+            signals::stop_signals().chain(others),
+            move |signal| match reports && signal != SHUT_DOWN.as_raw() {
+                true => output::print_line(serde_json::json!(MemberLine::Signaled { signal })),
+                false => handler(),
+            },
+        )
     }
 
     /// Asks the kernel to send `signal` to this process when the supervisor exits.

@@ -26,9 +26,9 @@ pub(super) enum Event {
     },
     /// A status request failed for this reason.
     ProbeFailed(String),
-    /// SIGINT or SIGTERM. Only SIGTERM counts as a preemption.
+    /// A stop signal. Only SIGINT is an interrupt, which may cut a wait short.
     Stop {
-        is_preemption: bool,
+        is_interrupt: bool,
     },
     /// The final checkpoint after a preemption has committed or failed.
     FinalCheckpoint(anyhow::Result<()>),

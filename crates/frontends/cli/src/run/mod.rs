@@ -82,7 +82,7 @@ Examples:
       The two surviving stations take over the work of the killed one
 
 Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted,
-85 stopped by SIGTERM after a final checkpoint (requires --dir).";
+85 stopped by a signal after a final checkpoint (requires --dir).";
 
 /// Exit code of a job that has taken a final checkpoint and can be resumed. HTCondor's examples use
 /// the same code for this.

@@ -36,6 +36,7 @@ impl Process {
         let (reader, writer) = io::pipe()?;
         let child = Command::new(program)
             .args(arguments)
+            .arg("--report-signals")
             .arg(format!("--supervisor={}", std::process::id()))
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)

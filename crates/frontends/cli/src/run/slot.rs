@@ -26,9 +26,9 @@ use super::process::{Process, describe_exit};
 use super::recovery_times::MemberState;
 use crate::units::format_duration;
 
-/// Time between SIGTERM and SIGKILL for a station, which may be in the middle of a task.
+/// Time to shut down for a station, which may be in the middle of a task.
 pub(super) const STATION_GRACE: Duration = Duration::from_secs(1);
-/// Time between SIGTERM and SIGKILL for a page server, which may have to wait for its disk.
+/// Time to shut down for a page server, which may have to wait for its disk.
 pub(super) const SERVER_GRACE: Duration = Duration::from_secs(10);
 /// A process that exits within this time of its start counts toward a crash loop.
 const QUICK_EXIT_WINDOW: Duration = Duration::from_secs(2);

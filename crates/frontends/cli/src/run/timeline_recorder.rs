@@ -112,9 +112,9 @@ impl TimelineRecorder {
             return;
         };
         self.timeline.finish(Timestamp::now(), title, report);
-        // Only warn, because the program's result is valid without the timeline.
+        // The program's result is still reported.
         if let Err(error) = file.write(&self.timeline) {
-            output::eprint_line(format_args!("warning: {error}"));
+            output::defer_failure(error);
         }
     }
 }

@@ -91,6 +91,7 @@ impl TimelineFile {
     fn replace(&self, text: &str) -> io::Result<()> {
         let mut file = self.temp_file()?;
         file.write_all(text.as_bytes())?;
+        crate::output::sync(&file)?;
         file.persist(&self.path)?;
         Ok(())
     }

@@ -161,7 +161,8 @@ fn print_all(options: &Options, receiver: &Receiver<Event>) -> ExitReason {
     for event in receiver {
         match event {
             Event::Sample(sample) => {
-                if print_sample(options, previous.as_ref(), &sample).is_err() {
+                let printed = print_sample(options, previous.as_ref(), &sample);
+                if !output::check("standard output", printed) {
                     return ExitReason::User(Exit::Done);
                 }
                 previous = Some(*sample);

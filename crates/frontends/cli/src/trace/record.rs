@@ -79,7 +79,9 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     let encoded = recorded.trace.encode();
     let mut private = fs::File::options();
     private.write(true).create(true).truncate(true).mode(0o600);
-    let written = private.open(&out).and_then(|mut it| it.write_all(&encoded));
+    let written = private
+        .open(&out)
+        .and_then(|mut it| it.write_all(&encoded).and_then(|()| output::sync(it)));
     written.with_context(|| format!("cannot write {}", out.display()))?;
     let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
     let untraced = recorded.untraced_time.as_secs_f64();

@@ -12,6 +12,7 @@ pub(crate) mod ledger;
 pub(crate) mod namespace;
 pub(crate) mod network;
 mod scratch;
+pub(crate) mod signals;
 pub(crate) mod workload;
 
 use std::fs;

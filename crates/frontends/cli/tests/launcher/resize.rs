@@ -157,7 +157,7 @@ fn status_and_top_reach_a_job_through_any_of_its_hosts() {
     let other = hosts.command("status --via a --dir other").output();
     assert_fails(&other.unwrap(), 1, &["host a does not run a job"]);
     run.signal(Signal::INT);
-    assert_eq!(run.wait(), Some(130), "{}", run.log());
+    assert_eq!(run.wait(), Some(85), "{}", run.log());
     assert_clean(&hosts.tmp);
 }
 

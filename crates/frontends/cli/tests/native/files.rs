@@ -117,7 +117,12 @@ fn job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
     let native = sandbox.native("../files");
     let mut run = sandbox.start(&format!("exec {RUN} ../files"));
     run.advance();
-    run.signal(Signal::INT);
+    // The program's socket prevents the final checkpoint, which a further Ctrl-C skips.
+    crate::common::wait_until("the warning", || {
+        run.signal(Signal::INT);
+        std::thread::sleep(std::time::Duration::from_millis(400));
+        run.log().contains("there is no final checkpoint")
+    });
     let first = run.finish();
     first.assert_fails(130, "");
     sandbox.release(2);

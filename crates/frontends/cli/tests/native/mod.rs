@@ -9,6 +9,7 @@ mod platform;
 mod process;
 mod profile;
 mod resources;
+mod stops;
 mod streams;
 mod suspension;
 

@@ -45,8 +45,9 @@ fn output_outlives_its_job_and_is_read_once() {
     end(station, number);
     collect(station).unwrap();
     assert!(is_collected(station, number));
-    assert_eq!(follower.read(station).unwrap()[0].bytes, b"last words");
-    let mut resumed = OutputReader::at(number, &follower.position());
+    let last = follower.read(station).unwrap().remove(0);
+    assert_eq!(last.bytes, b"last words");
+    let mut resumed = OutputReader::at(number, last.sequence + 1);
     assert_eq!(resumed.read(station).unwrap(), []);
     assert!(follower.is_finished() && resumed.is_finished());
     station.check_heap().unwrap();

@@ -240,6 +240,9 @@ impl Home {
             Stop::Spawned => self.on_spawned(process, tid)?,
             Stop::Signal(_) => {
                 let info = ptrace::signal_info(tid).context(ACTION)?;
+                if crate::sys::stop_signals::intercept(&info) {
+                    return self.on_stopped(process, tid);
+                }
                 self.threads
                     .entry(tid)
                     .and_modify(|it| it.signals.push(info));

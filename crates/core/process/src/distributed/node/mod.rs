@@ -251,8 +251,16 @@ impl Node {
     }
 
     /// Handles an event of a thread of the shadow process.
-    pub(super) fn on_event(&mut self, tid: Pid, stop: Stop) -> Result<()> {
+    pub(super) fn on_event(&mut self, tid: Pid, mut stop: Stop) -> Result<()> {
         self.account();
+        // The program receives its signals at home, so one that a process sends here is dropped.
+        if let Stop::Signal(_) = stop
+            && let Ok(info) = ptrace::signal_info(tid)
+            && info[2] <= 0
+        {
+            sys::stop_signals::intercept(&info);
+            stop = Stop::Interrupted;
+        }
         let killed = || Error::NodeLost("its threads were killed".to_owned());
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(tid, registers);
@@ -271,7 +279,7 @@ impl Node {
                 self.send(Some(ToHome::Gather(Some("runs 32-bit code".to_owned()))));
             }
             // The thread repeats the instruction at home, where its signal handlers are.
-            Stop::Signal(signal) if ptrace::signal_info(tid).context(ACTION)?[2] > 0 => {
+            Stop::Signal(signal) => {
                 thread.registers.rip -= u64::from(signal == libc::SIGTRAP);
                 self.send(Some(ToHome::Gather(None)));
             }

@@ -68,6 +68,8 @@ pub(super) struct Host {
     pub(super) last_seen: Duration,
     /// Set if the host cannot run stations.
     is_retired: bool,
+    /// Set if the agent has announced that it will exit after a checkpoint.
+    is_leaving: bool,
     script: Vec<u8>,
     link: Option<Link>,
     /// Set until the link has delivered its last event.
@@ -95,6 +97,7 @@ impl Host {
             last_seen: Duration::ZERO,
             script: bootstrap_script(identity, &arguments)?,
             is_retired: false,
+            is_leaving: false,
             link: None,
             is_linked: false,
             requests: None,
@@ -119,6 +122,8 @@ impl Host {
 pub(in crate::run) enum HostEvent {
     Line(MemberId, String),
     Exited(MemberId, String),
+    /// A stop signal on the named host applies to the whole job.
+    Signaled(String),
     Notice(String),
     Warning(String),
 }
@@ -137,6 +142,8 @@ pub(in crate::run) struct Connections {
     /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
     /// running.
     pub(in crate::run) is_owner: bool,
+    /// Set once this launcher is about to stop the job.
+    is_holding: bool,
     /// Peak resident memory of any station and of any page server, in bytes.
     pub(in crate::run) peak_bytes: (u64, u64),
     /// The error message of a page server whose final backup failed.
@@ -173,6 +180,7 @@ impl Connections {
             identity,
             job: None,
             is_owner: false,
+            is_holding: false,
             peak_bytes: (0, 0),
             backup_error: None,
             pending: Vec::new(),
@@ -188,6 +196,36 @@ impl Connections {
     /// The data directory on the hosts.
     pub(in crate::run) fn dir(&self) -> Option<&std::path::Path> {
         self.config.dir.as_deref()
+    }
+
+    /// Whether the agents run in Slurm job steps.
+    pub(in crate::run) fn uses_srun(&self) -> bool {
+        self.config.shell == Shell::Slurm
+    }
+
+    /// Keeps the agents running until this launcher stops them.
+    pub(in crate::run) fn hold(&mut self) {
+        self.is_holding = true;
+        self.hosts.iter().for_each(|it| it.send(Request::Hold));
+    }
+
+    /// Decides whether a stop signal on one host stops the job, or only removes that host.
+    fn on_signaled(&mut self, index: usize, is_leaving: bool) {
+        self.hosts[index].is_leaving = is_leaving;
+        let remains = |name: &str| {
+            let mut hosts = self.hosts.iter();
+            hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
+        };
+        let name = self.hosts[index].name.clone();
+        if is_leaving && !self.is_holding && self.job.iter().any(|it| it.has_quorum(remains)) {
+            let text = format!("host {name} has received a stop signal");
+            self.pending.push(HostEvent::Notice(text));
+            return;
+        }
+        if self.config.dir.is_some() && (self.is_owner || self.job.is_none()) {
+            self.hold();
+        }
+        self.pending.push(HostEvent::Signaled(name));
     }
 
     /// Returns the job's stations if they were started on an existing heap.
@@ -261,7 +299,7 @@ impl Connections {
         match reply {
             Reply::Hello(running_job) => {
                 (host.state, host.running_job) = (State::Up, running_job);
-                host.is_retired = false;
+                (host.is_retired, host.is_leaving) = (false, false);
                 if host.reconnects > 0 {
                     events.push(HostEvent::Notice(format!("reconnected to host {name}")));
                 }
@@ -272,6 +310,7 @@ impl Connections {
             }
             Reply::Layout(layout) => self.adopt(*layout)?,
             Reply::Stations(stations) => host.stations = Some(stations),
+            Reply::Signaled { is_leaving } => self.on_signaled(index, is_leaving),
             Reply::Left => host.has_left = true,
             Reply::Line { member, text } => events.push(HostEvent::Line(member, text)),
             Reply::Exited { member, cause } => events.push(HostEvent::Exited(member, cause)),

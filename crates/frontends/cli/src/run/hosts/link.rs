@@ -48,7 +48,9 @@ impl Shell {
         let mut command;
         match self {
             Self::Ssh(ssh) => {
-                let script = format!("{} \"$@\"", ssh.as_deref().unwrap_or(DEFAULT_SSH));
+                // The link must outlast a signal to all processes. `ssh` inherits this setting.
+                let ssh = ssh.as_deref().unwrap_or(DEFAULT_SSH);
+                let script = format!("trap '' TERM INT; {ssh} \"$@\"");
                 command = Command::new("sh");
                 command.args(["-c", &script, "sh", host]);
             }

@@ -42,6 +42,10 @@ pub(super) enum Request {
     /// Run the job as host number `host`. For the job that already runs, this only updates
     /// [`Job::is_committed`].
     Start { job: Box<Job>, host: usize },
+    /// Sent by a relay that has received a stop signal.
+    Signal,
+    /// Keep running after a stop signal, because the launcher takes the final checkpoint.
+    Hold,
     /// Stop all processes, remove all temporary files, and exit.
     Stop,
 }
@@ -90,6 +94,11 @@ pub(super) enum Reply {
     Retired(String),
     /// The host cannot run its part of the job, and the agent exits.
     Failed(String),
+    /// A process on the host has received a stop signal. Unless it receives [`Request::Hold`], an
+    /// agent that `is_leaving` exits after a checkpoint.
+    Signaled {
+        is_leaving: bool,
+    },
     /// A launcher has requested [`Request::Stop`].
     Stopping,
     /// The error message of a page server whose final backup failed while the agent stopped it.

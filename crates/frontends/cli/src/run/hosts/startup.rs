@@ -74,7 +74,7 @@ pub(in crate::run) trait Launcher {
     /// Shows and counts what the hosts have reported.
     fn handle_host_events(&mut self, events: Vec<HostEvent>);
     /// Fails if the run has timed out or was [`Interrupted`].
-    fn check_continue(&self) -> anyhow::Result<()>;
+    fn check_continue(&mut self) -> anyhow::Result<()>;
 }
 
 /// Starts or attaches to the job. Returns the page servers, leader first, and the credentials.

@@ -21,12 +21,11 @@ impl Launcher for Supervisor {
         self.options.page_servers = count;
     }
 
-    fn check_continue(&self) -> anyhow::Result<()> {
-        if self
-            .inbox
-            .try_iter()
-            .any(|it| matches!(it, Event::Stop { .. }))
-        {
+    fn check_continue(&mut self) -> anyhow::Result<()> {
+        while let Ok(Event::Stop { is_interrupt }) = self.inbox.try_recv() {
+            self.on_stop_signal(is_interrupt);
+        }
+        if self.poll_preemption() {
             return Err(Interrupted.into());
         }
         self.check_timeout()
@@ -39,6 +38,7 @@ impl Launcher for Supervisor {
                 HostEvent::Exited(member, cause) => {
                     self.record_failure(member, Instant::now(), &cause)
                 }
+                HostEvent::Signaled(host) => self.on_reported_signal(format_args!("host {host}")),
                 HostEvent::Notice(text) => self.view.info(text),
                 HostEvent::Warning(text) => self.view.warning(text),
             }

@@ -143,6 +143,7 @@ impl Supervisor {
         }
         match serde_json::from_str(&line) {
             Ok(MemberLine::Ready(ready)) => self.handle_ready(member, at, ready),
+            Ok(MemberLine::Signaled { .. }) => self.on_reported_signal(member),
             Ok(MemberLine::Event(event)) => {
                 self.recorder.on_event(member, &event);
                 if event.is_leadership_start() {

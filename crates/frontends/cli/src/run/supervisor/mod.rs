@@ -61,9 +61,9 @@ pub(super) enum Outcome {
     /// The program has ended. The text is the error of a final backup that failed.
     Finished(Box<Summary>, Option<String>),
     Interrupted,
-    /// The job was stopped by SIGTERM, after a final checkpoint.
+    /// The job was stopped by a signal, after a final checkpoint.
     Preempted,
-    /// The job was stopped by SIGTERM after a final checkpoint, but its final backup failed.
+    /// The job was stopped by a signal after a final checkpoint, but its final backup failed.
     PreemptedWithoutBackup,
 }
 
@@ -72,6 +72,7 @@ pub(super) struct Supervisor {
     program: PathBuf,
     credentials: Credentials,
     run_dir: RunDir,
+    persistent_dir: Option<PathBuf>,
     /// The hosts that run the members, unless they run on this machine.
     remote: Option<Connections>,
     emulation: Option<Emulation>,
@@ -157,13 +158,13 @@ impl Supervisor {
         }
         let (events, inbox) = channel();
         let stop = events.clone();
-        // A temporary run cleans up after a hangup. Any other run can be resumed or reattached.
-        let is_temporary = hosts.is_none() && !run_dir.is_persistent;
-        signals::on_signal(is_temporary, move |signal| {
-            let is_preemption = signal == signal_hook::consts::SIGTERM;
+        signals::on_signals(signals::stop_signals(), move |signal| {
+            let is_interrupt = signal == signal_hook::consts::SIGINT;
             // The supervisor may already have exited.
-            drop(stop.send(Event::Stop { is_preemption }));
+            drop(stop.send(Event::Stop { is_interrupt }));
         })?;
+        let local = run_dir.is_persistent.then(|| run_dir.heap.clone());
+        let persistent_dir = hosts.as_ref().map_or(local, |it| it.dir.clone());
         let timeout = options.settings.failure_timeout;
         let remote = hosts.map(|hosts| Connections::connect(hosts, timeout));
         // With `--on-failure shrink`, failed stations are not expected to rejoin.
@@ -195,6 +196,7 @@ impl Supervisor {
             options,
             program,
             run_dir,
+            persistent_dir,
             events,
             inbox,
             slots: BTreeMap::new(),
@@ -229,6 +231,7 @@ impl Supervisor {
         if let (Some(remote), Ok(None)) = (&mut self.remote, &result) {
             remote.is_owner = true;
         }
+        let result = self.conclude_preemption(result);
         self.shut_down();
         if !matches!(result, Ok(Some(_))) {
             self.report_aborted();
@@ -246,7 +249,7 @@ impl Supervisor {
                 "interrupted; the heap is in {heap}, run the same command to resume"
             ));
         }
-        Ok(match self.preemption.is_saved {
+        Ok(match self.preemption.is_saved() {
             true if self.backup_error.is_some() => Outcome::PreemptedWithoutBackup,
             true => Outcome::Preempted,
             false => Outcome::Interrupted,
@@ -255,8 +258,7 @@ impl Supervisor {
 
     /// The data directory, if it outlives the run.
     fn persistent_dir(&self) -> Option<&Path> {
-        let local = self.run_dir.is_persistent.then_some(&*self.run_dir.heap);
-        self.remote.as_ref().map_or(local, Connections::dir)
+        self.persistent_dir.as_deref()
     }
 
     /// Prints the chaos report and writes the timeline of a run that failed or was interrupted.
@@ -294,19 +296,21 @@ impl Supervisor {
         }
         loop {
             match self.inbox.recv_timeout(self.until_due()).ok() {
-                Some(Event::Stop { is_preemption }) => {
-                    let is_saving = is_preemption && self.start_final_checkpoint();
-                    if !is_saving {
-                        return Ok(None);
-                    }
-                }
-                Some(Event::FinalCheckpoint(result)) => {
-                    self.on_final_checkpoint(&result);
-                    return Ok(None);
-                }
+                Some(Event::Stop { is_interrupt }) => self.on_stop_signal(is_interrupt),
+                // A job that has ended meanwhile reports its result.
+                Some(Event::FinalCheckpoint(_)) if self.stages.work_done.is_some() => {}
+                Some(Event::FinalCheckpoint(result)) => self.preemption.result = Some(result),
                 Some(Event::Coordinator(CoordinatorEvent::Finished(result))) => {
                     self.is_coordinator_running = false;
-                    return Ok(Some(result.map_err(with_hint)?));
+                    match result {
+                        Err(error @ AppError::File { .. })
+                            if self.stages.set_up.is_some() && self.needs_final_checkpoint() =>
+                        {
+                            self.preemption.output_error = Some(error);
+                            self.preempt("the job's output cannot be written");
+                        }
+                        result => return Ok(Some(result.map_err(with_hint)?)),
+                    }
                 }
                 Some(Event::Coordinator(event)) => self.handle_coordinator_event(event),
                 Some(Event::Probe {
@@ -323,6 +327,7 @@ impl Supervisor {
                     for message in slot::kill_dropped(&mut self.slots, requested_at, &status) {
                         self.view.info(message);
                     }
+                    self.preemption.status = Some(status.clone());
                     self.stall.on_status(self.active_clock.now(), *status);
                 }
                 Some(Event::ProbeFailed(error)) => self.stall.on_error(error),
@@ -333,6 +338,9 @@ impl Supervisor {
                     event,
                 }) => self.handle_process_event(member, attempt, at, event)?,
                 None => {}
+            }
+            if self.poll_preemption() {
+                return Ok(None);
             }
             if self.server.is_some()
                 && let Some(app) = app.take()

@@ -14,6 +14,7 @@ use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
 use crate::run::slot::{SERVER_GRACE, STATION_GRACE};
 use crate::run::status_probe::Probe;
+use crate::signals::SHUT_DOWN;
 
 /// Grace period for the coordinator, which may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
@@ -27,7 +28,7 @@ impl Supervisor {
         // run repeat that output, so first let the coordinator stop by itself.
         self.stop_coordinator.store(true, Ordering::Release);
         if self.stages.set_up.is_some() && self.stages.work_done.is_none() {
-            let grace = match self.preemption.is_saved {
+            let grace = match self.preemption.is_saved() {
                 true => OUTPUT_GRACE,
                 false => COORDINATOR_GRACE,
             };
@@ -43,7 +44,7 @@ impl Supervisor {
             let should_abort = || {
                 self.inbox
                     .try_iter()
-                    .any(|it| matches!(it, Event::Stop { .. }))
+                    .any(|it| matches!(it, Event::Stop { is_interrupt: true }))
             };
             for host in remote.shut_down(self.options.backup.is_enabled(), should_abort) {
                 self.view.info(format_args!(
@@ -62,8 +63,8 @@ impl Supervisor {
     }
 
     fn stop_members(&mut self, grace: Duration, is_selected: fn(MemberId) -> bool) {
-        // A stopped process handles SIGTERM only after SIGCONT.
-        self.signal(is_selected, Signal::TERM);
+        // A stopped process handles the signal only after SIGCONT.
+        self.signal(is_selected, SHUT_DOWN);
         self.signal(is_selected, Signal::CONT);
         let have_exited = |run: &Self| run.processes(is_selected).is_empty();
         if !self.wait(grace, have_exited) {
@@ -94,14 +95,14 @@ impl Supervisor {
     }
 
     /// Handles events until `done` holds. Returns `false` if `limit` expires, or if another SIGINT
-    /// or SIGTERM cuts a finite wait short.
+    /// cuts a finite wait short.
     fn wait(&mut self, limit: Duration, done: impl Fn(&Self) -> bool) -> bool {
         let begin = Instant::now();
         while !done(self) {
             let remaining = limit.saturating_sub(begin.elapsed());
             match self.inbox.recv_timeout(remaining) {
                 Err(_) => return false,
-                Ok(Event::Stop { .. }) if limit < Duration::MAX => return false,
+                Ok(Event::Stop { is_interrupt: true }) if limit < Duration::MAX => return false,
                 Ok(Event::Coordinator(CoordinatorEvent::Finished(_))) => {
                     self.is_coordinator_running = false;
                 }

@@ -122,6 +122,7 @@ impl Process {
         if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(config.worker.parent) {
             return refused("this process was not started by the station that runs its job");
         }
+        plurix_sys::report_stop_signals();
         // Set the process name from `argv[0]`. The station executed the program through a file
         // descriptor, so the kernel named the process after that descriptor.
         let name = std::env::args_os().next().unwrap_or_default();

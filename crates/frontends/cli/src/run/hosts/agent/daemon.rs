@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use super::members::Members;
+use super::stop_signal::StopSignal;
 use super::{is_same_user, replicas};
 use crate::run::clock::ActiveClock;
 use crate::run::hosts::doctor::{check_resume, examine};
@@ -46,6 +47,8 @@ struct Launcher {
     stream: UnixStream,
     replies: SyncSender<Reply>,
     last_seen: Duration,
+    /// Set once the launcher has sent [`Request::Hold`].
+    is_holding: bool,
 }
 
 struct Daemon {
@@ -60,13 +63,16 @@ struct Daemon {
     members: Option<Members>,
     /// The lease on the data directory, and the number of the launcher that last used it.
     lease: Option<(Lease, u64)>,
+    stop_signal: Option<StopSignal>,
 }
 
 /// Serves launchers on `listener` until the job is over. Must be called on the main thread.
 pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
     let (inputs, inbox) = channel();
     let (terminate, accepted) = (inputs.clone(), inputs.clone());
-    signals::on_stop(move || drop(terminate.send(Input::Terminate)))?;
+    signals::on_signals(signals::stop_signals(), move |_| {
+        drop(terminate.send(Input::Terminate))
+    })?;
     spawn("plurix-accept", move || {
         for stream in listener.incoming() {
             match stream {
@@ -86,6 +92,7 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
         responder: None,
         members: None,
         lease: None,
+        stop_signal: None,
     };
     let result = daemon.serve(&inbox);
     if let Err(error) = &result {
@@ -122,10 +129,23 @@ impl Daemon {
                 return Ok(());
             }
             self.update_lease(now);
-            if self.is_abandoned(now) {
+            if self.poll_stop_signal(now) || self.is_abandoned(now) {
                 return Ok(());
             }
         }
+    }
+
+    /// Returns whether the daemon should exit because of a stop signal.
+    fn poll_stop_signal(&mut self, now: Duration) -> bool {
+        if (self.members.as_mut()).is_some_and(|it| std::mem::take(&mut it.is_signaled)) {
+            self.stop_signal.get_or_insert_default();
+        }
+        let is_holding = self.launchers.values().any(|it| it.is_holding);
+        let (members, mut replies) = (self.members.as_ref(), Vec::new());
+        let handled =
+            (self.stop_signal).take_if(|it| it.poll(now, members, is_holding, &mut replies));
+        replies.iter().for_each(|reply| self.broadcast(reply));
+        handled.is_some_and(|it| it.is_leaving)
     }
 
     /// Handles one input event. Returns `false` if the daemon should exit.
@@ -154,7 +174,7 @@ impl Daemon {
                     let _ = launcher.stream.shutdown(Shutdown::Both);
                 }
             }
-            Input::Terminate => return Ok(false),
+            Input::Terminate => self.stop_signal.get_or_insert_default().is_leaving = true,
         }
         Ok(true)
     }
@@ -174,6 +194,7 @@ impl Daemon {
             replies: spawn_writer(stream.try_clone()?)?,
             stream,
             last_seen: self.last_seen,
+            is_holding: false,
         };
         self.launchers.insert(number, launcher);
         let job = self.members.as_ref().map(|it| &it.job);
@@ -226,6 +247,12 @@ impl Daemon {
                 if let Some(reason) = self.members.as_ref().and_then(|it| it.retired.clone()) {
                     self.reply(number, Reply::Retired(reason));
                 }
+            }
+            Request::Signal => return self.handle(Input::Terminate),
+            Request::Hold => {
+                self.launchers
+                    .entry(number)
+                    .and_modify(|it| it.is_holding = true);
             }
             Request::Stop => {
                 self.broadcast(&Reply::Stopping);

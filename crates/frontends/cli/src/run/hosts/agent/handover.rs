@@ -18,6 +18,7 @@ use super::presence::Saved;
 use crate::run::hosts::protocol::{Recovery, Reply, agent_number};
 use crate::run::kill_spec::MemberId;
 use crate::run::slot::STATION_GRACE;
+use crate::signals::SHUT_DOWN;
 use crate::status::checkpoint_timings;
 
 /// The state of the stations that leave this host.
@@ -84,7 +85,7 @@ impl Members {
             let member = MemberId::Station(number);
             let text = format!("moving {member} to host {}", self.job.hosts[*host]);
             replies.extend((*host != self.host).then_some(Reply::Notice(text)));
-            self.signal(member, Signal::TERM);
+            self.signal(member, SHUT_DOWN);
             self.handover.stopping.insert(member, Instant::now());
         }
         let is_complete = (1..=placed.len() as u32).all(is_connected);

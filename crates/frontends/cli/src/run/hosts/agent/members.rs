@@ -29,6 +29,7 @@ use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
 use crate::run::slot::{self, SERVER_GRACE, STATION_GRACE, Slot};
 use crate::run::status_probe::{Probe, leader_first};
+use crate::signals::SHUT_DOWN;
 
 /// Interval between status requests while all stations are connected.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
@@ -51,7 +52,7 @@ pub(super) struct Members {
     /// The stations as last reported to the launchers.
     reported: Stations,
     /// The page servers, with the last known leader first.
-    address: Address,
+    pub(super) address: Address,
     /// Number of stations in the last status, or `None` if any station was missing from it.
     settled: Option<usize>,
     /// Set while the page server runs standalone once, so that a resumed replica forgets the peers
@@ -59,7 +60,9 @@ pub(super) struct Members {
     is_seeding: bool,
     /// Why this host runs no more stations.
     pub(super) retired: Option<String>,
-    credentials: Credentials,
+    /// Set when a member has reported a stop signal.
+    pub(super) is_signaled: bool,
+    pub(super) credentials: Credentials,
     /// When a leader last reported a cluster that has stations.
     status_at: Duration,
     checked_at: Duration,
@@ -96,6 +99,7 @@ impl Members {
             voters: VoterRepair::default(),
             reported: Stations::default(),
             retired: None,
+            is_signaled: false,
             job,
             host,
             slots: BTreeMap::new(),
@@ -286,11 +290,15 @@ impl Members {
         match serde_json::from_str(&text) {
             Ok(MemberLine::Ready(_)) if member.is_server() && self.is_seeding => {
                 (self.is_seeding, slot.is_killed) = (false, true);
-                slot.process.iter().for_each(|it| it.signal(Signal::TERM));
+                slot.process.iter().for_each(|it| it.signal(SHUT_DOWN));
                 return;
             }
             Ok(MemberLine::Ready(_)) => slot.ready_at = Some(at),
             Ok(MemberLine::Event(MemberEvent::Notice { text, .. })) => slot.last_line = text,
+            Ok(MemberLine::Signaled { .. }) => {
+                self.is_signaled = true;
+                return;
+            }
             Ok(MemberLine::Event(_)) => {}
             Err(_) => slot.last_line.clone_from(&text),
         }
@@ -470,8 +478,8 @@ impl Members {
 /// whether all of them exited in time.
 fn terminate(mut processes: Vec<Process>, grace: Duration) -> bool {
     for process in &processes {
-        // A stopped process handles SIGTERM only after SIGCONT.
-        process.signal(Signal::TERM);
+        // A stopped process handles the signal only after SIGCONT.
+        process.signal(SHUT_DOWN);
         process.signal(Signal::CONT);
     }
     let deadline = Instant::now() + grace;

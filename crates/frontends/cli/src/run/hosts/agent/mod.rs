@@ -9,6 +9,7 @@ mod handover;
 mod members;
 mod presence;
 mod replicas;
+mod stop_signal;
 mod voters;
 
 use std::io::{self, Read, Write};
@@ -25,8 +26,9 @@ use clap::Args;
 use rustix::process::{Signal, geteuid, set_parent_process_death_signal, setsid};
 
 use super::link::{OWN_EXECUTABLE, executable_identity};
+use super::protocol::Request;
 use crate::threads::spawn;
-use crate::{Exit, output};
+use crate::{Exit, output, signals};
 
 /// Deadline for reaching a daemon. One that is shutting down has to finish first.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -53,6 +55,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     // Set the process name, which would be "exe" if the process was started through /proc.
     rustix::thread::set_name(c"plurix")?;
+    signals::survive_user_signals();
     match &options.name {
         None => output::print_line(executable_identity()?),
         Some(_) if options.daemon => {
@@ -71,6 +74,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 fn relay(name: &str, in_step: bool) -> anyhow::Result<()> {
     let mut daemon = None;
     let mut stream = connect(name, in_step, &mut daemon)?;
+    // Slurm may signal only this process, and kills the rest of the step when it exits.
+    let address = stream.peer_addr()?;
+    signals::on_signals(signals::stop_signals(), move |_| {
+        // The daemon may already have exited.
+        let _ = UnixStream::connect_addr(&address)
+            .and_then(|mut it| writeln!(it, "{}", serde_json::json!(Request::Signal)));
+    })?;
     let mut upstream = stream.try_clone()?;
     spawn("plurix-relay", move || {
         let _ = forward(&mut io::stdin(), &mut upstream);

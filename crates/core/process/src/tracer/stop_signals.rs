@@ -1,0 +1,81 @@
+//! Hides SIGTERM, SIGINT and SIGHUP from the program if they come from outside the job.
+//!
+//! A scheduler sends them to every process. The program would die, or exit with a partial result,
+//! before its final checkpoint. The companion passes them to its own parent instead.
+
+use super::syscalls::repeat_syscall;
+use super::{Process, Tracee, VDSO};
+use crate::error::{Context as _, Result};
+use crate::procfs;
+use crate::sys::ptrace::{self, SignalInfo, Syscall};
+use crate::sys::stop_signals::{MASK, intercept, is_external};
+
+const ACTION: &str = "examine a signal";
+const INFO_BYTES: u64 = size_of::<SignalInfo>() as u64;
+/// Number of bytes below the stack pointer that a function may use.
+const RED_ZONE_BYTES: u64 = 128;
+/// Number of `siginfo_t` buffers at the end of the stub's data.
+const INFO_SLOTS: u64 = 1024;
+
+impl Process {
+    /// Looks for a stop signal that causes no event, because the program blocks it. Call this
+    /// periodically.
+    pub fn poll_blocked_signals(&mut self) {
+        let status = procfs::read_text(self.pid, "status").unwrap_or_default();
+        let is_pending = procfs::field(&status, "ShdPnd", 16).unwrap_or(0) & MASK != 0;
+        self.is_pending_examined = match self.is_pending_examined {
+            _ if !is_pending => None,
+            Some(true) => Some(true),
+            // Only a stopped thread reveals the sender. The program may have exited.
+            _ => ptrace::interrupt(self.pid).ok().map(|()| false),
+        };
+    }
+
+    /// Completes [`poll_blocked_signals`](Self::poll_blocked_signals) once `tracee` has stopped.
+    pub(super) fn examine_pending(&mut self, tracee: Tracee) -> Result<()> {
+        if tracee.pid == self.pid && self.is_pending_examined == Some(false) {
+            self.is_pending_examined = Some(true);
+            for info in ptrace::pending_signals(tracee.tid, true).context(ACTION)? {
+                intercept(&info);
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares a call of `rt_sigtimedwait` or `rt_sigpending`. Both reveal a signal without
+    /// delivering it.
+    pub(super) fn before_signal_call(&mut self, tracee: Tracee, call: Syscall) -> Result<()> {
+        self.task(tracee.tid).pending = Some(call);
+        if call.number == libc::SYS_rt_sigtimedwait && call.arguments[1] == 0 {
+            // Supply a buffer for the sender. The program's stack may be on another host.
+            let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+            registers.rsi = match tracee.pid == self.pid {
+                true => VDSO - (1 + tracee.tid as u64 % INFO_SLOTS) * INFO_BYTES,
+                false => registers.rsp - RED_ZONE_BYTES - INFO_BYTES,
+            };
+            ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+        }
+        Ok(())
+    }
+}
+
+/// Repeats a call of `rt_sigtimedwait` that has returned an external stop signal.
+pub(super) fn after_sigtimedwait(tracee: Tracee, call: &Syscall, result: i64) -> Result<()> {
+    let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    let info = std::mem::replace(&mut registers.rsi, call.arguments[1]);
+    ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+    if result > 0 && intercept(&tracee.read(info).context(ACTION)?) {
+        repeat_syscall(tracee, call.number)?;
+    }
+    Ok(())
+}
+
+/// Removes external stop signals from the result of a successful `rt_sigpending`.
+pub(super) fn after_sigpending(tracee: Tracee, call: &Syscall) -> Result<()> {
+    let pending = ptrace::pending_signals(tracee.tid, true).context(ACTION)?;
+    for info in pending.into_iter().filter(is_external) {
+        let set: u64 = tracee.read(call.arguments[0]).context(ACTION)?;
+        (tracee.write(call.arguments[0], &(set & !(1 << (info[0] - 1))))).context(ACTION)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,276 @@
+//! A standard stream of this process, and what it has received of a job's output.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Seek as _, SeekFrom};
+use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
+use std::time::Instant;
+
+use plurix_jobs::Entry;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::io::Errno;
+use rustix::pipe::PIPE_BUF;
+use serde::{Deserialize, Serialize};
+
+use super::Record;
+use super::overlap::Overlap;
+
+/// Number of bytes before a [`Mark`] that its checksum covers.
+const CHECKED_BYTES: u64 = 4096;
+
+/// A position in a job's output.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Position {
+    /// An [`Entry::sequence`].
+    pub(super) entry: u64,
+    offset: usize,
+}
+
+impl Position {
+    pub(super) fn after(entry: &Entry) -> Self {
+        Self {
+            entry: entry.sequence,
+            offset: entry.bytes.len(),
+        }
+    }
+}
+
+/// The length that a file had at a position in the output.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Mark {
+    pub(super) position: Position,
+    length: u64,
+    /// `None` if the file cannot be read.
+    checksum: Option<u32>,
+}
+
+/// What a destination has received.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct History {
+    /// `None` unless the destination is a regular file.
+    pub(super) path: Option<String>,
+    /// Where the destination's part of the output starts.
+    first: Mark,
+    has_output: bool,
+    /// The end of the output that survives a power failure.
+    pub(super) synced: Mark,
+    pub(super) written: Position,
+}
+
+impl History {
+    /// For a native job, the approximate number of bytes since the last sync.
+    pub(super) fn unsynced(&self) -> u64 {
+        self.written.entry - self.synced.position.entry
+    }
+}
+
+/// Standard output or standard error.
+#[derive(Debug)]
+pub(super) struct Destination {
+    file: File,
+    /// The device and the inode.
+    pub(super) id: (u64, u64),
+    /// The file, opened for reading.
+    contents: Option<File>,
+    /// The length of the file before this process has printed anything.
+    initial_length: u64,
+    is_appending: bool,
+    overlap: Option<Overlap>,
+    pub(super) history: History,
+}
+
+impl Destination {
+    pub(super) fn open(stream: impl AsFd) -> io::Result<Self> {
+        let file = File::from(stream.as_fd().try_clone_to_owned()?);
+        let metadata = file.metadata()?;
+        let link = (metadata.is_file()).then(|| format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let path = link.as_ref().map(fs::read_link).transpose()?;
+        let mut destination = Self {
+            id: (metadata.dev(), metadata.ino()),
+            contents: link.and_then(|it| File::open(it).ok()),
+            initial_length: metadata.len(),
+            is_appending: fcntl_getfl(&file)?.contains(OFlags::APPEND),
+            overlap: None,
+            history: History {
+                path: path.map(|it| it.display().to_string()),
+                ..History::default()
+            },
+            file,
+        };
+        destination.start_at(Position::default())?;
+        Ok(destination)
+    }
+
+    /// Chooses where to continue the `old` history of `record`. Returns `false`, and continues with
+    /// the rest, if entries before `retained` would be needed.
+    pub(super) fn resume(
+        &mut self,
+        old: &History,
+        record: &Record,
+        retained: u64,
+    ) -> io::Result<bool> {
+        let path = self.history.path.clone();
+        let is_same = path.is_some() && path == old.path;
+        let may_be_moved = old.has_output && self.contents.is_some() && old.synced.length > 0;
+        let is_partial = record.is_complete && old.first.position != Position::default();
+        if (is_same || may_be_moved) && self.has(old.synced) && !is_partial {
+            self.history = History {
+                path,
+                ..old.clone()
+            };
+            self.file.seek(SeekFrom::End(0))?;
+            let can_compare = self.contents.is_some() || self.initial_length == old.synced.length;
+            if !record.is_exact && can_compare {
+                self.history.written = old.synced.position;
+                // Without a synced part, the file may have been truncated, and have a new header.
+                if old.has_output && old.synced.length <= old.first.length {
+                    self.history.has_output = false;
+                    self.expect_output(old.first.length, false)?;
+                } else {
+                    self.expect_output(old.synced.length, true)?;
+                }
+            }
+            return Ok(true);
+        }
+        let is_elsewhere = |it: &String| self.is_appending || Path::new(it).exists();
+        let prints_again = match &old.path {
+            _ if record.is_complete || is_same => true,
+            Some(old) if is_elsewhere(old) => false,
+            _ => path.is_some() && retained == 0,
+        };
+        let first = if is_same && !is_partial {
+            old.first
+        } else {
+            Mark::default()
+        };
+        if prints_again && first.position.entry >= retained {
+            self.expect_output(first.length, false)?;
+            self.start_at(first.position)?;
+            return Ok(true);
+        }
+        self.start_at(old.written)?;
+        if !old.has_output {
+            self.history.first.position = old.first.position;
+        }
+        Ok(!prints_again || (!old.has_output && !is_partial))
+    }
+
+    /// Whether the user may wrongly expect the start of the output in this destination.
+    pub(super) fn lacks_start(&self) -> bool {
+        self.history.first.position != Position::default() && !self.file.is_terminal()
+    }
+
+    /// Whether the destination is known to have nothing beyond the `written` position.
+    pub(super) fn is_exact(&self) -> bool {
+        self.overlap.is_none()
+    }
+
+    /// Writes the missing part of `entry`. Returns `false` if a part remains at the `deadline`.
+    pub(super) fn write(&mut self, entry: &Entry, deadline: Instant) -> io::Result<bool> {
+        let start = Position {
+            entry: entry.sequence,
+            offset: 0,
+        };
+        self.history.written = self.history.written.max(start);
+        while self.history.written < Position::after(entry) {
+            let Some(timeout) = deadline.checked_duration_since(Instant::now()) else {
+                return Ok(false);
+            };
+            if !self.history.has_output {
+                self.history.first = self.mark(self.history.first.position)?;
+            }
+            let bytes = &entry.bytes[self.history.written.offset..];
+            let skipped = self.overlap.as_mut().map(|it| it.skip(bytes, entry.stream));
+            let count = match skipped.transpose()? {
+                _ if self.overlap.as_ref().is_some_and(Overlap::has_ended) => {
+                    self.overlap = None;
+                    continue;
+                }
+                Some(count @ 1..) => count,
+                _ => self.write_some(bytes, Timespec::try_from(timeout).ok())?,
+            };
+            self.history.written.offset += count;
+            self.history.has_output |= count > 0;
+        }
+        Ok(true)
+    }
+
+    /// Returns the number of bytes written, which is zero if the reader is not ready in time.
+    fn write_some(&self, bytes: &[u8], timeout: Option<Timespec>) -> io::Result<usize> {
+        // A writable pipe accepts only this much without blocking.
+        let limit = self.history.path.as_ref().map_or(PIPE_BUF, |_| bytes.len());
+        let ready = poll(
+            &mut [PollFd::new(&self.file, PollFlags::OUT)],
+            timeout.as_ref(),
+        );
+        let written = match ready {
+            Ok(1..) => rustix::io::write(&self.file, &bytes[..bytes.len().min(limit)]),
+            other => other,
+        };
+        match written {
+            Err(Errno::INTR | Errno::AGAIN) => Ok(0),
+            written => Ok(written?),
+        }
+    }
+
+    /// Advances the synced mark, after flushing a file to disk if the mark `is_recorded`.
+    pub(super) fn sync(&mut self, is_recorded: bool) -> io::Result<()> {
+        if self.history.synced.position != self.history.written {
+            if is_recorded {
+                crate::output::sync(&self.file)?;
+            }
+            self.history.synced = self.mark(self.history.written)?;
+        }
+        Ok(())
+    }
+
+    fn start_at(&mut self, position: Position) -> io::Result<()> {
+        let (mark, history) = (self.mark(position)?, &mut self.history);
+        (history.first, history.synced, history.written) = (mark, mark, position);
+        Ok(())
+    }
+
+    /// Skips the output that the file already has from `offset` on. See [`Overlap::new`].
+    fn expect_output(&mut self, offset: u64, is_confirmed: bool) -> io::Result<()> {
+        if let Some(contents) = self
+            .contents
+            .as_ref()
+            .filter(|_| offset < self.initial_length)
+        {
+            let range = offset..self.initial_length;
+            self.overlap = Some(Overlap::new(contents.try_clone()?, range, is_confirmed)?);
+            self.file.seek(SeekFrom::End(0))?;
+        }
+        Ok(())
+    }
+
+    fn mark(&self, position: Position) -> io::Result<Mark> {
+        let length = match &self.overlap {
+            Some(overlap) => overlap.offset(),
+            None if self.history.path.is_none() => 0,
+            None if self.is_appending => self.file.metadata()?.len(),
+            None => (&self.file).stream_position()?,
+        };
+        Ok(Mark {
+            position,
+            length,
+            checksum: self.checksum(length),
+        })
+    }
+
+    fn has(&self, mark: Mark) -> bool {
+        mark.length <= self.initial_length && self.checksum(mark.length) == mark.checksum
+    }
+
+    fn checksum(&self, length: u64) -> Option<u32> {
+        let start = length.saturating_sub(CHECKED_BYTES);
+        let mut bytes = vec![0; (length - start) as usize];
+        self.contents
+            .as_ref()?
+            .read_exact_at(&mut bytes, start)
+            .ok()?;
+        Some(crc32fast::hash(&bytes))
+    }
+}

@@ -1,0 +1,240 @@
+//! Writes a job's output to this process's standard streams, exactly once across runs.
+//!
+//! The heap has a [`Record`] of what each destination has received. A resumed run compares it with
+//! the file that it finds, because a shell or a scheduler may have truncated that file, and a crash
+//! may have left it shorter or longer.
+
+mod destination;
+mod overlap;
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::{Duration, Instant};
+
+use plurix::{ErrorKind, Station, Transaction};
+use plurix_apps::AppError;
+use plurix_jobs::native::NativeState;
+use plurix_jobs::{Entry, OutputReader, Stream};
+use serde::{Deserialize, Serialize};
+
+use crate::output;
+use destination::{Destination, History, Position};
+
+/// The heap root of the [`Record`], encoded as JSON.
+const ROOT: &str = "program/delivered";
+/// Time after which writing yields, so that a slow reader cannot delay a shutdown.
+const WRITE_SLICE: Duration = Duration::from_millis(100);
+/// Files are synced after this time or this many bytes. The latter is below the backlog at which
+/// the program's writes wait.
+const SYNC_PERIOD: Duration = Duration::from_secs(10);
+const SYNC_BYTES: u64 = 8 << 20;
+const NAMES: [&str; 2] = ["standard output", "standard error"];
+
+/// What earlier runs have delivered.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Record {
+    /// One history for each of the `Delivery::destinations`.
+    histories: Vec<History>,
+    /// Set if no destination has received more than its history records.
+    is_exact: bool,
+    /// Set once a run has delivered the end of the output.
+    is_complete: bool,
+}
+
+impl Record {
+    fn load(tx: &mut Transaction<'_>) -> plurix::Result<Self> {
+        let Some(json) = tx.find_root::<[u8]>(ROOT)? else {
+            return Ok(Self::default());
+        };
+        serde_json::from_slice(tx.get(json)?).map_err(|error| tx.abort(error))
+    }
+
+    fn store(&self, tx: &mut Transaction<'_>) -> plurix::Result<()> {
+        if let Some(old) = tx.find_root::<[u8]>(ROOT)? {
+            tx.free(old)?;
+            tx.remove_root(ROOT)?;
+        }
+        let json = serde_json::to_vec(self).map_err(|error| tx.abort(error))?;
+        let json = tx.alloc_slice_from(&json)?;
+        tx.set_root(ROOT, json)
+    }
+}
+
+/// Moves the output of one job from the heap to the standard streams.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    pub(super) reader: OutputReader,
+    /// The whole output, if it is captured instead of being written to standard output.
+    pub(super) captured: Option<String>,
+    /// The entries that have been read, but not completely written.
+    queue: VecDeque<Entry>,
+    /// Standard output, followed by standard error unless that is the same file.
+    destinations: Vec<Destination>,
+    /// The record in the heap, or `None` if no later run continues this output.
+    record: Option<Record>,
+    synced_at: Instant,
+}
+
+impl Delivery {
+    /// Inspects the standard streams. Call this before anything is printed.
+    pub(super) fn new(is_captured: bool, is_temporary: bool) -> Result<Self, AppError> {
+        let mut destinations = vec![
+            Destination::open(io::stdout()).map_err(AppError::file(NAMES[0]))?,
+            Destination::open(io::stderr()).map_err(AppError::file(NAMES[1]))?,
+        ];
+        destinations.dedup_by_key(|it| it.id);
+        Ok(Self {
+            reader: OutputReader::new(0),
+            captured: is_captured.then(String::new),
+            queue: VecDeque::new(),
+            destinations,
+            record: (!is_captured && !is_temporary).then(Record::default),
+            synced_at: Instant::now(),
+        })
+    }
+
+    /// Continues the output of job `number` with the first byte that the destinations lack.
+    ///
+    /// # Errors
+    /// If standard output lacks a part that the heap no longer has.
+    pub(super) fn attach(&mut self, station: &mut Station, number: u64) -> Result<(), AppError> {
+        if let Some(record) = &mut self.record {
+            *record = station.transaction(Record::load)?;
+            let retained = station.transaction(|tx| match NativeState::exists(tx, number)? {
+                true => Ok(NativeState::get(tx, number)?.output.start),
+                false => Ok(0),
+            })?;
+            for (index, destination) in self.destinations.iter_mut().enumerate() {
+                let Some(old) = record.histories.get(index).or(record.histories.first()) else {
+                    continue;
+                };
+                let resumed = destination.resume(old, record, retained);
+                let is_possible = resumed.map_err(AppError::file(NAMES[index]))?;
+                if index == 0 && !is_possible {
+                    return Err(AppError::Input(describe_loss(record.is_complete)));
+                }
+                if index == 0 && destination.lacks_start() {
+                    warn_of_rest(old, retained == 0);
+                }
+            }
+        }
+        self.store(station, number, false)?;
+        let start = self.destinations.iter().map(|it| it.history.written.entry);
+        self.reader = OutputReader::at(number, start.min().unwrap_or(0));
+        Ok(())
+    }
+
+    /// Whether the job has ended, and all of its output has been written.
+    fn is_finished(&self) -> bool {
+        self.reader.is_finished() && self.queue.is_empty()
+    }
+
+    /// Writes some of the new output, and returns whether that was all. After an error, a later run
+    /// writes the rest.
+    pub(super) fn print(&mut self, station: &mut Station) -> Result<bool, AppError> {
+        let is_current = self.queue.is_empty();
+        if is_current {
+            self.queue = self.reader.read(station)?.into();
+        }
+        let mut written = self.write_queue();
+        let has_much = |it: &Destination| it.history.unsynced() >= SYNC_BYTES;
+        if self.synced_at.elapsed() >= SYNC_PERIOD || self.destinations.iter().any(has_much) {
+            written = written.and_then(|()| self.sync());
+        }
+        self.store(station, self.reader.number(), false)?;
+        written.map(|()| is_current && self.queue.is_empty())
+    }
+
+    /// Records that this run writes nothing more.
+    pub(super) fn close(&mut self, station: &mut Station) -> Result<(), AppError> {
+        self.sync()?;
+        Ok(self.store(station, self.reader.number(), true)?)
+    }
+
+    fn write_queue(&mut self) -> Result<(), AppError> {
+        let deadline = Instant::now() + WRITE_SLICE;
+        while let Some(entry) = self.queue.front() {
+            let index = (entry.stream as usize).min(self.destinations.len() - 1);
+            if self.captured.is_none() || entry.stream == Stream::Stderr {
+                let written = self.destinations[index].write(entry, deadline);
+                if !written.map_err(AppError::file(NAMES[index]))? {
+                    break;
+                }
+            }
+            if let Some(captured) = &mut self.captured {
+                *captured += &String::from_utf8_lossy(&entry.bytes);
+            }
+            for Destination { history, .. } in &mut self.destinations {
+                history.written = history.written.max(Position::after(entry));
+            }
+            self.queue.pop_front();
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), AppError> {
+        for (destination, name) in self.destinations.iter_mut().zip(NAMES) {
+            destination
+                .sync(self.record.is_some())
+                .map_err(AppError::file(name))?;
+        }
+        self.synced_at = Instant::now();
+        Ok(())
+    }
+
+    /// Updates the record, and allows the job's worker to free the output that has been synced.
+    fn store(&mut self, station: &mut Station, number: u64, is_closed: bool) -> plurix::Result<()> {
+        let histories = || self.destinations.iter().map(|it| &it.history);
+        let synced = histories()
+            .map(|it| it.synced.position.entry)
+            .min()
+            .unwrap_or(0);
+        let record = self.record.as_ref().map(|old| Record {
+            histories: histories().cloned().collect(),
+            is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),
+            is_complete: old.is_complete || (is_closed && self.is_finished()),
+        });
+        let stored = station.transaction(|tx| {
+            if NativeState::exists(tx, number)?
+                && NativeState::get(tx, number)?.output_printed != synced
+            {
+                NativeState::update(tx, number, |_, state| {
+                    state.output_printed = synced;
+                    Ok(())
+                })?;
+            }
+            let changed = record.as_ref().filter(|_| record != self.record);
+            changed.map_or(Ok(()), |it| it.store(tx))
+        });
+        match stored {
+            // A full log must not stop the job.
+            Err(error) if matches!(error.kind(), ErrorKind::LogFull) => Ok(()),
+            stored => stored.map(|()| self.record = record),
+        }
+    }
+}
+
+fn describe_loss(is_complete: bool) -> String {
+    let remedy = match is_complete {
+        true => "use a new --dir to compute it again",
+        false => {
+            "put the earlier file back and resume with >>, redirect to another file to get only \
+             the rest, or use a new --dir to start over"
+        }
+    };
+    format!(
+        "standard output lacks what the job has printed, which was too large to retain; {remedy}"
+    )
+}
+
+fn warn_of_rest(old: &History, is_retained: bool) {
+    let place = old.path.as_deref().unwrap_or("a pipe or a device");
+    let remedy = match is_retained {
+        true => "; to get all of it, repeat the command after the job has finished",
+        false => "",
+    };
+    output::eprint_line(format_args!(
+        "warning: this run prints only the rest of the job's output, which last went to \
+         {place}{remedy}"
+    ));
+}

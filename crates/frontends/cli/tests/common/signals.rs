@@ -1,0 +1,25 @@
+//! Signals all processes of a job, as a scheduler does.
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{all_processes, proc_status};
+
+pub(crate) fn parent(pid: Pid) -> Option<Pid> {
+    Pid::from_raw(proc_status(pid, "PPid:")? as i32)
+}
+
+/// Returns the descendants of `root`, children before parents, followed by `root`.
+pub(crate) fn process_tree(root: Pid) -> Vec<Pid> {
+    let children = all_processes().filter(|it| parent(*it) == Some(root));
+    children.flat_map(process_tree).chain([root]).collect()
+}
+
+/// Sends `signal` twice to each process, after SIGCONT as Slurm does.
+pub(crate) fn signal_all(processes: &[Pid], signal: Signal) {
+    for pid in processes {
+        for signal in [Signal::CONT, signal, signal] {
+            // The job may already have stopped.
+            let _ = kill_process(*pid, signal);
+        }
+    }
+}

@@ -1,0 +1,34 @@
+/* Prints its steps, and exits with a partial result if it notices SIGTERM in the given way. */
+#include "steps.h"
+#include <pthread.h>
+#include <signal.h>
+#include <sys/wait.h>
+
+static sigset_t term;
+
+static void on_signal(int signal) { _exit(0); }
+
+static void *wait_for_signal(void *unused) {
+    while (sigwaitinfo(&term, NULL) != SIGTERM) {}
+    _exit(0);
+}
+
+int main(int count, char **arguments) {
+    int status;
+    pid_t child = fork();
+    while (child == 0) pause();
+    CHECK(kill(child, SIGTERM) == 0 && wait(&status) == child && WTERMSIG(status) == SIGTERM);
+    sigaddset(&term, SIGTERM);
+    sigprocmask(SIG_BLOCK, &term, NULL);
+    CHECK(kill(getpid(), SIGTERM) == 0 && sigwaitinfo(&term, NULL) == SIGTERM);
+
+    pthread_t thread;
+    if (!strcmp(arguments[1], "handler")) signal(SIGTERM, on_signal);
+    if (!strcmp(arguments[1], "sigwait")) pthread_create(&thread, NULL, wait_for_signal, NULL);
+    else if (strcmp(arguments[1], "blocked")) sigprocmask(SIG_UNBLOCK, &term, NULL);
+    for (int step = 0; step < STEPS; step++) {
+        begin_step(step);
+        printf("step %d\n", step), fflush(stdout);
+    }
+    sigprocmask(SIG_UNBLOCK, &term, NULL);
+}

@@ -1,0 +1,171 @@
+//! Stop signals to any process of a job, and the output of the resumed job.
+
+use std::fs;
+
+use rustix::process::{Pid, Signal};
+
+use super::{Cluster, RESTORED, Run, Sandbox};
+use crate::common::signals::{parent, process_tree, signal_all};
+use crate::common::{assert_contains, concurrently, proc_file, wait_for_members};
+
+/// With this interval, only a final checkpoint keeps any work.
+const JOB: &str = "$PLURIX run --dir ../heap --checkpoint-interval 1h";
+
+fn steps() -> String {
+    Vec::from_iter((0..200).map(|it| format!("step {it}\n"))).concat()
+}
+
+fn release_all(sandbox: &Sandbox) {
+    (1..=2).for_each(|point| sandbox.release(point));
+}
+
+fn read_output(sandbox: &Sandbox) -> String {
+    fs::read_to_string(sandbox.0.join("job/out")).unwrap_or_default()
+}
+
+#[test]
+fn a_signal_to_any_process_gives_a_final_checkpoint() {
+    let cases = [
+        ("../stops default", "all", Signal::TERM),
+        ("../stops default", "all", Signal::HUP),
+        ("../stops default", "launcher", Signal::INT),
+        ("../stops default", "companion", Signal::TERM),
+        ("../stops default", "page-server", Signal::TERM),
+        ("../stops handler", "program", Signal::TERM),
+        ("../stops sigwait", "program", Signal::TERM),
+        ("../stops blocked", "program", Signal::TERM),
+        (
+            "--stations 2 --always-distribute ../stops sigwait",
+            "all",
+            Signal::TERM,
+        ),
+    ];
+    concurrently(cases, |(program, target, signal)| {
+        let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+            return;
+        };
+        let script = format!("exec env --default-signal {JOB} {program} >out");
+        let mut run = sandbox.start(&script);
+        run.wait_for_log("point 1");
+        let mut all = process_tree(Pid::from_child(&run.child.0));
+        all.retain(|pid| match target {
+            "all" => true,
+            "program" => Some(*pid) == run.program(),
+            "companion" => Some(*pid) == run.program().and_then(parent),
+            _ => proc_file(*pid, "cmdline").contains(target),
+        });
+        match target {
+            "launcher" => run.signal(signal),
+            _ => signal_all(&all, signal),
+        }
+        let stopped = run.finish();
+        stopped.assert_fails(85, "the final checkpoint has committed");
+        assert!(!stopped.log.contains("restarted"), "{}", stopped.log);
+        release_all(&sandbox);
+        sandbox.start(&script).finish().assert_fails(0, RESTORED);
+        assert_eq!(read_output(&sandbox), steps());
+    });
+}
+
+#[test]
+fn the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
+    let (Some(sandbox), Some(cluster)) =
+        (Sandbox::with_program("stops.c", ""), Cluster::start(None))
+    else {
+        return;
+    };
+    let start = || sandbox.start_on(&cluster, "--team-checkpoint-interval 1h ../stops handler");
+    let shut_down = |run: &Run<'_>, is_all: bool| {
+        let program = run.program().unwrap();
+        for host in cluster.network.hosts() {
+            let mut processes = host.processes();
+            processes.retain(|it| {
+                *it == program
+                    || proc_file(*it, "cmdline")
+                        .split('\0')
+                        .next()
+                        .is_some_and(|it| it.ends_with("plurix"))
+            });
+            if is_all || processes.contains(&program) {
+                signal_all(&processes, Signal::TERM);
+            }
+        }
+    };
+    let mut run = start();
+    run.wait_for_log("point 1");
+    shut_down(&run, false);
+    run.wait_for_log(RESTORED);
+    shut_down(&run, true);
+    signal_all(&process_tree(Pid::from_child(&run.child.0)), Signal::TERM);
+    let first = run.finish();
+    first.assert_fails(85, "the final checkpoint has committed");
+    release_all(&sandbox);
+    let second = start().finish();
+    second.assert_fails(0, RESTORED);
+    assert_eq!([first.text(), second.text()].concat(), steps());
+}
+
+#[test]
+fn resumed_output_is_complete_whatever_happened_to_its_file() {
+    let cases = [
+        (Signal::TERM, "true", ">>out"),
+        (Signal::TERM, "true", "1<>out"),
+        (Signal::TERM, "true", "| cat >>out"),
+        (Signal::TERM, "yes header | head -999 >out", ">>out 2>&1"),
+        (Signal::TERM, "truncate -s 100 out", ">>out"),
+        (Signal::KILL, "truncate -s 100 out", ">>out"),
+        (
+            Signal::KILL,
+            "printf 'other\\nstep 60\\nstep 6' >>out",
+            ">>out",
+        ),
+    ];
+    concurrently(cases, |(signal, change, redirection)| {
+        let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+            return;
+        };
+        let mut run = sandbox.start(&format!("exec {JOB} ../stops default >out"));
+        run.wait_for_log("point 1");
+        let launcher = Pid::from_child(&run.child.0);
+        run.signal(signal);
+        run.finish();
+        wait_for_members(launcher, 0);
+        release_all(&sandbox);
+        // The last two commands repeat the finished job.
+        for (change, redirection) in [(change, redirection), ("true", ">>out"), ("true", ">out")] {
+            let script = format!("{change}; {JOB} ../stops default {redirection}");
+            sandbox.start(&script).finish().assert_fails(0, "");
+            let output = read_output(&sandbox);
+            let lines = output
+                .split_inclusive('\n')
+                .filter(|it| it.contains("step"));
+            assert_eq!(String::from_iter(lines), steps(), "{script}");
+        }
+    });
+}
+
+#[test]
+fn a_write_error_loses_neither_work_nor_output() {
+    let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+        return;
+    };
+    let run = |rest| {
+        sandbox
+            .start(&format!("{JOB} ../stops default {rest}"))
+            .finish()
+    };
+    run(">/dev/full").assert_fails(1, "No space left");
+    release_all(&sandbox);
+    let resumed = run("| cat");
+    assert_contains(&resumed.log, RESTORED);
+    assert_eq!(resumed.text(), steps());
+    run(">out; truncate -s 100 out; truncate -s 200 out");
+    run(">>out").assert_fails(1, "truncate -s 94");
+    sandbox.start("truncate -s 94 out").finish();
+    run(">>out").assert_fails(0, "");
+    assert_eq!(read_output(&sandbox), steps());
+    for command in ["--help", "completions bash", "run --json true"] {
+        let outcome = sandbox.native(&format!("$PLURIX {command} >/dev/full"));
+        outcome.assert_fails(1, "No space left");
+    }
+}
