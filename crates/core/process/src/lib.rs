@@ -17,7 +17,8 @@
 //! **Invariants**
 //! 1. An [`Image`] and its pages describe the process at one instant, at which all threads are
 //!    stopped. State that cannot be restored prevents the checkpoint; see [`Error::Unsupported`].
-//! 2. A change to a file is in the undo log before it takes effect.
+//! 2. A change to a file is in the undo log before it takes effect, and can be undone after a
+//!    power failure.
 //! 3. A rollback removes only bytes that the program has written.
 
 #![cfg(all(target_os = "linux", target_arch = "x86_64"))]

@@ -75,17 +75,6 @@ impl CrashedHeap {
         end
     }
 
-    /// Changes the boot ID recorded for the last term, so that the next start assumes a power
-    /// failure.
-    fn simulate_power_loss(&self) {
-        let file = self.heap().join("cluster");
-        let mut identity = fs::read(&file).unwrap();
-        identity[48] ^= 0xff;
-        let covered = [&identity[..12], &identity[16..]].concat();
-        identity[12..16].copy_from_slice(&crc32fast::hash(&covered).to_le_bytes());
-        fs::write(file, identity).unwrap();
-    }
-
     fn command_line(&self) -> String {
         let (line, durability) = (server_args(&self.heap()), self.durability);
         format!("{line} --durability {durability}")
@@ -134,7 +123,7 @@ fn assert_truncated(ready: &Value, segment: &Path, at: usize) {
 fn torn_record_after_power_loss_is_truncated() {
     let crashed = CrashedHeap::new("durable");
     let end = crashed.append_torn_record();
-    crashed.simulate_power_loss();
+    simulate_reboot(&crashed.heap());
     let (ready, value) = crashed.restart();
     assert_truncated(&ready, &crashed.segment(), end);
     assert_eq!(ready["rolled_back"], false);
@@ -169,7 +158,7 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
         at = commit_offset(log, records, 5);
         log[at + 16..].fill(0);
     });
-    crashed.simulate_power_loss();
+    simulate_reboot(&crashed.heap());
     let (_server, ready) = Member::start_ready(&crashed.command_line());
     assert_truncated(&ready, &crashed.segment(), at);
     assert_eq!(ready["rolled_back"], true);
@@ -198,7 +187,7 @@ fn missing_synced_commit_is_corruption_after_power_loss() {
         let next = records[records.iter().position(|one| *one == at).unwrap() + 1];
         log[at..next].fill(0);
     });
-    crashed.simulate_power_loss();
+    simulate_reboot(&crashed.heap());
     let segment = crashed.segment().to_string();
     let refused = output(&crashed.command_line());
     assert_fails(&refused, 1, &["damaged", &segment, &format!("byte {at},")]);
@@ -218,4 +207,15 @@ fn corrupt_wal_is_reported_and_not_loaded() {
         (end / 2..end).find(|at| bytes[*at] != 0).unwrap()
     });
     fails(&server_args(&heap), 1, &["damaged", "nothing was loaded"]);
+}
+
+/// Changes the boot ID recorded for the last term, so that the next start assumes a power
+/// failure.
+pub(crate) fn simulate_reboot(heap: &Path) {
+    let file = heap.join("cluster");
+    let mut identity = fs::read(&file).unwrap();
+    identity[48] ^= 0xff;
+    let covered = [&identity[..12], &identity[16..]].concat();
+    identity[12..16].copy_from_slice(&crc32fast::hash(&covered).to_le_bytes());
+    fs::write(file, identity).unwrap();
 }

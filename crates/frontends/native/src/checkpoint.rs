@@ -184,6 +184,10 @@ impl Checkpointer {
                 .read(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
             let resident =
                 resident_pages(pid).max(self.shared.modified_pages.load(Ordering::Relaxed));
+            if self.shared.needs_space.swap(false, Ordering::Relaxed) {
+                self.free_space(resident, is_enabled)?;
+                continue;
+            }
             let expected = resident.saturating_sub(self.previous_pages.0) + self.previous_pages.1;
             let is_overdue = obstacle.as_ref().is_some_and(|it| it.is_reported);
             let journal_bytes = state.undo.end
@@ -223,6 +227,25 @@ impl Checkpointer {
                 Err(error) => self.on_obstacle(&mut obstacle, error.to_string())?,
             }
         }
+    }
+
+    /// Takes a checkpoint if that is possible soon, and deletes the backups of all but the latest.
+    fn free_space(&mut self, resident: u64, is_enabled: bool) -> Result<()> {
+        self.drop_fallback();
+        let (start, mut has_checkpoint) = (Instant::now(), false);
+        while is_enabled && !has_checkpoint && start.elapsed() < WARN_AFTER {
+            match self.checkpoint(resident) {
+                Ok(()) => has_checkpoint = true,
+                Err(error @ (Error::Host(_) | Error::NodeLost(_))) => return Err(error),
+                Err(_) => {
+                    self.main.call(|process, _| process.resume())?;
+                    self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
+                }
+            }
+        }
+        self.retire(self.positions)?;
+        self.main
+            .call(move |process, host| process.files().end_reclaim(host, has_checkpoint))
     }
 
     fn on_obstacle(&mut self, obstacle: &mut Option<Obstacle>, reason: String) -> Result<()> {
@@ -488,8 +511,12 @@ impl Checkpointer {
         let backups = self
             .main
             .call(move |process, _| Ok(process.files().take_backups(positions.undo)));
-        Files::delete_backups(backups?);
-        let heap = &self.shared.heap;
+        let (backups, heap) = (backups?, &self.shared.heap);
+        if !backups.is_empty() {
+            // A power failure must not return the job to a checkpoint that needs the backups.
+            heap.sync()?;
+            Files::delete_backups(backups);
+        }
         let state =
             heap.read(|tx, state| tx.set(self.progress, self.store.count()).map(|()| *state))?;
         heap.trim(|it| &mut it.undo, positions.undo)?;

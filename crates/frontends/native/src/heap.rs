@@ -18,6 +18,8 @@ use crate::{host_error, lock};
 #[derive(Debug)]
 pub(crate) struct Heap {
     pub(crate) number: u64,
+    /// The generation of the heap. The session ends if it changes.
+    pub(crate) generation: u32,
     station: Mutex<Station>,
     /// The time after which the cluster declares a silent worker failed.
     pub(crate) failure_timeout: Duration,
@@ -29,6 +31,7 @@ impl Heap {
     pub(crate) fn new(station: Station, number: u64, failure_timeout: Duration) -> Self {
         Self {
             number,
+            generation: station.generation().0,
             station: Mutex::new(station),
             failure_timeout,
             lease_start: Mutex::new(Instant::now()),
@@ -60,6 +63,14 @@ impl Heap {
         mut body: impl FnMut(&mut Transaction<'_>, &mut NativeState) -> plurix::Result<T>,
     ) -> Result<T> {
         self.read(|tx, _| NativeState::update(tx, self.number, &mut body))
+    }
+
+    /// Waits until all commits so far would survive a power failure of all page servers.
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.read(|tx, _| {
+            tx.durable();
+            Ok(())
+        })
     }
 
     /// Removes the entries of a journal that end at or before `position`.

@@ -27,6 +27,7 @@ mod page_map;
 mod peers;
 mod profile;
 mod signals;
+mod watchdog;
 mod worker;
 
 pub use bundle::{BundleError, BundleOptions, bundle};

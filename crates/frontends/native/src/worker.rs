@@ -33,6 +33,7 @@ use crate::heap::Heap;
 use crate::input::Feeder;
 use crate::output::{self, ENTRY_BYTES, Irreproducible, Output};
 use crate::page_map::{PageMap, Source};
+use crate::watchdog::Watchdog;
 use crate::{fallback, host_error, launch, lock, peers, profile};
 
 /// Maximum delay of output, input and signals.
@@ -52,6 +53,9 @@ pub(crate) struct Shared {
     pub(crate) input: Mutex<Option<Feeder>>,
     /// Number of modified pages that are in the caches of the stations, and not in the process.
     pub(crate) modified_pages: Arc<AtomicU64>,
+    /// Set if the program waits for disk space that backups occupy.
+    pub(crate) needs_space: AtomicBool,
+    watchdog: Watchdog,
     /// Held while output is being published.
     publisher: Mutex<()>,
     /// Set while `plurix run` is far behind with printing.
@@ -132,6 +136,23 @@ impl Host for JobHost {
             .update(|tx, state| state.undo.push(tx, record))
     }
 
+    fn sync_log(&mut self) -> Result<()> {
+        self.log_generation()
+            .map_or(Ok(()), |_| self.shared.heap.sync())
+    }
+
+    fn log_generation(&self) -> Option<u32> {
+        (!self.bundle.manifest.options.is_temporary).then_some(self.shared.heap.generation)
+    }
+
+    fn request_space(&mut self) {
+        self.shared.needs_space.store(true, Ordering::Relaxed);
+    }
+
+    fn set_waiting(&mut self, is_waiting: bool) {
+        self.shared.watchdog.set_waiting(is_waiting);
+    }
+
     fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
         self.shared
             .heap
@@ -169,7 +190,8 @@ impl Host for JobHost {
     fn set_directory(&mut self, path: &Path) -> Result<()> {
         self.shared
             .heap
-            .update(|tx, state| state.set_directory(tx, path))
+            .update(|tx, state| state.set_directory(tx, path))?;
+        self.sync_log()
     }
 
     fn warn(&mut self, text: String) {
@@ -300,6 +322,8 @@ fn run(
         heap,
         input: Mutex::default(),
         modified_pages: Arc::default(),
+        needs_space: AtomicBool::new(false),
+        watchdog: Watchdog::default(),
         publisher: Mutex::default(),
         is_backlogged: AtomicBool::new(false),
         wake_streams: Waker::new()?,
@@ -324,6 +348,11 @@ fn run(
     };
     let warnings = saved.map_or(Ok(Vec::new()), |it| it.image.check_limits())?;
     warnings.into_iter().for_each(|it| host.warn(it));
+    let watched = Arc::clone(&shared);
+    spawn("plurix-watchdog", move || {
+        watched.watchdog.run(&watched.heap)
+    })?;
+    host.set_waiting(true);
     let root = open_root(&mut host)?;
     let files = Files::roll_back(root, &mut host, saved.map(|it| &it.image))?;
     let (mut process, loader) = match &latest {
@@ -342,6 +371,7 @@ fn run(
             )?
         }
     };
+    host.set_waiting(false);
     *is_running = true;
     home.into_iter().for_each(|it| process.set_home(it));
     connected.into_iter().for_each(|it| process.attach(it));
@@ -557,6 +587,8 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit, is_suspect: boo
         let _: () = state.exit = exit;
         Ok(())
     })?;
+    // The backups are deleted next, so the program must not run again.
+    host.sync_log()?;
     // The other threads stop at this lock, so that they do not mistake the end for a failure.
     let mut station = shared.heap.station();
     let result = end_job(&mut station, shared.heap.number, exit);

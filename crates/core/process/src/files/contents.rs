@@ -1,9 +1,10 @@
 //! Logs the changes to the contents of regular files.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -11,9 +12,9 @@ use libc::*;
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::{
-    Change, Changed, FileId, Files, Location, Outcome, Request, is_unlinked, with_owner_access,
+    Change, Changed, FileId, Files, Location, Outcome, Purpose, Request, is_unlinked, nfs, space,
 };
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Result};
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{Host, Tracee};
 use crate::{RangeSet, procfs, sys};
@@ -22,8 +23,12 @@ use crate::{RangeSet, procfs, sys};
 const PART_BYTES: u64 = 16 << 20;
 /// A larger write is not worth copying in order to save one stop of the program.
 const EMULATED_BYTES_MAX: u64 = 64 << 10;
-/// Old contents of at least this size are saved in a backup instead of the log.
-const BACKUP_BYTES_MIN: u64 = 1 << 20;
+/// A block of this size gets a [reserve](super::durability) copy after this many overwrites, whose
+/// syncs have cost about as much as the copy.
+const RESERVE_BYTES: u64 = 4 << 20;
+const RESERVE_AFTER: u32 = 16;
+/// The kernel writes at most this much in one call.
+const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 /// After this many extensions in an epoch, each record claims more than the program has written.
 const EXACT_CLAIMS: u32 = 64;
 /// Number of bytes by which an append is searched for.
@@ -38,7 +43,8 @@ pub(crate) struct Write {
     buffers: Vec<[u64; 2]>,
     /// The explicit file offset, if there is one.
     pub(crate) offset: Option<u64>,
-    is_append: bool,
+    /// The flags of `pwritev2`.
+    flags: c_int,
 }
 
 impl Write {
@@ -68,15 +74,19 @@ impl Write {
             metadata,
             buffers,
             offset: has_offset.then_some(offset),
-            is_append: call.number == SYS_pwritev2 && flags & RWF_APPEND as u64 != 0,
+            flags: if call.number == SYS_pwritev2 {
+                flags as c_int
+            } else {
+                0
+            },
         }))
     }
 
-    fn length(&self) -> u64 {
+    pub(super) fn length(&self) -> u64 {
         self.buffers
             .iter()
             .fold(0, |sum, it| it[1].saturating_add(sum))
-            .min(i32::MAX as u64)
+            .min(WRITE_BYTES_MAX)
     }
 
     /// Passes the bytes to `write`, which returns how many it has accepted or the error for the
@@ -131,9 +141,9 @@ pub(super) fn open_descriptor(tracee: Tracee, number: u64) -> Result<Option<(Fil
 #[derive(Debug)]
 pub(super) struct Target<'a> {
     /// A link in `/proc` to an open descriptor of the file.
-    link: PathBuf,
-    metadata: &'a Metadata,
-    id: FileId,
+    pub(super) link: PathBuf,
+    pub(super) metadata: &'a Metadata,
+    pub(super) id: FileId,
 }
 
 impl<'a> Target<'a> {
@@ -148,38 +158,98 @@ impl<'a> Target<'a> {
 
 impl Files {
     /// Logs a write, and performs it if its position could change before the program does.
-    pub(crate) fn on_write(&mut self, request: &mut Request<'_>, write: &Write) -> Result<Outcome> {
+    /// Withdraws a write that backups may have cut short, or whose disk `is_releasing` space.
+    pub(super) fn on_write(
+        &mut self,
+        request: &mut Request<'_>,
+        write: &Write,
+        is_releasing: bool,
+    ) -> Result<Outcome> {
         const ACTION: &str = "inspect a file of the program";
         let (mut file, length) = (&write.file, write.length());
         let Some(target) = Target::new(file, &write.metadata) else {
             return Ok(Outcome::Proceed);
         };
-        let flags = fcntl_getfl(file).context(ACTION)?;
+        let mut flags = fcntl_getfl(file).context(ACTION)?;
+        if write.flags & RWF_NOAPPEND != 0 {
+            flags.remove(OFlags::APPEND);
+        }
         if flags & OFlags::RWMODE == OFlags::RDONLY || length == 0 {
             return Ok(Outcome::Proceed);
         }
-        let is_append = write.is_append || flags.contains(OFlags::APPEND);
+        let is_append = write.flags & RWF_APPEND != 0 || flags.contains(OFlags::APPEND);
         let limit = sys::prlimit(request.tracee.pid, RLIMIT_FSIZE, None).context(ACTION)?;
-        // The companion has neither the alignment for direct I/O nor the program's size limit.
-        let can_emulate =
-            !flags.contains(OFlags::DIRECT) && write.metadata.len() + length <= limit.soft;
-        if flags.contains(OFlags::APPEND) && can_emulate {
-            return write.emulate(request.tracee, |bytes| self.append(request, file, bytes));
-        }
-        let offset = match write.offset {
-            _ if is_append => write.metadata.len(),
-            Some(offset) => offset,
-            None => file.stream_position().context(ACTION)?,
+        let position = file.stream_position().unwrap_or(0);
+        let offset = if is_append {
+            write.metadata.len()
+        } else {
+            write.offset.unwrap_or(position)
         };
-        self.before_write(request.host, &target, offset..offset.saturating_add(length))?;
-        // Another thread could move the file offset before this one continues.
-        if !request.is_alone && write.offset.is_none() {
-            if length <= EMULATED_BYTES_MAX && can_emulate && !is_append {
-                return write.emulate(request.tracee, |bytes| Ok(file.write(bytes)));
-            }
-            request.events.complete_syscall(request.tracee.tid)?;
+        let end = offset.saturating_add(length);
+        // The companion has neither the alignment for direct I/O nor the program's size limit.
+        let can_emulate = !flags.contains(OFlags::DIRECT) && end <= limit.soft;
+        let is_logged_append = flags.contains(OFlags::APPEND) && can_emulate;
+        if !is_logged_append {
+            self.before_write(request.host, &target, offset..end)?;
         }
-        Ok(Outcome::Proceed)
+        let mut devices = self
+            .backups
+            .iter()
+            .rev()
+            .filter_map(|it| Some(it.id?.device));
+        let is_watched = (is_releasing || devices.any(|it| it == target.id.device))
+            && end <= limit.soft
+            && !self.replays.contains_key(&target.id);
+        // Another thread could move the file offset before this one continues.
+        let is_racy = !request.is_alone && write.offset.is_none();
+        let outcome = if is_logged_append {
+            write.emulate(request.tracee, |bytes| self.append(request, file, bytes))?
+        } else if !is_racy && !is_watched {
+            Outcome::Proceed
+        } else if length <= EMULATED_BYTES_MAX && can_emulate && write.flags == 0 {
+            write.emulate(request.tracee, |bytes| {
+                Ok(match write.offset {
+                    Some(offset) => file.write_at(bytes, offset),
+                    None => file.write(bytes),
+                })
+            })?
+        } else {
+            request.complete().map(|_| Outcome::Proceed)?
+        };
+        let result = match outcome {
+            Outcome::Return(result) => result,
+            _ => request.result.unwrap_or(0),
+        };
+        match is_watched.then(|| self.check_write(write, result)) {
+            None | Some(Ok(())) => return Ok(outcome),
+            Some(Err(error)) if space::is_full(&error) => {}
+            Some(Err(error)) => {
+                return Ok(Outcome::Return(-i64::from(
+                    error.raw_os_error().unwrap_or(EIO),
+                )));
+            }
+        }
+        if is_append && result > 0 {
+            if file.metadata().context(ACTION)?.len() > offset + result as u64 {
+                // Another process has appended as well.
+                return Ok(outcome);
+            }
+            file.set_len(offset).context(ACTION)?;
+        }
+        file.seek(SeekFrom::Start(position)).context(ACTION)?;
+        Ok(Outcome::Retry)
+    }
+
+    /// Fails if a write with `result` has run out of space, or if a file server rejects it.
+    fn check_write(&mut self, write: &Write, result: i64) -> io::Result<()> {
+        if space::is_full_result(result) || (0..write.length() as i64).contains(&result) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let remote = self.remote_devices.entry(write.metadata.dev());
+        match remote.or_insert_with(|| nfs::is_remote(&write.file)) {
+            true => write.file.sync_data(),
+            false => Ok(()),
+        }
     }
 
     /// Appends `bytes`, except for those that the file still has from before a rollback.
@@ -224,6 +294,7 @@ impl Files {
                 },
             )?;
             self.forget_saved(id, offset);
+            self.flush(request.host)?;
         }
         Ok(match new.len() == bytes.len() {
             true => file.write(new),
@@ -254,7 +325,11 @@ impl Files {
         if target.metadata.nlink() == 0 {
             return Ok(None);
         }
-        host.check_lease()?;
+        self.sync_name(Some(id))?;
+        self.renew_window(host, target.metadata)?;
+        if self.changed.get(&id).is_some_and(|it| size > it.claimed) {
+            self.shared.insert(id);
+        }
         if !self.changed.contains_key(&id) {
             let path = fs::read_link(&target.link).context("find a file of the program")?;
             let location = match is_unlinked(&path) {
@@ -282,6 +357,18 @@ impl Files {
         target: &Target<'_>,
         range: Range<u64>,
     ) -> Result<()> {
+        self.log_write(host, target, range, Purpose::Write)?;
+        self.flush(host)
+    }
+
+    /// Like [`before_write`](Self::before_write), without flushing the log.
+    pub(super) fn log_write(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        range: Range<u64>,
+        purpose: Purpose,
+    ) -> Result<()> {
         let size = target.metadata.len();
         let Some(changed) = self.touch(host, target, range.clone())? else {
             return Ok(());
@@ -292,7 +379,10 @@ impl Files {
         }
         let old = RangeSet::from(range.start..range.end.min(changed.floor).min(size));
         let unsaved = old.difference(&changed.saved.within(range.clone()).collect());
-        changed.saved.extend(unsaved.iter());
+        let is_synced = !unsaved.is_empty() && host.log_generation().is_some();
+        let reserve = is_synced
+            .then(|| changed.count_overwrite(range.start, size))
+            .flatten();
         let (location, from) = (changed.location.clone(), changed.floor);
         if range.end > changed.claimed {
             changed.claims += 1;
@@ -310,11 +400,20 @@ impl Files {
                 Change::Extended { from, to },
             )?;
         }
-        unsaved
-            .iter()
-            .try_for_each(|it| self.save(host, target, &location, it))?;
-        // Saving a large range can take longer than the lease lasts.
-        host.check_lease()
+        let reserve = reserve.map(|it| (it, Purpose::Reserve));
+        for (range, purpose) in reserve
+            .into_iter()
+            .chain(unsaved.iter().map(|it| (it, purpose)))
+        {
+            self.save(host, (target, &location), range.clone(), purpose)?;
+            self.changed
+                .entry(target.id)
+                .and_modify(|it| match purpose {
+                    Purpose::Reserve => it.reserved.insert(range),
+                    _ => it.saved.insert(range),
+                });
+        }
+        Ok(())
     }
 
     /// Logs that the file is about to get `new_size`.
@@ -332,7 +431,12 @@ impl Files {
             // The bytes that an earlier execution has appended disappear.
             self.replays.remove(&id);
         }
-        self.before_write(host, target, new_size.min(size)..new_size.max(size))?;
+        self.log_write(
+            host,
+            target,
+            new_size.min(size)..new_size.max(size),
+            Purpose::Write,
+        )?;
         if let Some(changed) = self
             .changed
             .get(&id)
@@ -348,86 +452,7 @@ impl Files {
                 (changed.floor, changed.claimed) = (new_size, new_size);
             }
         }
-        Ok(())
-    }
-
-    /// Saves the whole contents of files that the program can change through a mapping.
-    pub(crate) fn save_mapped<'a>(
-        &mut self,
-        host: &mut dyn Host,
-        files: impl Iterator<Item = &'a Location>,
-    ) -> Result<()> {
-        for location in files {
-            let action = format!("save the contents of {}", self.root.describe(location));
-            let file = File::open(self.root.resolve(location)).context(&action)?;
-            let metadata = file.metadata().context(&action)?;
-            if let Some(target) = Target::new(&file, &metadata) {
-                self.before_write(host, &target, 0..metadata.len())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Saves the current bytes in `range`.
-    fn save(
-        &mut self,
-        host: &mut dyn Host,
-        target: &Target<'_>,
-        file: &Location,
-        range: Range<u64>,
-    ) -> Result<()> {
-        let failed = |root: &super::Root, source| Error::System {
-            action: format!("save the old contents of {}", root.describe(file)),
-            source,
-        };
-        let open = || File::open(&target.link);
-        let mut source = open()
-            .or_else(|_| with_owner_access(&target.link, open))
-            .map_err(|error| failed(&self.root, error))?;
-        let (offset, length) = (range.start, range.end - range.start);
-        if length >= BACKUP_BYTES_MIN {
-            let backup = Self::backup_name(file);
-            let path = self.root.resolve(&backup);
-            let mut copy = || {
-                let mut copy = File::options()
-                    .write(true)
-                    .create_new(true)
-                    .mode(0o600)
-                    .open(&path)?;
-                source.seek(SeekFrom::Start(offset))?;
-                io::copy(&mut (&source).take(length), &mut copy)?;
-                copy.sync_data()
-            };
-            // A partial copy restores only unchanged bytes, so the record can precede it.
-            self.log(
-                host,
-                file,
-                Some(target.id),
-                Change::Copied { offset, backup },
-            )?;
-            if copy().is_ok() {
-                return Ok(());
-            }
-            // The disk is full or the directory is read-only, so use the log instead.
-            let _ = fs::remove_file(&path);
-        }
-        for offset in range.clone().step_by(BACKUP_BYTES_MIN as usize) {
-            let mut bytes = vec![0; BACKUP_BYTES_MIN.min(range.end - offset) as usize];
-            let count = source
-                .read_at(&mut bytes, offset)
-                .map_err(|error| failed(&self.root, error))?;
-            bytes.truncate(count);
-            self.log(
-                host,
-                file,
-                Some(target.id),
-                Change::Overwritten {
-                    offset,
-                    bytes: bytes.into(),
-                },
-            )?;
-        }
-        Ok(())
+        self.flush(host)
     }
 }
 
@@ -440,6 +465,24 @@ impl Changed {
             claimed: size,
             claims: 0,
             saved: RangeSet::default(),
+            reserved: RangeSet::default(),
+            overwrites: BTreeMap::new(),
         }
+    }
+
+    /// Counts an overwrite at `offset` of a file with `size` bytes. Returns the block to reserve.
+    fn count_overwrite(&mut self, offset: u64, size: u64) -> Option<Range<u64>> {
+        let start = offset - offset % RESERVE_BYTES;
+        let count = self.overwrites.entry(start).or_default();
+        *count += 1;
+        let block = start..(start + RESERVE_BYTES).min(self.floor).min(size);
+        let saved: u64 = (*count == RESERVE_AFTER && !self.is_new).then(|| {
+            self.saved
+                .within(block.clone())
+                .map(|it| it.end - it.start)
+                .sum()
+        })?;
+        // A few more large writes would complete the block.
+        (saved < RESERVE_BYTES / 2).then_some(block)
     }
 }

@@ -31,6 +31,11 @@ impl Location {
         Self(self.path().with_file_name(name).into())
     }
 
+    /// Iterates over this location and the directories above it.
+    pub(super) fn ancestors(&self) -> impl Iterator<Item = Self> {
+        self.path().ancestors().map(|it| Self(it.into()))
+    }
+
     pub(crate) fn is_root(&self) -> bool {
         self.0.is_empty()
     }
@@ -47,7 +52,7 @@ impl Location {
     }
 }
 
-fn has_name_prefix(path: &Path, prefix: &str) -> bool {
+pub(super) fn has_name_prefix(path: &Path, prefix: &str) -> bool {
     path.file_name()
         .is_some_and(|it| it.as_bytes().starts_with(prefix.as_bytes()))
 }
@@ -57,13 +62,13 @@ fn has_name_prefix(path: &Path, prefix: &str) -> bool {
 pub(crate) fn is_unlinked(path: &Path) -> bool {
     procfs::strip_deleted(path).is_some()
         || has_name_prefix(path, BACKUP_PREFIX)
-        || has_name_prefix(path, ".nfs")
+        || super::nfs::silly_renamed_inode(path).is_some()
 }
 
 /// Identifies a file on this host. The time of creation distinguishes files that reuse an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FileId {
-    device: u64,
+    pub(super) device: u64,
     pub(super) inode: u64,
     pub(super) created: Option<SystemTime>,
 }
@@ -75,6 +80,20 @@ impl FileId {
             inode: metadata.ino(),
             created: metadata.created().ok(),
         }
+    }
+
+    /// Compares the parts that are the same on all hosts. Not all hosts know the time of creation.
+    pub(super) fn matches(self, inode: u64, created: Option<SystemTime>) -> bool {
+        self.inode == inode
+            && self
+                .created
+                .zip(created)
+                .is_none_or(|(now, then)| now == then)
+    }
+
+    /// Returns `false` if the file may be on a file server.
+    pub(super) fn is_on_block_device(self) -> bool {
+        rustix::fs::major(self.device) != 0
     }
 }
 
@@ -221,8 +240,8 @@ impl NamedFile {
     pub(crate) fn open(&self, root: &Root, flags: i32) -> Result<File> {
         let unavailable = |reason: &dyn std::fmt::Display| root.unavailable(&self.location, reason);
         let flags = OFlags::from_bits_retain(flags as u32) | OFlags::CLOEXEC;
-        let file = rustix::fs::open(root.resolve(&self.location), flags, 0.into());
-        let file = File::from(file.map_err(|error| unavailable(&error))?);
+        let file = super::access::open_as_owner(&root.resolve(&self.location), flags);
+        let file = file.map_err(|error| unavailable(&error))?;
         let now = file.metadata().map_err(|error| unavailable(&error))?;
         let is_pseudo = ["/proc", "/sys"]
             .iter()

@@ -12,18 +12,26 @@
 //! | deleting, replacing | the file itself, under a hidden name in its directory |
 //! | creating, renaming, `chmod` | the names or the old mode |
 
+mod access;
+mod backups;
 mod contents;
+mod durability;
 mod location;
+mod mapped;
 mod names;
+mod nfs;
 mod rollback;
+mod space;
 mod sync;
+mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -32,6 +40,7 @@ use crate::error::{Context as _, Result};
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{Events, Host, Tracee};
 use crate::{RangeSet, Replay};
+use backups::{Backup, Extract, Purpose};
 pub(crate) use contents::Write;
 use location::BACKUP_PREFIX;
 pub use location::Root;
@@ -49,17 +58,27 @@ struct Record {
     file: Location,
     /// The file's inode number, if it already exists.
     inode: Option<u64>,
-    /// When the program created the file, if it may delete it without a backup.
+    /// When the file was created, unless an overlay file system may still copy it up.
     created: Option<SystemTime>,
+    /// Whether another process is known to extend the file.
+    is_shared: bool,
     change: Change,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Change {
-    /// The entry is created. A regular file or a directory is empty at first.
-    Created,
-    /// The file gets this additional name, or a symbolic link or special file is created.
-    Linked,
+    /// An entry with this file type is about to be created, or else a hard link.
+    Creating {
+        kind: Option<u32>,
+    },
+    /// Follows `Creating`, and identifies the entry. `is_link` is set if the file has other names.
+    Created {
+        kind: u32,
+        size: u64,
+        is_link: bool,
+    },
+    /// A file that was created in the same epoch has been deleted.
+    Deleted,
     /// The file is moved here from `from`. A backup may be linked instead.
     Renamed {
         from: Location,
@@ -89,15 +108,23 @@ enum Change {
     Overwritten {
         offset: u64,
         bytes: Bytes,
+        purpose: Purpose,
     },
-    /// The old bytes at `offset` are in a backup, because they are large.
+    /// The backup that the record names is about to be written.
+    Copying,
+    /// The old bytes are in a backup, because they are large.
     Copied {
-        offset: u64,
-        backup: Location,
+        extract: Extract,
+        purpose: Purpose,
     },
     Mode(u32),
     /// The file is deleted, although no backup could be made.
-    Lost,
+    Lost {
+        mode: u32,
+    },
+    Window(durability::Window),
+    /// The backups of the earlier records are deleted for lack of [space].
+    Forfeited,
 }
 
 /// A system call of the program that has not taken effect yet.
@@ -108,6 +135,17 @@ pub(crate) struct Request<'a> {
     pub(crate) is_alone: bool,
     pub(crate) events: &'a mut Events,
     pub(crate) host: &'a mut dyn Host,
+    /// The result of the call, once the kernel has executed it.
+    pub(crate) result: Option<i64>,
+}
+
+impl Request<'_> {
+    /// Lets the kernel execute the call, and returns its result.
+    fn complete(&mut self) -> Result<i64> {
+        Ok(*self
+            .result
+            .insert(self.events.complete_syscall(self.tracee.tid)?))
+    }
 }
 
 /// What happens to a system call that the companion has handled.
@@ -117,6 +155,8 @@ pub(crate) enum Outcome {
     Proceed,
     /// The call is skipped, and has this result.
     Return(i64),
+    /// The thread makes the call again after a short pause.
+    Retry,
 }
 
 /// What the undo log of the current epoch records about one regular file.
@@ -133,20 +173,18 @@ struct Changed {
     claims: u32,
     /// The bytes whose old contents are in the log.
     saved: RangeSet,
-}
-
-#[derive(Debug)]
-struct Backup {
-    /// The position of the record that refers to the backup.
-    position: u64,
-    location: Location,
-    id: Option<FileId>,
+    /// The bytes that have a [reserve](durability) copy.
+    reserved: RangeSet,
+    /// Number of overwrites in each block that has no reserve copy.
+    overwrites: BTreeMap<u64, u32>,
 }
 
 /// The part of a checkpoint that describes the program's changes to files.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(crate) log_position: u64,
+    hidden: BTreeMap<u64, Location>,
+    has_protected_mapping: bool,
     replays: Vec<(Location, Replay)>,
     foreign: Vec<Location>,
     retained_directories: BTreeSet<Location>,
@@ -161,6 +199,23 @@ pub struct Files {
     root_path: Option<PathBuf>,
     /// The position that follows the last record.
     log_position: u64,
+    /// The position at which this execution of the program has started.
+    first_position: u64,
+    /// Whether the log has records that must be durable before the next change.
+    needs_flush: bool,
+    /// The start and the times of the current [window](durability::Window).
+    window: Option<(Instant, Range<i64>)>,
+    /// The log position and the new name of each inode whose rename or link may not be durable.
+    new_names: BTreeMap<u64, (u64, Location)>,
+    /// Files that other processes have extended while the program was writing them.
+    shared: BTreeSet<FileId>,
+    /// The inodes of deleted files that are in use, and have a hidden name.
+    hidden: BTreeMap<u64, Location>,
+    /// Whether `mprotect` could make a mapping of a file writable.
+    has_protected_mapping: bool,
+    /// Caches [`nfs::is_remote`] for each device.
+    remote_devices: BTreeMap<u64, bool>,
+    space: space::Space,
     changed: BTreeMap<FileId, Changed>,
     /// Files and directories to sync for the next checkpoint, in addition to those in `changed`.
     unsynced: BTreeSet<Location>,
@@ -189,6 +244,15 @@ impl Files {
             root_path: root.path(),
             root,
             log_position: 0,
+            first_position: 0,
+            needs_flush: false,
+            window: None,
+            new_names: BTreeMap::new(),
+            shared: BTreeSet::new(),
+            hidden: BTreeMap::new(),
+            has_protected_mapping: false,
+            remote_devices: BTreeMap::new(),
+            space: space::Space::default(),
             changed: BTreeMap::new(),
             unsynced: BTreeSet::new(),
             backups: Vec::new(),
@@ -218,32 +282,34 @@ impl Files {
         id: Option<FileId>,
         change: Change,
     ) -> Result<u64> {
-        let is_new = |id: &FileId| self.changed.get(id).is_some_and(|it| it.is_new);
+        let changed = id.and_then(|it| self.changed.get(&it));
+        let is_shared = id.is_some_and(|it| self.shared.contains(&it));
+        let is_lazy = match &change {
+            Change::Created { .. }
+            | Change::Deleted
+            | Change::Extended { .. }
+            | Change::Appended { .. } => true,
+            Change::Mode(_) => changed.is_some_and(|it| it.is_new),
+            Change::Overwritten { offset, bytes, .. } => changed.is_some_and(|it| {
+                let range = *offset..offset + bytes.len() as u64;
+                it.is_new || it.reserved.within(range.clone()).eq([range])
+            }),
+            _ => false,
+        };
+        self.needs_flush |= is_shared || !is_lazy;
+        let is_copied_up =
+            changed.is_some() || !matches!(change, Change::Renamed { .. } | Change::Mode(_));
         let record = Record {
             file: file.clone(),
             inode: id.map(|it| it.inode),
-            created: id.filter(is_new).and_then(|it| it.created),
+            created: id.filter(|_| is_copied_up).and_then(|it| it.created),
+            is_shared,
             change,
         };
         let bytes = postcard::to_allocvec(&record).map_err(io::Error::other);
         let position = host.log(&bytes.context("encode an undo record")?)?;
         self.log_position = position + 1;
-        self.on_record(position, &record, id);
         Ok(position)
-    }
-
-    /// Updates the list of backups for a record in the log.
-    fn on_record(&mut self, position: u64, record: &Record, id: Option<FileId>) {
-        let (location, id) = match &record.change {
-            Change::Copied { backup, .. } => (backup.clone(), None),
-            Change::Renamed { .. } if record.file.is_backup() => (record.file.clone(), id),
-            _ => return,
-        };
-        self.backups.push(Backup {
-            position,
-            location,
-            id,
-        });
     }
 
     /// Returns an unused name for a backup in the directory of `file`.
@@ -349,11 +415,15 @@ impl Files {
         }
         let snapshot = Snapshot {
             log_position: self.log_position,
+            hidden: self.hidden.clone(),
+            has_protected_mapping: self.has_protected_mapping,
             replays: self.replays.values().cloned().collect(),
             foreign: self.foreign.values().cloned().collect(),
             retained_directories: self.retained_directories.clone(),
             witnesses: self.witnesses.clone(),
         };
+        self.window = None;
+        self.space.on_checkpoint();
         self.save_mapped(host, mapped)?;
         self.publish_root(host)?;
         Ok((snapshot, self.take_unsynced()))
@@ -373,27 +443,6 @@ impl Files {
         {
             Some(path) => host.set_directory(self.root_path.insert(path)),
             None => Ok(()),
-        }
-    }
-
-    /// Returns the backups that only records before `position` refer to. Pass them to
-    /// [`delete_backups`](Self::delete_backups) before those records are removed.
-    pub fn take_backups(&mut self, position: u64) -> Vec<PathBuf> {
-        let old = self.backups.extract_if(.., |it| it.position < position);
-        old.map(|it| self.root.resolve(&it.location)).collect()
-    }
-
-    /// Deletes backups. Failures are ignored, because they only waste space.
-    pub fn delete_backups(paths: Vec<PathBuf>) {
-        for path in paths {
-            let delete = || fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
-            // The program may have made the directory read-only since.
-            if delete()
-                .is_err_and(|it| it.kind() == io::ErrorKind::PermissionDenied || path.is_file())
-                && let Some(directory) = path.parent()
-            {
-                let _ = with_owner_access(directory, delete);
-            }
         }
     }
 
@@ -422,17 +471,6 @@ impl Files {
             self.root.describe(file)
         ));
     }
-}
-
-/// Runs `action` while the owner of `path` has all permissions for it.
-fn with_owner_access<T>(
-    path: &std::path::Path,
-    action: impl FnOnce() -> io::Result<T>,
-) -> io::Result<T> {
-    let original = fs::metadata(path)?.permissions();
-    fs::set_permissions(path, PermissionsExt::from_mode(original.mode() | 0o700))?;
-    let result = action();
-    fs::set_permissions(path, original).and(result)
 }
 
 /// Returns a random number that is not suitable for secrets.

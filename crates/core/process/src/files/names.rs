@@ -13,8 +13,10 @@ use libc::*;
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::contents::{Target, open_descriptor};
-use super::{BACKUP_PREFIX, Change, Changed, FileId, Files, Location, Outcome, Request};
-use crate::error::Result;
+use super::{
+    BACKUP_PREFIX, Backup, Change, Changed, FileId, Files, Location, Outcome, Request, space,
+};
+use crate::error::{Context as _, Result};
 use crate::tracer::{Host, Tracee};
 
 /// Offsets of the length and of the name in `struct linux_dirent64`.
@@ -96,7 +98,7 @@ impl Entry {
 
 impl Files {
     /// Logs a system call that changes files, other than a write.
-    pub(crate) fn on_syscall(&mut self, request: &mut Request<'_>) -> Result<Outcome> {
+    pub(super) fn on_syscall(&mut self, request: &mut Request<'_>) -> Result<Outcome> {
         const CWD: u64 = AT_FDCWD as u64;
         let [a, b, c, d, e, _] = request.call.arguments;
         let tracee = request.tracee;
@@ -115,16 +117,17 @@ impl Files {
                 request,
                 Some(format!("/proc/{}/fd/{}", tracee.tid, a as c_int).into()),
             ),
-            SYS_mkdir => self.create(request, entry(CWD, a), Change::Created),
-            SYS_mkdirat => self.create(request, entry(a, b), Change::Created),
-            SYS_mknod => self.create(request, entry(CWD, a), Change::Linked),
-            SYS_mknodat => self.create(request, entry(a, b), Change::Linked),
-            SYS_link | SYS_symlink => self.create(request, entry(CWD, b), Change::Linked),
-            SYS_symlinkat => self.create(request, entry(b, c), Change::Linked),
-            SYS_linkat => self.create(request, entry(c, d), Change::Linked),
+            SYS_mkdir => self.create(request, entry(CWD, a), Some(S_IFDIR)),
+            SYS_mkdirat => self.create(request, entry(a, b), Some(S_IFDIR)),
+            SYS_mknod => self.create(request, entry(CWD, a), Some(b as u32 & S_IFMT)),
+            SYS_mknodat => self.create(request, entry(a, b), Some(c as u32 & S_IFMT)),
+            SYS_symlink => self.create(request, entry(CWD, b), Some(S_IFLNK)),
+            SYS_symlinkat => self.create(request, entry(b, c), Some(S_IFLNK)),
+            SYS_link => self.create(request, entry(CWD, b), None),
+            SYS_linkat => self.create(request, entry(c, d), None),
             // A Unix socket's address is its family, followed by a path unless it is abstract.
             SYS_bind if matches!(tracee.read::<[u8; 3]>(b), Ok([1, 0, 1..=255])) => {
-                self.create(request, entry(CWD, b + 2), Change::Linked)
+                self.create(request, entry(CWD, b + 2), Some(S_IFSOCK))
             }
             SYS_unlink => self.delete(request, entry(CWD, a), false),
             SYS_rmdir => self.delete(request, entry(CWD, a), true),
@@ -160,7 +163,8 @@ impl Files {
     /// Lets the program make its call, and returns whether it succeeded.
     fn complete(&mut self, request: &mut Request<'_>, entry: &Entry) -> Result<bool> {
         self.unsynced.insert(entry.location.sibling(""));
-        Ok(request.events.complete_syscall(request.tracee.tid)? >= 0)
+        self.flush(request.host)?;
+        Ok(request.complete()? >= 0)
     }
 
     fn open(
@@ -183,37 +187,56 @@ impl Files {
             }
         }
         let entry = self.entry(&path).filter(|_| flags & O_CREAT != 0);
-        self.create(request, entry, Change::Created)
+        self.create(request, entry, Some(S_IFREG))
     }
 
+    /// Handles a call that creates an entry with the file type `kind`, or else a hard link.
     fn create(
         &mut self,
         request: &mut Request<'_>,
         entry: Option<Entry>,
-        change: Change,
+        kind: Option<u32>,
     ) -> Result<Outcome> {
         let Some(entry) = entry else {
             return Ok(Outcome::Proceed);
         };
-        let is_mkdir = matches!(request.call.number, SYS_mkdir | SYS_mkdirat);
+        let (is_mkdir, change) = (kind == Some(S_IFDIR), Change::Creating { kind });
         if is_mkdir && self.retained_directories.remove(&entry.location) && entry.is_directory() {
             self.log(request.host, &entry.location, None, change)?;
+            self.flush(request.host)?;
             return Ok(Outcome::Return(0));
         }
         if entry.metadata.is_some() {
             return Ok(Outcome::Proceed);
         }
-        let is_created = matches!(change, Change::Created);
         let position = self.log(request.host, &entry.location, None, change)?;
         if !self.complete(request, &entry)? {
             // Another process may have created the entry, which a rollback must not delete.
             request.host.remove_record(position)?;
-        } else if let Ok(metadata) = fs::symlink_metadata(&entry.path)
-            && metadata.is_file()
-        {
-            if !is_created {
+            request.host.sync_log()?;
+        } else if let Ok(metadata) = fs::symlink_metadata(&entry.path) {
+            let change = Change::Created {
+                kind: metadata.mode() & S_IFMT,
+                size: if kind == Some(S_IFREG) {
+                    0
+                } else {
+                    metadata.len()
+                },
+                is_link: kind.is_none() && metadata.nlink() > 1,
+            };
+            self.log(
+                request.host,
+                &entry.location,
+                Some(FileId::of(&metadata)),
+                change,
+            )?;
+            if metadata.is_file() && kind.is_none() {
+                // The rollback cannot tell a file that was unnamed from that of another process.
+                request.host.sync_log()?;
+                self.new_names
+                    .insert(metadata.ino(), (self.log_position, entry.location.clone()));
                 self.links.insert(metadata.ino(), entry.location);
-            } else if metadata.len() == 0 {
+            } else if metadata.is_file() && metadata.len() == 0 {
                 self.changed
                     .insert(FileId::of(&metadata), Changed::new(entry.location, 0, true));
             }
@@ -240,7 +263,7 @@ impl Files {
             && let Some(target) = Target::new(&file, &metadata).filter(|_| metadata.len() != size)
         {
             self.before_truncate(request.host, &target, size)?;
-            request.events.complete_syscall(request.tracee.tid)?;
+            request.complete()?;
         }
         Ok(Outcome::Proceed)
     }
@@ -270,10 +293,19 @@ impl Files {
             (SYS_fallocate, _) => self.before_write(request.host, &target, offset..end)?,
             _ => {
                 self.on_mapped_for_writing(metadata.ino());
-                self.before_write(request.host, &target, 0..size)?;
+                let is_protected = request.call.arguments[2] as c_int & PROT_WRITE == 0;
+                self.has_protected_mapping |= is_protected;
+                if is_protected {
+                    // A checkpoint stores an unnamed file, and does not observe `mprotect`.
+                    self.unnamed
+                        .entry(target.id)
+                        .and_modify(|it| it.1.insert(0..size));
+                } else {
+                    self.before_stores(request.host, &target)?;
+                }
             }
         }
-        request.events.complete_syscall(request.tracee.tid)?;
+        request.complete()?;
         Ok(Outcome::Proceed)
     }
 
@@ -312,7 +344,7 @@ impl Files {
             self.replays.remove(&id);
         }
         let (backup, from) = (Self::backup_name(&entry.location), entry.location.clone());
-        self.log(
+        let position = self.log(
             host,
             &backup,
             entry.id(),
@@ -321,12 +353,29 @@ impl Files {
                 is_exchange: false,
             },
         )?;
+        self.flush(host)?;
         let path = self.root.resolve(&backup);
         let is_linked = must_remain && fs::hard_link(&entry.path, &path).is_ok();
-        if !is_linked && fs::rename(&entry.path, &path).is_err() {
-            self.log(host, &entry.location, None, Change::Lost)?;
+        if !is_linked && let Err(error) = fs::rename(&entry.path, &path) {
+            host.remove_record(position)?;
+            if space::is_full(&error) && self.can_reclaim() {
+                return Err(error).context("back up a file");
+            }
+            // With these errors, the program's own call fails as well.
+            if !matches!(
+                error.raw_os_error(),
+                Some(ENOENT | EACCES | EPERM | EROFS | EBUSY)
+            ) {
+                let mode = entry.metadata.as_ref().map_or(0, MetadataExt::mode);
+                self.log(host, &entry.location, None, Change::Lost { mode })?;
+            }
             return Ok(None);
         }
+        self.backups.push(Backup::new(
+            position,
+            backup.clone(),
+            entry.metadata.as_ref(),
+        ));
         self.unsynced.insert(backup.sibling(""));
         self.on_renamed(entry, &entry.location, &backup);
         self.publish_root(host)?;
@@ -351,9 +400,20 @@ impl Files {
             return Ok(Outcome::Return(0));
         }
         if self.complete(request, &entry)? {
-            self.forget(&entry);
+            self.on_deleted(request.host, &entry)?;
         }
         Ok(Outcome::Proceed)
+    }
+
+    /// Logs that a file was deleted without a backup, so another process may reuse its name.
+    fn on_deleted(&mut self, host: &mut dyn Host, entry: &Entry) -> Result<()> {
+        if let Some(id) = entry.id() {
+            self.log(host, &entry.location, Some(id), Change::Deleted)?;
+            self.new_names.remove(&id.inode);
+            self.shared.remove(&id);
+        }
+        self.forget(entry);
+        Ok(())
     }
 
     /// Forgets a file that no longer exists.
@@ -374,6 +434,8 @@ impl Files {
             return Ok(Outcome::Proceed);
         };
         let is_exchange = flags & RENAME_EXCHANGE != 0;
+        self.sync_name(from.id())?;
+        self.sync_name(to.id().filter(|_| is_exchange))?;
         let mut backup = None;
         if to.metadata.is_some() && !is_exchange {
             let is_replaceable = if from.is_directory() {
@@ -402,6 +464,7 @@ impl Files {
                 let path = self.root.resolve(&backup);
                 let _ = fs::rename(&path, &to.path).and_then(|()| fs::remove_file(&path));
                 self.on_renamed(&to, &backup, &to.location);
+                self.backups.pop();
             }
         } else if is_exchange {
             let spare = Self::backup_name(&to.location);
@@ -414,9 +477,13 @@ impl Files {
             }
         } else {
             if backup.is_none() {
-                self.forget(&to);
+                self.on_deleted(request.host, &to)?;
             }
             self.on_renamed(&from, &from.location, &to.location);
+        }
+        if from.is_directory() || to.is_directory() {
+            // Later records name the files in the directory by their new paths.
+            self.sync_directory_of(&to.location)?;
         }
         self.publish_root(request.host)?;
         Ok(Outcome::Proceed)
@@ -433,6 +500,12 @@ impl Files {
             .chain(self.foreign.values_mut());
         if entry.is_directory() {
             let changed = self.changed.values_mut().map(|it| &mut it.location);
+            let is_inside = |it: &Location| it.path().starts_with(from.path());
+            let inside = Vec::from_iter(self.unsynced.extract_if(from.clone().., is_inside));
+            self.unsynced.extend(inside.into_iter().map(|mut it| {
+                it.on_rename(from, to);
+                it
+            }));
             let backups = self.backups.iter_mut().map(|it| &mut it.location);
             replays
                 .chain(self.links.values_mut())
@@ -440,6 +513,11 @@ impl Files {
                 .chain(backups)
                 .for_each(|it| it.on_rename(from, to));
         } else {
+            self.new_names.extend(
+                entry
+                    .id()
+                    .map(|it| (it.inode, (self.log_position, to.clone()))),
+            );
             let changed = entry.id().and_then(|id| self.changed.get_mut(&id));
             replays
                 .chain(entry.id().and_then(|id| self.links.get_mut(&id.inode)))

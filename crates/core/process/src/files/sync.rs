@@ -5,6 +5,9 @@ use std::fs::File;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::OFlags;
+
+use super::access::open_as_owner;
 use crate::error::{Context as _, Result};
 use crate::{procfs, sys};
 
@@ -33,7 +36,9 @@ impl Unsynced {
     pub(super) fn new(mut paths: impl Iterator<Item = PathBuf>) -> Self {
         let first = paths.by_ref().take(HANDLES_MAX);
         Self {
-            handles: first.filter_map(|it| open(&it, libc::O_PATH)).collect(),
+            handles: first
+                .filter_map(|it| open(&it, libc::O_PATH | libc::O_NOFOLLOW))
+                .collect(),
             others: paths.collect(),
         }
     }
@@ -54,7 +59,7 @@ impl Unsynced {
     pub fn sync(&mut self) -> Result<()> {
         const ACTION: &str = "write the program's files to disk";
         let is_stored = |it: &&File| it.metadata().is_ok_and(|it| it.is_file() || it.is_dir());
-        let reopen = |it| open(&procfs::path_of(it), 0);
+        let reopen = |it| open_as_owner(&procfs::path_of(it), OFlags::RDONLY).ok();
         let files = || self.handles.iter().filter(is_stored).filter_map(reopen);
         // Start all writes before waiting for the first.
         files().for_each(|it| sys::start_writeback(&it));

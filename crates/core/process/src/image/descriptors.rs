@@ -46,7 +46,8 @@ const SPECIAL_FILES: [(i64, &str); 4] = [
 /// The flags of `open(2)` that remain in effect afterwards.
 const STATUS_FLAGS: c_int =
     O_ACCMODE | O_APPEND | O_NONBLOCK | O_SYNC | O_DIRECT | O_NOATIME | O_PATH;
-const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// An NFS 4 server keeps the locks of a failed client for up to two lease periods of 90 s.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(240);
 const ACTION: &str = "restore the program's file descriptors";
 
 /// All descriptors of a process.
@@ -459,7 +460,7 @@ impl Descriptors {
         loop {
             match self.try_restore_locks(process) {
                 Err(Error::System { .. }) if start.elapsed() < LOCK_TIMEOUT => {
-                    std::thread::sleep(start.elapsed() / 4);
+                    std::thread::sleep(Duration::from_secs(1).min(start.elapsed() / 4));
                 }
                 result => return result,
             }

@@ -132,7 +132,7 @@ impl Mapping {
             Backing::File {
                 file,
                 is_writable: true,
-            } => Some(&file.location),
+            } if self.protection & libc::PROT_WRITE != 0 => Some(&file.location),
             _ => None,
         }
     }

@@ -207,6 +207,7 @@ impl Process {
         let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
         let limits = sys::limits_of(self.pid).context("read the program's resource limits")?;
 
+        self.files.inspect(self.pid, &unnamed)?;
         let updated = self.track_mappings(tracker.take(), &mappings)?;
         let tracker = tracker.insert(updated);
         let is_mapped = |index| mappings.iter().any(|it| it.maps_unnamed(index));

@@ -53,8 +53,22 @@ const EVENTS_PER_POLL: u32 = 32;
 /// The storage and the surroundings of a [`Process`].
 pub trait Host {
     /// Appends a record to the undo log, and returns its position. Positions increase. The record
-    /// must survive the failure of this host.
+    /// must survive the failure of this process.
     fn log(&mut self, record: &[u8]) -> Result<u64>;
+
+    /// Waits until all changes to the undo log would survive a power failure of all hosts.
+    fn sync_log(&mut self) -> Result<()>;
+
+    /// Returns a number that changes whenever the log may have lost records that were not synced,
+    /// or `None` if the job would not be resumed after that.
+    fn log_generation(&self) -> Option<u32>;
+
+    /// Requests a checkpoint and the deletion of all older backups. Changes to files wait until
+    /// [`Files::end_reclaim`] is called.
+    fn request_space(&mut self);
+
+    /// Marks the start or the end of an operation that a file server can delay.
+    fn set_waiting(&mut self, is_waiting: bool);
 
     /// Returns the last record of the undo log whose position is in `range`.
     fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>>;
@@ -308,7 +322,12 @@ impl Process {
         let mut signal = 0;
         match stop {
             Stop::Suspended => return ptrace::listen(tid).context("suspend the program"),
-            Stop::Seccomp => self.on_selected_syscall(host, tracee)?,
+            Stop::Seccomp => {
+                host.set_waiting(true);
+                let handled = self.on_selected_syscall(host, tracee);
+                host.set_waiting(false);
+                handled?;
+            }
             Stop::Syscall => {
                 let call = ptrace::syscall(tid).context("read a system call")?;
                 self.task(tid).timed_wait.take_if(|it| it.is_over(&call));

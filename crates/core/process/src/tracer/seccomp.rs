@@ -58,6 +58,24 @@ const UNAVAILABLE: &[c_long] = &[
 /// The last system call whose effects have been reviewed: `file_setattr` of Linux 6.17. Later calls
 /// could create state that a checkpoint misses, so they fail with `ENOSYS`.
 const LAST_KNOWN_CALL: u32 = 469;
+/// `ioctl` requests that would change the contents of files without the companion's knowledge.
+/// They fail with `EOPNOTSUPP`, as on other file systems.
+const UNSUPPORTED_REQUESTS: &[u32] = &[
+    FICLONE as u32,
+    FICLONERANGE as u32,
+    0x4030_5829, // FS_IOC_UNRESVSP
+    0x4030_582b, // FS_IOC_UNRESVSP64
+    0x4030_5839, // FS_IOC_ZERO_RANGE
+    0x4030_580a, // XFS_IOC_ALLOCSP
+    0x4030_580b, // XFS_IOC_FREESP
+    0x4030_5824, // XFS_IOC_ALLOCSP64
+    0x4030_5825, // XFS_IOC_FREESP64
+    0x4028_5881, // XFS_IOC_EXCHANGE_RANGE
+    0x4058_5883, // XFS_IOC_COMMIT_RANGE
+    0xc0c0_586d, // XFS_IOC_SWAPEXT
+    0xc028_660f, // EXT4_IOC_MOVE_EXT
+    0xc020_f509, // F2FS_IOC_MOVE_RANGE
+];
 
 /// Offsets in `struct seccomp_data`. Only the lower half of each 64-bit field is examined.
 const NUMBER: u32 = 0;
@@ -116,6 +134,12 @@ pub(super) fn filter(executable: &Executable, adjusts_cpu_time: bool, launch: &L
     program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC)]);
     program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC)]);
     program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
+    program.trace(SYS_mprotect, &[has(2, PROT_WRITE)]);
+    program.trace(SYS_pkey_mprotect, &[has(2, PROT_WRITE)]);
+    for request in UNSUPPORTED_REQUESTS {
+        let conditions = [is_call(SYS_ioctl), equals(1, *request as c_int)];
+        program.rule(&conditions, SECCOMP_RET_ERRNO | EOPNOTSUPP as u32);
+    }
     program.trace(SYS_kill, &[equals(1, SIGKILL)]);
     program.trace(SYS_tkill, &[equals(1, SIGKILL)]);
     program.trace(SYS_tgkill, &[equals(2, SIGKILL)]);

@@ -13,8 +13,8 @@ use crate::procfs;
 use crate::sys::ptrace::{self, Syscall};
 use crate::sys::stub;
 
-/// Pause before a write is retried while the output is congested.
-const CONGESTION_PAUSE: Duration = Duration::from_millis(1);
+/// Pause before a call is retried while the output is congested or a disk is full.
+const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Length of the `syscall` instruction.
 const SYSCALL_BYTES: u64 = 2;
 const ACTION: &str = "handle a system call of the program";
@@ -69,6 +69,15 @@ impl Process {
                 self.task(tracee.tid).pending = self.files.has_backups().then_some(call);
                 Outcome::Proceed
             }
+            libc::SYS_mprotect | libc::SYS_pkey_mprotect => {
+                let [start, length, ..] = call.arguments;
+                self.files.before_unprotect(
+                    host,
+                    tracee.pid,
+                    start..start.saturating_add(length),
+                )?;
+                Outcome::Proceed
+            }
             libc::SYS_mmap if call.arguments[3] as i32 & libc::MAP_SHARED != 0 => {
                 self.change_file(host, tracee, call)?
             }
@@ -81,6 +90,11 @@ impl Process {
         match outcome {
             Outcome::Proceed => Ok(()),
             Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
+            // Retry instead of blocking, so that checkpoints and other threads can continue.
+            Outcome::Retry => {
+                std::thread::sleep(RETRY_PAUSE);
+                repeat_syscall(tracee, call.number)
+            }
         }
     }
 
@@ -97,23 +111,21 @@ impl Process {
             is_alone,
             events: &mut self.events,
             host,
+            result: None,
         };
         let Some(write) = Write::decode(tracee, &call)? else {
-            return self.files.on_syscall(&mut request);
+            return self.files.on_request(&mut request, None);
         };
         let id = Some(FileId::of(&write.metadata));
         let Some(stream) = self.streams[1..].iter().position(|it| *it == id) else {
-            return self.files.on_write(&mut request, &write);
+            return self.files.on_request(&mut request, Some(&write));
         };
         // The kernel rejects a write at an offset, because the stream is a pipe or a terminal.
         if write.offset.is_some() {
             return Ok(Outcome::Proceed);
         }
         if host.is_congested() {
-            // Retry instead of blocking, so that checkpoints and other threads can continue.
-            std::thread::sleep(CONGESTION_PAUSE);
-            repeat_syscall(tracee, call.number)?;
-            return Ok(Outcome::Proceed);
+            return Ok(Outcome::Retry);
         }
         let thread = tracee.tid;
         write.emulate(tracee, |bytes| {

@@ -12,6 +12,7 @@ mod resources;
 mod stops;
 mod streams;
 mod suspension;
+mod undo;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -170,13 +171,18 @@ impl Run<'_> {
         self.child.0.try_wait().unwrap().is_some()
     }
 
+    /// Waits for `text` on standard error. New output restarts the timeout.
     #[track_caller]
     fn wait_for_log(&mut self, text: &str) {
-        wait_until(text, || {
-            let (has_exited, log) = (self.has_exited(), self.log());
-            assert!(log.contains(text) || !has_exited, "no '{text}' in: {log}");
-            log.contains(text)
-        });
+        let printed = |run: &Self| run.output.as_file().metadata().unwrap().len();
+        while !self.log().contains(text) {
+            let before = printed(self);
+            wait_until(text, || {
+                let (has_exited, log) = (self.has_exited(), self.log());
+                assert!(log.contains(text) || !has_exited, "no '{text}' in: {log}");
+                log.contains(text) || printed(self) > before
+            });
+        }
     }
 
     /// Returns the number of checkpoints of a job that was started with [`RUN`].

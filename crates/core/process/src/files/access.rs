@@ -1,0 +1,77 @@
+//! Access to files in directories that other users can change.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+
+use rustix::fs::OFlags;
+
+use super::FileId;
+use crate::procfs;
+
+/// A reference to the inode of a directory entry. Checks of its metadata remain valid if another
+/// process replaces the entry. Drop it before deleting the entry, which NFS would only rename.
+#[derive(Debug)]
+pub(super) struct Inode {
+    pub(super) handle: File,
+    pub(super) metadata: Metadata,
+}
+
+impl Inode {
+    /// Looks up `path` without following a final symbolic link. Returns `None` if it is absent.
+    pub(super) fn at(path: &Path) -> io::Result<Option<Self>> {
+        let handle = match open(path, OFlags::PATH | OFlags::NOFOLLOW) {
+            Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                return Ok(None);
+            }
+            handle => handle?,
+        };
+        let metadata = handle.metadata()?;
+        Ok(Some(Self { handle, metadata }))
+    }
+
+    pub(super) fn id(&self) -> FileId {
+        FileId::of(&self.metadata)
+    }
+
+    pub(super) fn open(&self, flags: OFlags) -> io::Result<File> {
+        open_as_owner(&procfs::path_of(&self.handle), flags)
+    }
+}
+
+fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+    Ok(rustix::fs::open(path, flags | OFlags::CLOEXEC, 0.into())?.into())
+}
+
+/// Opens a file even if its mode denies that to its owner, as the call that created it could.
+/// Capabilities do not help on NFS, or if the user namespace does not map the file's group.
+pub(super) fn open_as_owner(path: &Path, flags: OFlags) -> io::Result<File> {
+    open(path, flags).or_else(|error| match error.kind() {
+        ErrorKind::PermissionDenied => {
+            with_owner_access(path, || open(path, flags)).map_err(|_| error)
+        }
+        _ => Err(error),
+    })
+}
+
+/// Runs `action` while the owner of `path` has all permissions for it.
+pub(super) fn with_owner_access<T>(
+    path: &Path,
+    action: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    let handle = open(path, OFlags::PATH)?;
+    let (link, original) = (procfs::path_of(&handle), handle.metadata()?.permissions());
+    fs::set_permissions(&link, PermissionsExt::from_mode(original.mode() | 0o700))?;
+    let result = action();
+    fs::set_permissions(&link, original).and(result)
+}
+
+/// Creates a file that only its owner can access. Fails if the name exists.
+pub(super) fn create_private(path: &Path) -> io::Result<File> {
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+}

@@ -1,0 +1,271 @@
+//! Backups: deleted files, and copies of overwritten bytes, under hidden names beside the original.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use super::access::{Inode, create_private, open_as_owner, with_owner_access};
+use super::contents::Target;
+use super::location::has_name_prefix;
+use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, space};
+use crate::error::{Context as _, Error, Result};
+use crate::procfs;
+use crate::tracer::Host;
+
+/// Old contents of at least this size are saved in a backup instead of the log.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// Maximum size of old contents that the log takes if their disk has no space for a backup.
+const LOGGED_BYTES_MAX: u64 = 1 << 30;
+
+/// Why old contents are saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Purpose {
+    /// The program is about to change them.
+    Write,
+    /// The program can change them through a mapping.
+    Mapping,
+    /// They stand in for [lazy records](super::durability) after a power failure.
+    Reserve,
+}
+
+/// A complete and durable copy of a part of a file.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Extract {
+    pub(super) backup: Location,
+    pub(super) range: Range<u64>,
+    inode: u64,
+    created: Option<SystemTime>,
+    owner: u32,
+}
+
+impl Extract {
+    /// Opens the backup, and checks that no other process has replaced it.
+    pub(super) fn open(&self, root: &Root) -> Result<File> {
+        let is_genuine = |it: &Inode| {
+            it.metadata.is_file()
+                && it.metadata.len() == self.range.end - self.range.start
+                && [self.owner, rustix::process::geteuid().as_raw()].contains(&it.metadata.uid())
+                && (it.id().matches(self.inode, self.created) || !root.has_original_inodes)
+        };
+        let action = format!("open {}", root.describe(&self.backup));
+        let inode = Inode::at(&root.resolve(&self.backup)).context(&action)?;
+        let inode = inode
+            .filter(is_genuine)
+            .ok_or_else(|| missing(root, &self.backup))?;
+        inode.open(OFlags::RDONLY).context(action)
+    }
+
+    /// Returns the offset and the contents of each chunk of `backup` that differs from `file`.
+    pub(super) fn differences(
+        &self,
+        backup: &File,
+        file: &File,
+    ) -> impl Iterator<Item = io::Result<(u64, Vec<u8>)>> {
+        self.range
+            .clone()
+            .step_by(CHUNK_BYTES as usize)
+            .filter_map(move |offset| {
+                let mut old = vec![0; CHUNK_BYTES.min(self.range.end - offset) as usize];
+                match backup.read_exact_at(&mut old, offset - self.range.start) {
+                    Ok(()) if has_bytes(file, offset, &old) => None,
+                    read => Some(read.map(|()| (offset, old))),
+                }
+            })
+    }
+}
+
+/// Returns whether `file` contains `bytes` at `offset`.
+pub(super) fn has_bytes(file: &File, offset: u64, bytes: &[u8]) -> bool {
+    let mut current = vec![0; bytes.len()];
+    file.read_exact_at(&mut current, offset).is_ok() && current == bytes
+}
+
+/// Returns the error for a backup that a rollback needs.
+pub(super) fn missing(root: &Root, backup: &Location) -> Error {
+    Error::Incompatible(format!(
+        "cannot roll back the program's files, because the backup {} was deleted or replaced; put \
+         it back, or start over with a new --dir",
+        root.describe(backup)
+    ))
+}
+
+#[derive(Debug)]
+pub(super) struct Backup {
+    /// The position of the last record that refers to the backup.
+    pub(super) position: u64,
+    pub(super) location: Location,
+    /// The backup's identity, if it exists.
+    pub(super) id: Option<FileId>,
+    /// The disk space that the backup occupies.
+    pub(super) bytes: u64,
+    /// Set for a copy of a mapped file, which later epochs reuse while the file does not change.
+    pub(super) mapped: Option<(FileId, Extract)>,
+}
+
+impl Backup {
+    pub(super) fn new(position: u64, location: Location, metadata: Option<&Metadata>) -> Self {
+        Self {
+            position,
+            location,
+            id: metadata.map(FileId::of),
+            bytes: metadata.map_or(0, |it| it.blocks() * 512),
+            mapped: None,
+        }
+    }
+}
+
+impl Files {
+    /// Saves the current bytes in `range`.
+    pub(super) fn save(
+        &mut self,
+        host: &mut dyn Host,
+        (target, file): (&Target<'_>, &Location),
+        range: Range<u64>,
+        purpose: Purpose,
+    ) -> Result<()> {
+        let action = format!("save the old contents of {}", self.root.describe(file));
+        let source = open_as_owner(&target.link, OFlags::RDONLY).context(&action)?;
+        let (id, length) = (target.id, range.end - range.start);
+        let is_mapping = purpose == Purpose::Mapping;
+        if length >= CHUNK_BYTES {
+            let copied = match is_mapping
+                .then(|| self.reuse(id, &source, &range))
+                .flatten()
+            {
+                Some(reused) => Ok(reused),
+                None => self.copy(host, file, &source, range.clone())?,
+            };
+            match copied {
+                Ok((mut backup, extract)) => {
+                    backup.mapped = is_mapping.then(|| (id, extract.clone()));
+                    backup.position =
+                        self.log(host, file, Some(id), Change::Copied { extract, purpose })?;
+                    self.backups.push(backup);
+                    return Ok(());
+                }
+                Err(error) if space::is_full(&error) && !is_mapping && self.can_reclaim() => {
+                    return Err(error).context(action);
+                }
+                Err(error) if space::is_full(&error) && length > LOGGED_BYTES_MAX => {
+                    return self.forfeit(host);
+                }
+                // The disk is full or the directory is read-only, so use the log instead.
+                Err(_) => {}
+            }
+        }
+        for offset in range.clone().step_by(CHUNK_BYTES as usize) {
+            let mut bytes = vec![0; CHUNK_BYTES.min(range.end - offset) as usize];
+            let count = source.read_at(&mut bytes, offset).context(&action)?;
+            bytes.truncate(count);
+            let bytes = bytes.into();
+            self.log(
+                host,
+                file,
+                Some(id),
+                Change::Overwritten {
+                    offset,
+                    bytes,
+                    purpose,
+                },
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Takes the latest backup of `range` of a mapped file, if the file still has those contents.
+    fn reuse(&mut self, id: FileId, file: &File, range: &Range<u64>) -> Option<(Backup, Extract)> {
+        let is_match = |it: &Backup| {
+            it.mapped
+                .as_ref()
+                .is_some_and(|it| it.0 == id && it.1.range == *range)
+        };
+        let index = self
+            .backups
+            .iter()
+            .rposition(is_match)
+            .filter(|_| !self.space.is_reclaiming())?;
+        let (_, extract) = self.backups[index].mapped.clone()?;
+        let is_equal = extract
+            .differences(&extract.open(&self.root).ok()?, file)
+            .next()
+            .is_none();
+        is_equal.then(|| (self.backups.remove(index), extract))
+    }
+
+    /// Copies `range` of `source` to a new backup beside `file`. The inner error is the copy's.
+    fn copy(
+        &mut self,
+        host: &mut dyn Host,
+        file: &Location,
+        mut source: &File,
+        range: Range<u64>,
+    ) -> Result<io::Result<(Backup, Extract)>> {
+        if !self.space.admits_copy(source, range.end - range.start) {
+            return Ok(Err(ErrorKind::StorageFull.into()));
+        }
+        let backup = Self::backup_name(file);
+        let position = self.log(host, &backup, None, Change::Copying)?;
+        self.flush(host)?;
+        let path = self.root.resolve(&backup);
+        let copied = create_private(&path).and_then(|mut copy| {
+            source.seek(SeekFrom::Start(range.start))?;
+            io::copy(&mut source.take(range.end - range.start), &mut copy)?;
+            copy.sync_all().and_then(|()| copy.metadata())
+        });
+        match copied {
+            Ok(_) => self.sync_directory_of(file)?,
+            Err(_) => drop(fs::remove_file(&path)),
+        }
+        Ok(copied.map(|it| {
+            let extract = Extract {
+                backup: backup.clone(),
+                range: range.start..range.start + it.len(),
+                inode: it.ino(),
+                created: it.created().ok(),
+                owner: it.uid(),
+            };
+            (Backup::new(position, backup, Some(&it)), extract)
+        }))
+    }
+
+    /// Returns the backups that only records before `position` refer to. Pass them to
+    /// [`delete_backups`](Self::delete_backups) before those records are removed.
+    pub fn take_backups(&mut self, position: u64) -> Vec<PathBuf> {
+        self.new_names.retain(|_, it| it.0 > position);
+        let old = self.backups.extract_if(.., |it| it.position < position);
+        old.map(|it| self.root.resolve(&it.location)).collect()
+    }
+
+    /// Deletes backups durably. Failures are ignored, because they only waste space.
+    pub fn delete_backups(paths: Vec<PathBuf>) {
+        paths.iter().for_each(|it| delete(it));
+        let directories = paths.iter().filter_map(|it| it.parent());
+        let directories = std::collections::BTreeSet::from_iter(directories);
+        let _ = super::Unsynced::new(directories.into_iter().map(Path::to_owned)).sync();
+    }
+}
+
+/// Deletes a backup. A directory remains if it contains anything but backups.
+pub(super) fn delete(path: &Path) {
+    if let Ok(Some(inode)) = Inode::at(path)
+        && let Ok(entries) = fs::read_dir(procfs::path_of(&inode.handle))
+    {
+        let paths = entries.flatten().map(|it| it.path());
+        paths
+            .filter(|it| has_name_prefix(it, BACKUP_PREFIX))
+            .for_each(|it| delete(&it));
+    }
+    let remove = || fs::remove_dir(path).or_else(|_| fs::remove_file(path));
+    // The program may have made the directory read-only since.
+    if remove().is_err_and(|it| it.kind() == ErrorKind::PermissionDenied)
+        && let Some(directory) = path.parent()
+    {
+        let _ = with_owner_access(directory, remove);
+    }
+}

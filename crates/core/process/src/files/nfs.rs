@@ -1,0 +1,39 @@
+//! The differences between NFS and a local file system that matter to a rollback.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, StatxFlags, fstatfs, statx};
+
+/// Returns whether `file` is on NFS or SMB. Their clients refuse leases unless the server has
+/// delegated the file, and report a full disk only when they flush a write.
+pub(super) fn is_remote(file: &File) -> bool {
+    const NFS_CIFS_SMB2: [i64; 3] = [libc::NFS_SUPER_MAGIC, 0xff53_4d42, 0xfe53_4d42];
+    fstatfs(file).is_ok_and(|it| NFS_CIFS_SMB2.contains(&it.f_type))
+}
+
+/// Fetches the attributes of `path` from the server. If another client has changed the file or
+/// directory, this invalidates its cached contents.
+pub(super) fn revalidate(path: &Path) {
+    let flags = AtFlags::STATX_FORCE_SYNC | AtFlags::SYMLINK_NOFOLLOW;
+    // The next access reports any error.
+    let _ = statx(CWD, path, flags, StatxFlags::BASIC_STATS);
+}
+
+/// Returns the inode number in the name that a client gives to a file which is deleted while it is
+/// open (a *silly rename*).
+pub(super) fn silly_renamed_inode(path: &Path) -> Option<u64> {
+    let digits = path.file_name()?.to_str()?.strip_prefix(".nfs")?;
+    u64::from_str_radix(digits.get(..16).filter(|_| digits.len() == 24)?, 16).ok()
+}
+
+/// Deletes the silly-renamed files in `directory` whose inode numbers `is_own` accepts. A client
+/// that has failed never deletes them.
+pub(super) fn delete_silly_renamed(directory: &Path, is_own: impl Fn(u64) -> bool) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        if silly_renamed_inode(&entry.path()).is_some_and(&is_own) {
+            // This fails if the file is still open on this client, which then deletes it later.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}

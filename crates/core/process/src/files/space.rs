@@ -1,0 +1,189 @@
+//! Keeps backups from filling a disk or a quota that has enough space for the program itself.
+//!
+//! If the backups on a disk exceed its free space, or a call fails with `ENOSPC` or `EDQUOT`, all
+//! changes to files wait for an early checkpoint, which releases the backups. The call is then
+//! repeated. If a call has failed and no checkpoint is possible, the backups are *forfeited*: the
+//! program continues, but cannot roll back until its next checkpoint.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{fstatvfs, statvfs};
+
+use super::{Change, Files, Outcome, Request, Write};
+use crate::error::{Error, Result};
+use crate::sys::Pid;
+use crate::tracer::Host;
+
+/// Number of written bytes between two checks of the free space.
+const CHECK_BYTES: u64 = 1 << 20;
+/// The least number of bytes that a call counts as.
+const CALL_BYTES: u64 = 4 << 10;
+/// Time that a file system gets to free the space of deleted backups.
+const RELEASE_DELAY: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    /// While changes wait for a checkpoint, the number of backups when it was requested.
+    reclaiming: Option<usize>,
+    /// The thread whose call has failed, until it has repeated the call.
+    starved: Option<Pid>,
+    /// Whether the call's backup has failed, and not the call itself. It is then attempted again.
+    was_saving: bool,
+    released_at: Option<Instant>,
+    unchecked_bytes: u64,
+    /// Whether a request for a checkpoint has failed in this epoch.
+    is_declined: bool,
+    is_forfeited: bool,
+}
+
+impl Space {
+    pub(super) fn is_reclaiming(&self) -> bool {
+        self.reclaiming.is_some()
+    }
+
+    /// Returns whether the disk of `file` can spare `bytes` for a backup.
+    pub(super) fn admits_copy(&self, file: &File, bytes: u64) -> bool {
+        let is_tight = |it: rustix::fs::StatVfs| {
+            it.f_blocks > 0 && it.f_bavail.saturating_mul(it.f_frsize) < bytes + bytes / 8
+        };
+        self.starved.is_none() && !fstatvfs(file).is_ok_and(is_tight)
+    }
+
+    pub(super) fn on_checkpoint(&mut self) {
+        (self.is_declined, self.is_forfeited) = (false, false);
+        self.starved = self.starved.filter(|_| self.is_reclaiming());
+    }
+
+    fn is_releasing(&self) -> bool {
+        self.released_at
+            .is_some_and(|it| it.elapsed() < RELEASE_DELAY)
+    }
+}
+
+pub(super) fn is_full(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
+}
+
+/// Returns whether the result of a system call reports a lack of space.
+pub(super) fn is_full_result(result: i64) -> bool {
+    [libc::ENOSPC, libc::EDQUOT]
+        .map(i64::from)
+        .contains(&-result)
+}
+
+impl Files {
+    /// Handles a system call that may change files. `write` is set if the call is a write.
+    pub(crate) fn on_request(
+        &mut self,
+        request: &mut Request<'_>,
+        write: Option<&Write>,
+    ) -> Result<Outcome> {
+        let wanted = match write {
+            Some(it) if !it.metadata.is_file() => return Ok(Outcome::Proceed),
+            Some(it) => it.length(),
+            // A store to a mapping cannot be repeated.
+            None if request.call.number == libc::SYS_mmap => request.call.arguments[1],
+            None => 0,
+        };
+        if !self.space.is_reclaiming() && self.is_short_of_space(wanted) {
+            self.begin_reclaim(request.host);
+        }
+        if self.space.is_reclaiming() {
+            return Ok(Outcome::Retry);
+        }
+        let is_releasing = self.space.is_releasing();
+        let outcome = match write {
+            Some(it) => self.on_write(request, it, is_releasing),
+            None => self.on_syscall(request),
+        };
+        let can_retry = self.can_reclaim() || is_releasing;
+        let must_retry = match &outcome {
+            Ok(Outcome::Retry) => true,
+            Ok(_) => can_retry && write.is_none() && request.result.is_some_and(is_full_result),
+            Err(Error::System { source, .. }) => can_retry && is_full(source),
+            Err(_) => false,
+        };
+        if !must_retry {
+            self.space.starved.take_if(|it| *it == request.tracee.tid);
+            return outcome;
+        }
+        if self.can_reclaim() {
+            self.space.starved = Some(request.tracee.tid);
+            self.space.was_saving = outcome.is_err();
+            self.begin_reclaim(request.host);
+        } else {
+            std::thread::sleep(RETRY_PAUSE);
+        }
+        Ok(Outcome::Retry)
+    }
+
+    /// Returns whether releasing backups could help a call that has failed for lack of space.
+    pub(super) fn can_reclaim(&self) -> bool {
+        !self.backups.is_empty()
+    }
+
+    /// Returns whether the backups on some disk would exceed its free space or inodes after the
+    /// program has written `wanted` bytes.
+    fn is_short_of_space(&mut self, wanted: u64) -> bool {
+        let unchecked = &mut self.space.unchecked_bytes;
+        *unchecked = unchecked.saturating_add(wanted.max(CALL_BYTES));
+        if *unchecked < CHECK_BYTES || self.space.is_declined {
+            return false;
+        }
+        *unchecked = 0;
+        let mut disks = BTreeMap::new();
+        // A checkpoint would only replace the backups of mapped files.
+        for it in self.backups.iter().filter(|it| it.mapped.is_none()) {
+            let (_, bytes, inodes) = disks.entry(it.id.map(|it| it.device)).or_insert((it, 0, 0));
+            (*bytes, *inodes) = (*bytes + it.bytes, *inodes + 1);
+        }
+        disks.into_values().any(|(backup, bytes, inodes)| {
+            statvfs(self.root.resolve(&backup.location.sibling(""))).is_ok_and(|it| {
+                let free = it
+                    .f_bavail
+                    .saturating_mul(it.f_frsize)
+                    .saturating_sub(wanted);
+                (it.f_blocks > 0 && free < bytes) || (it.f_files > 0 && it.f_favail < inodes)
+            })
+        })
+    }
+
+    fn begin_reclaim(&mut self, host: &mut dyn Host) {
+        self.space.reclaiming = Some(self.backups.len());
+        host.request_space();
+    }
+
+    /// Lets changes to files continue after [`Host::request_space`]. `has_checkpoint` is `false` if
+    /// no checkpoint was possible.
+    pub fn end_reclaim(&mut self, host: &mut dyn Host, has_checkpoint: bool) -> Result<()> {
+        let is_unchanged = self.space.reclaiming.take() <= Some(self.backups.len());
+        self.space.is_declined = !has_checkpoint;
+        if !has_checkpoint && is_unchanged && self.space.starved.is_some() {
+            self.forfeit(host)?;
+        }
+        self.space.starved = self.space.starved.filter(|_| !self.space.was_saving);
+        self.space.released_at = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Deletes all backups, and makes a rollback to an existing checkpoint fail.
+    pub(super) fn forfeit(&mut self, host: &mut dyn Host) -> Result<()> {
+        if !std::mem::replace(&mut self.space.is_forfeited, true) {
+            self.log_global(host, Change::Forfeited)?;
+            self.flush(host)?;
+            let text = "the disk has no space for the old contents of the program's files, so the \
+                        job cannot recover from a failure until its next checkpoint; provide more \
+                        disk space to avoid this";
+            host.warn(text.to_owned());
+        }
+        Self::delete_backups(self.take_backups(u64::MAX));
+        Ok(())
+    }
+}

@@ -1,0 +1,285 @@
+//! Undoes the records that follow a checkpoint, from the newest to the oldest.
+//!
+//! A record's change may not have happened, may have been lost with a page cache, or may have been
+//! undone by an interrupted rollback, so each record first checks its file. Records are removed in
+//! batches, after their files are synced. A batch ends wherever repeating it could do harm.
+
+mod contents;
+mod names;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::time::SystemTime;
+
+use super::access::Inode;
+use super::durability::Window;
+use super::rollback::{Remaining, decode};
+use super::{Change, FileId, Files, Location, Record, Snapshot, backups, nfs};
+use crate::error::{Context as _, Error, Result};
+use crate::procfs;
+use crate::tracer::Host;
+
+/// What the records say about one inode number.
+#[derive(Debug, Default)]
+struct History {
+    /// The position of the oldest record.
+    first_position: u64,
+    /// The creation times of the files that have had the number.
+    created: BTreeSet<Option<SystemTime>>,
+    /// The largest size that the records explain.
+    size_max: u64,
+    is_shared: bool,
+}
+
+/// The state of a rollback.
+struct Undo<'a> {
+    files: &'a mut Files,
+    host: &'a mut dyn Host,
+    histories: BTreeMap<u64, History>,
+    /// The last window, if a power failure may have lost its records.
+    lost: Option<Window>,
+    /// The status change time and the size of each file before the rollback.
+    found: BTreeMap<FileId, (i64, u64)>,
+    /// Files whose unrecorded changes the rollback may discard.
+    claimed: BTreeSet<FileId>,
+    /// The inodes that the program deleted without a backup after the current record.
+    deleted: BTreeSet<u64>,
+    /// Whether the previously undone record has identified a new entry.
+    is_identified: bool,
+    visited: BTreeSet<Location>,
+    /// The positions of the records that are undone, and the inodes whose names they have changed.
+    batch: Vec<u64>,
+    renamed: BTreeSet<u64>,
+    remaining: Remaining,
+}
+
+impl Files {
+    /// Undoes the records that follow `snapshot`. Returns the appends that must stay in place.
+    pub(super) fn undo_all(
+        &mut self,
+        host: &mut dyn Host,
+        snapshot: &Snapshot,
+    ) -> Result<Remaining> {
+        self.log_position = snapshot.log_position;
+        self.has_protected_mapping = snapshot.has_protected_mapping;
+        let mut undo = Undo {
+            files: self,
+            host,
+            histories: snapshot
+                .hidden
+                .keys()
+                .map(|it| (*it, History::default()))
+                .collect(),
+            lost: None,
+            found: BTreeMap::new(),
+            claimed: BTreeSet::new(),
+            deleted: BTreeSet::new(),
+            is_identified: false,
+            visited: BTreeSet::new(),
+            batch: Vec::new(),
+            renamed: BTreeSet::new(),
+            remaining: Remaining::new(),
+        };
+        let windows = undo.survey(snapshot.log_position)?;
+        let mut end = u64::MAX;
+        while let Some((position, bytes)) = undo.host.last_record(snapshot.log_position..end)? {
+            let record = decode(&bytes)?;
+            if !matches!(record.change, Change::Window(_)) {
+                let is_undone = undo.undo(position, &record)?;
+                undo.batch.extend(is_undone.then_some(position));
+                undo.files
+                    .unsynced
+                    .extend([record.file.sibling(""), record.file]);
+            }
+            end = position;
+        }
+        snapshot.hidden.values().try_for_each(|it| undo.visit(it))?;
+        undo.batch.extend(windows);
+        undo.end_batch()?;
+        undo.files.first_position = undo.files.log_position;
+        Ok(undo.remaining)
+    }
+}
+
+impl Undo<'_> {
+    /// Reads the records from position `start` on. Returns the positions of the windows.
+    fn survey(&mut self, start: u64) -> Result<Vec<u64>> {
+        let (mut end, mut windows) = (u64::MAX, Vec::new());
+        while let Some((position, bytes)) = self.host.last_record(start..end)? {
+            self.files.log_position = self.files.log_position.max(position + 1);
+            let record = decode(&bytes)?;
+            let size = match record.change {
+                Change::Forfeited => {
+                    let text = "cannot roll back the program's files, because their disk had no \
+                                space for the old contents; start over with a new --dir";
+                    return Err(Error::Incompatible(text.to_owned()));
+                }
+                Change::Window(window) => {
+                    if windows.is_empty() && Some(window.generation) != self.host.log_generation() {
+                        self.lost = Some(window);
+                    }
+                    windows.push(position);
+                    0
+                }
+                Change::Modified { size, .. } | Change::Extended { to: size, .. } => size,
+                Change::Appended { offset, length, .. } => offset + length,
+                _ => 0,
+            };
+            if let Some(inode) = record.inode {
+                let history = self.histories.entry(inode).or_default();
+                history.first_position = position;
+                history.created.insert(record.created);
+                history.size_max = history.size_max.max(size);
+                history.is_shared |= record.is_shared;
+            }
+            end = position;
+        }
+        Ok(windows)
+    }
+
+    /// Makes the undone changes durable, and then the removal of their records.
+    fn end_batch(&mut self) -> Result<()> {
+        self.renamed.clear();
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        self.files.take_unsynced().sync()?;
+        self.batch
+            .drain(..)
+            .try_for_each(|it| self.host.remove_record(it))?;
+        self.host.sync_log()
+    }
+
+    /// Prepares `file` and the directories above it for their first use.
+    fn visit(&mut self, file: &Location) -> Result<()> {
+        if !self.visited.insert(file.clone()) {
+            return Ok(());
+        }
+        let directory = file.ancestors().nth(1);
+        directory.iter().try_for_each(|it| self.visit(it))?;
+        let path = self.files.root.resolve(file);
+        nfs::revalidate(&path);
+        if let Ok(Some(it)) = Inode::at(&path)
+            && it.metadata.is_dir()
+            && nfs::is_remote(&it.handle)
+        {
+            nfs::delete_silly_renamed(&path, |it| self.histories.contains_key(&it));
+        }
+        directory.map_or(Ok(()), |it| self.check_directory(&it))
+    }
+
+    /// Fails if another user has replaced a directory with a symbolic link. Locations have none,
+    /// but the user or an administrator may have moved a directory.
+    fn check_directory(&self, directory: &Location) -> Result<()> {
+        let metadata = |it: &Location| fs::symlink_metadata(self.files.root.resolve(it)).ok();
+        let user = rustix::process::geteuid().as_raw();
+        if metadata(directory).is_some_and(|it| it.is_symlink() && it.uid() != user)
+            && metadata(&directory.sibling("")).is_some_and(|it| it.mode() & 0o022 != 0)
+        {
+            return Err(Error::Incompatible(format!(
+                "cannot roll back the files in {}, which is now a symbolic link of another user; \
+                 put the directory back",
+                self.files.root.describe(directory)
+            )));
+        }
+        Ok(())
+    }
+
+    fn action(&self, file: &Location) -> String {
+        format!("roll back {}", self.files.root.describe(file))
+    }
+
+    /// Undoes one record. Returns `false` if another process prevents that. The record must then
+    /// stay in the log, so that the next rollback finds the same obstacle.
+    fn undo(&mut self, position: u64, record: &Record) -> Result<bool> {
+        let (file, path) = (&record.file, self.files.root.resolve(&record.file));
+        let is_creation = matches!(record.change, Change::Created { .. });
+        let is_identified = std::mem::replace(&mut self.is_identified, is_creation);
+        let is_deleted = record.inode.is_some_and(|it| match is_creation {
+            true => self.deleted.remove(&it),
+            false => self.deleted.contains(&it),
+        });
+        self.visit(file)?;
+        self.host.check_lease()?;
+        match (&record.change, Inode::at(&path).context(self.action(file))?) {
+            (Change::Deleted, _) => self.deleted.extend(record.inode),
+            (Change::Creating { .. }, _) if is_identified => {}
+            (Change::Copying, inode) => {
+                drop(inode);
+                self.end_batch()?;
+                backups::delete(&path);
+            }
+            (_, None) => self.on_absent(position, record)?,
+            (_, Some(it)) if !self.is_subject(record, &it, is_deleted) => {
+                self.on_replaced(record, it, is_deleted)?;
+            }
+            (_, Some(it)) => {
+                let (id, is_undone) = (it.id(), self.undo_change(position, record, it)?);
+                self.files.shared.extend((!is_undone).then_some(id));
+                return Ok(is_undone);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether `inode` is the file that `record` describes.
+    fn is_subject(&self, record: &Record, inode: &Inode, is_deleted: bool) -> bool {
+        let (id, now) = (inode.id(), &inode.metadata);
+        let is_alike = match record.change {
+            Change::Created { kind, size, .. } => {
+                now.mode() & libc::S_IFMT == kind && (!now.is_symlink() || now.len() == size)
+            }
+            Change::Creating { .. } | Change::Renamed { .. } | Change::Lost { .. } => true,
+            Change::Mode(mode) => (now.mode() ^ mode) & libc::S_IFMT == 0,
+            _ => now.is_file(),
+        };
+        // A file server does not lose a deletion, so a file with that number is a new one.
+        let is_reused = is_deleted && id.created.is_none() && !id.is_on_block_device();
+        let is_same = record.inode.is_none_or(|it| id.matches(it, record.created));
+        is_alike && !is_reused && (is_same || !self.files.root.has_original_inodes)
+    }
+
+    fn undo_change(&mut self, position: u64, record: &Record, inode: Inode) -> Result<bool> {
+        let found = (inode.metadata.ctime(), inode.metadata.len());
+        self.found.entry(inode.id()).or_insert(found);
+        match &record.change {
+            Change::Creating { kind } => self.undo_unconfirmed(record, inode, *kind),
+            Change::Created { size, is_link, .. } => self.remove(record, inode, *size, *is_link),
+            Change::Renamed { from, is_exchange } => self
+                .move_back(&record.file, inode, from, *is_exchange)
+                .map(|()| true),
+            Change::Mode(mode) if *mode != inode.metadata.mode() => {
+                let mode = PermissionsExt::from_mode(*mode);
+                let restored = fs::set_permissions(procfs::path_of(&inode.handle), mode);
+                restored.context(self.action(&record.file)).map(|()| true)
+            }
+            _ => self.undo_write(position, record, &inode),
+        }
+    }
+
+    /// Returns whether the rollback may discard changes to a file that no record explains, which it
+    /// may only after a power failure. Preserves a copy if another process may have made them.
+    fn claim(&mut self, record: &Record, inode: &Inode) -> Result<bool> {
+        let (id, history) = (
+            inode.id(),
+            record.inode.and_then(|it| self.histories.get(&it)),
+        );
+        // A record of an earlier execution remains only because of another process.
+        let is_private = |window: &&Window| {
+            history.is_none_or(|it| !it.is_shared && it.first_position >= window.first_position)
+        };
+        let Some(window) = self.lost.as_ref().filter(is_private) else {
+            return Ok(false);
+        };
+        let (time, size) = self.found[&id];
+        let is_older_state =
+            time < window.times.start && history.is_some_and(|it| size <= it.size_max);
+        if self.claimed.insert(id) && !window.times.contains(&time) && !is_older_state {
+            self.files.preserve(self.host, &record.file, inode)?;
+        }
+        Ok(true)
+    }
+}

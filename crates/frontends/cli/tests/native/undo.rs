@@ -1,0 +1,204 @@
+//! Rollbacks after power failures, on full disks, and in directories that others change.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::Command;
+
+use rustix::process::Signal;
+
+use super::{Outcome, RESTORED, RUN, Sandbox};
+use crate::common::{assert_succeeds, modify_file, wait_until};
+
+/// A file system on a subdirectory of the sandbox.
+struct Mount(PathBuf);
+
+impl Mount {
+    /// Runs a script that mounts `$0`. Returns `None` after reporting a skip.
+    fn new(sandbox: &Sandbox, name: &str, script: &str) -> Option<Self> {
+        let mount = Self(sandbox.0.join(name).to_path_buf());
+        let output = mount
+            .shell(&format!("mkdir -p $0; {script}"))
+            .output()
+            .unwrap();
+        let mounted = output.status.success().then_some(mount);
+        plurix_skip::or_skip(
+            "mounts",
+            mounted.ok_or(String::from_utf8_lossy(&output.stderr)),
+        )
+    }
+
+    fn xfs(sandbox: &Sandbox, name: &str) -> Option<Self> {
+        let script = "truncate -s 1G $0.img; mkfs.xfs -q $0.img; mount $0.img $0; chown nobody $0";
+        Self::new(sandbox, name, script)
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).arg(&self.0);
+        command
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        let _ = self.shell("umount -l $0").output();
+    }
+}
+
+fn conflict_copies(outcome: &mut Outcome) -> Vec<(u32, Vec<u8>)> {
+    let is_copy = |path: &PathBuf, _: &mut _| path.to_str().unwrap().contains(".conflict-");
+    outcome
+        .files
+        .extract_if(.., is_copy)
+        .map(|it| it.1)
+        .collect()
+}
+
+/// The heap loses all unsynced writes. The program's files keep theirs, unless they are in `disks`.
+fn survives_power_failure(disks: &[&str]) -> Option<()> {
+    let sandbox = Sandbox::with_program("undo.c", "")?;
+    let disks: Vec<_> = disks
+        .iter()
+        .map(|it| Mount::xfs(&sandbox, it))
+        .collect::<Option<_>>()?;
+    let script = "exec $PLURIX run --dir ../disk/heap --checkpoint-interval 50ms ../undo writes";
+    symlink("disk/heap", sandbox.0.join("heap")).unwrap();
+    let mut run = sandbox.start(script);
+    run.advance();
+    for disk in &disks {
+        assert_succeeds(&mut disk.shell("xfs_io -xc shutdown $0"));
+    }
+    run.signal(Signal::KILL);
+    wait_until("the program to end", || run.program().is_none());
+    for disk in &disks {
+        assert_succeeds(
+            &mut disk.shell("umount -l $0; cp $0.img $0.new; mount -o nouuid $0.new $0"),
+        );
+    }
+    crate::wal_recovery::simulate_reboot(&sandbox.0.join("heap"));
+    sandbox.release(2);
+    let outcome = sandbox.start(script).finish();
+    outcome.assert_equals(&sandbox.native("../undo writes"));
+    assert!(outcome.log.contains(RESTORED), "{}", outcome.log);
+    Some(())
+}
+
+#[test]
+fn power_failure_after_the_files_were_written_back() {
+    survives_power_failure(&["disk"]);
+}
+
+#[test]
+fn power_failure_before_the_files_were_written_back() {
+    survives_power_failure(&["disk", "job"]);
+}
+
+#[test]
+fn entries_of_other_processes_are_not_deleted() {
+    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
+        return;
+    };
+    let mut run = sandbox.start(&format!("{RUN} ../undo names"));
+    run.advance();
+    for name in ["link", "fifo", "output0", "temporary"] {
+        let path = sandbox.0.join("job").join(name);
+        let _ = fs::remove_file(&path);
+        fs::write(path, "foreign").unwrap();
+    }
+    let mut outcome = run.kill_and_finish();
+    let mut foreign = conflict_copies(&mut outcome);
+    foreign.extend(outcome.files.remove(&PathBuf::from("temporary")));
+    assert_eq!(
+        Vec::from_iter(foreign.iter().map(|it| &it.1)),
+        [b"foreign"; 4]
+    );
+    outcome.assert_equals(&sandbox.native("../undo names"));
+}
+
+#[test]
+fn replaced_backups_are_refused() {
+    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
+        return;
+    };
+    let script = format!("{RUN} ../undo backups");
+    let mut run = sandbox.start(&script);
+    run.advance();
+    let paths = fs::read_dir(sandbox.0.join("job"))
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    let mut backups = Vec::from_iter(paths.filter(|it| it.to_str().unwrap().contains(".plurix-")));
+    backups.sort_by_key(|it| it.metadata().unwrap().len());
+    assert_eq!(backups.len(), 2);
+    for backup in &backups {
+        fs::rename(backup, backup.with_extension("old")).unwrap();
+        symlink(backup.with_extension("old"), backup).unwrap();
+    }
+    assert!(run.kill_program());
+    sandbox.release(2);
+    for backup in &backups {
+        run.finish().assert_fails(1, backup.to_str().unwrap());
+        fs::rename(backup.with_extension("old"), backup).unwrap();
+        run = sandbox.start(&script);
+    }
+    run.finish()
+        .assert_equals(&sandbox.native("../undo backups"));
+}
+
+#[test]
+fn torn_append_is_removed() {
+    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
+        return;
+    };
+    let mut run = sandbox.start(&format!("{RUN} ../undo writes"));
+    run.advance();
+    // An NFS client that fails may have written back any subset of its pages.
+    modify_file(&sandbox.0.join("job/log0"), |it| {
+        it.truncate(602);
+        it[403..452].fill(0);
+    });
+    run.kill_and_finish()
+        .assert_equals(&sandbox.native("../undo writes"));
+}
+
+#[test]
+fn read_only_files_mappings_and_clones_are_rolled_back() {
+    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
+        return;
+    };
+    let Some(disk) = Mount::xfs(&sandbox, "job") else {
+        return;
+    };
+    // New files get a group that the user namespace does not map.
+    assert_succeeds(&mut disk.shell("chmod g+s $0"));
+    let outcome = sandbox
+        .start(&format!("{RUN} ../undo indirect"))
+        .roll_back();
+    outcome.assert_equals(&sandbox.native("../undo indirect"));
+}
+
+#[test]
+fn backups_do_not_exhaust_space_or_inodes() {
+    const FILL: &str = "for i in $(seq 0 19); do fallocate -l 1M in$i; done;";
+    let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
+        return;
+    };
+    let native = sandbox.native(&format!("{FILL} ../undo convert"));
+    for limit in ["size=23000k", "nr_inodes=23"] {
+        for (option, is_protected) in [("", true), ("--checkpoint none", false)] {
+            let script = format!("mount -t tmpfs -o {limit} tmpfs $0");
+            let Some(_disk) = Mount::new(&sandbox, "job", &script) else {
+                return;
+            };
+            let script = format!("{FILL} $PLURIX run {option} ../undo convert");
+            let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+            outcome.assert_equals(&native);
+            assert_eq!(
+                outcome.log.contains("cannot recover"),
+                !is_protected,
+                "{}",
+                outcome.log
+            );
+        }
+    }
+}
