@@ -4,10 +4,10 @@
 //! The worker never recovers by itself. After any failure it exits, which kills the program, and a
 //! station starts a new worker.
 
+mod host;
+
 use std::io::Write as _;
-use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -20,18 +20,17 @@ use plurix::{Options, Station};
 use plurix_jobs::native::{NativeState, Program, tag};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
 use plurix_process::distributed::{Home, HomeOptions, Link};
-use plurix_process::{
-    Error, Exit, Files, Host, Library, Namespaces, Process, Result, Root, Writer,
-};
+use plurix_process::{Error, Exit, Files, Host, Namespaces, Process, Result, Root};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::process::{Resource, Signal, getrlimit, setrlimit};
 use tracing::debug;
 
+use self::host::JobHost;
 use crate::bundle::Bundle;
 use crate::checkpoint::{Checkpointer, State};
 use crate::heap::Heap;
 use crate::input::Feeder;
-use crate::output::{self, ENTRY_BYTES, Irreproducible, Output};
+use crate::output::{self, Irreproducible, Output};
 use crate::page_map::{PageMap, Source};
 use crate::watchdog::Watchdog;
 use crate::{fallback, host_error, launch, lock, peers, profile};
@@ -120,86 +119,6 @@ impl MainThread {
         self.0.send(call).map_err(|_| Error::Gone)?;
         self.1.wake();
         result.recv().unwrap_or(Err(Error::Gone))
-    }
-}
-
-/// Connects the program to the heap.
-struct JobHost {
-    shared: Arc<Shared>,
-    bundle: Bundle,
-}
-
-impl Host for JobHost {
-    fn log(&mut self, record: &[u8]) -> Result<u64> {
-        self.shared
-            .heap
-            .update(|tx, state| state.undo.push(tx, record))
-    }
-
-    fn sync_log(&mut self) -> Result<()> {
-        self.log_generation()
-            .map_or(Ok(()), |_| self.shared.heap.sync())
-    }
-
-    fn log_generation(&self) -> Option<u32> {
-        (!self.bundle.manifest.options.is_temporary).then_some(self.shared.heap.generation)
-    }
-
-    fn request_space(&mut self) {
-        self.shared.needs_space.store(true, Ordering::Relaxed);
-    }
-
-    fn set_waiting(&mut self, is_waiting: bool) {
-        self.shared.watchdog.set_waiting(is_waiting);
-    }
-
-    fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
-        self.shared
-            .heap
-            .read(|tx, state| state.undo.last(tx, range.clone()))
-    }
-
-    fn remove_record(&mut self, position: u64) -> Result<()> {
-        self.shared
-            .heap
-            .read(|tx, state| state.undo.remove(tx, position))
-    }
-
-    fn check_lease(&mut self) -> Result<()> {
-        self.shared.heap.check_lease()
-    }
-
-    fn is_congested(&mut self) -> bool {
-        self.shared.is_backlogged.load(Ordering::Relaxed)
-            || lock(&self.shared.output).queued() >= BACKLOG_BYTES
-    }
-
-    fn write_output(&mut self, stream: usize, bytes: &[u8], writer: Writer) -> Result<()> {
-        let mut output = lock(&self.shared.output);
-        output.write(stream, bytes, writer)?;
-        if output.queued() >= ENTRY_BYTES as u64 && !output.is_held() {
-            self.shared.wake_streams.wake();
-        }
-        Ok(())
-    }
-
-    fn library(&mut self, path: &Path) -> Result<Library> {
-        self.bundle.library(&mut self.shared.heap.station(), path)
-    }
-
-    fn set_directory(&mut self, path: &Path) -> Result<()> {
-        self.shared
-            .heap
-            .update(|tx, state| state.set_directory(tx, path))?;
-        self.sync_log()
-    }
-
-    fn warn(&mut self, text: String) {
-        // If the session has failed, the next operation ends the worker.
-        let _ = self
-            .shared
-            .heap
-            .notify(tag::WARNING, &format!("warning: {text}"));
     }
 }
 

@@ -24,6 +24,12 @@ pub struct Unsynced {
     others: BTreeSet<PathBuf>,
 }
 
+/// Returns [`HANDLES_MAX`], or less if this process may open only few files.
+fn handles_max() -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    limit.map_or(HANDLES_MAX, |it| HANDLES_MAX.min(it as usize / 8))
+}
+
 fn open(path: &Path, flags: i32) -> Option<File> {
     File::options()
         .read(true)
@@ -34,7 +40,7 @@ fn open(path: &Path, flags: i32) -> Option<File> {
 
 impl Unsynced {
     pub(super) fn new(mut paths: impl Iterator<Item = PathBuf>) -> Self {
-        let first = paths.by_ref().take(HANDLES_MAX);
+        let first = paths.by_ref().take(handles_max());
         Self {
             handles: first
                 .filter_map(|it| open(&it, libc::O_PATH | libc::O_NOFOLLOW))
@@ -52,7 +58,7 @@ impl Unsynced {
     /// Returns whether the limit on open handles is reached, and the files should be synced.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.handles.len() >= HANDLES_MAX
+        self.handles.len() >= handles_max()
     }
 
     /// Writes the files to their disks or file servers, and forgets them.

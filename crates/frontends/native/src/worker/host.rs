@@ -1,0 +1,94 @@
+//! Stores the program's undo log and output in the heap.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use plurix_jobs::native::tag;
+use plurix_process::{Host, Library, Result, Writer};
+
+use super::{BACKLOG_BYTES, Shared};
+use crate::bundle::Bundle;
+use crate::lock;
+use crate::output::ENTRY_BYTES;
+
+/// Connects the program to the heap.
+pub(super) struct JobHost {
+    pub(super) shared: Arc<Shared>,
+    pub(super) bundle: Bundle,
+}
+
+impl Host for JobHost {
+    fn log(&mut self, record: &[u8]) -> Result<u64> {
+        self.shared
+            .heap
+            .update(|tx, state| state.undo.push(tx, record))
+    }
+
+    fn sync_log(&mut self) -> Result<()> {
+        self.log_generation()
+            .map_or(Ok(()), |_| self.shared.heap.sync())
+    }
+
+    fn log_generation(&self) -> Option<u32> {
+        (!self.bundle.manifest.options.is_temporary).then_some(self.shared.heap.generation)
+    }
+
+    fn request_space(&mut self) {
+        self.shared.needs_space.store(true, Ordering::Relaxed);
+    }
+
+    fn set_waiting(&mut self, is_waiting: bool) {
+        self.shared.watchdog.set_waiting(is_waiting);
+    }
+
+    fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
+        self.shared
+            .heap
+            .read(|tx, state| state.undo.last(tx, range.clone()))
+    }
+
+    fn remove_record(&mut self, position: u64) -> Result<()> {
+        self.shared
+            .heap
+            .read(|tx, state| state.undo.remove(tx, position))
+    }
+
+    fn check_lease(&mut self) -> Result<()> {
+        self.shared.heap.check_lease()
+    }
+
+    fn is_congested(&mut self) -> bool {
+        self.shared.is_backlogged.load(Ordering::Relaxed)
+            || lock(&self.shared.output).queued() >= BACKLOG_BYTES
+    }
+
+    fn write_output(&mut self, stream: usize, bytes: &[u8], writer: Writer) -> Result<()> {
+        let mut output = lock(&self.shared.output);
+        output.write(stream, bytes, writer)?;
+        if output.queued() >= ENTRY_BYTES as u64 && !output.is_held() {
+            self.shared.wake_streams.wake();
+        }
+        Ok(())
+    }
+
+    fn library(&mut self, path: &Path) -> Result<Library> {
+        self.bundle.library(&mut self.shared.heap.station(), path)
+    }
+
+    fn set_directory(&mut self, path: &Path) -> Result<()> {
+        self.shared
+            .heap
+            .update(|tx, state| state.set_directory(tx, path))?;
+        self.sync_log()
+    }
+
+    fn warn(&mut self, text: String) {
+        // If the session has failed, the next operation ends the worker.
+        let _ = self
+            .shared
+            .heap
+            .notify(tag::WARNING, &format!("warning: {text}"));
+    }
+}
