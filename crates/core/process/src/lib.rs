@@ -42,7 +42,7 @@ mod xsave;
 
 pub use cpu::CpuFeatures;
 pub use error::{Error, Result};
-pub use files::{Files, Root, Unsynced};
+pub use files::{Files, History, Root, Unsynced};
 pub use image::{Image, MappingFlags};
 pub use memory::{Loader, PAGE_BYTES, PageSource, Tracker};
 pub use probe::{Probe, probe_host};

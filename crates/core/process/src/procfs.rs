@@ -41,6 +41,12 @@ pub fn path_of(file: impl AsFd) -> PathBuf {
     format!("/proc/{thread}/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
+/// Iterates over the links in `/proc/PID/fd`. A process that has exited has none.
+pub(crate) fn descriptors(pid: Pid) -> impl Iterator<Item = fs::DirEntry> {
+    let links = fs::read_dir(format!("/proc/{pid}/fd"));
+    links.into_iter().flatten().flatten()
+}
+
 /// Returns the path that a file had before it was unlinked, if `/proc` marks it as deleted.
 pub(crate) fn strip_deleted(path: &Path) -> Option<&Path> {
     let bytes = path.as_os_str().as_bytes().strip_suffix(b" (deleted)")?;

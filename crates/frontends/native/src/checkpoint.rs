@@ -311,6 +311,7 @@ impl Checkpointer {
     fn upload(&mut self, is_distributed: bool) -> Result<u64> {
         let start = Instant::now();
         let is_blocking = self.policy.is_blocking();
+        self.tracker.iter().for_each(Tracker::survey_files);
         // Distributed threads modify only their caches, so the process itself is a snapshot.
         let (precopied, buffer_bytes) = match is_blocking || is_distributed {
             true => (0, 0),

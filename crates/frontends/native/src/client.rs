@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use plurix::Station;
 use plurix_jobs::native::NativeState;
-use plurix_process::{Files, Root};
+use plurix_process::{Files, History, Root};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::bundle::InputKind;
@@ -277,10 +277,21 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
     let Ok(root) = Root::open(&directory, [0; 2]) else {
         return Ok(());
     };
+    let state = station.transaction(|tx| NativeState::get(tx, number))?;
+    let job = plurix_jobs::poll(station, number).map_err(crate::host_error)?;
+    let root = root.with_history(history(&job, &state));
     let mut previous = |end| {
         station
             .transaction(|tx| NativeState::get(tx, number)?.undo.last(tx, 0..end))
             .map_err(crate::host_error)
     };
     Ok(Files::clean_up(root, &mut previous)?)
+}
+
+pub(crate) fn history(job: &plurix_jobs::Job, state: &NativeState) -> History {
+    let submitted = job.submitted.duration_since(std::time::UNIX_EPOCH);
+    History {
+        job: submitted.unwrap_or_default().as_nanos() as u64,
+        log_end: state.undo.end,
+    }
 }

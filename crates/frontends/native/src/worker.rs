@@ -272,25 +272,20 @@ fn run(
         watched.watchdog.run(&watched.heap)
     })?;
     host.set_waiting(true);
-    let root = open_root(&mut host)?;
-    let files = Files::roll_back(root, &mut host, saved.map(|it| &it.image))?;
-    let (mut process, loader) = match &latest {
-        None => (Process::start(namespaces, &launch, files)?, None),
-        Some((map, state)) => {
-            let source = &mut Source {
-                store: &mut store,
-                map,
-            };
-            Process::restore(
-                namespaces,
-                &launch,
-                files,
-                (&state.image, &state.pages),
-                source,
-            )?
-        }
+    let root = open_root(&mut host)?.with_history(crate::client::history(&job, &state));
+    let source = &mut Source {
+        store: &mut store,
+        map: match &latest {
+            Some((map, _)) => map,
+            None => &PageMap::default(),
+        },
     };
-    host.set_waiting(false);
+    let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
+    let files = Files::roll_back(root, &mut host, checkpoint, &launch.environment)?;
+    let (mut process, loader) = match saved {
+        None => (Process::start(namespaces, &launch, files)?, None),
+        Some(it) => Process::restore(namespaces, &launch, files, (&it.image, &it.pages), source)?,
+    };
     *is_running = true;
     home.into_iter().for_each(|it| process.set_home(it));
     connected.into_iter().for_each(|it| process.attach(it));

@@ -45,6 +45,14 @@ pub(super) struct Extract {
 }
 
 impl Extract {
+    pub(super) fn id(&self) -> FileId {
+        FileId {
+            device: 0,
+            inode: self.inode,
+            created: self.created,
+        }
+    }
+
     /// Opens the backup, and checks that no other process has replaced it.
     pub(super) fn open(&self, root: &Root) -> Result<File> {
         let is_genuine = |it: &Inode| {

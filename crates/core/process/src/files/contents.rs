@@ -191,6 +191,7 @@ impl Files {
         let is_logged_append = flags.contains(OFlags::APPEND) && can_emulate;
         if !is_logged_append {
             self.before_write(request.host, &target, offset..end)?;
+            self.changes.on_written(target.id, offset..end);
         }
         let mut devices = self
             .backups
@@ -294,6 +295,7 @@ impl Files {
                 },
             )?;
             self.forget_saved(id, offset);
+            self.changes.on_appended(id, offset + length);
             self.flush(request.host)?;
         }
         Ok(match new.len() == bytes.len() {
@@ -325,6 +327,7 @@ impl Files {
         if target.metadata.nlink() == 0 {
             return Ok(None);
         }
+        self.changes.on_dirty(id, range.start.min(size)..range.end);
         self.sync_name(Some(id))?;
         self.renew_window(host, target.metadata)?;
         if self.changed.get(&id).is_some_and(|it| size > it.claimed) {

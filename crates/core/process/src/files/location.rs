@@ -1,16 +1,19 @@
 //! Names and identities of files, in a form that is valid on other hosts and after the job's
 //! directory has been moved.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+use super::History;
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 
@@ -18,7 +21,7 @@ use crate::procfs;
 pub(super) const BACKUP_PREFIX: &str = ".plurix-undo-";
 
 /// A path that is relative to the [`Root`] if it is below it, and absolute otherwise.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Location(OsString);
 
 impl Location {
@@ -34,6 +37,13 @@ impl Location {
     /// Iterates over this location and the directories above it.
     pub(super) fn ancestors(&self) -> impl Iterator<Item = Self> {
         self.path().ancestors().map(|it| Self(it.into()))
+    }
+
+    /// Returns the range of the locations below this directory.
+    pub(super) fn descendants(&self) -> std::ops::Range<Self> {
+        // "0" follows "/" in ASCII.
+        let [start, end] = ["/", "0"].map(|it| Self([&*self.0, it.as_ref()].into_iter().collect()));
+        start..end
     }
 
     pub(crate) fn is_root(&self) -> bool {
@@ -66,7 +76,7 @@ pub(crate) fn is_unlinked(path: &Path) -> bool {
 }
 
 /// Identifies a file on this host. The time of creation distinguishes files that reuse an inode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct FileId {
     pub(super) device: u64,
     pub(super) inode: u64,
@@ -91,6 +101,10 @@ impl FileId {
                 .is_none_or(|(now, then)| now == then)
     }
 
+    pub(super) fn is_same_inode(self, other: Self) -> bool {
+        self.matches(other.inode, other.created)
+    }
+
     /// Returns `false` if the file may be on a file server.
     pub(super) fn is_on_block_device(self) -> bool {
         rustix::fs::major(self.device) != 0
@@ -98,9 +112,14 @@ impl FileId {
 }
 
 /// The directory in which a job was started.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Root {
-    directory: File,
+    directory: Arc<File>,
+    pub(super) history: History,
+    /// Files that the user has replaced with copies, which have other inodes.
+    pub(super) copies: BTreeSet<Location>,
+    /// Private copies of open files that this host lacks, or has in another version.
+    pub(super) substitutes: BTreeMap<Location, Arc<File>>,
     /// Whether the files have the inode numbers that they had when the job started.
     pub(super) has_original_inodes: bool,
     /// Whether this is another directory with the same path, for example on a host's own disk.
@@ -108,15 +127,32 @@ pub struct Root {
 }
 
 impl Root {
+    fn new(directory: File) -> Self {
+        Self {
+            directory: directory.into(),
+            history: History::default(),
+            copies: BTreeSet::new(),
+            substitutes: BTreeMap::new(),
+            has_original_inodes: true,
+            is_unrelated: true,
+        }
+    }
+
+    /// Sets the job that uses the directory.
+    #[must_use]
+    pub fn with_history(self, history: History) -> Self {
+        Self { history, ..self }
+    }
+
     /// Opens the directory at `path`. `inodes` are its inode numbers when the job started, and when
     /// the user last resumed the job. They differ if the user has copied the directory.
     pub fn open(path: &Path, inodes: [u64; 2]) -> std::io::Result<Self> {
         let directory = open_directory(path)?;
         let inode = directory.metadata()?.ino();
         Ok(Self {
-            directory,
             has_original_inodes: inode == inodes[0] || !inodes.contains(&inode),
             is_unrelated: !inodes.contains(&inode),
+            ..Self::new(directory)
         })
     }
 
@@ -129,11 +165,9 @@ impl Root {
         let path = created.unwrap_or(&paths[0]);
         let directory = open_directory(path);
         let directory = fs::remove_dir(path).and(directory);
-        Ok(Self {
-            directory: directory.context(format_args!("create {}", path.display()))?,
-            has_original_inodes: true,
-            is_unrelated: true,
-        })
+        directory
+            .context(format_args!("create {}", path.display()))
+            .map(Self::new)
     }
 
     /// Returns the current path of the directory, unless it has been deleted.
@@ -183,7 +217,7 @@ impl Root {
             Some(it) => {
                 open_directory(&self.resolve(it)).map_err(|error| self.unavailable(it, error))
             }
-            None => Ok(Self::deleted()?.directory),
+            None => Self::deleted()?.duplicate(),
         }
     }
 
@@ -207,58 +241,21 @@ fn open_directory(path: &Path) -> std::io::Result<File> {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct NamedFile {
     pub(crate) location: Location,
-    size: u64,
-    inode: u64,
-    /// The time of the last modification, in seconds.
-    modified: i64,
 }
 
 impl NamedFile {
-    pub(crate) fn new(location: Location, metadata: &Metadata) -> Self {
-        Self {
-            location,
-            size: if metadata.is_file() {
-                metadata.len()
-            } else {
-                0
-            },
-            inode: metadata.ino(),
-            modified: metadata.mtime(),
-        }
+    pub(crate) fn new(location: Location) -> Self {
+        Self { location }
     }
 
-    /// Returns whether this is a regular file with another time of modification by now.
-    pub(super) fn is_modified(&self, root: &Root) -> bool {
-        let now = fs::metadata(root.resolve(&self.location));
-        self.size > 0
-            && !self.location.path().starts_with("/sys")
-            && root.has_original_inodes
-            && now.is_ok_and(|it| it.is_file() && it.mtime() != self.modified)
-    }
-
-    /// Opens the file with the `flags` of `open(2)`, and checks that it is still the same.
+    /// Opens the file with the `flags` of `open(2)`. The rollback has checked its contents.
     pub(crate) fn open(&self, root: &Root, flags: i32) -> Result<File> {
-        let unavailable = |reason: &dyn std::fmt::Display| root.unavailable(&self.location, reason);
-        let flags = OFlags::from_bits_retain(flags as u32) | OFlags::CLOEXEC;
-        let file = super::access::open_as_owner(&root.resolve(&self.location), flags);
-        let file = file.map_err(|error| unavailable(&error))?;
-        let now = file.metadata().map_err(|error| unavailable(&error))?;
-        let is_pseudo = ["/proc", "/sys"]
-            .iter()
-            .any(|it| self.location.path().starts_with(it));
-        if is_pseudo || !now.is_file() {
-            return Ok(file);
-        }
-        if now.len() < self.size {
-            return Err(unavailable(&format!(
-                "it has shrunk from {} to {} bytes",
-                self.size,
-                now.len()
-            )));
-        }
-        if now.ino() != self.inode && root.has_original_inodes && now.mtime() != self.modified {
-            return Err(unavailable(&"it has been replaced"));
-        }
-        Ok(file)
+        let path = match root.substitutes.get(&self.location) {
+            None => root.resolve(&self.location),
+            Some(copy) if flags & libc::O_ACCMODE == libc::O_RDONLY => procfs::path_of(copy),
+            Some(_) => return Err(root.unavailable(&self.location, "it is missing or has changed")),
+        };
+        let file = super::access::open_as_owner(&path, OFlags::from_bits_retain(flags as u32));
+        file.map_err(|error| root.unavailable(&self.location, error))
     }
 }

@@ -40,6 +40,7 @@ impl Files {
 
     pub(super) fn before_stores(&mut self, host: &mut dyn Host, target: &Target<'_>) -> Result<()> {
         let size = target.metadata.len();
+        self.changes.on_written(target.id, 0..size);
         for start in (0..size.max(1)).step_by(PART_BYTES as usize) {
             self.log_write(
                 host,

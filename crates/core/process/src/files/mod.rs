@@ -16,6 +16,8 @@ mod access;
 mod backups;
 mod contents;
 mod durability;
+mod inventory;
+mod listings;
 mod location;
 mod mapped;
 mod names;
@@ -42,14 +44,14 @@ use crate::tracer::{Events, Host, Tracee};
 use crate::{RangeSet, Replay};
 use backups::{Backup, Extract, Purpose};
 pub(crate) use contents::Write;
+pub use inventory::History;
+pub(crate) use inventory::SharedInventory;
+use inventory::{Catalog, Marker, Role};
+pub(crate) use listings::SavedListing;
 use location::BACKUP_PREFIX;
 pub use location::Root;
 pub(crate) use location::{FileId, Location, NamedFile, is_unlinked};
-pub(crate) use names::without_backups;
 pub use sync::Unsynced;
-
-/// Maximum number of written files that a checkpoint remembers to detect a missing file system.
-const WITNESSES_MAX: usize = 16;
 
 /// A record of the undo log. The change that it describes may not have happened, so undoing it
 /// checks the file first.
@@ -125,6 +127,7 @@ enum Change {
     Window(durability::Window),
     /// The backups of the earlier records are deleted for lack of [space].
     Forfeited,
+    Relocated(inventory::Relocation),
 }
 
 /// A system call of the program that has not taken effect yet.
@@ -188,7 +191,8 @@ pub(crate) struct Snapshot {
     replays: Vec<(Location, Replay)>,
     foreign: Vec<Location>,
     retained_directories: BTreeSet<Location>,
-    witnesses: BTreeMap<Location, Location>,
+    catalog: Catalog,
+    marker: Marker,
 }
 
 /// The program's changes to files.
@@ -228,12 +232,17 @@ pub struct Files {
     foreign: BTreeMap<FileId, Location>,
     /// Directories that the rollback could not remove, because other processes use them.
     retained_directories: BTreeSet<Location>,
-    /// The last file that the program has written in each of some directories.
-    witnesses: BTreeMap<Location, Location>,
+    pub(crate) inventory: SharedInventory,
+    changes: inventory::Changes,
+    places: inventory::Places,
+    marker: Marker,
+    /// When `marker` was last written.
+    marked_at: Option<Instant>,
     /// The index of each unnamed file, and the bytes written since the last checkpoint.
     unnamed: BTreeMap<FileId, (usize, RangeSet)>,
     /// The inodes that the program has mapped shared from a writable descriptor.
     mapped: BTreeSet<u64>,
+    pub(crate) listings: listings::Listings,
     pub(crate) uses_direct_io: bool,
     has_warned_unlogged: bool,
 }
@@ -242,6 +251,7 @@ impl Files {
     fn new(root: Root) -> Self {
         Self {
             root_path: root.path(),
+            inventory: SharedInventory::new(root.clone()),
             root,
             log_position: 0,
             first_position: 0,
@@ -260,9 +270,13 @@ impl Files {
             replays: BTreeMap::new(),
             foreign: BTreeMap::new(),
             retained_directories: BTreeSet::new(),
-            witnesses: BTreeMap::new(),
+            changes: Default::default(),
+            places: Default::default(),
+            marker: Marker::default(),
+            marked_at: None,
             unnamed: BTreeMap::new(),
             mapped: BTreeSet::new(),
+            listings: Default::default(),
             uses_direct_io: false,
             has_warned_unlogged: false,
         }
@@ -309,16 +323,24 @@ impl Files {
         let bytes = postcard::to_allocvec(&record).map_err(io::Error::other);
         let position = host.log(&bytes.context("encode an undo record")?)?;
         self.log_position = position + 1;
+        // Scratch files are restored from the checkpoint, unless they are logs that others share.
+        let is_append = matches!(record.change, Change::Appended { .. });
+        if id.is_some() && (is_append || !self.places.is_temporary(file)) {
+            self.advance_marker(host)?;
+        }
+        match record.change {
+            Change::Created { .. } => self.changes.on_changed(file, Role::Created),
+            Change::Modified { .. } | Change::Mode(_) => {
+                self.changes.on_changed(file, Role::Changed)
+            }
+            _ => {}
+        }
         Ok(position)
     }
 
     /// Returns an unused name for a backup in the directory of `file`.
     fn backup_name(file: &Location) -> Location {
         file.sibling(&format!("{BACKUP_PREFIX}{:016x}", random()))
-    }
-
-    pub(crate) fn has_backups(&self) -> bool {
-        !self.backups.is_empty()
     }
 
     /// Returns a remaining name of a file that was opened under a name which has been deleted.
@@ -403,16 +425,7 @@ impl Files {
         host: &mut dyn Host,
         mapped: impl Iterator<Item = &'a Location>,
     ) -> Result<(Snapshot, Unsynced)> {
-        let changed = std::mem::take(&mut self.changed)
-            .into_values()
-            .map(|it| it.location);
-        for file in changed.filter(|it| !it.is_backup()) {
-            self.witnesses.insert(file.sibling(""), file.clone());
-            self.unsynced.insert(file);
-        }
-        while self.witnesses.len() > WITNESSES_MAX {
-            self.witnesses.pop_first();
-        }
+        self.end_epoch();
         let snapshot = Snapshot {
             log_position: self.log_position,
             hidden: self.hidden.clone(),
@@ -420,13 +433,20 @@ impl Files {
             replays: self.replays.values().cloned().collect(),
             foreign: self.foreign.values().cloned().collect(),
             retained_directories: self.retained_directories.clone(),
-            witnesses: self.witnesses.clone(),
+            catalog: self.inventory.lock().capture(host),
+            marker: self.marker,
         };
         self.window = None;
         self.space.on_checkpoint();
         self.save_mapped(host, mapped)?;
         self.publish_root(host)?;
         Ok((snapshot, self.take_unsynced()))
+    }
+
+    fn end_epoch(&mut self) {
+        let changed = std::mem::take(&mut self.changed).into_values();
+        self.unsynced
+            .extend(changed.map(|it| it.location).filter(|it| !it.is_backup()));
     }
 
     fn take_unsynced(&mut self) -> Unsynced {
@@ -461,7 +481,11 @@ impl Files {
                 written.context(format_args!("append to {}", self.root.describe(&location)))?;
             }
         }
-        Ok(self.checkpoint(host, std::iter::empty())?.1)
+        let changes = std::mem::take(&mut self.changes);
+        self.inventory.lock().report_remaining(host, changes);
+        self.end_epoch();
+        self.publish_root(host)?;
+        Ok(self.take_unsynced())
     }
 
     fn warn_different_appends(&self, host: &mut dyn Host, file: &Location) {

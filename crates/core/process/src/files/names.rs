@@ -19,26 +19,8 @@ use super::{
 use crate::error::{Context as _, Result};
 use crate::tracer::{Host, Tracee};
 
-/// Offsets of the length and of the name in `struct linux_dirent64`.
-const ENTRY_LENGTH: usize = 16;
-const ENTRY_NAME: usize = 19;
 /// Maximum number of dangling symbolic links that are followed.
 const LINKS_MAX: usize = 40;
-
-/// Removes the backups from the output of `getdents64`, so that the program never sees them.
-pub(crate) fn without_backups(mut entries: &[u8]) -> Vec<u8> {
-    let mut visible = Vec::new();
-    while let Some(length) = entries.get(ENTRY_LENGTH..).and_then(<[u8]>::first_chunk)
-        && let Some((entry, rest)) = entries.split_at_checked(u16::from_ne_bytes(*length).into())
-        && let Some(name) = entry.get(ENTRY_NAME..)
-    {
-        if !name.starts_with(BACKUP_PREFIX.as_bytes()) {
-            visible.extend_from_slice(entry);
-        }
-        entries = rest;
-    }
-    visible
-}
 
 /// Converts a path argument of the program to one that has the same meaning in the companion.
 fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
@@ -418,7 +400,8 @@ impl Files {
 
     /// Forgets a file that no longer exists.
     fn forget(&mut self, entry: &Entry) {
-        self.witnesses.retain(|_, it| *it != entry.location);
+        self.changes
+            .on_changed(&entry.location, super::Role::Changed);
         entry.id().and_then(|id| self.changed.remove(&id));
     }
 
@@ -491,8 +474,7 @@ impl Files {
 
     /// Updates the locations of the file or directory `entry`, which has moved.
     fn on_renamed(&mut self, entry: &Entry, from: &Location, to: &Location) {
-        self.witnesses
-            .retain(|_, it| !it.path().starts_with(from.path()));
+        self.changes.on_renamed(from, to);
         let replays = self
             .replays
             .values_mut()

@@ -1,14 +1,16 @@
 //! Returns the program's files to their state at a checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs;
 use std::io;
 
 use super::backups::Backup;
+use super::inventory::{Catalog, Marker, Recovery};
 use super::{Change, FileId, Files, Location, Record, Root, Snapshot, nfs};
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Result};
 use crate::tracer::Host;
-use crate::{Image, Replay};
+use crate::{Image, PageSource, Replay};
 
 type Previous<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 
@@ -23,22 +25,39 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Record> {
 }
 
 impl Files {
-    /// Returns the files to their state at the checkpoint of `image`, or at the start of the job.
+    /// Returns the files to their state at `checkpoint`, or at the start of the job.
+    /// `environment` is that of the program.
     ///
     /// # Errors
-    /// [`Error::Incompatible`], without any change, if this host does not see the files.
-    pub fn roll_back(root: Root, host: &mut dyn Host, image: Option<&Image>) -> Result<Self> {
-        let empty = Snapshot::default();
-        let snapshot = image.map_or(&empty, Image::files);
-        let mut files = Self::new(root);
-        files.revalidate(
-            image
-                .into_iter()
-                .flat_map(Image::open_files)
-                .chain(snapshot.witnesses.values()),
-        );
-        files.check_reachable(host, snapshot, image)?;
+    /// [`crate::Error::Incompatible`] if this host does not see the files, or if they have changed.
+    pub fn roll_back(
+        root: Root,
+        host: &mut dyn Host,
+        checkpoint: Option<(&Image, &mut dyn PageSource)>,
+        environment: &[OsString],
+    ) -> Result<Self> {
+        let (image, source) = checkpoint.unzip();
+        let snapshot = match image {
+            Some(image) => image.files(),
+            None => &Snapshot {
+                catalog: Catalog::new(&root, environment),
+                ..Snapshot::default()
+            },
+        };
+        let (marker, mut files) = (root.history.marker(), Self::new(root));
+        let open = || image.into_iter().flat_map(Image::open_files);
+        files.revalidate(open().chain(snapshot.catalog.files()).chain([&marker]));
+        (files.places, files.marker) = (snapshot.catalog.places.clone(), Marker::read(&files.root));
+        let mut recovery = Recovery::new(&files.root, host, snapshot)?;
+        recovery.check_before(&files.root, host, open())?;
+        recovery.adopt_copies(&mut files, host)?;
+        recovery.change_host(&mut files, host)?;
         let remaining = files.undo_all(host, snapshot)?;
+        recovery.check_after(&files.root, host)?;
+        if let Some(source) = source {
+            recovery.restore_missing(&mut files, host, source)?;
+        }
+        recovery.finish(&mut files)?;
         files.publish_root(host)?;
         files.adopt(snapshot, remaining);
         if image.is_some_and(Image::has_locks) {
@@ -46,16 +65,7 @@ impl Files {
                         may have held them since";
             host.warn(text.to_owned());
         }
-        for file in image.into_iter().flat_map(Image::input_files) {
-            if file.is_modified(&files.root) {
-                let name = files.root.describe(&file.location);
-                host.warn(format!(
-                    "{name}, which the program is reading, was modified after the checkpoint"
-                ));
-            }
-        }
         files.find_backups(&mut |end| host.last_record(0..end), snapshot.log_position)?;
-        files.check_witnesses(host, snapshot);
         let mapped = image.into_iter().flat_map(Image::writable_files);
         let present: Vec<_> = mapped
             .filter(|it| files.root.resolve(it).exists())
@@ -101,49 +111,12 @@ impl Files {
             .extend(self.replays.keys().chain(self.foreign.keys()));
     }
 
-    /// Checks that this host sees the job's files. A rollback skips files that are missing, and
-    /// could not be repeated on the right host.
-    fn check_reachable(
-        &self,
-        host: &mut dyn Host,
-        snapshot: &Snapshot,
-        image: Option<&Image>,
-    ) -> Result<()> {
-        let open = image.into_iter().flat_map(Image::open_files);
-        let mut missing: Vec<_> = open.filter(|it| !self.root.resolve(it).exists()).collect();
-        let mut uses_root = snapshot
-            .witnesses
-            .values()
-            .any(|it| it.path().is_relative());
-        let mut end = u64::MAX;
-        while (self.root.is_unrelated || !missing.is_empty())
-            && let Some((position, bytes)) = host.last_record(snapshot.log_position..end)?
-        {
-            let record = decode(&bytes)?;
-            if let Change::Renamed { from, .. } = &record.change {
-                missing.retain(|it| !it.path().starts_with(from.path()));
-            }
-            uses_root |= record.file.path().is_relative();
-            end = position;
-        }
-        if uses_root && self.root.is_unrelated {
-            return Err(Error::Incompatible(
-                "this host does not see the directory in which the job has written files; if it \
-                 was moved, resume the job from its new location, and otherwise put it on a file \
-                 system that all hosts share"
-                    .to_owned(),
-            ));
-        }
-        missing.first().map_or(Ok(()), |it| {
-            Err(self.root.unavailable(it, "it does not exist"))
-        })
-    }
-
     /// Deletes all backups of a job that has ended. `previous` returns the last undo record before
     /// a position.
     pub fn clean_up(root: Root, previous: &mut Previous<'_>) -> Result<()> {
         let mut files = Self::new(root);
         files.find_backups(previous, u64::MAX)?;
+        Marker::remove(&files.root);
         Self::delete_backups(files.take_backups(u64::MAX));
         Ok(())
     }
@@ -191,20 +164,5 @@ impl Files {
             *it = Backup::new(it.position, it.location.clone(), metadata.as_ref());
         }
         Ok(())
-    }
-
-    /// Warns if output from before the checkpoint is missing, for example on a host's own disk.
-    fn check_witnesses(&mut self, host: &mut dyn Host, snapshot: &Snapshot) {
-        for (directory, file) in &snapshot.witnesses {
-            if fs::symlink_metadata(self.root.resolve(file)).is_ok() {
-                self.witnesses.insert(directory.clone(), file.clone());
-            } else {
-                host.warn(format!(
-                    "{} was written before the checkpoint, but is missing now; unless it was moved \
-                     on purpose, its directory is not shared between the hosts",
-                    self.root.describe(file)
-                ));
-            }
-        }
     }
 }

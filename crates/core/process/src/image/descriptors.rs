@@ -269,7 +269,7 @@ impl Descriptors {
                 .other_name(metadata.ino())
                 .filter(|_| is_unlinked(target))
             {
-                Object::Named(NamedFile::new(name.clone(), metadata))
+                Object::Named(NamedFile::new(name.clone()))
             } else if is_unlinked(target) {
                 let index = process.files.unnamed_index(id);
                 let file = File::open(format!("/proc/{pid}/fd/{number}")).context(ACTION)?;
@@ -279,10 +279,7 @@ impl Descriptors {
                 }
                 Object::Unnamed(index)
             } else {
-                Object::Named(NamedFile::new(
-                    process.files.root().locate(target),
-                    metadata,
-                ))
+                Object::Named(NamedFile::new(process.files.root().locate(target)))
             };
             process.files.uses_direct_io |= flags & O_DIRECT != 0;
             all.descriptors.push(Descriptor {
@@ -346,13 +343,6 @@ impl Descriptors {
     pub(super) fn named_files(&self) -> impl Iterator<Item = &Location> {
         self.descriptors.iter().filter_map(|it| match &it.object {
             Object::Named(file) => Some(&file.location),
-            _ => None,
-        })
-    }
-
-    pub(super) fn input_files(&self) -> impl Iterator<Item = &NamedFile> {
-        self.descriptors.iter().filter_map(|it| match &it.object {
-            Object::Named(file) if it.flags & O_ACCMODE == O_RDONLY => Some(file),
             _ => None,
         })
     }

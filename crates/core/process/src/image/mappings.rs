@@ -29,7 +29,17 @@ const SHARED_BYTES_MAX: u64 = 4 << 30;
 const SHARED_MEMORY_NAMES: [&str; 4] = ["/dev/zero", "/memfd:", "/anon_hugepage", "[anon_shmem:"];
 const ACTION: &str = "restore the program's memory mappings";
 /// Read-only files in these directories, such as locale data, are stored like code.
-const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr", "/lib", "/lib64", "/etc"];
+const SYSTEM_DIRECTORIES: [&str; 9] = [
+    "/usr",
+    "/lib",
+    "/lib64",
+    "/etc",
+    "/var/lib/sss",
+    "/var/cache/nscd",
+    "/var/db/nscd",
+    "/var/lib/nscd",
+    "/run/nscd",
+];
 
 /// Returns whether a mapped file belongs to the system, and is therefore not expected to change.
 pub(crate) fn is_system_file(vma: &Vma) -> bool {
@@ -109,25 +119,15 @@ impl Mapping {
         matches!(self.backing, Backing::Unnamed { index: it, .. } if it == index)
     }
 
-    pub(super) fn named_file(&self) -> Option<&Location> {
+    pub(crate) fn named_file(&self) -> Option<&Location> {
         match &self.backing {
             Backing::File { file, .. } => Some(&file.location),
             _ => None,
         }
     }
 
-    pub(super) fn input_file(&self) -> Option<&NamedFile> {
-        match &self.backing {
-            Backing::File {
-                file,
-                is_writable: false,
-            } => Some(file),
-            _ => None,
-        }
-    }
-
     /// Returns the named file that stores to this mapping can change.
-    pub(super) fn writable_file(&self) -> Option<&Location> {
+    pub(crate) fn writable_file(&self) -> Option<&Location> {
         match &self.backing {
             Backing::File {
                 file,
@@ -237,7 +237,7 @@ impl Process {
             .unwrap_or_else(|| self.files.root().locate(&vma.name));
         match fs::metadata(self.files.root().resolve(&location)) {
             Ok(metadata) if metadata.is_file() => {
-                let file = NamedFile::new(location, &metadata);
+                let file = NamedFile::new(location);
                 Ok(Backing::File { file, is_writable })
             }
             Ok(_) => unsupported(),

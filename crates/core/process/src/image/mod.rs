@@ -27,7 +27,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Result};
-use crate::files::{self, Files, Location, NamedFile, Unsynced};
+use crate::files::{self, Files, Location, Unsynced};
 use crate::memory::{self, Loader, PAGE_BYTES, PageSource, Tracker, file_position, whole_pages};
 use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Limit, Pid};
@@ -65,6 +65,7 @@ pub struct Image {
     signals: Signals,
     clocks: Clocks,
     descriptors: Descriptors,
+    listings: Vec<files::SavedListing>,
     /// The working directory, unless it has been deleted.
     directory: Option<Location>,
     umask: u32,
@@ -106,13 +107,6 @@ impl Image {
             .named_files()
             .chain(mapped)
             .chain(directory)
-    }
-
-    /// Iterates over the named files that the process only reads.
-    pub(crate) fn input_files(&self) -> impl Iterator<Item = &NamedFile> {
-        self.descriptors
-            .input_files()
-            .chain(self.mappings.iter().filter_map(Mapping::input_file))
     }
 
     /// Iterates over the named files that the process can change through a mapping.
@@ -201,6 +195,7 @@ impl Process {
         } = self.describe()?;
         let layout = Layout::capture(self)?;
         let clocks = Clocks::capture(self)?;
+        let listings = self.files.listings.capture(self.pid)?;
         let directory = std::fs::read_link(format!("/proc/{}/cwd", self.pid));
         let directory = directory.context("read the program's working directory")?;
         let status = procfs::read_text(self.pid, "status")?;
@@ -225,6 +220,7 @@ impl Process {
             layout,
             signals,
             clocks,
+            listings,
             descriptors,
             directory: (!files::is_unlinked(&directory))
                 .then(|| self.files.root().locate(&directory)),
@@ -288,6 +284,7 @@ impl Process {
             .try_for_each(|it| process.events.wait_for(it.tid).map(drop))?;
         image.descriptors.restore_flags(&mut process)?;
         image.tunables.restore(pid);
+        process.files.listings.restore(pid, &image.listings)?;
         image.signals.restore(&mut process)?;
         image.clocks.restore(&mut process);
         image
@@ -313,6 +310,7 @@ impl Process {
         unnamed: &[(usize, File)],
         source: &mut dyn PageSource,
     ) -> Result<Option<Loader>> {
+        let pages = &pages.within(0..memory::NAMED_FILES).collect();
         let lazy = image.lazy_mappings(pages);
         let userfault = if lazy.is_empty() {
             None

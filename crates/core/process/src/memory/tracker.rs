@@ -15,9 +15,10 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use super::{PAGE_BYTES, file_address, file_position, whole_pages};
+use super::{NAMED_FILES, PAGE_BYTES, data_pages, file_address, file_position, whole_pages};
 use crate::RangeSet;
 use crate::error::{Context as _, Result};
+use crate::files::SharedInventory;
 use crate::image::{Contents, Mapping};
 use crate::sys::userfault::{self, Query, Userfault, category};
 use crate::sys::{self, Pid};
@@ -47,6 +48,7 @@ pub struct Tracker {
     files: Vec<Option<File>>,
     /// The pages of `files`.
     file_pages: RangeSet,
+    inventory: SharedInventory,
     /// The mappings whose pages come from a file until they are written.
     of_files: RangeSet,
     /// The private pages at the last scan, except in mappings that have been replaced since.
@@ -95,12 +97,14 @@ impl Process {
                 mappings: Vec::new(),
                 files: Vec::new(),
                 file_pages: RangeSet::default(),
+                inventory: self.files.inventory.clone(),
                 of_files: RangeSet::default(),
                 private: RangeSet::default(),
                 clean: RangeSet::default(),
                 can_precopy: false,
             },
         };
+        self.files.update_inventory(self.pid, mappings);
         // A device may still write to a page after it has been protected.
         tracker.can_precopy = tracker.userfault.is_some() && !self.files.uses_direct_io;
         tracker
@@ -155,7 +159,8 @@ impl Tracker {
         for (index, file, written) in files {
             let (base, size) = (file_address(index), file.metadata()?.len());
             let pages = |range: Range<u64>| whole_pages(base + range.start..base + range.end);
-            self.file_pages.insert(pages(0..size));
+            self.file_pages
+                .extend(data_pages(&file, size).iter().map(pages));
             changed.extend(written.within(0..size).map(pages));
             self.files
                 .resize_with(self.files.len().max(index + 1), || None);
@@ -163,6 +168,11 @@ impl Tracker {
         }
         self.clean = self.clean.difference(&changed);
         Ok(())
+    }
+
+    /// Examines the files of the running program, in order to shorten the next pause.
+    pub fn survey_files(&self) {
+        self.inventory.lock().survey();
     }
 
     /// Returns the pages that a checkpoint needs, and those among them that are not clean.
@@ -197,7 +207,12 @@ impl Tracker {
             };
             scanned.context("scan the program's memory")?;
         }
-        let needed = private.union(&complete).union(&self.file_pages);
+        let (named, changed) = self.inventory.lock().take_pages();
+        written.extend(changed.iter());
+        let needed = private
+            .union(&complete)
+            .union(&self.file_pages)
+            .union(&named);
         let discarded = self.private.difference(&private);
         self.clean = self
             .clean
@@ -320,13 +335,13 @@ impl Tracker {
                     &mut part[done..],
                     &mut unreadable,
                 )
-                .context("read an unnamed file of the program")?;
+                .context("read a file of the program")?;
             }
         }
         Ok(unreadable)
     }
 
-    /// Reads an unnamed file, or memory that the program itself may not be allowed to read.
+    /// Reads a file, or memory that the program itself may not be allowed to read.
     fn read_slowly(
         &self,
         mut address: u64,
@@ -337,6 +352,7 @@ impl Tracker {
             let file = file_position(address);
             let file = file.and_then(|(index, at)| Some((self.files.get(index)?.as_ref()?, at)));
             let mut count = match file {
+                _ if address >= NAMED_FILES => self.inventory.lock().read(address, buffer)?,
                 Some((file, offset)) => file.read_at(buffer, offset)?,
                 None => self.memory.read_at(buffer, address).unwrap_or(0),
             };

@@ -10,6 +10,7 @@ use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::ptr::null;
 
 use libc::{c_char, c_int};
@@ -139,6 +140,39 @@ fn mount(target: &CStr, flags: u64) -> io::Result<()> {
     let kind = c"proc".as_ptr();
     // SAFETY: the strings are NUL-terminated, and the data may be null.
     check(unsafe { libc::mount(kind, target.as_ptr(), kind, flags, null()) }).map(drop)
+}
+
+/// Makes `directory` appear at `path`, whose parent the user cannot write. In this mount namespace,
+/// the parent is covered with a file system on which its other entries are mounted again.
+pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
+    let attach = |source: &Path, target: &Path, flags| {
+        let source = CString::new(source.as_os_str().as_encoded_bytes())?;
+        let target = CString::new(target.as_os_str().as_encoded_bytes())?;
+        let (kind, options) = (c"tmpfs".as_ptr(), c"mode=755".as_ptr().cast());
+        // SAFETY: the strings are NUL-terminated.
+        check(unsafe { libc::mount(source.as_ptr(), target.as_ptr(), kind, flags, options) })
+            .map(drop)
+    };
+    let bind = |source: &Path, target: &Path| {
+        match source.is_dir() {
+            true => fs::create_dir(target)?,
+            false => fs::write(target, "")?,
+        }
+        attach(source, target, libc::MS_BIND | libc::MS_REC)
+    };
+    let parent = path.parent().filter(|it| it.parent().is_some());
+    let parent = parent.ok_or(io::ErrorKind::Unsupported)?;
+    let (covered, directory) = (File::open(parent)?, File::open(directory)?);
+    attach("tmpfs".as_ref(), parent, 0)?;
+    for entry in fs::read_dir(crate::procfs::path_of(&covered))?.flatten() {
+        let target = parent.join(entry.file_name());
+        // The directory of another job may disappear meanwhile.
+        let _ = match fs::read_link(entry.path()) {
+            Ok(link) => std::os::unix::fs::symlink(link, target),
+            Err(_) => bind(&entry.path(), &target),
+        };
+    }
+    bind(&crate::procfs::path_of(&directory), path)
 }
 
 fn exit_like_child() -> ! {

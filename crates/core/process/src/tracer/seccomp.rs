@@ -34,6 +34,7 @@ const TRACED: &[c_long] = &[
     SYS_chmod,
     SYS_fchmod,
     SYS_fchmodat,
+    SYS_getdents,
     SYS_getdents64,
     SYS_readlink,
     SYS_readlinkat,

@@ -8,7 +8,7 @@ use super::inject::DATA;
 use super::stop_signals::{after_sigpending, after_sigtimedwait};
 use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer, observed};
 use crate::error::{Context as _, Result};
-use crate::files::{FileId, Outcome, Request, Write, without_backups};
+use crate::files::{FileId, Outcome, Request, Write};
 use crate::procfs;
 use crate::sys::ptrace::{self, Syscall};
 use crate::sys::stub;
@@ -65,9 +65,9 @@ impl Process {
                 self.task(tracee.tid).pending = needs_result.then_some(call);
                 Outcome::Proceed
             }
-            libc::SYS_getdents64 => {
-                self.task(tracee.tid).pending = self.files.has_backups().then_some(call);
-                Outcome::Proceed
+            libc::SYS_getdents | libc::SYS_getdents64 => {
+                let processes = self.tasks.values().map(|it| it.pid);
+                self.files.listings.on_syscall(tracee, &call, processes)
             }
             libc::SYS_mprotect | libc::SYS_pkey_mprotect => {
                 let [start, length, ..] = call.arguments;
@@ -222,21 +222,7 @@ impl Process {
             self.allocations.record(tracee, &call, result as u64);
             return Ok(());
         }
-        if call.number != libc::SYS_getdents64 {
-            return self.add_cpu_time(tracee, &call).context(ACTION);
-        }
-        let mut entries = vec![0; result as usize];
-        (tracee.read_bytes(call.arguments[1], &mut entries)).context(ACTION)?;
-        let visible = without_backups(&entries);
-        if visible.len() == entries.len() {
-            return Ok(());
-        }
-        // An empty result would mean that the directory has no more entries.
-        if visible.is_empty() {
-            return repeat_syscall(tracee, call.number);
-        }
-        (tracee.write(call.arguments[1], &visible[..])).context(ACTION)?;
-        ptrace::skip_syscall(tracee.tid, visible.len() as i64).context(ACTION)
+        self.add_cpu_time(tracee, &call).context(ACTION)
     }
 }
 

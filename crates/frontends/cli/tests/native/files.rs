@@ -136,9 +136,9 @@ fn job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
     fs::remove_file(sandbox.0.join("files")).unwrap();
 
     // A missing file does not end the job.
-    fs::rename(sandbox.0.join("moved/counter"), sandbox.0.join("counter")).unwrap();
-    resume("moved").assert_fails(1, "cannot reopen");
-    fs::rename(sandbox.0.join("counter"), sandbox.0.join("moved/counter")).unwrap();
+    fs::rename(sandbox.0.join("moved/large"), sandbox.0.join("large")).unwrap();
+    resume("moved").assert_fails(1, "moved/large");
+    fs::rename(sandbox.0.join("large"), sandbox.0.join("moved/large")).unwrap();
     let mut second = resume("moved");
     second.output.splice(..0, first.output);
     second.assert_equals(&native);

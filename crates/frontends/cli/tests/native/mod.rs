@@ -4,6 +4,7 @@
 
 mod distributed;
 mod files;
+mod inventory;
 mod packages;
 mod platform;
 mod process;

@@ -87,7 +87,7 @@ impl Files {
         let mut end = u64::MAX;
         while let Some((position, bytes)) = undo.host.last_record(snapshot.log_position..end)? {
             let record = decode(&bytes)?;
-            if !matches!(record.change, Change::Window(_)) {
+            if !matches!(record.change, Change::Window(_) | Change::Relocated(_)) {
                 let is_undone = undo.undo(position, &record)?;
                 undo.batch.extend(is_undone.then_some(position));
                 undo.files
@@ -238,7 +238,8 @@ impl Undo<'_> {
         };
         // A file server does not lose a deletion, so a file with that number is a new one.
         let is_reused = is_deleted && id.created.is_none() && !id.is_on_block_device();
-        let is_same = record.inode.is_none_or(|it| id.matches(it, record.created));
+        let is_same = record.inode.is_none_or(|it| id.matches(it, record.created))
+            || self.files.root.copies.contains(&record.file);
         is_alike && !is_reused && (is_same || !self.files.root.has_original_inodes)
     }
 

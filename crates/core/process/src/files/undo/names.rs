@@ -29,8 +29,9 @@ impl Undo<'_> {
         let (root, file) = (&self.files.root, &record.file);
         let history = record.inode.and_then(|it| self.histories.get(&it));
         // A file elsewhere may have been on the failed host's own disk.
-        let is_needed =
-            history.is_some_and(|it| it.first_position == position) && file.path().is_relative();
+        let is_needed = history.is_some_and(|it| it.first_position == position)
+            && file.path().is_relative()
+            && !self.files.places.is_temporary(file);
         match &record.change {
             Change::Lost { mode } if mode & libc::S_IFMT == libc::S_IFDIR => {
                 let (path, mode) = (root.resolve(file), PermissionsExt::from_mode(*mode));
@@ -211,7 +212,7 @@ impl Files {
     }
 
     /// Makes a durable conflict copy of a regular file.
-    pub(super) fn preserve(
+    pub(in crate::files) fn preserve(
         &mut self,
         host: &mut dyn Host,
         file: &Location,

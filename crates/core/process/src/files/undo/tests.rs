@@ -141,12 +141,12 @@ fn rollback_can_be_interrupted_anywhere() {
             let mut log = Log::default();
             change(path, &mut log);
             log.operations = Some(operations);
-            let is_complete = Files::roll_back(root(path), &mut log, None).is_ok();
+            let is_complete = Files::roll_back(root(path), &mut log, None, &[]).is_ok();
             log.operations = None;
             if loses_power {
                 log.lose_power();
             }
-            Files::roll_back(root(path), &mut log, None).unwrap();
+            Files::roll_back(root(path), &mut log, None, &[]).unwrap();
             assert!(contents(path) == original, "{loses_power}, {operations}");
             if is_complete {
                 break;
@@ -170,7 +170,7 @@ fn change_after_a_power_failure_is_preserved() {
         .unwrap();
     log.generation += 1;
     fs::write(path.join("a"), "new, and foreign").unwrap();
-    Files::roll_back(root(path), &mut log, None).unwrap();
+    Files::roll_back(root(path), &mut log, None, &[]).unwrap();
     let mut now = contents(path);
     let copies = now.extract_if(.., |it, _| !original.contains_key(it));
     assert_eq!(Vec::from_iter(copies.map(|it| it.1)), [b"new, and foreign"]);

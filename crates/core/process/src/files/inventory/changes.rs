@@ -1,0 +1,138 @@
+//! Tells the inventory what the program has changed, and which files it uses.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+
+use super::{Entry, Inventory, Role, Status, Usage, Written, places};
+use crate::files::{FileId, Files, Location, is_unlinked};
+use crate::image::Mapping;
+use crate::sys::Pid;
+use crate::{RangeSet, procfs};
+
+#[derive(Debug)]
+enum Event {
+    Changed(Location, Role),
+    Renamed(Location, Location),
+}
+
+/// The program's changes that the [`Inventory`] does not know yet.
+#[derive(Debug, Default)]
+pub(in crate::files) struct Changes {
+    events: Vec<Event>,
+    /// The bytes that may have changed.
+    dirty: BTreeMap<FileId, RangeSet>,
+    written: BTreeMap<FileId, Written>,
+}
+
+impl Changes {
+    pub(in crate::files) fn on_changed(&mut self, file: &Location, role: Role) {
+        self.events.push(Event::Changed(file.clone(), role));
+    }
+
+    pub(in crate::files) fn on_renamed(&mut self, from: &Location, to: &Location) {
+        self.events.push(Event::Renamed(from.clone(), to.clone()));
+    }
+
+    pub(in crate::files) fn on_dirty(&mut self, id: FileId, bytes: Range<u64>) {
+        let pages = crate::memory::whole_pages(bytes);
+        self.dirty.entry(id).or_default().insert(pages);
+    }
+
+    pub(in crate::files) fn on_written(&mut self, id: FileId, bytes: Range<u64>) {
+        self.written.entry(id).or_default().bytes.insert(bytes);
+    }
+
+    pub(in crate::files) fn on_appended(&mut self, id: FileId, end: u64) {
+        self.on_written(id, 0..end);
+        self.written.entry(id).or_default().is_log = true;
+    }
+}
+
+impl Files {
+    /// Updates the inventory while process `pid`, which has `mappings`, is paused.
+    pub(crate) fn update_inventory(&mut self, pid: Pid, mappings: &[Mapping]) {
+        let locate = |link: &std::path::Path| match fs::read_link(link).ok()? {
+            path if is_unlinked(&path) => self.other_name(fs::metadata(link).ok()?.ino()).cloned(),
+            path => path.is_absolute().then(|| self.root.locate(&path)),
+        };
+        let open = procfs::descriptors(pid).filter_map(|it| locate(&it.path()));
+        let open = open.chain(mappings.iter().filter_map(Mapping::named_file).cloned());
+        let mut used: Vec<_> = open.map(|it| (it, Usage::Open)).collect();
+        let writable = mappings.iter().filter_map(Mapping::writable_file);
+        used.extend(writable.map(|it| (it.clone(), Usage::MappedForWriting)));
+        let directory = locate(format!("/proc/{pid}/cwd").as_ref());
+        let changes = std::mem::take(&mut self.changes);
+        self.inventory.lock().apply(changes, used, directory);
+    }
+}
+
+impl Inventory {
+    /// Takes over the `changes` of the paused program, which has the `used` files open or mapped,
+    /// and is in `directory`.
+    pub(super) fn apply(
+        &mut self,
+        changes: Changes,
+        used: Vec<(Location, Usage)>,
+        directory: Option<Location>,
+    ) {
+        for event in changes.events {
+            match event {
+                Event::Changed(file, role) => self.touch(file, role),
+                Event::Renamed(from, to) => self.rename(&from, &to),
+            }
+        }
+        let places = &self.catalog.places;
+        let directory = directory.filter(|it| places.is_scratch(it));
+        for directory in places.named.clone().into_iter().chain(directory) {
+            self.touch(directory, Role::Parent);
+        }
+        let everything = RangeSet::from(0..u64::MAX);
+        for entry in self.catalog.entries.values_mut() {
+            let was_mapped = std::mem::take(&mut entry.usage) == Usage::MappedForWriting;
+            let dirty = changes.dirty.get(&entry.status.id);
+            if let Some(bytes) = was_mapped.then_some(&everything).or(dirty) {
+                entry.invalidate(bytes);
+                entry.is_touched = true;
+            }
+        }
+        for (file, usage) in used {
+            let entry = self.catalog.entries.entry(file).or_default();
+            entry.usage = entry.usage.max(usage);
+            entry.is_touched |= entry.status == Status::default();
+        }
+        self.catalog.entries.retain(|file, entry| {
+            let is_output = entry.role > Role::Input
+                && (!places::is_cache(file) || self.catalog.places.is_temporary(file));
+            (entry.usage > Usage::Closed || is_output)
+                && !places::is_generated(file)
+                && !file.is_root()
+        });
+        for (id, new) in changes.written {
+            let all = self.written.entry(id).or_default();
+            (all.bytes, all.is_log) = (all.bytes.union(&new.bytes), all.is_log || new.is_log);
+        }
+    }
+
+    fn touch(&mut self, file: Location, role: Role) {
+        let entry = self.catalog.entries.entry(file).or_default();
+        if role == Role::Created {
+            *entry = Entry::default();
+        }
+        (entry.role, entry.is_touched) = (entry.role.max(role), true);
+    }
+
+    fn rename(&mut self, from: &Location, to: &Location) {
+        let entries = &mut self.catalog.entries;
+        let mut moved: Vec<_> = entries
+            .extract_if(from.descendants(), |_, _| true)
+            .collect();
+        moved.push((from.clone(), entries.remove(from).unwrap_or_default()));
+        for (mut file, entry) in moved {
+            file.on_rename(from, to);
+            self.catalog.entries.insert(file.clone(), entry);
+            self.touch(file, Role::Changed);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Checksums of a file's contents, which are updated block by block.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::RangeSet;
+
+const BLOCK_BYTES: u64 = 256 << 10;
+/// A file with more blocks is sampled at regular intervals.
+const BLOCKS_MAX: u64 = 1024;
+/// A file in which the program has written more separate ranges counts as its own entirely.
+const RANGES_MAX: usize = 4096;
+
+/// The result of a comparison, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Likeness {
+    Equal,
+    /// No difference was found, but some blocks have no checksum.
+    SamplesEqual,
+    /// Only the parts that the program has written are unchanged.
+    OwnPartsEqual,
+    Different,
+}
+
+/// The bytes that calls of the `write` family have covered.
+#[derive(Debug, Default)]
+pub(super) struct Written {
+    pub(super) bytes: RangeSet,
+    pub(super) is_log: bool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Checksums {
+    /// Whether the program appends to the file. The bytes that follow its own are then ignored,
+    /// because the rollback of another job may remove them.
+    is_log: bool,
+    /// The bytes that the program has written. Other processes may write to the rest.
+    own: RangeSet,
+    /// For each block, the checksums of the `own` bytes and of the rest.
+    blocks: BTreeMap<u64, [u32; 2]>,
+}
+
+impl Checksums {
+    /// Drops the checksums that cover `bytes`.
+    pub(super) fn invalidate(&mut self, bytes: &RangeSet) {
+        let is_valid = |index| bytes.within(block(index, u64::MAX)).next().is_none();
+        self.blocks.retain(|index, _| is_valid(*index));
+    }
+
+    /// Returns the size below which a file of `size` bytes must not shrink.
+    pub(super) fn required_size(&self, size: u64) -> u64 {
+        let last = self.own.within(0..size).last().filter(|_| self.is_log);
+        last.map_or(size, |it| it.end)
+    }
+
+    pub(super) fn add_own(&mut self, written: &Written) {
+        self.is_log |= written.is_log;
+        let mut own = self.own.union(&written.bytes);
+        if own.iter().nth(RANGES_MAX).is_some() {
+            own = (0..u64::MAX).into();
+        }
+        self.invalidate(&own.difference(&self.own));
+        self.own = own;
+    }
+
+    /// Computes the missing checksums of the file that `open` returns, until `budget` bytes are
+    /// read.
+    pub(super) fn update(
+        &mut self,
+        open: impl FnOnce() -> io::Result<File>,
+        size: u64,
+        budget: &mut u64,
+    ) -> io::Result<()> {
+        let count = size.div_ceil(BLOCK_BYTES);
+        let stride = count.div_ceil(BLOCKS_MAX).next_power_of_two();
+        self.blocks.retain(|index, _| index % stride == 0);
+        let mut missing: Vec<_> = (0..count).step_by(stride as usize).collect();
+        missing.retain(|it| !self.blocks.contains_key(it));
+        if missing.is_empty() || *budget == 0 {
+            return Ok(());
+        }
+        let file = open()?;
+        for index in missing {
+            let range = block(index, size);
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            file.read_exact_at(&mut bytes, range.start)?;
+            self.blocks.insert(index, self.of_block(range, &bytes));
+            *budget = budget.saturating_sub(bytes.len() as u64);
+            if *budget == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the first `size` bytes of a file, which `read` returns by range.
+    pub(super) fn compare<E>(
+        &self,
+        size: u64,
+        mut read: impl FnMut(Range<u64>) -> Result<Vec<u8>, E>,
+    ) -> Result<Likeness, E> {
+        let mut likeness = match self.blocks.len() as u64 == size.div_ceil(BLOCK_BYTES) {
+            true => Likeness::Equal,
+            false => Likeness::SamplesEqual,
+        };
+        for (index, then) in &self.blocks {
+            let now = self.of_block(block(*index, size), &read(block(*index, size))?);
+            if now[0] != then[0] || (now != *then && self.own.is_empty()) {
+                return Ok(Likeness::Different);
+            } else if now != *then && !self.is_log {
+                likeness = Likeness::OwnPartsEqual;
+            }
+        }
+        Ok(likeness)
+    }
+
+    fn of_block(&self, block: Range<u64>, bytes: &[u8]) -> [u32; 2] {
+        let own: RangeSet = self.own.within(block.clone()).collect();
+        let rest = RangeSet::from(block.clone()).difference(&own);
+        let at = |offset| (offset - block.start) as usize;
+        [own, rest].map(|ranges| {
+            let mut crc = crc32fast::Hasher::new();
+            (ranges.iter()).for_each(|it| crc.update(&bytes[at(it.start)..at(it.end)]));
+            crc.finalize()
+        })
+    }
+}
+
+fn block(index: u64, size: u64) -> Range<u64> {
+    index * BLOCK_BYTES..size.min((index + 1) * BLOCK_BYTES)
+}

@@ -1,0 +1,94 @@
+//! Detects that a job is resumed from an older copy of its heap.
+//!
+//! Such a heap lacks the undo records of the later changes, which look like those of another
+//! process. A hidden file in the job's directory therefore has the position that the log has
+//! reached.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Status, is_own, open};
+use crate::error::Result;
+use crate::files::access::create_private;
+use crate::files::{BACKUP_PREFIX, Files, Location, Root};
+use crate::tracer::Host;
+
+/// Minimum time between two updates of the hidden file.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The identity of a job, and how far its undo log reaches.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct History {
+    /// A number that no other job with the same directory has, or zero outside a job.
+    pub job: u64,
+    /// The position of the next undo record.
+    pub log_end: u64,
+}
+
+impl History {
+    /// Returns the name of a hidden file of the job.
+    pub(super) fn hidden_name(&self, suffix: impl std::fmt::Display) -> String {
+        format!("{BACKUP_PREFIX}{:016x}-{suffix}", self.job)
+    }
+
+    pub(in crate::files) fn marker(&self) -> Location {
+        Location::default().sibling(&self.hidden_name("position"))
+    }
+}
+
+/// The position that was last written to the hidden file, if any.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(in crate::files) struct Marker(pub(in crate::files) Option<u64>);
+
+impl Marker {
+    fn open(root: &Root) -> io::Result<File> {
+        let path = root.resolve(&root.history.marker());
+        let status = Status::at(&path).filter(|it| it.links == 1 && is_own(&path));
+        open(&path, status.ok_or(io::ErrorKind::NotFound)?.id, true)
+    }
+
+    pub(in crate::files) fn read(root: &Root) -> Self {
+        let mut bytes = [0; 8];
+        let read = Self::open(root).and_then(|it| it.read_at(&mut bytes, 0));
+        Self(read.ok().map(|_| u64::from_le_bytes(bytes)))
+    }
+
+    /// Records `position`, unless the job's directory is read-only or full.
+    fn write(root: &Root, position: u64) -> Self {
+        let file = Self::open(root).or_else(|_| {
+            let path = root.resolve(&root.history.marker());
+            create_private(&path)
+        });
+        let written = file.and_then(|it| it.write_all_at(&position.to_le_bytes(), 0));
+        Self(
+            written
+                .and_then(|()| Self::open(root))
+                .ok()
+                .map(|_| position),
+        )
+    }
+
+    pub(in crate::files) fn remove(root: &Root) {
+        // A job that has not changed any file has no marker.
+        let _ = fs::remove_file(root.resolve(&root.history.marker()));
+    }
+}
+
+impl Files {
+    /// Updates the marker before a change to a file. It never gets ahead of the durable log.
+    pub(in crate::files) fn advance_marker(&mut self, host: &mut dyn Host) -> Result<()> {
+        if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= PERIOD) {
+            host.sync_log()?;
+            host.check_lease()?;
+            self.marker = Marker::write(&self.root, self.log_position);
+            self.marked_at = Some(Instant::now());
+            self.unsynced
+                .extend([self.root.history.marker(), Location::default()]);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,345 @@
+//! The files that a checkpoint depends on: those that the program has written, opened or mapped.
+//!
+//! The undo log covers only the program's own changes, on the disk where they happened. The
+//! inventory lets a restore [detect](verify) all other changes. A checkpoint also
+//! [contains](stored) the files in [scratch space](places) and the small open files, so that they
+//! can be [re-created](recreate).
+//!
+//! Like memory, files are examined while the program runs ([`Inventory::survey`]), and only the
+//! latest changes are examined during the pause ([`Inventory::capture`]).
+
+mod changes;
+mod checksums;
+mod marker;
+mod places;
+mod recreate;
+mod stored;
+mod verify;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use super::{FileId, Location, Root};
+use crate::RangeSet;
+use crate::tracer::Host;
+pub(super) use changes::Changes;
+use checksums::{Checksums, Written};
+pub use marker::History;
+pub(super) use marker::Marker;
+pub(super) use places::Places;
+pub(super) use recreate::Relocation;
+use stored::Stored;
+pub(super) use verify::Recovery;
+
+/// Maximum number of bytes that a checkpoint reads for checksums before and during its pause.
+const SURVEY_BYTES_MAX: u64 = 512 << 20;
+const PAUSE_BYTES_MAX: u64 = 4 << 20;
+/// Maximum number of closed files outside scratch space. The oldest are forgotten.
+const CLOSED_FILES_MAX: usize = 10_000;
+
+/// The metadata of a file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Status {
+    id: FileId,
+    mode: u32,
+    size: u64,
+    links: u64,
+    modified: Option<SystemTime>,
+    changed: [i64; 2],
+}
+
+impl Status {
+    fn of(metadata: &Metadata) -> Self {
+        Self {
+            id: FileId::of(metadata),
+            mode: metadata.mode(),
+            size: metadata.len(),
+            links: metadata.nlink(),
+            modified: metadata.modified().ok(),
+            changed: [metadata.ctime(), metadata.ctime_nsec()],
+        }
+    }
+
+    fn at(path: &Path) -> Option<Self> {
+        fs::symlink_metadata(path).ok().as_ref().map(Self::of)
+    }
+
+    fn kind(&self) -> u32 {
+        self.mode & libc::S_IFMT
+    }
+}
+
+/// How the program uses a file at present.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Usage {
+    #[default]
+    Closed,
+    /// The file is open or mapped.
+    Open,
+    /// The program can change the file without a system call.
+    MappedForWriting,
+}
+
+/// What the program has done to a file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Role {
+    #[default]
+    Input,
+    /// A directory on the path to a scratch file.
+    Parent,
+    Changed,
+    Created,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Entry {
+    status: Status,
+    role: Role,
+    usage: Usage,
+    is_scratch: bool,
+    /// Whether the user owns the file. It is only determined in scratch space.
+    is_own: bool,
+    /// The target of a symbolic link.
+    target: OsString,
+    checksums: Checksums,
+    stored: Option<Stored>,
+    /// Whether the program has changed the file since `status` was read.
+    is_touched: bool,
+    /// Whether `status` was found to be out of date while the program was running.
+    is_suspect: bool,
+}
+
+impl Entry {
+    fn invalidate(&mut self, bytes: &RangeSet) {
+        self.checksums.invalidate(bytes);
+        self.stored.iter_mut().for_each(|it| it.invalidate(bytes));
+    }
+
+    /// Returns whether this is a file of the host's operating system that the program only reads.
+    fn is_system(&self, location: &Location) -> bool {
+        self.role == Role::Input && !self.is_own && places::is_system(location)
+    }
+
+    /// Reads the metadata again. Returns `false` if the entry is no longer needed.
+    fn refresh(&mut self, root: &Root, places: &Places, location: &Location) -> bool {
+        let path = root.resolve(location);
+        let metadata = match fs::symlink_metadata(&path) {
+            Ok(it) if !location.ancestors().any(|it| it.is_backup()) => it,
+            _ => return false,
+        };
+        let (then, now) = (self.status, Status::of(&metadata));
+        if now.id != then.id {
+            (self.checksums, self.stored) = Default::default();
+        } else if !self.is_touched && now.modified != then.modified {
+            self.invalidate(&(0..u64::MAX).into());
+        } else if now.size != then.size {
+            self.invalidate(&(now.size.min(then.size)..u64::MAX).into());
+        }
+        self.is_scratch = match self.role {
+            Role::Input => places.is_temporary(location),
+            _ => places.is_scratch(location) || self.role == Role::Parent,
+        };
+        self.is_own = self.is_scratch && is_own(&path);
+        if metadata.is_symlink() {
+            self.target = fs::read_link(&path).unwrap_or_default().into();
+        }
+        let is_name = metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
+        let is_needed =
+            metadata.is_file() || (is_name && self.is_scratch && self.role > Role::Input);
+        (self.status, self.is_touched, self.is_suspect) = (now, false, false);
+        is_needed
+    }
+}
+
+/// Opens the regular file at `path` if it is the file `id`.
+fn open(path: &Path, id: FileId, is_for_writing: bool) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(is_for_writing);
+    let file = (options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)).open(path)?;
+    match FileId::of(&file.metadata()?) == id {
+        true => Ok(file),
+        false => Err(io::Error::other("it has been replaced")),
+    }
+}
+
+/// Returns whether the user owns the entry at `path`.
+fn is_own(path: &Path) -> bool {
+    use rustix::fs::OFlags;
+    // In a user namespace, all other users appear as `nobody`, who may be the user. The kernel
+    // permits `O_NOATIME` only to the real owner.
+    let flags = OFlags::NOATIME | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let is_denied =
+        || rustix::fs::open(path, flags, 0.into()).err() == Some(rustix::io::Errno::PERM);
+    fs::symlink_metadata(path).is_ok_and(|it| {
+        it.uid() == rustix::process::geteuid().as_raw()
+            && (it.file_type().is_fifo() || !is_denied())
+    })
+}
+
+/// The inventory as a checkpoint contains it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Catalog {
+    entries: BTreeMap<Location, Entry>,
+    pub(super) places: Places,
+    /// The files that the job has left on other hosts.
+    abandoned: recreate::Abandoned,
+    /// Whether scratch files have been re-created.
+    has_moved: bool,
+    /// Number of addresses that have been assigned to the contents of files.
+    allocated: u64,
+}
+
+impl Catalog {
+    /// Returns the catalog of a program that is about to start with `environment`.
+    pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
+        Self {
+            places: Places::new(root, environment),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn files(&self) -> impl Iterator<Item = &Location> {
+        self.entries.keys()
+    }
+}
+
+/// An [`Inventory`] that the main thread uses only during pauses, so that the program never waits
+/// for the checkpoint thread.
+#[derive(Debug, Clone)]
+pub(crate) struct SharedInventory(Arc<Mutex<Inventory>>);
+
+impl SharedInventory {
+    pub(super) fn new(root: Root) -> Self {
+        Self(Arc::new(Mutex::new(Inventory {
+            root,
+            catalog: Catalog::default(),
+            written: BTreeMap::new(),
+            pages: stored::Pages::default(),
+        })))
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Inventory> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Inventory {
+    root: Root,
+    catalog: Catalog,
+    /// The bytes that the program has written since the last checkpoint.
+    written: BTreeMap<FileId, Written>,
+    pages: stored::Pages,
+}
+
+impl Inventory {
+    /// Examines the files while the program runs. The program's concurrent changes invalidate the
+    /// results later, in [`apply`](Self::apply).
+    pub(crate) fn survey(&mut self) {
+        for (file, entry) in &mut self.catalog.entries {
+            entry.is_suspect = match entry.is_touched {
+                true => !entry.refresh(&self.root, &self.catalog.places, file),
+                false => Status::at(&self.root.resolve(file)) != Some(entry.status),
+            };
+        }
+        self.update_checksums(SURVEY_BYTES_MAX);
+        self.update_pages(false);
+    }
+
+    /// Completes the inventory of the paused program.
+    pub(super) fn capture(&mut self, host: &mut dyn Host) -> Catalog {
+        let Catalog {
+            entries, places, ..
+        } = &mut self.catalog;
+        entries.retain(|file, entry| {
+            let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
+            is_current || entry.refresh(&self.root, places, file)
+        });
+        self.add_parents();
+        self.forget_oldest();
+        self.update_checksums(PAUSE_BYTES_MAX);
+        self.written.clear();
+        self.update_pages(true);
+        self.pages.warn_if_incomplete(host);
+        self.catalog.clone()
+    }
+
+    fn add_parents(&mut self) {
+        let Catalog {
+            entries, places, ..
+        } = &mut self.catalog;
+        let scratch = entries
+            .iter()
+            .filter(|(file, it)| it.is_scratch && !it.is_system(file));
+        let parents = scratch.flat_map(|(file, _)| {
+            (file.ancestors().skip(1))
+                .take_while(|it| it.path().parent().is_some() && !entries.contains_key(it))
+        });
+        for parent in parents.collect::<std::collections::BTreeSet<_>>() {
+            let mut entry = Entry {
+                role: Role::Parent,
+                ..Entry::default()
+            };
+            if entry.refresh(&self.root, places, &parent) {
+                entries.insert(parent, entry);
+            }
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        let age =
+            |it: &Entry| (!it.is_scratch && it.usage == Usage::Closed).then_some(it.status.changed);
+        let mut times: Vec<_> = self.catalog.entries.values().filter_map(age).collect();
+        if let Some(excess) = times.len().checked_sub(CLOSED_FILES_MAX) {
+            let oldest = *times.select_nth_unstable(excess).1;
+            (self.catalog.entries).retain(|_, it| age(it).is_none_or(|time| time >= oldest));
+        }
+    }
+
+    fn update_checksums(&mut self, mut budget: u64) {
+        let entries = self.catalog.entries.iter_mut();
+        let mut files: Vec<_> = entries
+            .filter(|it| it.1.status.kind() == libc::S_IFREG)
+            .collect();
+        files.sort_by_key(|it| it.1.status.size);
+        for (file, entry) in files {
+            let Status { id, size, .. } = entry.status;
+            if let Some(bytes) = self.written.get(&id) {
+                entry.checksums.add_own(bytes);
+            }
+            // A file that cannot be read is compared by its metadata.
+            let open = || open(&self.root.resolve(file), id, false);
+            let _ = entry.checksums.update(open, size, &mut budget);
+        }
+    }
+
+    /// Tells the user where the scratch files of a program that has ended are, if they have moved.
+    pub(super) fn report_remaining(&mut self, host: &mut dyn Host, changes: Changes) {
+        self.apply(changes, Vec::new(), None);
+        let mut files = self
+            .catalog
+            .entries
+            .keys()
+            .filter(|it| !it.ancestors().any(|it| it.is_backup()));
+        if self.catalog.has_moved
+            && let Some(file) = files
+                .find(|it| self.catalog.places.is_scratch(it) && self.root.resolve(it).is_file())
+        {
+            let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            host.warn(format!(
+                "the program's node-local files, such as {}, were re-created from a checkpoint; \
+                 their final versions are on host {}",
+                self.root.describe(file),
+                name.trim()
+            ));
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Decides which files belong to one host.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::files::{Location, Root};
+
+const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
+const VARIABLES: [&str; 4] = ["TMPDIR=", "TMP=", "TEMP=", "SLURM_TMPDIR="];
+const SYSTEM: [&str; 6] = ["/usr", "/lib", "/lib64", "/etc", "/var", "/run"];
+/// The `statfs` types of NFS, Lustre, GPFS, BeeGFS, CephFS and PanFS.
+const NETWORK_TYPES: [i64; 6] = [
+    0x6969,
+    0x0bd0_0bd0,
+    0x4750_4653,
+    0x1983_0326,
+    0x00c3_6400,
+    0xaad7_aaea,
+];
+const LOCAL_TYPES: [i64; 4] = [
+    libc::EXT4_SUPER_MAGIC,
+    libc::XFS_SUPER_MAGIC,
+    libc::BTRFS_SUPER_MAGIC,
+    libc::TMPFS_MAGIC,
+];
+
+fn has_type(path: &Path, types: &[i64]) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|it| types.contains(&it.f_type))
+}
+
+/// The *scratch space* of a job: the directories whose files move between hosts with the job.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(in crate::files) struct Places {
+    /// The temporary directories that the program's environment names.
+    pub(super) named: Vec<Location>,
+    standard: Vec<Location>,
+    /// Whether the job's directory is on a file server. Every local disk is then scratch space.
+    is_root_remote: bool,
+}
+
+impl Places {
+    pub(super) fn new(root: &Root, environment: &[OsString]) -> Self {
+        let here = root.resolve(&Location::default());
+        let locate = |path: &OsStr| {
+            let path = fs::canonicalize(here.join(path)).ok();
+            path.filter(|it| it.is_dir() && !has_type(it, &NETWORK_TYPES))
+                .map(|it| root.locate(&it))
+        };
+        let values = environment.iter().filter_map(|variable| {
+            let value = |name: &&str| variable.as_bytes().strip_prefix(name.as_bytes());
+            VARIABLES.iter().find_map(value).filter(|it| !it.is_empty())
+        });
+        // The launcher's `TMPDIR` may exist only on its own host. The program reports a failure.
+        for path in values.clone().filter(|it| it.starts_with(b"/")) {
+            let _ = fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(OsStr::from_bytes(path));
+        }
+        Self {
+            named: values.map(OsStr::from_bytes).filter_map(locate).collect(),
+            standard: TEMPORARY
+                .iter()
+                .map(OsStr::new)
+                .filter_map(locate)
+                .collect(),
+            is_root_remote: has_type(&here, &NETWORK_TYPES),
+        }
+    }
+
+    /// Returns whether `file` is in a temporary directory. A job's directory below a temporary
+    /// directory does not count, because it holds the results.
+    pub(in crate::files) fn is_temporary(&self, file: &Location) -> bool {
+        let mut directories = self.named.iter().chain(&self.standard);
+        directories.any(|it| {
+            file.path().starts_with(it.path()) && file.path().has_root() == it.path().has_root()
+        })
+    }
+
+    /// Returns whether `file` is in scratch space.
+    pub(super) fn is_scratch(&self, file: &Location) -> bool {
+        let is_local = || {
+            let existing = file.path().ancestors().skip(1).find(|it| it.exists());
+            existing.is_some_and(|it| has_type(it, &LOCAL_TYPES))
+        };
+        self.is_temporary(file) || (self.is_root_remote && file.path().has_root() && is_local())
+    }
+}
+
+/// Returns whether each host may have its own version of `file`.
+pub(super) fn is_system(file: &Location) -> bool {
+    SYSTEM.iter().any(|it| file.path().starts_with(it))
+}
+
+/// Returns whether `file` is in a cache that other programs may change or clear at any time.
+pub(super) fn is_cache(file: &Location) -> bool {
+    (file.path().iter()).any(|it| it == "__pycache__" || it == ".cache")
+}
+
+/// Returns whether the kernel generates the contents of `file`.
+pub(super) fn is_generated(file: &Location) -> bool {
+    ["/proc", "/sys"]
+        .iter()
+        .any(|it| file.path().starts_with(it))
+}

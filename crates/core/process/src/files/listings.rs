@@ -1,0 +1,228 @@
+//! Directory streams that continue after a rollback, or on another file system.
+//!
+//! The kernel's position in a directory loses its meaning when entries are renamed back or copied.
+//! The companion therefore answers `getdents` itself, in the file system's order, from a *listing*
+//! that is part of each checkpoint. The descriptor's offset names the listing and the next entry,
+//! so `telldir`, `seekdir`, `dup` and `fork` need no handling. Offset zero starts a new listing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Seek as _, SeekFrom};
+use std::iter::Peekable;
+
+use rustix::fs::{Dir, FileType};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use super::{BACKUP_PREFIX, FileId, Outcome};
+use crate::error::{Context as _, Result};
+use crate::procfs;
+use crate::sys::Pid;
+use crate::sys::ptrace::Syscall;
+use crate::tracer::Tracee;
+
+/// Maximum number of listings of one directory. An offset is `index * SLOTS + slot`.
+const SLOTS: u64 = 1024;
+/// Number of an open directory's newest listings that are retained, because the program may return
+/// to them with `seekdir`.
+const RETAINED: usize = 4;
+/// Number of listings that are started between two searches for unused ones.
+const PRUNE_PERIOD: usize = 32;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Entry {
+    inode: u64,
+    kind: u8,
+    name: Vec<u8>,
+}
+
+impl Entry {
+    /// Returns a `struct linux_dirent64`, or a `struct linux_dirent` if `is_legacy`.
+    fn encode(&self, next_offset: u64, is_legacy: bool) -> Vec<u8> {
+        let mut bytes = [self.inode, next_offset].map(u64::to_ne_bytes).concat();
+        // The length, the type and the name's terminator take four bytes.
+        let length = (bytes.len() + self.name.len() + 4).next_multiple_of(8);
+        bytes.extend((length as u16).to_ne_bytes());
+        let kind_at = if is_legacy { length - 1 } else { bytes.len() };
+        bytes.extend(&self.name);
+        bytes.resize(length - 1, 0);
+        bytes.insert(kind_at, self.kind);
+        bytes
+    }
+}
+
+#[derive(Debug)]
+struct Listing {
+    slot: u64,
+    entries: Vec<Entry>,
+    /// The entries that have not been read yet.
+    rest: Option<Peekable<Dir>>,
+}
+
+impl Listing {
+    fn open(directory: &File, slot: u64) -> io::Result<Self> {
+        let own = File::open(procfs::path_of(directory));
+        // A directory that has become unreadable can only be read with the program's descriptor.
+        let read_ahead = if own.is_ok() { 0 } else { usize::MAX };
+        let mut rest = Dir::new(own.or_else(|_| directory.try_clone())?)?;
+        rest.rewind();
+        let mut listing = Self {
+            slot,
+            entries: Vec::new(),
+            rest: Some(rest.peekable()),
+        };
+        listing.get(read_ahead)?;
+        Ok(listing)
+    }
+
+    /// Reads the directory up to entry `index`. Backups are hidden from the program.
+    fn get(&mut self, index: usize) -> io::Result<Option<&Entry>> {
+        while self.entries.len() <= index {
+            // An error persists, so that a retry cannot mistake it for the end of the directory.
+            if let Some(Err(error)) = self.rest.as_mut().and_then(Peekable::peek) {
+                return Err((*error).into());
+            }
+            let Some(Ok(entry)) = self.rest.as_mut().and_then(Iterator::next) else {
+                self.rest = None;
+                break;
+            };
+            let (inode, name) = (entry.ino(), entry.file_name().to_bytes().to_vec());
+            let kind = match entry.file_type() {
+                FileType::Unknown => libc::DT_UNKNOWN,
+                known => (known.as_raw_mode() >> libc::S_IFMT.trailing_zeros()) as u8,
+            };
+            if !name.starts_with(BACKUP_PREFIX.as_bytes()) {
+                self.entries.push(Entry { inode, kind, name });
+            }
+        }
+        Ok(self.entries.get(index))
+    }
+}
+
+/// A listing in a checkpoint.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedListing {
+    /// One of the program's descriptors of the directory.
+    descriptor: String,
+    slot: u64,
+    entries: Vec<Entry>,
+}
+
+/// The listings of the program and of its descendants.
+#[derive(Debug, Default)]
+pub(crate) struct Listings {
+    /// The listings of each directory, newest first.
+    directories: BTreeMap<FileId, Vec<Listing>>,
+    /// Number of listings that were started since the unused ones were last dropped.
+    started: usize,
+}
+
+impl Listings {
+    /// Performs a `getdents` or `getdents64` call. `processes` are all traced processes.
+    pub(crate) fn on_syscall(
+        &mut self,
+        tracee: Tracee,
+        call: &Syscall,
+        processes: impl Iterator<Item = Pid>,
+    ) -> Outcome {
+        if self.started >= PRUNE_PERIOD {
+            self.prune(processes.collect());
+        }
+        Outcome::Return(match self.read(tracee, call) {
+            Ok(count) => count as i64,
+            Err(error) => -i64::from(error.raw_os_error().unwrap_or(libc::EIO)),
+        })
+    }
+
+    fn read(&mut self, tracee: Tracee, call: &Syscall) -> io::Result<usize> {
+        let [number, address, capacity, ..] = call.arguments;
+        let mut directory = tracee.descriptor(number as i32)?;
+        let metadata = directory.metadata()?;
+        if !metadata.is_dir() {
+            return Err(Errno::NOTDIR.into());
+        }
+        let offset = directory.stream_position()?;
+        let listings = self.directories.entry(FileId::of(&metadata)).or_default();
+        let find = |slot| listings.iter().position(|it| it.slot == slot);
+        let existing = find(offset % SLOTS).filter(|_| offset > 0);
+        if existing.is_none() {
+            let free = (0..SLOTS).find(|it| find(*it).is_none());
+            listings.insert(0, Listing::open(&directory, free.ok_or(Errno::MFILE)?)?);
+            self.started += 1;
+        }
+        let listing = &mut listings[existing.unwrap_or(0)];
+        let (mut next, mut bytes) = (offset / SLOTS * SLOTS + listing.slot, Vec::new());
+        while let Some(entry) = listing.get((next / SLOTS) as usize)? {
+            let encoded = entry.encode(next + SLOTS, call.number == libc::SYS_getdents);
+            if bytes.len() + encoded.len() > capacity as u32 as usize {
+                if bytes.is_empty() {
+                    return Err(Errno::INVAL.into());
+                }
+                break;
+            }
+            bytes.extend(encoded);
+            next += SLOTS;
+        }
+        (tracee.write(address, &bytes[..])).map_err(|_| Errno::FAULT)?;
+        directory.seek(SeekFrom::Start(next))?;
+        Ok(bytes.len())
+    }
+
+    /// Drops the listings that `processes` no longer use. Returns a descriptor of each directory
+    /// that remains.
+    fn prune(&mut self, processes: BTreeSet<Pid>) -> BTreeMap<FileId, String> {
+        let (mut open, mut used) = (BTreeMap::new(), BTreeSet::new());
+        for pid in processes {
+            for link in procfs::descriptors(pid) {
+                let id = fs::metadata(link.path()).ok().map(|it| FileId::of(&it));
+                if let Some(id) = id.filter(|it| self.directories.contains_key(it)) {
+                    let number = link.file_name().to_string_lossy().into_owned();
+                    let info = procfs::read_text(pid, &format!("fdinfo/{number}"));
+                    let offset = procfs::field(&info.unwrap_or_default(), "pos", 10);
+                    used.extend(offset.map(|it| (id, it % SLOTS)));
+                    open.insert(id, number);
+                }
+            }
+        }
+        self.directories.retain(|id, listings| {
+            let older = listings.split_off(RETAINED.min(listings.len())).into_iter();
+            listings.extend(older.filter(|it| used.contains(&(*id, it.slot))));
+            open.contains_key(id)
+        });
+        self.started = 0;
+        open
+    }
+
+    /// Completes and returns the listings of the paused process `pid`.
+    pub(crate) fn capture(&mut self, pid: Pid) -> Result<Vec<SavedListing>> {
+        let mut saved = Vec::new();
+        if self.directories.is_empty() {
+            return Ok(saved);
+        }
+        for (id, descriptor) in self.prune([pid].into()) {
+            for listing in self.directories.entry(id).or_default() {
+                (listing.get(usize::MAX)).context("read a directory that the program has open")?;
+                saved.push(SavedListing {
+                    descriptor: descriptor.clone(),
+                    slot: listing.slot,
+                    entries: listing.entries.clone(),
+                });
+            }
+        }
+        Ok(saved)
+    }
+
+    /// Attaches the `saved` listings to the directories of the restored process `pid`.
+    pub(crate) fn restore(&mut self, pid: Pid, saved: &[SavedListing]) -> Result<()> {
+        for listing in saved {
+            let metadata = fs::metadata(format!("/proc/{pid}/fd/{}", listing.descriptor));
+            let id = FileId::of(&metadata.context("restore a directory stream")?);
+            self.directories.entry(id).or_default().push(Listing {
+                slot: listing.slot,
+                entries: listing.entries.clone(),
+                rest: None,
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,280 @@
+//! Files that are not as the job has left them. Exchanging a directory simulates another host.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use rustix::process::{Signal, geteuid};
+
+use super::{Outcome, RESTORED, RUN, Run, Sandbox};
+use crate::common::{all_processes, assert_succeeds, proc_file, wait_until};
+
+/// A job whose `TMPDIR` is `node/tmp`, and whose program runs in `directory`.
+struct Job {
+    sandbox: Sandbox,
+    directory: &'static str,
+    script: String,
+}
+
+impl Job {
+    /// Prepares a program that is started with the shell command `line`.
+    fn new(source: &str, directory: &'static str, line: &str) -> Option<Self> {
+        let sandbox = Sandbox::with_program(source, "")?;
+        let top = sandbox.0.display();
+        let script = format!(
+            "export PATH={top}:$PATH; exec {RUN} -- sh -c 'cd ../{directory} && exec {line}'"
+        );
+        let job = Self {
+            sandbox,
+            directory,
+            script,
+        };
+        job.change("mkdir -p ../node/tmp ../next");
+        Some(job)
+    }
+
+    /// Runs a script in the job's directory.
+    #[track_caller]
+    fn change(&self, script: &str) {
+        assert_succeeds(&mut self.sandbox.shell("job", &format!("set -e; {script}")));
+    }
+
+    fn run(&self, temporary: &str) -> Run<'_> {
+        let temporary = self.sandbox.0.join(temporary);
+        let mut run = self
+            .sandbox
+            .start(&format!("export TMPDIR={temporary}; {}", self.script));
+        run.directory = self.sandbox.0.join(self.directory).0;
+        run
+    }
+
+    /// Runs the program to step 140, with its last checkpoint at step 60.
+    fn start_and_kill(&self) {
+        let mut run = self.run("node/tmp");
+        run.advance();
+        self.kill(run);
+    }
+
+    fn kill(&self, run: Run<'_>) {
+        run.signal(Signal::KILL);
+        let variable = format!("STEPS_CONTROL={}", self.sandbox.0.display());
+        wait_until("the job's processes to exit", || {
+            !all_processes().any(|it| proc_file(it, "environ").contains(&variable))
+        });
+    }
+
+    #[track_caller]
+    fn assert_refuses(&self, text: &str) {
+        let before = super::read_tree(&self.sandbox.0.join(self.directory));
+        let outcome = self.run("next").finish();
+        outcome.assert_fails(1, text);
+        assert!(outcome.files == before, "the files were changed");
+    }
+
+    #[track_caller]
+    fn finish(&self) -> Outcome {
+        self.sandbox.release(2);
+        let outcome = self.run("next").finish();
+        outcome.assert_fails(0, RESTORED);
+        outcome
+    }
+
+    /// Finishes the job, and compares its files and its last output with those of `script`.
+    #[track_caller]
+    fn assert_finishes_like(&self, script: &str) -> String {
+        let (outcome, mut native) = (self.finish(), self.sandbox.native(script));
+        native
+            .output
+            .drain(..native.output.len().saturating_sub(outcome.output.len()));
+        outcome.assert_equals(&native);
+        outcome.log
+    }
+}
+
+/// Returns `false` after reporting a skip.
+fn is_root() -> bool {
+    let root = geteuid()
+        .is_root()
+        .then_some(())
+        .ok_or("cannot act as two users");
+    plurix_skip::or_skip("root", root).is_some()
+}
+
+#[test]
+fn scratch_files_move_to_another_host() {
+    let cases = "counter rotate links large resize mapped views publish";
+    let Some(job) = Job::new("files.c", "node/tmp", &format!("files {cases}")) else {
+        return;
+    };
+    job.start_and_kill();
+    job.change("cd ../node; mv tmp first; ln -s ../next tmp; chmod 1777 .");
+    job.assert_refuses("not a directory that belongs to you");
+    job.change("rm ../node/tmp");
+    if is_root() {
+        let planted = job.sandbox.0.join("node/tmp");
+        fs::create_dir(&planted).unwrap();
+        fs::set_permissions(&planted, PermissionsExt::from_mode(0o777)).unwrap();
+        job.assert_refuses("not a directory that belongs to you");
+    }
+    job.change("cd ../node; rm -rf tmp; mkdir tmp; echo foreign >tmp/mapped");
+    job.assert_refuses("tmp/mapped: another file");
+    job.change("rm -r ../node");
+    assert!(
+        job.assert_finishes_like(&format!("../files {cases}"))
+            .contains("are on host")
+    );
+}
+
+#[test]
+fn job_returns_to_a_host_with_stale_scratch_files() {
+    let cases = "rotate replace directories large mapped";
+    let Some(job) = Job::new("files.c", "node/tmp", &format!("files {cases}")) else {
+        return;
+    };
+    job.start_and_kill();
+    job.change("mv ../node ../first");
+    let mut run = job.run("next");
+    run.wait_for_log(RESTORED);
+    wait_until("step 125", || run.directory.join("out.125").exists());
+    job.kill(run);
+    job.change("mv ../node ../second; mv ../first ../node");
+    job.assert_finishes_like(&format!("../files {cases}"));
+}
+
+#[test]
+fn temporary_directory_of_an_earlier_allocation_is_replaced() {
+    if !is_root() {
+        return;
+    }
+    let Some(job) = Job::new("files.c", "node/tmp", "files append scratch large") else {
+        return;
+    };
+    let node = job.sandbox.0.join("node");
+    assert_succeeds(Command::new("chown").arg("0:0").arg(&*node));
+    job.start_and_kill();
+    fs::remove_dir_all(node.join("tmp")).unwrap();
+    job.finish();
+    job.sandbox.native("../files append scratch large");
+    job.change("diff -r ../native ../next/plurix-scratch-*");
+}
+
+#[test]
+fn changed_files_are_refused_until_they_are_put_back() {
+    let cases = "counter large rotate append";
+    let Some(job) = Job::new("files.c", "job", &format!("files {cases} 9<input")) else {
+        return;
+    };
+    job.change("seq 300000 >input");
+    job.start_and_kill();
+    let overwrite = "echo x | dd conv=notrunc bs=1 of=$f";
+    for (name, change) in [
+        ("counter", &format!("{overwrite} seek=100")[..]),
+        (
+            "input",
+            &format!("{overwrite} seek=1000000; touch -r ../saved $f"),
+        ),
+        ("out.25", overwrite),
+        ("out.50", "rm $f"),
+        ("log", ": >$f"),
+    ] {
+        job.change(&format!("f={name}; cp -p $f ../saved; {change}"));
+        job.assert_refuses(&format!("job/{name}:"));
+        job.change(&format!("mv ../saved {name}"));
+    }
+    job.change("touch *");
+    job.assert_finishes_like(&format!("seq 300000 >input; ../files {cases}"));
+}
+
+#[test]
+fn small_open_files_are_recreated_and_other_losses_can_be_accepted() {
+    let Some(job) = Job::new("files.c", "job", "files counter mapped rotate") else {
+        return;
+    };
+    job.start_and_kill();
+    job.change("rm counter mapped out.25; touch plurix-accept-changes");
+    let log = job.assert_finishes_like("../files counter mapped rotate; rm out.25");
+    assert!(
+        log.contains("counter is missing") && log.contains("out.25"),
+        "{log}"
+    );
+}
+
+#[test]
+fn another_job_may_roll_back_its_part_of_a_shared_log() {
+    let Some(job) = Job::new("files.c", "job", "files append") else {
+        return;
+    };
+    let mut run = job.run("next");
+    run.wait_for_log("point 1");
+    job.change("echo withdrawn >>log");
+    let target = run.checkpoints() + 3;
+    wait_until("a checkpoint", || run.checkpoints() >= target);
+    job.kill(run);
+    job.change("truncate -s -10 log; echo other >>log; touch ../1");
+    job.assert_finishes_like("../files append; (seq 0 59; echo other; seq 60 199) >log");
+}
+
+#[test]
+fn older_copy_of_the_heap_is_refused() {
+    let Some(job) = Job::new("files.c", "job", "files append") else {
+        return;
+    };
+    job.start_and_kill();
+    job.change("cp -a ../heap ../older; cp -a ../heap ../oldest; rm ../1");
+    let mut run = job.run("next");
+    run.wait_for_log(RESTORED);
+    job.sandbox.release(1);
+    wait_until("step 139", || {
+        fs::read(run.directory.join("log"))
+            .unwrap()
+            .ends_with(b"139\n")
+    });
+    job.kill(run);
+    job.change("cd ..; mv heap latest; mv older heap");
+    job.assert_refuses("job/log: this is an older copy");
+    job.change("cd ..; rm -r heap; mv latest heap");
+    job.assert_finishes_like("../files append");
+    job.change("cd ..; rm -r heap; mv oldest heap");
+    job.assert_refuses("job/log: it has grown");
+}
+
+#[test]
+fn directory_streams_continue_on_another_file_system() {
+    let Some(job) = Job::new("listings.c", "job", "listings") else {
+        return;
+    };
+    job.start_and_kill();
+    let other = tempfile::tempdir_in("/dev/shm").unwrap();
+    fs::set_permissions(&other, PermissionsExt::from_mode(0o777)).unwrap();
+    job.change(&format!("mv ../job ../heap {}", other.path().display()));
+    job.sandbox.release(2);
+    let script = format!(
+        "cd {}/job; rmdir $OLDPWD; {}",
+        other.path().display(),
+        job.script
+    );
+    job.sandbox
+        .start(&script)
+        .finish()
+        .assert_fails(0, RESTORED);
+}
+
+#[test]
+fn open_system_file_may_differ_between_hosts() {
+    if !is_root() {
+        return;
+    }
+    let cache = tempfile::NamedTempFile::new_in("/var/cache").unwrap();
+    fs::set_permissions(&cache, PermissionsExt::from_mode(0o644)).unwrap();
+    fs::write(&cache, "first host\n").unwrap();
+    let Some(job) = Job::new(
+        "reader.c",
+        "job",
+        &format!("reader <{}", cache.path().display()),
+    ) else {
+        return;
+    };
+    job.start_and_kill();
+    fs::write(&cache, "second\n").unwrap();
+    assert_eq!(job.finish().text(), "first host\n");
+}
