@@ -269,8 +269,8 @@ fn unreachable_host(Host { name, problem, .. }: &Host) -> HostReport {
 fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
     if let Some(names) = missing(first, own) {
         let text = format!(
-            "lacks extensions of the host on which programs start ({names}), so it cannot run their \
-             threads or resume them; use hosts of one CPU family"
+            "lacks extensions of the host on which programs start ({names}), so it cannot run \
+             their threads or resume them; use hosts of one CPU family"
         );
         return Check::new("CPU", Status::Failed, text);
     }
