@@ -272,7 +272,11 @@ impl Daemon {
         let replies = self.launchers.get(&number).map(|it| it.replies.clone());
         let inputs = self.inputs.clone();
         spawn("plurix-reserve", move || {
-            let report = |text| drop(replies.as_ref().map(|it| it.try_send(Reply::Waiting(text))));
+            let report = |text| {
+                if let Some(replies) = &replies {
+                    let _ = replies.try_send(Reply::Waiting(text));
+                }
+            };
             let _ = inputs.send(Input::Reserved(number, Lease::acquire(&dir, run, report)));
         })
     }
