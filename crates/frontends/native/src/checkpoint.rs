@@ -18,7 +18,7 @@ use bytes::Bytes;
 use plurix::Ptr;
 use plurix::team::CheckpointPolicy;
 use plurix::team::job::CheckpointStore;
-use plurix_jobs::native::tag;
+use plurix_jobs::native::{NativeState, tag};
 use plurix_process::{
     Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, RangeSet, Result, Tracker, Unsynced,
 };
@@ -73,6 +73,13 @@ pub(crate) struct Positions {
 }
 
 impl Positions {
+    /// Returns whether the journals of `job` still have all entries from these positions on.
+    pub(crate) fn are_retained(self, job: &NativeState) -> bool {
+        job.undo.start <= self.undo
+            && job.input.start <= self.input
+            && job.output.start <= self.output
+    }
+
     pub(crate) fn total(self) -> u64 {
         self.undo + self.input + self.output
     }

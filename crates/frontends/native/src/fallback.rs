@@ -78,6 +78,8 @@ pub(crate) fn load(store: &mut CheckpointStore, job: &NativeState) -> Result<(Pa
     let table = &PageMap::default();
     let mut map: PageMap = Source { store, map: table }.decode(TABLE)?;
     let mut state: State = Source { store, map: &map }.decode(STATE)?;
+    // A full disk frees the journals even if no new checkpoint is possible.
+    state.fallback.take_if(|it| !it.positions.are_retained(job));
     if (state.fallback).is_some_and(|it| it.execution <= job.failed_execution) {
         map.revert();
         state = Source { store, map: &map }.decode(STATE)?;
