@@ -276,7 +276,8 @@ impl NativeState {
         if self.is_resumable != 0 {
             let text = format!(
                 "plurix: {reason}\nplurix: the job is not recorded as finished, and keeps its \
-                 checkpoint; run the same command to try again, here or on another host\n"
+                 checkpoint; run the same command to try again, here or on another host, or \
+                 accept this result by deleting --dir and any .plurix-* files of the job\n"
             );
             self.output
                 .push(tx, &[&[tag::WARNING], text.as_bytes()].concat())?;

@@ -211,10 +211,9 @@ impl Checkpointer {
                 continue;
             }
             self.journal_bytes = journal_bytes;
-            if self
-                .fallback
-                .is_some_and(|it| it.has_expired(journal_bytes))
-            {
+            if self.fallback.is_some_and(|it| {
+                it.has_expired(journal_bytes) || self.map.is_full(self.store.capacity())
+            }) {
                 self.drop_fallback();
             }
             let result = self.checkpoint(resident);

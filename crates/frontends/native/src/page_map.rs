@@ -148,6 +148,11 @@ impl PageMap {
         has_room
     }
 
+    /// Returns whether all chunks below page number `capacity` are in use.
+    pub(crate) fn is_full(&self, capacity: u32) -> bool {
+        self.chunks.len() >= (capacity / CHUNK_PAGES) as usize
+    }
+
     /// Frees the pinned chunks.
     pub(crate) fn unpin(&mut self) {
         self.reassign(|it| (it & PINNED == 0).then_some(it));

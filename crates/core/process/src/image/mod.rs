@@ -264,6 +264,7 @@ impl Process {
         process.observed = image.observed.clone();
         let channel = Channel::new(&mut process, socket, image.descriptors.spare())?;
         let vdso = mappings::replace(&mut process, &image.mappings, (&channel, &unnamed), vdso)?;
+        image.threads[0].prepare_loading(&mut process)?;
         let loader = process.load_pages((image, pages), &unnamed, source)?;
         let main = Tracee::main(pid);
         image.executable.vdso.redirect(main, &vdso)?;

@@ -107,6 +107,11 @@ impl Value {
         Ok(queries.into_iter().filter_map(value).collect())
     }
 
+    /// Returns whether the value must be set before any pages are loaded.
+    pub(super) fn precedes_loading(&self) -> bool {
+        matches!(self.setting, Setting::Option((PR_SET_THP_DISABLE, ..)))
+    }
+
     /// Adds the call that sets the value. Tuning that this host rejects, such as a NUMA node that
     /// it lacks, is dropped.
     pub(super) fn restore(&self, batch: &mut Batch) {

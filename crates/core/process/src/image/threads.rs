@@ -126,6 +126,14 @@ impl Thread {
         batch.call("create a thread", SYS_clone3, &arguments);
     }
 
+    /// Restores the settings of the main thread that affect how pages are allocated.
+    pub(super) fn prepare_loading(&self, process: &mut Process) -> Result<()> {
+        let mut batch = Batch::default();
+        let early = self.settings.iter().filter(|it| it.precedes_loading());
+        early.for_each(|it| it.restore(&mut batch));
+        process.events.run(Tracee::main(process.pid), &mut batch)
+    }
+
     /// Gives the stopped thread its saved state.
     pub(super) fn restore(&self, process: &mut Process) -> Result<()> {
         let (tid, pid, mut batch) = (self.tid, process.pid, Batch::default());

@@ -58,7 +58,11 @@ impl Unnamed {
     /// Creates a file of the same size.
     pub(super) fn create(&self, root: &Root) -> io::Result<File> {
         let in_memory = |name: &OsStr| {
-            memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).map(File::from)
+            // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
+            let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+            memfd_create(name, flags | MemfdFlags::EXEC)
+                .or_else(|_| memfd_create(name, flags))
+                .map(File::from)
         };
         let mut options = File::options();
         options
