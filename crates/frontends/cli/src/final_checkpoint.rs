@@ -19,6 +19,10 @@ use crate::units::format_duration;
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time allowed for writing the checkpoint, as a multiple of its expected duration.
 const COST_MARGIN: u32 = 3;
+/// A checkpoint that is not overdue gets this much more time, up to [`EXTENDED_TIMEOUT`], because
+/// its expected duration may be wrong.
+const EXTENSION: Duration = Duration::from_secs(5);
+const EXTENDED_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 /// Like [`take`], but does nothing unless a job that takes checkpoints is computing.
@@ -51,7 +55,14 @@ pub(crate) fn take(
     };
     // The sessions that were computing first. A later one has been rolled back.
     let (mut original, _) = earlier.map(computing).unwrap_or_default();
+    let mut has_warned = false;
     while start.elapsed() < timeout {
+        if start.elapsed() > START_TIMEOUT && !std::mem::replace(&mut has_warned, true) {
+            crate::output::eprint_line(
+                "warning: there is no final checkpoint yet; if the job is killed now, it will \
+                 resume from its previous checkpoint, or start over if it has none",
+            );
+        }
         // The status is unavailable while the page servers elect a leader.
         let status = plurix::status(address, credentials).unwrap_or_default();
         let (sessions, timings) = computing(&status);
@@ -72,6 +83,10 @@ pub(crate) fn take(
         {
             ensure!(job.failure.is_none(), "the job has failed");
             return Ok(());
+        }
+        let mut stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
+        if !timings.is_empty() && stats.all(|it| it.team.checkpoint_overdue_ms == 0) {
+            timeout = timeout.max(EXTENDED_TIMEOUT.min(start.elapsed() + EXTENSION));
         }
         for timing in timings {
             let cost = Duration::from_millis(timing.cost_ms);

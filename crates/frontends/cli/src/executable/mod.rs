@@ -167,10 +167,10 @@ impl App for JobApp {
         // When `setup` is repeated after a lost session, keep the read position, so that no output
         // is printed twice.
         if self.output.reader.number() != self.number {
-            self.output.attach(station, self.number)?;
             if !self.is_temporary {
                 station.transaction(|tx| make_resumable(tx, self.number))?;
             }
+            self.output.attach(station, self.number)?;
             if self.is_quiet {
                 self.output.reader.omit_recoveries();
             }

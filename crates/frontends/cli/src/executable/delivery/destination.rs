@@ -54,6 +54,8 @@ pub(super) struct History {
     /// Where the destination's part of the output starts.
     first: Mark,
     has_output: bool,
+    /// The offset at which the output started in the latest file before this destination.
+    earlier_offset: u64,
     /// The end of the output that survives a power failure.
     pub(super) synced: Mark,
     pub(super) written: Position,
@@ -131,9 +133,16 @@ impl Destination {
                 } else {
                     self.expect_output(old.synced.length, true)?;
                 }
+            } else {
+                // The heap may be an older copy.
+                self.expect_output(old.synced.length, false)?;
             }
             return Ok(true);
         }
+        self.history.earlier_offset = match old.path {
+            Some(_) => old.first.length,
+            None => old.earlier_offset,
+        };
         let is_elsewhere = |it: &String| self.is_appending || Path::new(it).exists();
         let prints_again = match &old.path {
             _ if record.is_complete || is_same => true,
@@ -143,7 +152,10 @@ impl Destination {
         let first = if is_same && !is_partial {
             old.first
         } else {
-            Mark::default()
+            Mark {
+                length: old.earlier_offset,
+                ..Mark::default()
+            }
         };
         if prints_again && first.position.entry >= retained {
             self.expect_output(first.length, false)?;

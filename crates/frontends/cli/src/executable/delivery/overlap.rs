@@ -20,6 +20,8 @@ pub(super) struct Overlap {
     file: BufReader<File>,
     range: Range<u64>,
     is_confirmed: bool,
+    /// Whether a crash explains the overlap, so that text from other writers is expected after it.
+    is_expected: bool,
     misses_left: u32,
 }
 
@@ -31,6 +33,7 @@ impl Overlap {
             file: BufReader::new(file),
             range,
             is_confirmed,
+            is_expected: is_confirmed,
             misses_left: MISSES_MAX,
         })
     }
@@ -82,6 +85,12 @@ impl Overlap {
             }
         }
         self.file.seek(SeekFrom::Start(start))?;
+        if stream == Stream::Stdout && self.is_confirmed && !self.is_expected && start < end {
+            crate::output::eprint_line(format_args!(
+                "warning: standard output differs from the job's output after {start} bytes; the \
+                 output from there on is appended, so a part may appear twice"
+            ));
+        }
         self.misses_left = match stream {
             Stream::Stderr if self.is_confirmed && start < end => self.misses_left - 1,
             _ => 0,

@@ -76,9 +76,12 @@ impl Supervisor {
 
     /// Stops the run, after a final checkpoint if it needs one.
     pub(super) fn preempt(&mut self, detail: impl Display) {
+        if self.preemption.since.is_some() {
+            return;
+        }
         if !self.needs_final_checkpoint() {
             self.preemption.abandon("the job takes no checkpoints");
-        } else if self.preemption.since.is_none() {
+        } else {
             self.preemption.since = Some(Instant::now());
             // Request the checkpoint first, because standard error may be a full pipe.
             self.poll_preemption();
