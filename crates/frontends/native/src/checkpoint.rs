@@ -192,7 +192,10 @@ impl Checkpointer {
             let resident =
                 resident_pages(pid).max(self.shared.modified_pages.load(Ordering::Relaxed));
             if self.shared.needs_space.swap(false, Ordering::Relaxed) {
-                self.free_space(resident, is_enabled)?;
+                // An obstacle makes the checkpoint follow as soon as it is possible.
+                if let Some(error) = self.free_space(resident, is_enabled)? {
+                    self.on_obstacle(&mut obstacle, error.to_string())?;
+                }
                 continue;
             }
             let expected = resident.saturating_sub(self.previous_pages.0) + self.previous_pages.1;
@@ -236,14 +239,16 @@ impl Checkpointer {
     }
 
     /// Takes a checkpoint if that is possible soon, and deletes the backups of all but the latest.
-    fn free_space(&mut self, resident: u64, is_enabled: bool) -> Result<()> {
+    /// Returns the error that has prevented the checkpoint.
+    fn free_space(&mut self, resident: u64, is_enabled: bool) -> Result<Option<Error>> {
         self.drop_fallback();
-        let (start, mut has_checkpoint) = (Instant::now(), false);
+        let (start, mut has_checkpoint, mut failure) = (Instant::now(), false, None);
         while is_enabled && !has_checkpoint && start.elapsed() < WARN_AFTER {
             match self.checkpoint(resident) {
                 Ok(()) => has_checkpoint = true,
                 Err(error @ (Error::Host(_) | Error::NodeLost(_))) => return Err(error),
-                Err(_) => {
+                Err(error) => {
+                    failure = Some(error);
                     self.main.call(|process, _| process.resume())?;
                     self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
                 }
@@ -251,7 +256,8 @@ impl Checkpointer {
         }
         self.retire(self.positions)?;
         self.main
-            .call(move |process, host| process.files().end_reclaim(host, has_checkpoint))
+            .call(move |process, host| process.files().end_reclaim(host, has_checkpoint))?;
+        Ok(failure.filter(|_| !has_checkpoint))
     }
 
     fn on_obstacle(&mut self, obstacle: &mut Option<Obstacle>, reason: String) -> Result<()> {

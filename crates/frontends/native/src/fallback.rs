@@ -102,10 +102,15 @@ pub(crate) fn is_suspect(exit: Exit, restored: Instant) -> bool {
 ///
 /// # Errors
 /// [`Error::Incompatible`] if another station should try first.
-pub(crate) fn on_suspect_exit(heap: &Heap, code: i32, crash: Option<String>) -> Result<bool> {
+pub(crate) fn on_suspect_exit(
+    heap: &Heap,
+    code: i32,
+    crash: Option<String>,
+    circumstance: &str,
+) -> Result<bool> {
     let can_move = crash.is_some() && heap.station().members() > 1;
     let cause = crash.unwrap_or_else(|| format!("the program exited with code {code}"));
-    let reason = format!("{cause} after it was restored from a checkpoint");
+    let reason = format!("{cause} {circumstance}");
     let is_suspended = heap.update(|tx, state| {
         let is_first = std::mem::replace(&mut state.failed_execution, state.starts) == 0;
         // The rollback to the fallback invalidates the later checkpoints.

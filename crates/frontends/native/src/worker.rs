@@ -327,8 +327,14 @@ fn run(
     })?;
     crate::signals::watch_blocked(main.clone())?;
     let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
-    let is_suspect = restored.is_some_and(|at| fallback::is_suspect(exit, at));
-    finish(&mut process, &mut host, exit, is_suspect)
+    let suspicion = if exit != Exit::Code(0) && process.files().was_short_of_space() {
+        Some("while its disk was short of space")
+    } else {
+        restored
+            .filter(|at| fallback::is_suspect(exit, *at))
+            .map(|_| "after it was restored from a checkpoint")
+    };
+    finish(&mut process, &mut host, exit, suspicion)
 }
 
 /// Prepares to distribute the program's threads. Warns and returns `None` if this host cannot.
@@ -462,8 +468,13 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
 }
 
 /// Stores the remaining output and the result of a program that has ended. If Plurix may have caused
-/// a failure, the exit `is_suspect`, and the job remains resumable.
-fn finish(process: &mut Process, host: &mut JobHost, exit: Exit, is_suspect: bool) -> Result<()> {
+/// a failure, `suspicion` names the circumstance, and the job remains resumable.
+fn finish(
+    process: &mut Process,
+    host: &mut JobHost,
+    exit: Exit,
+    suspicion: Option<&str>,
+) -> Result<()> {
     let exit = match exit {
         Exit::Code(code) => EXITED + code as u64,
         Exit::Signal(signal) => match host.bundle.manifest.cpu.missing_on_host() {
@@ -486,7 +497,7 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit, is_suspect: boo
     let _publisher = lock(&shared.publisher);
     // A program that has failed early need not have repeated all of its output.
     let finished = lock(&shared.output).finish();
-    finished.or_else(|error| if is_suspect { Ok(()) } else { Err(error) })?;
+    finished.or_else(|error| suspicion.map(drop).ok_or(error))?;
     while !lock(&shared.output).is_published() {
         output::publish(&shared.output, &shared.heap)?;
     }
@@ -494,7 +505,9 @@ fn finish(process: &mut Process, host: &mut JobHost, exit: Exit, is_suspect: boo
         profile::print(&process.take_profile(), &host.bundle, &shared.heap)?;
     }
     let (code, crash) = describe_exit(exit);
-    if is_suspect && fallback::on_suspect_exit(&shared.heap, code, crash)? {
+    if let Some(circumstance) = suspicion
+        && fallback::on_suspect_exit(&shared.heap, code, crash, circumstance)?
+    {
         std::process::exit(0);
     }
     shared.heap.update(|_, state| {

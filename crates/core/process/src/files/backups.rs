@@ -161,7 +161,12 @@ impl Files {
                     return Err(error).context(action);
                 }
                 Err(error) if space::is_full(&error) && length > LOGGED_BYTES_MAX => {
-                    return self.forfeit(host);
+                    self.forfeit(host)?;
+                    if !is_mapping {
+                        // A checkpoint after this call protects the job again.
+                        self.begin_reclaim(host);
+                    }
+                    return Ok(());
                 }
                 // The disk is full or the directory is read-only, so use the log instead.
                 Err(_) => {}

@@ -198,7 +198,8 @@ impl Files {
             .iter()
             .rev()
             .filter_map(|it| Some(it.id?.device));
-        let is_watched = (is_releasing || devices.any(|it| it == target.id.device))
+        let is_watched = (is_releasing
+            || (self.can_reclaim() && devices.any(|it| it == target.id.device)))
             && end <= limit.soft
             && !self.replays.contains_key(&target.id);
         // Another thread could move the file offset before this one continues.
@@ -248,6 +249,7 @@ impl Files {
         }
         let remote = self.remote_devices.entry(write.metadata.dev());
         match remote.or_insert_with(|| nfs::is_remote(&write.file)) {
+            // Closing the duplicated descriptor would flush the write too, but drop the error.
             true => write.file.sync_data(),
             false => Ok(()),
         }

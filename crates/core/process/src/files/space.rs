@@ -21,6 +21,12 @@ use crate::tracer::Host;
 const CHECK_BYTES: u64 = 1 << 20;
 /// The least number of bytes that a call counts as.
 const CALL_BYTES: u64 = 4 << 10;
+/// Backups are forfeited only if they have this size or number. Otherwise, they are unlikely to be
+/// the reason why the disk is full.
+const FORFEIT_BYTES_MIN: u64 = 1 << 20;
+const FORFEIT_COUNT_MIN: usize = 16;
+/// Time after a lack of space during which a failure of the program is attributed to it.
+const SHORTAGE_PERIOD: Duration = Duration::from_secs(60);
 /// Time that a file system gets to free the space of deleted backups.
 const RELEASE_DELAY: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -55,7 +61,9 @@ impl Space {
 
     pub(super) fn on_checkpoint(&mut self) {
         (self.is_declined, self.is_forfeited) = (false, false);
-        self.starved = self.starved.filter(|_| self.is_reclaiming());
+        self.starved = self
+            .starved
+            .filter(|_| self.is_reclaiming() || self.is_releasing());
     }
 
     fn is_releasing(&self) -> bool {
@@ -126,7 +134,22 @@ impl Files {
 
     /// Returns whether releasing backups could help a call that has failed for lack of space.
     pub(super) fn can_reclaim(&self) -> bool {
-        !self.backups.is_empty()
+        let is_large = || {
+            self.backups.len() >= FORFEIT_COUNT_MIN
+                || self.backups.iter().map(|it| it.bytes).sum::<u64>() >= FORFEIT_BYTES_MIN
+        };
+        !self.backups.is_empty() && (!self.space.is_declined || is_large())
+    }
+
+    /// Returns whether backups have recently competed with the program for disk space, and a
+    /// rollback is possible.
+    #[must_use]
+    pub fn was_short_of_space(&self) -> bool {
+        !self.space.is_forfeited
+            && self
+                .space
+                .released_at
+                .is_some_and(|it| it.elapsed() < SHORTAGE_PERIOD)
     }
 
     /// Returns whether the backups on some disk would exceed its free space or inodes after the
@@ -155,7 +178,7 @@ impl Files {
         })
     }
 
-    fn begin_reclaim(&mut self, host: &mut dyn Host) {
+    pub(super) fn begin_reclaim(&mut self, host: &mut dyn Host) {
         self.space.reclaiming = Some(self.backups.len());
         host.request_space();
     }
@@ -165,7 +188,7 @@ impl Files {
     pub fn end_reclaim(&mut self, host: &mut dyn Host, has_checkpoint: bool) -> Result<()> {
         let is_unchanged = self.space.reclaiming.take() <= Some(self.backups.len());
         self.space.is_declined = !has_checkpoint;
-        if !has_checkpoint && is_unchanged && self.space.starved.is_some() {
+        if !has_checkpoint && is_unchanged && self.space.starved.is_some() && self.can_reclaim() {
             self.forfeit(host)?;
         }
         self.space.starved = self.space.starved.filter(|_| !self.space.was_saving);

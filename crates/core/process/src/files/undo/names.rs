@@ -220,8 +220,9 @@ impl Files {
     ) -> Result<()> {
         let name = conflict_name(file);
         let copied = create_private(&self.root.resolve(&name)).and_then(|mut copy| {
-            io::copy(&mut inode.open(OFlags::RDONLY)?, &mut copy)?;
-            copy.sync_all()
+            io::copy(&mut inode.open(OFlags::RDONLY)?, &mut copy)
+                .and_then(|_| copy.sync_all())
+                .inspect_err(|_| drop(fs::remove_file(self.root.resolve(&name))))
         });
         copied.context(format_args!("preserve {}", self.root.describe(file)))?;
         self.foreign.remove(&inode.id());
