@@ -59,6 +59,10 @@ fn data_is_private_but_the_program_keeps_its_umask() {
     node.run(OWNER, script);
     let exposed = "cat stolen; find job backup export imported restored hosts -perm /077";
     assert_eq!(node.run(OWNER, exposed), "");
+    // A directory that also has the user's own files keeps its mode.
+    let script = "mkdir project; touch project/input
+        ./plurix run --hosts a --ssh 'sh -s' --dir project true; find project -perm -066";
+    assert_eq!(node.run(OWNER, script), "project\nproject/input\n");
 }
 
 #[test]

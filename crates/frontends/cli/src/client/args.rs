@@ -74,7 +74,7 @@ impl SecurityArgs {
         [keys, secret, plain].into_iter().flatten().collect()
     }
 
-    /// Warns about a secret that all users can access, and about a CA certificate that they can replace.
+    /// Warns if all users can access the secret or replace the CA certificate.
     fn warn_if_exposed(&self) {
         let in_keys = |name| self.keys.as_ref().map(|it| it.join(name));
         let secret = self.secret_file.clone().or(in_keys("secret"));

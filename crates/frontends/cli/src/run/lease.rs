@@ -9,9 +9,9 @@
 //! write. A file is removed only if both indicate that its holder has ended.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, TryLockError};
-use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +22,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use plurix::checkpoints::{LEASE_PREFIX, LOCK_FILE};
 use plurix::private::{self, is_gone};
+use rustix::fs::OFlags;
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::random;
 use crate::output;
@@ -64,7 +66,7 @@ impl Lease {
     pub(super) fn acquire(dir: &Path, run: u64, report: impl Fn(String)) -> anyhow::Result<Self> {
         let context = || format!("cannot use --dir {}", dir.display());
         ensure!(!dir.is_file(), "{} is not a directory", dir.display());
-        private::secure_dir(dir).with_context(context)?;
+        prepare(dir).with_context(context)?;
         let acquired = Self::wait(dir, run, report).with_context(context)?;
         let dir = dir.to_owned();
         Ok(acquired.map_err(|holder| InUse { dir, holder })?)
@@ -118,17 +120,22 @@ impl Lease {
         let file = private::create(&path)?;
         // If the file system has no locks, the renewals alone protect the lease.
         let _ = file.lock();
+        // Allocate the space for renewals before the job can fill the disk. They report a failure.
+        let _ = renew(&file, true);
         let (is_active, (stop, stopped)) = (Arc::new(AtomicBool::new(true)), channel());
         let (state, dir) = (Arc::clone(&is_active), dir.to_owned());
         let renew_until_stopped = move || {
+            let mut has_warned = false;
             while stopped.recv_timeout(RENEW_PERIOD) == Err(RecvTimeoutError::Timeout) {
-                if renew(&file, state.load(Ordering::Relaxed)).is_err_and(|it| is_gone(&it)) {
-                    output::eprint_line(format_args!(
-                        "error: {} has been removed, or taken over by another run; stopping",
-                        dir.display()
-                    ));
-                    // The members end with this process.
-                    std::process::exit(1);
+                match renew(&file, state.load(Ordering::Relaxed)) {
+                    Err(error) if is_gone(&error) => abort_run(&dir),
+                    Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                        let dir = dir.display();
+                        output::eprint_line(format_args!(
+                            "warning: cannot renew the lease on {dir}: {error}"
+                        ));
+                    }
+                    _ => {}
                 }
             }
         };
@@ -156,6 +163,50 @@ impl Drop for Lease {
         // The next run removes a file that remains.
         let _ = fs::remove_file(&self.path);
     }
+}
+
+/// Creates or checks the data directory. If the user keeps other files there, beside the page
+/// servers' subdirectories, only those subdirectories have to be private.
+fn prepare(dir: &Path) -> io::Result<()> {
+    let dir = dir.components().as_path();
+    if let Some(parent) = dir.parent() {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o755)
+            .create(parent)?;
+    }
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names = entries.flat_map(|it| it.file_name().into_string());
+    let (servers, others): (Vec<String>, Vec<String>) = names
+        .filter(|it| parse_name(it).is_none())
+        .partition(|it| it.starts_with("server-") || it.starts_with("store-"));
+    let is_own = |it: fs::Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
+    let is_heap = others.iter().any(|it| it == "cluster");
+    if others.is_empty() || is_heap || !dir.symlink_metadata().is_ok_and(is_own) {
+        return private::secure_dir(dir);
+    }
+    let servers = servers.iter().map(|it| dir.join(it));
+    servers
+        .filter(|it| it.is_dir())
+        .try_for_each(|it| private::secure_dir(&it))
+}
+
+/// Ends this process after the loss of its lease. Its members are killed, because a page server
+/// that shuts down gracefully would write to the directory.
+fn abort_run(dir: &Path) -> ! {
+    let children = format!("/proc/self/task/{}/children", std::process::id());
+    let children = fs::read_to_string(children).unwrap_or_default();
+    for child in children
+        .split(' ')
+        .filter_map(|it| Pid::from_raw(it.parse().ok()?))
+    {
+        // The member may already have exited.
+        let _ = kill_process(child, Signal::KILL);
+    }
+    // Bypass the output queue, which `exit` does not flush.
+    let problem = "has been removed, or taken over by another run; stopping";
+    let _ = writeln!(io::stderr(), "error: {} {problem}", dir.display());
+    std::process::exit(1)
 }
 
 /// Changes the contents of a lease file, unless the file has been removed.
@@ -196,7 +247,7 @@ impl Holder {
     /// Reads the lease file, and removes it if its holder and the holder's members have ended.
     fn observe(&mut self, path: &Path, has_members: impl Fn() -> bool) -> io::Result<()> {
         self.waited += POLL_PERIOD;
-        let (mut file, mut contents) = (private::open(path)?, Vec::new());
+        let (mut file, mut contents) = (private::open_with(path, OFlags::NONBLOCK)?, Vec::new());
         file.read_to_end(&mut contents)?;
         if self.contents.as_ref().is_some_and(|it| *it != contents) {
             let is_active = contents.starts_with(ACTIVE.as_bytes());
@@ -237,7 +288,7 @@ fn list(dir: &Path, run: u64) -> io::Result<(Vec<String>, Vec<String>)> {
 fn has_page_server(dir: &Path) -> bool {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let dirs = entries.map(|it| it.path()).chain([dir.to_owned()]);
-    let mut locks = dirs.flat_map(|it| private::open(&it.join(LOCK_FILE)));
+    let mut locks = dirs.flat_map(|it| private::open_with(&it.join(LOCK_FILE), OFlags::NONBLOCK));
     locks.any(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
