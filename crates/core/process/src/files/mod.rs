@@ -425,6 +425,7 @@ impl Files {
         host: &mut dyn Host,
         mapped: impl Iterator<Item = &'a Location>,
     ) -> Result<(Snapshot, Unsynced)> {
+        self.complete_marker(host)?;
         self.end_epoch();
         let snapshot = Snapshot {
             log_position: self.log_position,

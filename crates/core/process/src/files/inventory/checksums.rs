@@ -81,7 +81,9 @@ impl Checksums {
         self.blocks.retain(|index, _| index % stride == 0);
         let mut missing: Vec<_> = (0..count).step_by(stride as usize).collect();
         missing.retain(|it| !self.blocks.contains_key(it));
-        if missing.is_empty() || *budget == 0 {
+        // A large file gets at least one sample, so that its replacement is noticed.
+        let needs_sample = count > 1 && self.blocks.is_empty();
+        if missing.is_empty() || (*budget == 0 && !needs_sample) {
             return Ok(());
         }
         let file = open()?;

@@ -79,6 +79,15 @@ impl Marker {
 }
 
 impl Files {
+    /// Makes an existing marker cover all changes before a checkpoint.
+    pub(in crate::files) fn complete_marker(&mut self, host: &mut dyn Host) -> Result<()> {
+        if self.marker.0.is_some_and(|it| it < self.log_position) {
+            self.marked_at = None;
+            self.advance_marker(host)?;
+        }
+        Ok(())
+    }
+
     /// Updates the marker before a change to a file. It never gets ahead of the durable log.
     pub(in crate::files) fn advance_marker(&mut self, host: &mut dyn Host) -> Result<()> {
         if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= PERIOD) {

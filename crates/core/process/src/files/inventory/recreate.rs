@@ -145,11 +145,13 @@ fn provide_directory(root: &Root, location: &Location) -> Result<()> {
     let created = match create_directory(&root.resolve(location)) {
         Err(error) if is_denied(&error) && location.path().has_root() => {
             let crc = crc32fast::hash(location.path().as_os_str().as_encoded_bytes());
+            let name = format!("plurix-scratch-{:x}-{crc:x}", root.history.job);
+            let parents = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
+            let mut spares = parents.iter().map(|it| it.join(&name));
             let spare =
-                std::env::temp_dir().join(format!("plurix-scratch-{:x}-{crc:x}", root.history.job));
-            let is_usable =
-                create_directory(&spare).is_ok() || (!spare.is_symlink() && is_own(&spare));
-            let is_mounted = is_usable && namespaces::graft(&spare, location.path()).is_ok();
+                spares.find(|it| create_directory(it).is_ok() || (!it.is_symlink() && is_own(it)));
+            let is_mounted =
+                spare.is_some_and(|it| namespaces::graft(&it, location.path()).is_ok());
             if is_mounted { Ok(()) } else { Err(error) }
         }
         created => created,
@@ -177,6 +179,29 @@ impl Recovery {
             }
         }
         Ok(())
+    }
+
+    /// Warns of scratch directories that any user could have created. They are not refused, because
+    /// a user namespace does not reveal whether their owner is root.
+    pub(super) fn warn_of_foreign_directories(&self, root: &Root, host: &mut dyn Host) {
+        let known = self.directories().map(|it| it.0);
+        for location in BTreeSet::from_iter(known.chain(&self.catalog.places.named)) {
+            let (path, then) = (root.resolve(location), self.catalog.entries.get(location));
+            let is_new = |now: Status| {
+                now.mode & libc::S_ISVTX == 0
+                    && then.is_none_or(|it| !it.status.id.is_same_inode(now.id))
+            };
+            if Status::at(&path).is_some_and(is_new)
+                && Status::at(&path.join("..")).is_some_and(|it| it.mode & libc::S_IWOTH != 0)
+                && !is_own(&path)
+            {
+                host.warn(format!(
+                    "{} belongs to another user, who can read and replace the program's scratch \
+                     files; unless that user is root, choose another TMPDIR",
+                    root.describe(location)
+                ));
+            }
+        }
     }
 
     fn log(

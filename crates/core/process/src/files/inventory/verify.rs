@@ -178,6 +178,7 @@ impl Recovery {
             return Err(self.older_heap(root));
         }
         self.prepare_directories(root)?;
+        self.warn_of_foreign_directories(root, host);
         let is_known = |it| self.catalog.entries.contains_key(it) || self.is_moved(it);
         if let Some(file) = open.find(|it| !is_known(*it) && !root.resolve(it).exists()) {
             return Err(root.unavailable(file, "it does not exist"));
