@@ -4,7 +4,7 @@
 //! before its final checkpoint. The companion passes them to its own parent instead.
 
 use super::syscalls::repeat_syscall;
-use super::{Process, Tracee, VDSO};
+use super::{OVERFLOW, Process, Tracee};
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::ptrace::{self, SignalInfo, Syscall};
@@ -14,8 +14,8 @@ const ACTION: &str = "examine a signal";
 const INFO_BYTES: u64 = size_of::<SignalInfo>() as u64;
 /// Number of bytes below the stack pointer that a function may use.
 const RED_ZONE_BYTES: u64 = 128;
-/// Number of `siginfo_t` buffers at the end of the stub's data.
-const INFO_SLOTS: u64 = 1024;
+/// Number of `siginfo_t` buffers at the end of the stub's permanently mapped data.
+const INFO_SLOTS: u64 = 256;
 
 impl Process {
     /// Looks for a stop signal that causes no event, because the program blocks it. Call this
@@ -50,7 +50,7 @@ impl Process {
             // Supply a buffer for the sender. The program's stack may be on another host.
             let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             registers.rsi = match tracee.pid == self.pid {
-                true => VDSO - (1 + tracee.tid as u64 % INFO_SLOTS) * INFO_BYTES,
+                true => OVERFLOW.start - (1 + tracee.tid as u64 % INFO_SLOTS) * INFO_BYTES,
                 false => registers.rsp - RED_ZONE_BYTES - INFO_BYTES,
             };
             ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
