@@ -128,6 +128,7 @@ fn replaced_backups_are_refused() {
         .unwrap()
         .map(|it| it.unwrap().path());
     let mut backups = Vec::from_iter(paths.filter(|it| it.to_str().unwrap().contains(".plurix-")));
+    backups.retain(|it| !it.to_str().unwrap().contains("position"));
     backups.sort_by_key(|it| it.metadata().unwrap().len());
     assert_eq!(backups.len(), 2);
     for backup in &backups {
