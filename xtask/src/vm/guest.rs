@@ -18,6 +18,9 @@ use crate::shell::{KillOnDrop, command, run_checked};
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// `plurix run`, with a failure timeout that allows for emulation.
+pub(super) const RUN: &str = "plurix run --failure-timeout 20s";
+
 /// A kind of host.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Machine {
@@ -67,12 +70,11 @@ impl Cluster {
             let mut qemu_img = command("qemu-img", &self.dir);
             run_checked(qemu_img.args(create.split(' ')), "cannot create a disk")?;
         }
-        // An emulated guest's clock counts instructions, so that a busy host causes no timeouts.
         // The emulator is slow at string instructions, and translates code again for each address.
         let (accelerator, tuning) = match has_kvm() {
             true => (format!("kvm -smp 2 -cpu {cpu}"), ""),
             false => (
-                format!("tcg -icount shift=2 -cpu {cpu},-erms"),
+                format!("tcg -cpu {cpu},-erms"),
                 "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests",
             ),
         };

@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::guest::{Guest, wait_until};
+use super::guest::{Guest, RUN, wait_until};
 
 /// A program under `plurix run`, which any guest that sees its directory can continue.
 pub(super) struct Job {
@@ -18,7 +18,7 @@ pub(super) struct Job {
 impl Job {
     /// Starts `program` under Plurix, in a new directory in `parent`.
     pub(super) fn start(guest: &Guest, parent: &str, program: &'static str) -> Result<Self> {
-        Self::start_with(guest, parent, "--checkpoint-interval 500ms", program)
+        Self::start_with(guest, parent, "--checkpoint-interval 2s", program)
     }
 
     /// Like [`start`](Self::start), with the given options of `plurix run`.
@@ -48,7 +48,7 @@ impl Job {
         } = self;
         let script = format!(
             "rm -f exit; cd work; set +e
-            (STEPS_CONTROL={dir} plurix run --dir ../state {options} {program}; echo $? >../exit) \
+            (STEPS_CONTROL={dir} {RUN} --dir ../state {options} {program}; echo $? >../exit) \
                 >>../output 2>>../log &"
         );
         self.run(guest, &script).map(drop)

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::guest::{Cluster, Guest, Machine, wait_until};
+use super::guest::{Cluster, Guest, Machine, RUN, wait_until};
 use super::job::Job;
 
 // Each CPU has more features and a larger XSAVE area than the one before. QEMU cannot emulate
@@ -133,7 +133,7 @@ fn docker(cluster: &Cluster) -> Result<()> {
     let docker = "docker run --rm --user 1000:1000 --workdir /tmp \
                   -v /bin:/bin -v /lib:/lib -v /lib64:/lib64 -v /usr:/usr";
     guest.run(&format!("! {docker} empty plurix doctor"))?;
-    let advice = guest.run(&format!("! {docker} empty plurix run journal"))?;
+    let advice = guest.run(&format!("! {docker} empty {RUN} journal"))?;
     let words = advice.split(|it: char| !it.is_alphabetic() && it != '=');
     let options = words.filter(|word| word.ends_with("=unconfined"));
     let options: Vec<_> = options.map(|it| format!("--security-opt {it}")).collect();
@@ -142,7 +142,7 @@ fn docker(cluster: &Cluster) -> Result<()> {
         .run(&format!("{docker} plurix doctor"))
         .context(advice)?;
     guest
-        .run(&format!("diff <(journal) <({docker} plurix run journal)"))
+        .run(&format!("diff <(journal) <({docker} {RUN} journal)"))
         .map(drop)
 }
 
@@ -150,7 +150,7 @@ fn docker(cluster: &Cluster) -> Result<()> {
 fn mixed_hosts(cluster: &Cluster) -> Result<()> {
     let [first, _second] = cluster.boot([SKYLAKE, HASWELL])?;
     first.run("plurix doctor --hosts node1,node2")?;
-    let options = "--hosts node1,node2 --stations 2 --failure-timeout 20s";
+    let options = "--hosts node1,node2 --stations 2";
     jacobi(&first, options)?;
     nbody(&first, options)
 }
@@ -160,7 +160,7 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     let [login, hosts @ ..] = cluster.boot([HASWELL, SKYLAKE, HASWELL, SKYLAKE])?;
     share(&login, &[&login, &hosts[0], &hosts[1], &hosts[2]], "4.2")?;
     login.run("alignment 150 >/nfs/alignment.fa")?;
-    let options = "--hosts node2,node3,node4 --checkpoint-interval 2s --failure-timeout 20s";
+    let options = "--hosts node2,node3,node4 --checkpoint-interval 4s";
     let program = "fasttreeMP -nt -log ../progress -out tree /nfs/alignment.fa";
     let job = Job::start_with(&login, NFS, options, program)?;
     job.wait_for(&login, "grep 'Total branch-length' log")?;
@@ -198,7 +198,7 @@ fn share(server: &Guest, clients: &[&Guest], version: &str) -> Result<()> {
 }
 
 fn jacobi(guest: &Guest, options: &str) -> Result<()> {
-    let run = format!("plurix run {options} jacobi --side 128 --iterations 40 --json");
+    let run = format!("{RUN} {options} jacobi --side 128 --iterations 40 --json");
     guest
         .run(&format!(
             "{run} >summary; grep '\"verified\": *true' summary"
@@ -208,7 +208,7 @@ fn jacobi(guest: &Guest, options: &str) -> Result<()> {
 
 fn nbody(guest: &Guest, options: &str) -> Result<()> {
     let warnings = guest.run(&format!(
-        "export OMP_NUM_THREADS=2; plurix run --always-distribute {options} nbody 256 10 >bodies
+        "export OMP_NUM_THREADS=2; {RUN} --always-distribute {options} nbody 256 10 >bodies
         nbody 256 10 | diff - bodies"
     ))?;
     ensure!(!warnings.contains("warning"), "{warnings}");
