@@ -122,7 +122,7 @@ pub(super) struct Guest {
 }
 
 impl Guest {
-    /// Runs a `bash -e` script without privileges, and returns its output. Fails if the script does.
+    /// Runs a `bash -e` script without privileges, and returns its output if it succeeds.
     pub(super) fn run(&self, script: &str) -> Result<String> {
         self.run_as("user", script)
     }

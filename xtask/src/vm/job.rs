@@ -1,7 +1,7 @@
 //! Drives a job in a guest by its progress, and compares its result with that of a native run.
 //!
-//! The test programs have two hold points (see `steps.h`). No checkpoint is taken between them, so a
-//! failure at the second point rolls back a known amount of work.
+//! The test programs have two hold points (see `steps.h`). No checkpoint is taken between them, so
+//! a failure at the second point rolls back a known amount of work.
 
 use anyhow::{Context as _, Result, ensure};
 

@@ -270,8 +270,8 @@ impl NativeState {
         Ok(())
     }
 
-    /// Stops the job after a failure, but keeps its checkpoints and its undo log. No station runs it
-    /// until `suspension` is reset. Returns `false` if the job is not resumable.
+    /// Stops the job after a failure, but keeps its checkpoints and its undo log. No station runs
+    /// it until `suspension` is reset. Returns `false` if the job is not resumable.
     pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<bool> {
         if self.is_resumable != 0 {
             let text = format!(

@@ -467,8 +467,8 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
     }
 }
 
-/// Stores the remaining output and the result of a program that has ended. If Plurix may have caused
-/// a failure, `suspicion` names the circumstance, and the job remains resumable.
+/// Stores the remaining output and the result of a program that has ended. If Plurix may have
+/// caused a failure, `suspicion` names the circumstance, and the job remains resumable.
 fn finish(
     process: &mut Process,
     host: &mut JobHost,

@@ -1,4 +1,4 @@
-/* Epoll entries whose descriptors have moved, signal-driven I/O, and a deleted working directory. */
+/* Epoll entries with moved descriptors, signal-driven I/O, and a deleted working directory. */
 #include "resource.h"
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
