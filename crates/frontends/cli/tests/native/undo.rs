@@ -129,7 +129,6 @@ fn replaced_backups_are_refused() {
         .map(|it| it.unwrap().path());
     let mut backups = Vec::from_iter(paths.filter(|it| it.to_str().unwrap().contains(".plurix-")));
     backups.retain(|it| !it.to_str().unwrap().contains("position"));
-    backups.sort_by_key(|it| it.metadata().unwrap().len());
     assert_eq!(backups.len(), 2);
     for backup in &backups {
         fs::rename(backup, backup.with_extension("old")).unwrap();
@@ -137,8 +136,11 @@ fn replaced_backups_are_refused() {
     }
     assert!(run.kill_program());
     sandbox.release(2);
-    for backup in &backups {
-        run.finish().assert_fails(1, backup.to_str().unwrap());
+    while !backups.is_empty() {
+        let outcome = run.finish();
+        outcome.assert_fails(1, "was deleted or replaced");
+        let is_named = |it: &PathBuf| outcome.log.contains(it.to_str().unwrap());
+        let backup = backups.remove(backups.iter().position(is_named).unwrap());
         fs::rename(backup.with_extension("old"), backup).unwrap();
         run = sandbox.start(&script);
     }
