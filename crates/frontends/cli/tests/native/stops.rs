@@ -114,6 +114,12 @@ fn resumed_output_is_complete_whatever_happened_to_its_file() {
         (Signal::TERM, "yes header | head -999 >out", ">>out 2>&1"),
         (Signal::TERM, "truncate -s 100 out", ">>out"),
         (Signal::KILL, "truncate -s 100 out", ">>out"),
+        (Signal::KILL, "truncate -s +99 out", ">>out 2>&1"),
+        (
+            Signal::KILL,
+            "truncate -s +8 out; echo step 61 >>out",
+            ">>out",
+        ),
         (
             Signal::KILL,
             "printf 'other\\nstep 60\\nstep 6' >>out",
@@ -160,8 +166,6 @@ fn a_write_error_loses_neither_work_nor_output() {
     assert_contains(&resumed.log, RESTORED);
     assert_eq!(resumed.text(), steps());
     run(">out; truncate -s 100 out; truncate -s 200 out");
-    run(">>out").assert_fails(1, "truncate -s 94");
-    sandbox.start("truncate -s 94 out").finish();
     run(">>out").assert_fails(0, "");
     assert_eq!(read_output(&sandbox), steps());
     for command in ["--help", "completions bash", "run --json true"] {

@@ -1,7 +1,7 @@
 //! A standard stream of this process, and what it has received of a job's output.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Seek as _, SeekFrom};
+use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
@@ -80,6 +80,8 @@ pub(super) struct Destination {
     initial_length: u64,
     is_appending: bool,
     overlap: Option<Overlap>,
+    /// Whether this is the job's earlier file, and may have lost some of its data.
+    may_be_damaged: bool,
     pub(super) history: History,
 }
 
@@ -95,6 +97,7 @@ impl Destination {
             initial_length: metadata.len(),
             is_appending: fcntl_getfl(&file)?.contains(OFlags::APPEND),
             overlap: None,
+            may_be_damaged: false,
             history: History {
                 path: path.map(|it| it.display().to_string()),
                 ..History::default()
@@ -123,6 +126,7 @@ impl Destination {
                 ..old.clone()
             };
             self.file.seek(SeekFrom::End(0))?;
+            self.may_be_damaged = !record.is_exact;
             let can_compare = self.contents.is_some() || self.initial_length == old.synced.length;
             if !record.is_exact && can_compare {
                 self.history.written = old.synced.position;
@@ -139,6 +143,7 @@ impl Destination {
             }
             return Ok(true);
         }
+        self.may_be_damaged = is_same;
         self.history.earlier_offset = match old.path {
             Some(_) => old.first.length,
             None => old.earlier_offset,
@@ -197,7 +202,12 @@ impl Destination {
             let skipped = self.overlap.as_mut().map(|it| it.skip(bytes, entry.stream));
             let count = match skipped.transpose()? {
                 _ if self.overlap.as_ref().is_some_and(Overlap::has_ended) => {
-                    self.overlap = None;
+                    if let Some(overlap) = self.overlap.take()
+                        && overlap.has_hole
+                        && self.may_be_damaged
+                    {
+                        self.remove_hole(overlap.offset(), bytes)?;
+                    }
                     continue;
                 }
                 Some(count @ 1..) => count,
@@ -207,6 +217,34 @@ impl Destination {
             self.history.has_output |= count > 0;
         }
         Ok(true)
+    }
+
+    /// Removes what earlier runs have left from `offset` on, where the `expected` bytes belong.
+    /// Anything but zeros and those bytes may be another writer's, and is preserved in a copy.
+    fn remove_hole(&self, offset: u64, expected: &[u8]) -> io::Result<()> {
+        let (Some(contents), Some(path)) = (&self.contents, &self.history.path) else {
+            return Ok(());
+        };
+        let mut file = &self.file;
+        let length = file.metadata()?.len().max(self.initial_length);
+        let mut tail = vec![0_u8; (length - offset) as usize];
+        contents.read_exact_at(&mut tail, offset)?;
+        let (old, new) = tail.split_at((self.initial_length - offset) as usize);
+        let is_unknown = |(at, byte): (usize, &u8)| *byte != 0 && expected.get(at) != Some(byte);
+        let has_unknown = old.iter().enumerate().any(is_unknown);
+        let copy = format!("{path}.conflict-{:08x}", crc32fast::hash(old));
+        if has_unknown {
+            plurix::private::create(Path::new(&copy))?.write_all(old)?;
+        }
+        file.set_len(offset)?;
+        file.seek(SeekFrom::End(0))?;
+        file.write_all(new)?;
+        if has_unknown {
+            crate::output::eprint_line(format_args!(
+                "warning: rewriting the damaged end of {path}; it is preserved as {copy}"
+            ));
+        }
+        Ok(())
     }
 
     /// Returns the number of bytes written, which is zero if the reader is not ready in time.

@@ -23,6 +23,8 @@ pub(super) struct Overlap {
     /// Whether a crash explains the overlap, so that text from other writers is expected after it.
     is_expected: bool,
     misses_left: u32,
+    /// Set if the overlap has ended at unexpected zeros, which a power failure can leave.
+    pub(super) has_hole: bool,
 }
 
 impl Overlap {
@@ -35,6 +37,7 @@ impl Overlap {
             is_confirmed,
             is_expected: is_confirmed,
             misses_left: MISSES_MAX,
+            has_hole: false,
         })
     }
 
@@ -49,9 +52,6 @@ impl Overlap {
     }
 
     /// Returns how many bytes of the first line of `bytes` the file already has.
-    ///
-    /// # Errors
-    /// If the file has other binary data instead, such as the zeros that a power failure can leave.
     pub(super) fn skip(&mut self, bytes: &[u8], stream: Stream) -> io::Result<usize> {
         let expected = memchr::memchr(b'\n', bytes).map_or(bytes, |end| &bytes[..=end]);
         let Range { start, end } = self.range;
@@ -76,12 +76,9 @@ impl Overlap {
                 let length = (end - offset).min(FOREIGN_BYTES_MAX);
                 offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;
             }
-            let is_damaged = line.ends_with(&[0]) || (self.is_confirmed && line.contains(&0));
-            if is_damaged && stream == Stream::Stdout {
-                return Err(io::Error::other(format!(
-                    "the file differs from the job's output after {start} bytes; shorten it with \
-                     'truncate -s {start}', and repeat the command"
-                )));
+            if line.contains(&0) {
+                (self.has_hole, self.misses_left) = (true, 0);
+                return Ok(0);
             }
         }
         self.file.seek(SeekFrom::Start(start))?;
