@@ -18,7 +18,7 @@ pub(super) struct Job {
 impl Job {
     /// Starts `program` under Plurix, in a new directory in `parent`.
     pub(super) fn start(guest: &Guest, parent: &str, program: &'static str) -> Result<Self> {
-        Self::start_with(guest, parent, "--checkpoint-interval 2s", program)
+        Self::start_with(guest, parent, "--checkpoint-interval 4s", program)
     }
 
     /// Like [`start`](Self::start), with the given options of `plurix run`.

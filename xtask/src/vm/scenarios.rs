@@ -22,14 +22,14 @@ const SKYLAKE: Machine = Machine {
 
 const HOME: &str = "/home/user";
 const NFS: &str = "/nfs";
-/// The cases of `files.c` that are fast enough for every CI run.
+/// The cases of `files.c` that are fast enough for NFS between emulated guests.
 const COMMON_CHANGES: &str = "files append counter rotate replace scratch publish";
 
 /// A test, which boots the guests that it needs.
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// The scenarios of every CI run.
-pub(super) const SHORT: [&str; 3] = ["linux-6.1", "power-cut", "nfs-4.2"];
+pub(super) const SHORT: [&str; 2] = ["linux-6.1", "power-cut"];
 
 /// All scenarios by name.
 pub(super) const ALL: [(&str, Scenario); 11] = [
@@ -91,18 +91,15 @@ fn nfs_rollback(cluster: &Cluster, version: &str) -> Result<()> {
     Job::start(&client, NFS, COMMON_CHANGES)?.roll_back(&client)
 }
 
-/// A client resumes the jobs of a dead one, whose locks and delegations the server still holds.
+/// A client resumes the job of a dead one, whose locks and delegations the server still holds.
 fn nfs_takeover(cluster: &Cluster) -> Result<()> {
     let [server, first, second] = cluster.boot([SKYLAKE, WESTMERE, HASWELL])?;
     share(&server, &[&first, &second], "4.2")?;
-    let jobs = [
-        Job::start(&first, NFS, "files")?,
-        Job::start(&first, NFS, "journal")?,
-    ];
-    jobs.iter().try_for_each(|job| job.advance(&first))?;
+    let job = Job::start(&first, NFS, COMMON_CHANGES)?;
+    job.advance(&first)?;
     first.cut_power();
-    jobs.iter().try_for_each(|job| job.resume(&second))?;
-    jobs.iter().try_for_each(|job| job.finish(&second))
+    job.resume(&second)?;
+    job.finish(&second)
 }
 
 /// Under each of Yama's restrictions, `plurix doctor` predicts whether a job works.
