@@ -47,8 +47,6 @@ const TRACED: &[c_long] = &[
 /// an older kernel, so that libraries fall back to `read` and `write`.
 const UNAVAILABLE: &[c_long] = &[
     SYS_copy_file_range,
-    SYS_sendfile,
-    SYS_splice,
     SYS_tee,
     SYS_vmsplice,
     SYS_io_setup,
@@ -186,6 +184,10 @@ pub(super) fn filter(executable: &Executable, adjusts_cpu_time: bool, launch: &L
     ];
     program.rule(&is_unknown, SECCOMP_RET_ERRNO | ENOSYS as u32);
     TRACED.iter().for_each(|call| program.trace(*call, &[]));
+    // Every kernel has these calls, so some libraries fall back only if the file is unsuitable.
+    for call in [SYS_sendfile, SYS_splice] {
+        program.rule(&[is_call(call)], SECCOMP_RET_ERRNO | EINVAL as u32);
+    }
     for call in UNAVAILABLE {
         program.rule(&[is_call(*call)], SECCOMP_RET_ERRNO | ENOSYS as u32);
     }
