@@ -220,14 +220,22 @@ fn older_copy_of_the_heap_is_refused() {
         return;
     };
     job.start_and_kill();
-    job.change("cp -a ../heap ../older; cp -a ../heap ../oldest; rm ../1");
-    let mut run = job.run("next");
-    run.wait_for_log(RESTORED);
-    job.sandbox.release(1);
-    wait_until("step 139", || {
-        fs::read(run.directory.join("log"))
+    job.change("cp -a ../heap ../older; cp -a ../heap ../oldest");
+    let modified = || {
+        job.sandbox
+            .0
+            .join("job/log")
+            .metadata()
             .unwrap()
-            .ends_with(b"139\n")
+            .modified()
+            .unwrap()
+    };
+    let (before, run) = (modified(), job.run("next"));
+    wait_until("step 139 to be repeated", || {
+        modified() > before
+            && fs::read(run.directory.join("log"))
+                .unwrap()
+                .ends_with(b"139\n")
     });
     job.kill(run);
     job.change("cd ..; mv heap latest; mv older heap");

@@ -230,7 +230,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Returns every name that a scratch file has had since the checkpoint.
+    /// Returns the scratch files, and every name that a file has received since the checkpoint.
     fn scratch_names(&self) -> Vec<Name> {
         let known = self.catalog.entries.iter().map(|(file, it)| {
             let is_own =
@@ -238,6 +238,7 @@ impl Recovery {
             (file.clone(), it.status.id, is_own && it.can_be_recreated())
         });
         let mut names: Vec<_> = known.collect();
+        names.retain(|it| self.catalog.places.is_scratch(&it.0));
         let mut current: BTreeMap<_, _> = names.iter().map(|it| (it.0.clone(), it.1)).collect();
         for (name, from) in self.named.iter().rev() {
             let first = names.len();
@@ -250,7 +251,6 @@ impl Recovery {
             }
             current.extend(names[first..].iter().map(|it| (it.0.clone(), it.1)));
         }
-        names.retain(|it| self.catalog.places.is_scratch(&it.0));
         names
     }
 
@@ -282,6 +282,17 @@ impl Recovery {
             Status::at(&files.root.resolve(file)).is_some_and(|it| it.id.is_same_inode(*id))
         };
         let present: BTreeSet<_> = names.iter().filter(is_here).map(|it| it.1.inode).collect();
+        names.retain(|it| self.catalog.places.is_scratch(&it.0));
+        // The rollback moves files back that the program has renamed out of scratch space.
+        let returning = names.iter().filter(|it| present.contains(&it.1.inode));
+        for directory in BTreeSet::from_iter(returning.flat_map(|it| it.0.ancestors().skip(1))) {
+            if let Some(entry) = self.catalog.entries.get(&directory)
+                && !self.is_moved(&directory)
+                && !entry.check_directory(&files.root, &directory)?
+            {
+                provide_directory(&files.root, &directory)?;
+            }
+        }
         let own: BTreeSet<_> = names
             .iter()
             .filter(|it| it.2)
@@ -365,6 +376,18 @@ impl Recovery {
         drafts: &mut Vec<PathBuf>,
     ) -> Result<()> {
         let (mut inodes, mut links) = (Vec::new(), BTreeMap::<FileId, PathBuf>::new());
+        let mut counts = BTreeMap::<FileId, u64>::new();
+        for (file, entry) in self
+            .catalog
+            .entries
+            .iter()
+            .filter(|it| it.1.status.links > 1)
+        {
+            *counts.entry(entry.status.id).or_default() += 1;
+            if !self.missing.contains(file) {
+                links.insert(entry.status.id, files.root.resolve(file));
+            }
+        }
         for (index, file) in self.missing.iter().enumerate() {
             host.check_lease()?;
             let (entry, name) = (&self.catalog.entries[file], files.root.describe(file));
@@ -381,6 +404,15 @@ impl Recovery {
             }
             inodes.push((file.clone(), Status::at(&path).unwrap_or_default().id));
             files.unsynced.extend(entry.stored.as_ref().map(|_| draft));
+            if counts
+                .get(&entry.status.id)
+                .is_some_and(|it| *it < entry.status.links)
+            {
+                host.warn(format!(
+                    "{name} is re-created as a separate file, so changes to it do not reach the \
+                     other hard links that it had"
+                ));
+            }
             if !entry.is_scratch {
                 host.warn(format!(
                     "{name} is missing on this host, and is re-created from the checkpoint; unless \

@@ -166,6 +166,10 @@ impl Inventory {
                 old.unwrap_or_else(|| Stored::allocate(&mut self.catalog.allocated, size));
             let (path, dirty) = (self.root.resolve(file), std::mem::take(&mut stored.dirty));
             let is_readable = match dirty.is_empty() {
+                _ if size == 0 => {
+                    stored.data = RangeSet::default();
+                    true
+                }
                 true => entry.status.mode & libc::S_IRUSR != 0,
                 false => open(&path, id, false)
                     .map(|it| stored.data = data_pages(&it, size))
