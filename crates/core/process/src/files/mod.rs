@@ -45,8 +45,8 @@ use crate::{RangeSet, Replay};
 use backups::{Backup, Extract, Purpose};
 pub(crate) use contents::Write;
 pub use inventory::History;
-pub(crate) use inventory::SharedInventory;
 use inventory::{Catalog, Marker, Role};
+pub(crate) use inventory::{InodeNumbers, SharedInventory};
 pub(crate) use listings::SavedListing;
 use location::BACKUP_PREFIX;
 pub use location::Root;
@@ -233,6 +233,7 @@ pub struct Files {
     /// Directories that the rollback could not remove, because other processes use them.
     retained_directories: BTreeSet<Location>,
     pub(crate) inventory: SharedInventory,
+    pub(crate) numbers: InodeNumbers,
     changes: inventory::Changes,
     places: inventory::Places,
     marker: Marker,
@@ -270,6 +271,7 @@ impl Files {
             replays: BTreeMap::new(),
             foreign: BTreeMap::new(),
             retained_directories: BTreeSet::new(),
+            numbers: InodeNumbers::default(),
             changes: Default::default(),
             places: Default::default(),
             marker: Marker::default(),

@@ -57,7 +57,7 @@ impl Files {
         if let Some(source) = source {
             recovery.restore_missing(&mut files, host, source)?;
         }
-        recovery.finish(&mut files)?;
+        recovery.finish(&mut files, &snapshot.catalog)?;
         files.publish_root(host)?;
         files.adopt(snapshot, remaining);
         if image.is_some_and(Image::has_locks) {

@@ -198,7 +198,12 @@ impl Process {
         if !self.executable.xsave.contains(&xsave::HOST) {
             self.executable.xsave.push(xsave::HOST.clone());
         }
-        let filter = seccomp::filter(&self.executable, adjusts_cpu_time, launch);
+        let filter = seccomp::filter(
+            &self.executable,
+            adjusts_cpu_time,
+            &self.files.numbers,
+            launch,
+        );
         install_filter(&mut self.events, self.pid, &filter)?;
         self.observed.credentials = observed::credentials(self.pid)?;
         let path = "/proc/sys/kernel/ns_last_pid";

@@ -4,6 +4,7 @@
 use libc::*;
 
 use super::{Allocations, Executable, Launch, observed};
+use crate::files::InodeNumbers;
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -119,7 +120,12 @@ fn is_call(call: c_long) -> Condition {
 
 /// Builds the filter. The files of the dynamic loader of `executable` are redirected.
 /// `adjusts_cpu_time` also selects the calls that read a CPU-time clock.
-pub(super) fn filter(executable: &Executable, adjusts_cpu_time: bool, launch: &Launch) -> Vec<u64> {
+pub(super) fn filter(
+    executable: &Executable,
+    adjusts_cpu_time: bool,
+    numbers: &InodeNumbers,
+    launch: &Launch,
+) -> Vec<u64> {
     let loader = &executable.loader;
     let has = |index, bits: c_int| (argument(index), BPF_JSET, bits as u32, true);
     let equals = |index, value: c_int| (argument(index), BPF_JEQ, value as u32, true);
@@ -147,6 +153,9 @@ pub(super) fn filter(executable: &Executable, adjusts_cpu_time: bool, launch: &L
     program.rule(&undumpable, SECCOMP_RET_ERRNO);
     if executable.xsave.len() > 1 {
         program.trace(SYS_rt_sigreturn, &[]);
+    }
+    if !numbers.is_empty() && !launch.is_distributed {
+        (InodeNumbers::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
     }
     if launch.is_profiling {
         (Allocations::CALLS.iter()).for_each(|call| program.trace(*call, &[]));

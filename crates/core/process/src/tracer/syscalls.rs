@@ -8,7 +8,7 @@ use super::inject::DATA;
 use super::stop_signals::{after_sigpending, after_sigtimedwait};
 use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer, observed};
 use crate::error::{Context as _, Result};
-use crate::files::{FileId, Outcome, Request, Write};
+use crate::files::{FileId, InodeNumbers, Outcome, Request, Write};
 use crate::procfs;
 use crate::sys::ptrace::{self, Syscall};
 use crate::sys::stub;
@@ -63,6 +63,10 @@ impl Process {
             number if observed::is_observed(number) => {
                 let needs_result = is_program && self.observed.on_entry(&call);
                 self.task(tracee.tid).pending = needs_result.then_some(call);
+                Outcome::Proceed
+            }
+            number if InodeNumbers::CALLS.contains(&number) => {
+                self.task(tracee.tid).pending = (!self.files.numbers.is_empty()).then_some(call);
                 Outcome::Proceed
             }
             libc::SYS_getdents | libc::SYS_getdents64 => {
@@ -211,6 +215,9 @@ impl Process {
         match call.number {
             libc::SYS_rt_sigtimedwait => return after_sigtimedwait(tracee, &call, result),
             _ if result < 0 => return Ok(()),
+            number if InodeNumbers::CALLS.contains(&number) => {
+                return self.files.numbers.adjust(tracee, &call).context(ACTION);
+            }
             libc::SYS_rt_sigpending => return after_sigpending(tracee, &call),
             _ => {}
         }

@@ -11,6 +11,7 @@
 mod changes;
 mod checksums;
 mod marker;
+mod numbers;
 mod places;
 mod recreate;
 mod stored;
@@ -34,6 +35,7 @@ pub(super) use changes::Changes;
 use checksums::{Checksums, Written};
 pub use marker::History;
 pub(super) use marker::Marker;
+pub(crate) use numbers::InodeNumbers;
 pub(super) use places::Places;
 pub(super) use recreate::Relocation;
 use stored::Stored;
@@ -195,6 +197,7 @@ pub(super) struct Catalog {
     has_moved: bool,
     /// Number of addresses that have been assigned to the contents of files.
     allocated: u64,
+    numbers: InodeNumbers,
 }
 
 impl Catalog {

@@ -15,7 +15,7 @@ use rustix::fs::{CWD, MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::verify::{Name, OVERRIDE};
-use super::{Catalog, Entry, Recovery, Role, Status, is_own};
+use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
 use crate::error::{Context as _, Error, Result};
 use crate::files::access::{Inode, create_private};
 use crate::files::{Change, FileId, Files, Location, Root};
@@ -352,7 +352,7 @@ impl Recovery {
     }
 
     /// Hands the inventory to `files`.
-    pub(in crate::files) fn finish(mut self, files: &mut Files) -> Result<()> {
+    pub(in crate::files) fn finish(mut self, files: &mut Files, saved: &Catalog) -> Result<()> {
         let root = &files.root;
         for (file, entry) in &mut self.catalog.entries {
             entry.status.id = Status::at(&root.resolve(file)).unwrap_or_default().id;
@@ -362,6 +362,8 @@ impl Recovery {
             let path = root.resolve(&Location::default()).join(OVERRIDE);
             fs::remove_file(path).context(format_args!("remove {OVERRIDE}"))?;
         }
+        self.catalog.numbers = InodeNumbers::new(saved, &self.catalog);
+        files.numbers = self.catalog.numbers.clone();
         files.inventory.lock().catalog = self.catalog;
         Ok(())
     }

@@ -39,6 +39,11 @@ static void append(int step) { put("log", "a", step); }
 static void counter(int step) {
     static int file;
     if (step == 0) CHECK((file = open("counter", O_RDWR | O_CREAT | O_EXCL, 0640)) >= 0);
+    static struct stat first, now;
+    struct statx extended;
+    CHECK(fstat(file, step ? &now : &first) == 0 && stat("counter", &now) == 0);
+    CHECK(statx(file, "", AT_EMPTY_PATH, STATX_INO, &extended) == 0);
+    CHECK(now.st_ino == first.st_ino && extended.stx_ino == first.st_ino);
     increment(file, 0);
     increment(file, step * 100);
 }
