@@ -157,7 +157,7 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     let [login, hosts @ ..] = cluster.boot([HASWELL, SKYLAKE, HASWELL, SKYLAKE])?;
     share(&login, &[&login, &hosts[0], &hosts[1], &hosts[2]], "4.2")?;
     login.run("alignment 150 >/nfs/alignment.fa")?;
-    let options = "--hosts node2,node3,node4 --checkpoint-interval 4s";
+    let options = "--hosts node2,node3,node4 --checkpoint-interval 8s --election-timeout 5s";
     let program = "fasttreeMP -nt -log ../progress -out tree /nfs/alignment.fa";
     let job = Job::start_with(&login, NFS, options, program)?;
     job.wait_for(&login, "grep 'Total branch-length' log")?;
