@@ -195,7 +195,7 @@ fn share(server: &Guest, clients: &[&Guest], version: &str) -> Result<()> {
 }
 
 fn jacobi(guest: &Guest, options: &str) -> Result<()> {
-    let run = format!("{RUN} {options} jacobi --side 128 --iterations 40 --json");
+    let run = format!("{RUN} jacobi {options} --side 128 --iterations 40 --json");
     guest
         .run(&format!(
             "{run} >summary; grep '\"verified\": *true' summary"
