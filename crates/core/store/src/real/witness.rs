@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn directory_is_synced_after_the_file_is_created() {
         let traced = std::process::Command::new("strace")
-            .args(["--follow-forks", "--trace=openat,fsync"])
+            .args(["--follow-forks", "--trace=?open,openat,fsync"])
             .arg(std::env::current_exe().unwrap())
             .arg("state_is_trusted_after_reboot_only_if_synced")
             .output();
