@@ -92,6 +92,8 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path) -> Result<PathBuf> {
     ] {
         let mut compile = command("cc", root);
         compile.arg(format!("{folder}/{name}.c"));
+        // With huge pages, the default stride makes `process.c` too large for an emulated guest.
+        compile.arg("-DSPARSE_SHIFT=16");
         compile.args(["-I", TEST_PROGRAMS, "-O1", "-fopenmp", "-lm", "-o"]);
         let compile = compile.arg(contents.join(name));
         run_checked(compile, &format!("cannot compile {name}.c"))?;
