@@ -24,7 +24,10 @@ impl World {
         message.map_or(Ok(()), |it| self.receive_at_node(node, it, &threads))?;
         for &id in &threads {
             self.serve_thread(node, id)?;
-            if is_stopping {
+        }
+        // Serve all threads first, because a futex wake-up would resume one that has stopped.
+        if is_stopping {
+            for &id in &threads {
                 self.machine.threads[id].state = State::Stopped;
             }
         }
