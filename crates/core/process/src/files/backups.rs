@@ -177,16 +177,12 @@ impl Files {
             let count = source.read_at(&mut bytes, offset).context(&action)?;
             bytes.truncate(count);
             let bytes = bytes.into();
-            self.log(
-                host,
-                file,
-                Some(id),
-                Change::Overwritten {
-                    offset,
-                    bytes,
-                    purpose,
-                },
-            )?;
+            let change = Change::Overwritten {
+                offset,
+                bytes,
+                purpose,
+            };
+            self.log(host, file, Some(id), change)?;
         }
         Ok(())
     }

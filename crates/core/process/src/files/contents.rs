@@ -6,11 +6,13 @@ use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use libc::*;
 use rustix::fs::{OFlags, fcntl_getfl};
 
+use super::durability::MARGIN_SECONDS;
 use super::{
     Change, Changed, FileId, Files, Location, Outcome, Purpose, Request, is_unlinked, nfs, space,
 };
@@ -29,8 +31,11 @@ const RESERVE_BYTES: u64 = 4 << 20;
 const RESERVE_AFTER: u32 = 16;
 /// The kernel writes at most this much in one call.
 const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
-/// After this many extensions in an epoch, each record claims more than the program has written.
-const EXACT_CLAIMS: u32 = 64;
+/// After this many extensions in an epoch, a write that follows another within `SLACK_GAP` claims
+/// more than it needs. The program may use this *slack* for `SLACK_PERIOD`.
+const EXACT_CLAIMS: u32 = 256;
+const SLACK_GAP: Duration = Duration::from_millis(1);
+const SLACK_PERIOD: Duration = Duration::from_secs(1);
 /// Number of bytes by which an append is searched for.
 const HEAD_BYTES: usize = 32;
 
@@ -222,7 +227,7 @@ impl Files {
             Outcome::Return(result) => result,
             _ => request.result.unwrap_or(0),
         };
-        match is_watched.then(|| self.check_write(write, result)) {
+        match is_watched.then(|| self.check_write(request.tracee, write, result)) {
             None | Some(Ok(())) => return Ok(outcome),
             Some(Err(error)) if space::is_full(&error) => {}
             Some(Err(error)) => {
@@ -243,8 +248,13 @@ impl Files {
     }
 
     /// Fails if a write with `result` has run out of space, or if a file server rejects it.
-    fn check_write(&mut self, write: &Write, result: i64) -> io::Result<()> {
-        if space::is_full_result(result) || (0..write.length() as i64).contains(&result) {
+    fn check_write(&mut self, tracee: Tracee, write: &Write, result: i64) -> io::Result<()> {
+        // A write is also short if a part of its buffer is inaccessible.
+        let length = write.length() as i64;
+        let read = || write.emulate(tracee, |it| Ok(Ok(it.len())));
+        let is_cut = (0..length).contains(&result)
+            && matches!(read(), Ok(Outcome::Return(it)) if it == length);
+        if space::is_full_result(result) || is_cut {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let remote = self.remote_devices.entry(write.metadata.dev());
@@ -281,21 +291,18 @@ impl Files {
         if let Some(target) = Target::new(file, &metadata).filter(|_| length > 0)
             && let Some(changed) = self.touch(request.host, &target, offset..offset + length)?
         {
+            changed.end = offset + length;
             // The record identifies these bytes, so they must be restored if they are overwritten.
             (changed.floor, changed.claimed) = (offset + length, offset + length);
             let (location, crc) = (changed.location.clone(), crc32fast::hash(new));
             let head = Bytes::copy_from_slice(&new[..new.len().min(HEAD_BYTES)]);
-            self.log(
-                request.host,
-                &location,
-                Some(id),
-                Change::Appended {
-                    offset,
-                    length,
-                    head,
-                    crc,
-                },
-            )?;
+            let change = Change::Appended {
+                offset,
+                length,
+                head,
+                crc,
+            };
+            self.log(request.host, &location, Some(id), change)?;
             self.forget_saved(id, offset);
             self.changes.on_appended(id, offset + length);
             self.flush(request.host)?;
@@ -332,6 +339,14 @@ impl Files {
         self.changes.on_dirty(id, range.start.min(size)..range.end);
         self.sync_name(Some(id))?;
         self.renew_window(host, target.metadata)?;
+        if let Some(changed) = self.changed.get_mut(&id)
+            && let Some(time) = changed.slack
+            && (size > changed.end || time.elapsed() > SLACK_PERIOD)
+        {
+            (changed.claimed, changed.slack) = (changed.end, None);
+            let (file, change) = (changed.location.clone(), changed.extension(None));
+            self.log(host, &file, Some(id), change)?;
+        }
         if self.changed.get(&id).is_some_and(|it| size > it.claimed) {
             self.shared.insert(id);
         }
@@ -342,7 +357,7 @@ impl Files {
                 true => self.other_name(id.inode).or(self.backup_of(id)).cloned(),
                 false => Some(self.root.locate(&path)),
             };
-            let Some(location) = location else {
+            let Some(location) = self.anchor(id).cloned().or(location) else {
                 return Ok(None);
             };
             let time = target
@@ -363,7 +378,7 @@ impl Files {
         range: Range<u64>,
     ) -> Result<()> {
         self.log_write(host, target, range, Purpose::Write)?;
-        self.flush(host)
+        self.flush(host).map(|()| self.last_write = Instant::now())
     }
 
     /// Like [`before_write`](Self::before_write), without flushing the log.
@@ -374,7 +389,7 @@ impl Files {
         range: Range<u64>,
         purpose: Purpose,
     ) -> Result<()> {
-        let size = target.metadata.len();
+        let (size, is_fast) = (target.metadata.len(), self.last_write.elapsed() < SLACK_GAP);
         let Some(changed) = self.touch(host, target, range.clone())? else {
             return Ok(());
         };
@@ -389,21 +404,17 @@ impl Files {
             .then(|| changed.count_overwrite(range.start, size))
             .flatten();
         let (location, from) = (changed.location.clone(), changed.floor);
+        changed.end = changed.end.max(range.end).max(size);
         if range.end > changed.claimed {
             changed.claims += 1;
-            let slack = if changed.claims > EXACT_CLAIMS {
-                (range.end - from) / 4
-            } else {
-                0
-            };
+            let has_slack = is_fast && changed.claims > EXACT_CLAIMS;
+            let slack = if has_slack { (range.end - from) / 4 } else { 0 };
+            changed.slack = has_slack.then(Instant::now);
+            let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
+            let deadline = has_slack.then(|| now.max(target.metadata.mtime()) + MARGIN_SECONDS);
             changed.claimed = range.end.saturating_add(slack);
-            let to = changed.claimed;
-            self.log(
-                host,
-                &location,
-                Some(target.id),
-                Change::Extended { from, to },
-            )?;
+            let change = changed.extension(deadline);
+            self.log(host, &location, Some(target.id), change)?;
         }
         let reserve = reserve.map(|it| (it, Purpose::Reserve));
         for (range, purpose) in reserve
@@ -436,12 +447,8 @@ impl Files {
             // The bytes that an earlier execution has appended disappear.
             self.replays.remove(&id);
         }
-        self.log_write(
-            host,
-            target,
-            new_size.min(size)..new_size.max(size),
-            Purpose::Write,
-        )?;
+        let range = new_size.min(size)..new_size.max(size);
+        self.log_write(host, target, range, Purpose::Write)?;
         if let Some(changed) = self
             .changed
             .get(&id)
@@ -455,6 +462,7 @@ impl Files {
             // The program's next writes extend the file again, and are undone before this record.
             if let Some(changed) = self.changed.get_mut(&id) {
                 (changed.floor, changed.claimed) = (new_size, new_size);
+                changed.end = new_size;
             }
         }
         self.flush(host)
@@ -469,10 +477,17 @@ impl Changed {
             floor: size,
             claimed: size,
             claims: 0,
+            end: size,
+            slack: None,
             saved: RangeSet::default(),
             reserved: RangeSet::default(),
             overwrites: BTreeMap::new(),
         }
+    }
+
+    fn extension(&self, deadline: Option<i64>) -> Change {
+        let (from, to) = (self.floor, self.claimed);
+        Change::Extended { from, to, deadline }
     }
 
     /// Counts an overwrite at `offset` of a file with `size` bytes. Returns the block to reserve.

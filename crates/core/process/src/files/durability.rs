@@ -28,7 +28,7 @@ use crate::tracer::Host;
 /// Time after which a write needs a new window.
 const WINDOW_PERIOD: Duration = Duration::from_secs(1);
 /// Covers that period, the rounding of timestamps, and the delay between a record and its write.
-const MARGIN_SECONDS: i64 = 4;
+pub(super) const MARGIN_SECONDS: i64 = 4;
 
 /// Announces lazy records.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -80,14 +80,12 @@ impl Files {
         let times = times.start.min(time - MARGIN_SECONDS)..times.end.max(time + MARGIN_SECONDS);
         self.window = Some((start, times.clone()));
         let first_position = self.first_position;
-        self.log_global(
-            host,
-            Change::Window(Window {
-                generation,
-                first_position,
-                times,
-            }),
-        )
+        let change = Change::Window(Window {
+            generation,
+            first_position,
+            times,
+        });
+        self.log_global(host, change)
     }
 
     /// Makes the latest name of a file durable. Otherwise, a later change could reach the disk

@@ -34,6 +34,10 @@ impl Location {
         Self(self.path().with_file_name(name).into())
     }
 
+    pub(super) fn child(&self, name: &std::ffi::OsStr) -> Self {
+        Self(self.path().join(name).into())
+    }
+
     /// Iterates over this location and the directories above it.
     pub(super) fn ancestors(&self) -> impl Iterator<Item = Self> {
         self.path().ancestors().map(|it| Self(it.into()))

@@ -16,6 +16,7 @@ mod access;
 mod backups;
 mod contents;
 mod durability;
+mod former_paths;
 mod inventory;
 mod listings;
 mod location;
@@ -23,11 +24,13 @@ mod mapped;
 mod names;
 mod nfs;
 mod rollback;
+mod scratch;
 mod space;
 mod sync;
 mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::ops::Range;
@@ -41,7 +44,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{Events, Host, Tracee};
-use crate::{RangeSet, Replay};
+use crate::{RangeSet, Replay, sys};
 use backups::{Backup, Extract, Purpose};
 pub(crate) use contents::Write;
 pub use inventory::History;
@@ -62,6 +65,8 @@ struct Record {
     inode: Option<u64>,
     /// When the file was created, unless an overlay file system may still copy it up.
     created: Option<SystemTime>,
+    /// Detects the reuse of an inode on NFS, which reports no creation times.
+    handle: Option<u32>,
     /// Whether another process is known to extend the file.
     is_shared: bool,
     change: Change,
@@ -95,6 +100,8 @@ enum Change {
     Extended {
         from: u64,
         to: u64,
+        /// Set if `to` has slack: a later modification time, in seconds, is not the program's.
+        deadline: Option<i64>,
     },
     /// Bytes that start with `head` are appended, at `offset` unless another process is faster.
     Appended {
@@ -120,6 +127,11 @@ enum Change {
         purpose: Purpose,
     },
     Mode(u32),
+    /// The file is about to be moved into [scratch] space, and `backup` is its copy.
+    Spare {
+        backup: Location,
+        spare: FileId,
+    },
     /// The file is deleted, although no backup could be made.
     Lost {
         mode: u32,
@@ -174,6 +186,10 @@ struct Changed {
     claimed: u64,
     /// Number of times that `claimed` was raised.
     claims: u32,
+    /// The part of `claimed` that the program has used.
+    end: u64,
+    /// When `claimed` was raised, if it has slack.
+    slack: Option<Instant>,
     /// The bytes whose old contents are in the log.
     saved: RangeSet,
     /// The bytes that have a [reserve](durability) copy.
@@ -190,7 +206,10 @@ pub(crate) struct Snapshot {
     has_protected_mapping: bool,
     replays: Vec<(Location, Replay)>,
     foreign: Vec<Location>,
+    anchors: Vec<Location>,
     retained_directories: BTreeSet<Location>,
+    /// The current and the former paths of the job's directory.
+    paths: BTreeSet<OsString>,
     catalog: Catalog,
     marker: Marker,
 }
@@ -201,6 +220,12 @@ pub struct Files {
     root: Root,
     /// The path of `root` that the [`Host`] knows.
     root_path: Option<PathBuf>,
+    /// The [former paths](former_paths) of `root`, and those that the program has not used yet.
+    former_paths: Vec<PathBuf>,
+    unused_paths: Vec<PathBuf>,
+    /// The [anchor](scratch) of each inode that also has a name in scratch space.
+    anchors: BTreeMap<u64, Location>,
+    last_write: Instant,
     /// The position that follows the last record.
     log_position: u64,
     /// The position at which this execution of the program has started.
@@ -252,6 +277,10 @@ impl Files {
     fn new(root: Root) -> Self {
         Self {
             root_path: root.path(),
+            former_paths: Vec::new(),
+            unused_paths: Vec::new(),
+            anchors: BTreeMap::new(),
+            last_write: Instant::now(),
             inventory: SharedInventory::new(root.clone()),
             root,
             log_position: 0,
@@ -315,7 +344,13 @@ impl Files {
         self.needs_flush |= is_shared || !is_lazy;
         let is_copied_up =
             changed.is_some() || !matches!(change, Change::Renamed { .. } | Change::Mode(_));
+        let needs_handle = id.is_some_and(|it| it.created.is_none())
+            && matches!(change, Change::Created { .. } | Change::Modified { .. });
+        let inode = needs_handle.then(|| access::Inode::at(&self.root.resolve(file)).ok()?);
         let record = Record {
+            handle: inode
+                .flatten()
+                .and_then(|it| sys::handle_checksum(&it.handle)),
             file: file.clone(),
             inode: id.map(|it| it.inode),
             created: id.filter(|_| is_copied_up).and_then(|it| it.created),
@@ -429,9 +464,12 @@ impl Files {
     ) -> Result<(Snapshot, Unsynced)> {
         self.complete_marker(host)?;
         self.end_epoch();
+        let paths = self.former_paths.iter().cloned().chain(self.root.path());
         let snapshot = Snapshot {
+            paths: paths.map(Into::into).collect(),
             log_position: self.log_position,
             hidden: self.hidden.clone(),
+            anchors: self.anchors.values().cloned().collect(),
             has_protected_mapping: self.has_protected_mapping,
             replays: self.replays.values().cloned().collect(),
             foreign: self.foreign.values().cloned().collect(),
@@ -447,6 +485,7 @@ impl Files {
     }
 
     fn end_epoch(&mut self) {
+        self.anchors.retain(|_, it| !it.is_backup());
         let changed = std::mem::take(&mut self.changed).into_values();
         self.unsynced
             .extend(changed.map(|it| it.location).filter(|it| !it.is_backup()));
@@ -484,6 +523,7 @@ impl Files {
                 written.context(format_args!("append to {}", self.root.describe(&location)))?;
             }
         }
+        (self.former_paths.iter()).for_each(|it| former_paths::remove_link(it));
         let changes = std::mem::take(&mut self.changes);
         self.inventory.lock().report_remaining(host, changes);
         self.end_epoch();

@@ -105,8 +105,8 @@ impl Files {
             SYS_mknodat => self.create(request, entry(a, b), Some(c as u32 & S_IFMT)),
             SYS_symlink => self.create(request, entry(CWD, b), Some(S_IFLNK)),
             SYS_symlinkat => self.create(request, entry(b, c), Some(S_IFLNK)),
-            SYS_link => self.create(request, entry(CWD, b), None),
-            SYS_linkat => self.create(request, entry(c, d), None),
+            SYS_link => self.link(request, entry(CWD, a), entry(CWD, b)),
+            SYS_linkat => self.link(request, entry(a, b), entry(c, d)),
             // A Unix socket's address is its family, followed by a path unless it is abstract.
             SYS_bind if matches!(tracee.read::<[u8; 3]>(b), Ok([1, 0, 1..=255])) => {
                 self.create(request, entry(CWD, b + 2), Some(S_IFSOCK))
@@ -206,12 +206,8 @@ impl Files {
                 },
                 is_link: kind.is_none() && metadata.nlink() > 1,
             };
-            self.log(
-                request.host,
-                &entry.location,
-                Some(FileId::of(&metadata)),
-                change,
-            )?;
+            let id = FileId::of(&metadata);
+            self.log(request.host, &entry.location, Some(id), change)?;
             if metadata.is_file() && kind.is_none() {
                 // The rollback cannot tell a file that was unnamed from that of another process.
                 request.host.sync_log()?;
@@ -220,10 +216,29 @@ impl Files {
                 self.links.insert(metadata.ino(), entry.location);
             } else if metadata.is_file() && metadata.len() == 0 {
                 self.changed
-                    .insert(FileId::of(&metadata), Changed::new(entry.location, 0, true));
+                    .insert(id, Changed::new(entry.location, 0, true));
             }
         }
         Ok(Outcome::Proceed)
+    }
+
+    fn link(
+        &mut self,
+        request: &mut Request<'_>,
+        from: Option<Entry>,
+        to: Option<Entry>,
+    ) -> Result<Outcome> {
+        let names = from.iter().chain(&to).map(|it| it.location.clone());
+        let (scratch, permanent): (Vec<_>, _) = names.partition(|it| self.places.is_scratch(it));
+        let outcome = self.create(request, to, None)?;
+        if let Some(from) = from.filter(|_| request.result == Some(0) && !scratch.is_empty()) {
+            // A restore that knows both names can link them again.
+            self.changes
+                .on_changed(&from.location, super::Role::Changed);
+            let inode = from.id().map(|it| it.inode);
+            self.anchors.extend(inode.into_iter().zip(permanent));
+        }
+        Ok(outcome)
     }
 
     fn truncate(
@@ -295,12 +310,8 @@ impl Files {
         if let Some(entry) = path.and_then(|it| self.entry(&it.canonicalize().ok()?))
             && let Some(metadata) = &entry.metadata
         {
-            self.log(
-                request.host,
-                &entry.location,
-                entry.id(),
-                Change::Mode(metadata.mode()),
-            )?;
+            let change = Change::Mode(metadata.mode());
+            self.log(request.host, &entry.location, entry.id(), change)?;
             self.complete(request, &entry)?;
         }
         Ok(Outcome::Proceed)
@@ -324,17 +335,14 @@ impl Files {
         if let Some(id) = entry.id() {
             self.protect_foreign_data(host, &entry.location, id)?;
             self.replays.remove(&id);
+            self.changes.backed_up.insert(id.inode);
         }
         let (backup, from) = (Self::backup_name(&entry.location), entry.location.clone());
-        let position = self.log(
-            host,
-            &backup,
-            entry.id(),
-            Change::Renamed {
-                from,
-                is_exchange: false,
-            },
-        )?;
+        let change = Change::Renamed {
+            from,
+            is_exchange: false,
+        };
+        let position = self.log(host, &backup, entry.id(), change)?;
         self.flush(host)?;
         let path = self.root.resolve(&backup);
         let is_linked = must_remain && fs::hard_link(&entry.path, &path).is_ok();
@@ -353,11 +361,8 @@ impl Files {
             }
             return Ok(None);
         }
-        self.backups.push(Backup::new(
-            position,
-            backup.clone(),
-            entry.metadata.as_ref(),
-        ));
+        let saved = Backup::new(position, backup.clone(), entry.metadata.as_ref());
+        self.backups.push(saved);
         self.unsynced.insert(backup.sibling(""));
         self.on_renamed(entry, &entry.location, &backup);
         self.publish_root(host)?;
@@ -419,6 +424,7 @@ impl Files {
         let is_exchange = flags & RENAME_EXCHANGE != 0;
         self.sync_name(from.id())?;
         self.sync_name(to.id().filter(|_| is_exchange))?;
+        self.make_spares(request.host, &from.location, &to.location)?;
         let mut backup = None;
         if to.metadata.is_some() && !is_exchange {
             let is_replaceable = if from.is_directory() {
@@ -491,18 +497,17 @@ impl Files {
             let backups = self.backups.iter_mut().map(|it| &mut it.location);
             replays
                 .chain(self.links.values_mut())
+                .chain(self.anchors.values_mut())
                 .chain(changed)
                 .chain(backups)
                 .for_each(|it| it.on_rename(from, to));
         } else {
-            self.new_names.extend(
-                entry
-                    .id()
-                    .map(|it| (it.inode, (self.log_position, to.clone()))),
-            );
+            let name = (self.log_position, to.clone());
+            self.new_names.extend(entry.id().map(|it| (it.inode, name)));
             let changed = entry.id().and_then(|id| self.changed.get_mut(&id));
             replays
                 .chain(entry.id().and_then(|id| self.links.get_mut(&id.inode)))
+                .chain(entry.id().and_then(|id| self.anchors.get_mut(&id.inode)))
                 .chain(changed.map(|it| &mut it.location))
                 .for_each(|it| it.on_rename(from, to));
         }

@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 
 use super::backups::Backup;
-use super::inventory::{Catalog, Marker, Recovery};
+use super::inventory::{Catalog, Marker, Recovery, remove_mounted_directories};
 use super::{Change, FileId, Files, Location, Record, Root, Snapshot, nfs};
 use crate::error::{Context as _, Result};
 use crate::tracer::Host;
@@ -60,6 +60,9 @@ impl Files {
         recovery.finish(&mut files, &snapshot.catalog)?;
         files.publish_root(host)?;
         files.adopt(snapshot, remaining);
+        files.former_paths = snapshot.paths.iter().map(Into::into).collect();
+        (files.former_paths).retain(|it| files.root_path.as_ref().is_some_and(|root| it != root));
+        files.unused_paths = files.former_paths.clone();
         if image.is_some_and(Image::has_locks) {
             let text = "the program's file locks were released by the failure, so other processes \
                         may have held them since";
@@ -85,17 +88,13 @@ impl Files {
     /// Takes over what earlier rollbacks and this one had to leave in place.
     fn adopt(&mut self, snapshot: &Snapshot, remaining: Remaining) {
         let id = |it: &Location| Some(FileId::of(&fs::metadata(self.root.resolve(it)).ok()?));
-        let replays = snapshot
-            .replays
-            .iter()
-            .filter_map(|it| Some((id(&it.0)?, it.clone())));
-        self.replays.extend(replays);
-        self.foreign.extend(
-            snapshot
-                .foreign
-                .iter()
-                .filter_map(|it| Some((id(it)?, it.clone()))),
-        );
+        let anchor = |it: &Location| Some((id(it)?.inode, it.clone()));
+        self.anchors = snapshot.anchors.iter().filter_map(anchor).collect();
+        let replay = |it: &(Location, Replay)| Some((id(&it.0)?, it.clone()));
+        self.replays = snapshot.replays.iter().filter_map(replay).collect();
+        let foreign = |it: &Location| Some((id(it)?, it.clone()));
+        self.foreign
+            .extend(snapshot.foreign.iter().filter_map(foreign));
         self.retained_directories
             .extend(snapshot.retained_directories.iter().cloned());
         for (id, appends) in remaining {
@@ -118,6 +117,7 @@ impl Files {
         files.find_backups(previous, u64::MAX)?;
         Marker::remove(&files.root);
         Self::delete_backups(files.take_backups(u64::MAX));
+        remove_mounted_directories(&files.root);
         Ok(())
     }
 

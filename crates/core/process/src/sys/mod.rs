@@ -154,6 +154,18 @@ fn fcntl(file: BorrowedFd<'_>, command: c_int, argument: c_int) -> io::Result<()
     check(unsafe { libc::fcntl(file.as_raw_fd(), command, argument) }).map(drop)
 }
 
+/// Returns a checksum of the file handle of `file`, which includes its inode's generation.
+pub(crate) fn handle_checksum(file: &File) -> Option<u32> {
+    // `struct file_handle`: the capacity in bytes, the type, and the handle.
+    let (mut handle, mut mount) = ([128_u32; 34], 0_i32);
+    let (call, flags) = (libc::SYS_name_to_handle_at, libc::AT_EMPTY_PATH);
+    let (file, path) = (file.as_raw_fd(), c"".as_ptr());
+    // SAFETY: `path` is NUL-terminated, and `handle` has the capacity that it states.
+    check(unsafe { libc::syscall(call, file, path, &raw mut handle, &raw mut mount, flags) })
+        .ok()?;
+    Some(crc32fast::hash(zerocopy::IntoBytes::as_bytes(&handle)))
+}
+
 /// Starts to write the modified pages of `file` to disk, without waiting.
 pub(crate) fn start_writeback(file: &File) {
     // SAFETY: the call takes no pointers. A failure is reported by a later `fsync`.

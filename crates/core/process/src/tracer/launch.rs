@@ -198,12 +198,7 @@ impl Process {
         if !self.executable.xsave.contains(&xsave::HOST) {
             self.executable.xsave.push(xsave::HOST.clone());
         }
-        let filter = seccomp::filter(
-            &self.executable,
-            adjusts_cpu_time,
-            &self.files.numbers,
-            launch,
-        );
+        let filter = seccomp::filter(&self.executable, adjusts_cpu_time, &self.files, launch);
         install_filter(&mut self.events, self.pid, &filter)?;
         self.observed.credentials = observed::credentials(self.pid)?;
         let path = "/proc/sys/kernel/ns_last_pid";

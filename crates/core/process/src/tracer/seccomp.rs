@@ -4,7 +4,7 @@
 use libc::*;
 
 use super::{Allocations, Executable, Launch, observed};
-use crate::files::InodeNumbers;
+use crate::files::{Files, InodeNumbers};
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -123,7 +123,7 @@ fn is_call(call: c_long) -> Condition {
 pub(super) fn filter(
     executable: &Executable,
     adjusts_cpu_time: bool,
-    numbers: &InodeNumbers,
+    files: &Files,
     launch: &Launch,
 ) -> Vec<u64> {
     let loader = &executable.loader;
@@ -154,7 +154,10 @@ pub(super) fn filter(
     if executable.xsave.len() > 1 {
         program.trace(SYS_rt_sigreturn, &[]);
     }
-    if !numbers.is_empty() && !launch.is_distributed {
+    if !launch.is_distributed {
+        (files.path_calls().iter()).for_each(|call| program.trace(*call, &[]));
+    }
+    if !files.numbers.is_empty() && !launch.is_distributed {
         (InodeNumbers::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
     }
     if launch.is_profiling {

@@ -126,6 +126,38 @@ fn scratch_files_move_to_another_host() {
 }
 
 #[test]
+fn job_survives_being_copied_and_losing_files_that_it_has_moved_to_scratch_space() {
+    let Some(job) = Job::new("staging.c", "job", "staging") else {
+        return;
+    };
+    job.start_and_kill();
+    job.change("rm -r ../node");
+    let mut run = job.run("next");
+    run.wait_for_log(RESTORED);
+    wait_until("step 139", || job.sandbox.0.join("node/tmp/139").exists());
+    job.kill(run);
+    job.sandbox.release(2);
+    let script = "cd ..; cp -a job copy; rm -r job node; cd copy;".to_owned() + &job.script;
+    let outcome = job.sandbox.start(&script).finish();
+    outcome.assert_fails(0, RESTORED);
+    assert!(!job.sandbox.0.join("job").exists());
+}
+
+#[test]
+fn changes_that_cannot_be_undone_or_ruled_out_are_refused() {
+    let Some(job) = Job::new("files.c", "job", "files counter 8<huge 9>>$TMPDIR/link") else {
+        return;
+    };
+    job.change("truncate -s 257M ../huge; ln -s ../huge; touch ../log; ln ../log ../node/tmp/link");
+    job.start_and_kill();
+    job.change("rm ../node/tmp/link");
+    job.assert_refuses("tmp/link: it is missing");
+    job.change("ln ../log ../node/tmp/link; touch -r huge ../time");
+    job.change("echo | dd conv=notrunc bs=1 seek=300000 of=huge; touch -r ../time huge");
+    job.assert_refuses("huge: its timestamps");
+}
+
+#[test]
 fn job_returns_to_a_host_with_stale_scratch_files() {
     let cases = "rotate replace directories large mapped";
     let Some(job) = Job::new("files.c", "node/tmp", &format!("files {cases}")) else {
@@ -146,7 +178,8 @@ fn temporary_directory_of_an_earlier_allocation_is_replaced() {
     if !is_root() {
         return;
     }
-    let Some(job) = Job::new("files.c", "node/tmp", "files append scratch large") else {
+    let line = "files append scratch large $(mkdir empty)";
+    let Some(job) = Job::new("files.c", "node/tmp", line) else {
         return;
     };
     let node = job.sandbox.0.join("node");
@@ -173,6 +206,7 @@ fn changed_files_are_refused_until_they_are_put_back() {
             "input",
             &format!("{overwrite} seek=1000000; touch -r ../saved $f"),
         ),
+        ("counter", &format!("{overwrite} seek=50")),
         ("out.25", overwrite),
         ("out.50", "rm $f"),
         ("log", ": >$f"),

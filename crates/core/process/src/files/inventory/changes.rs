@@ -1,6 +1,6 @@
 //! Tells the inventory what the program has changed, and which files it uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -21,6 +21,7 @@ enum Event {
 #[derive(Debug, Default)]
 pub(in crate::files) struct Changes {
     events: Vec<Event>,
+    pub(in crate::files) backed_up: BTreeSet<u64>,
     /// The bytes that may have changed.
     dirty: BTreeMap<FileId, RangeSet>,
     written: BTreeMap<FileId, Written>,
@@ -57,11 +58,13 @@ impl Files {
             path if is_unlinked(&path) => self.other_name(fs::metadata(link).ok()?.ino()).cloned(),
             path => path.is_absolute().then(|| self.root.locate(&path)),
         };
-        let open = procfs::descriptors(pid).filter_map(|it| locate(&it.path()));
-        let open = open.chain(mappings.iter().filter_map(Mapping::named_file).cloned());
-        let mut used: Vec<_> = open.map(|it| (it, Usage::Open)).collect();
+        let open = procfs::descriptors(pid)
+            .filter_map(|it| Some((locate(&it.path())?, Usage::Open, it.metadata().ok()?.mode())));
+        let mapped = mappings.iter().filter_map(Mapping::named_file);
+        let mapped = mapped.map(|it| (it.clone(), Usage::Open, libc::S_IRUSR));
+        let mut used: Vec<_> = open.chain(mapped).collect();
         let writable = mappings.iter().filter_map(Mapping::writable_file);
-        used.extend(writable.map(|it| (it.clone(), Usage::MappedForWriting)));
+        used.extend(writable.map(|it| (it.clone(), Usage::MappedForWriting, libc::S_IRWXU)));
         let directory = locate(format!("/proc/{pid}/cwd").as_ref());
         let changes = std::mem::take(&mut self.changes);
         self.inventory.lock().apply(changes, used, directory);
@@ -74,9 +77,10 @@ impl Inventory {
     pub(super) fn apply(
         &mut self,
         changes: Changes,
-        used: Vec<(Location, Usage)>,
+        used: Vec<(Location, Usage, u32)>,
         directory: Option<Location>,
     ) {
+        self.catalog.backed_up.extend(changes.backed_up);
         for event in changes.events {
             match event {
                 Event::Changed(file, role) => self.touch(file, role),
@@ -90,6 +94,7 @@ impl Inventory {
         }
         let everything = RangeSet::from(0..u64::MAX);
         for entry in self.catalog.entries.values_mut() {
+            entry.access = 0;
             let was_mapped = std::mem::take(&mut entry.usage) == Usage::MappedForWriting;
             let dirty = changes.dirty.get(&entry.status.id);
             if let Some(bytes) = was_mapped.then_some(&everything).or(dirty) {
@@ -97,8 +102,9 @@ impl Inventory {
                 entry.is_touched = true;
             }
         }
-        for (file, usage) in used {
+        for (file, usage, mode) in used {
             let entry = self.catalog.entries.entry(file).or_default();
+            entry.access |= mode & (libc::S_IRUSR | libc::S_IWUSR);
             entry.usage = entry.usage.max(usage);
             entry.is_touched |= entry.status == Status::default();
         }

@@ -38,9 +38,9 @@ pub(super) struct Written {
 pub(super) struct Checksums {
     /// Whether the program appends to the file. The bytes that follow its own are then ignored,
     /// because the rollback of another job may remove them.
-    is_log: bool,
+    pub(super) is_log: bool,
     /// The bytes that the program has written. Other processes may write to the rest.
-    own: RangeSet,
+    pub(super) own: RangeSet,
     /// For each block, the checksums of the `own` bytes and of the rest.
     blocks: BTreeMap<u64, [u32; 2]>,
 }

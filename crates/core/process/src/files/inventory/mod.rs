@@ -17,7 +17,7 @@ mod recreate;
 mod stored;
 mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -37,7 +37,7 @@ pub use marker::History;
 pub(super) use marker::Marker;
 pub(crate) use numbers::InodeNumbers;
 pub(super) use places::Places;
-pub(super) use recreate::Relocation;
+pub(super) use recreate::{Relocation, remove_mounted_directories};
 use stored::Stored;
 pub(super) use verify::Recovery;
 
@@ -55,7 +55,8 @@ struct Status {
     size: u64,
     links: u64,
     modified: Option<SystemTime>,
-    changed: [i64; 2],
+    /// The time of the last status change, unless a restore has changed it.
+    changed: Option<[i64; 2]>,
 }
 
 impl Status {
@@ -66,7 +67,7 @@ impl Status {
             size: metadata.len(),
             links: metadata.nlink(),
             modified: metadata.modified().ok(),
-            changed: [metadata.ctime(), metadata.ctime_nsec()],
+            changed: Some([metadata.ctime(), metadata.ctime_nsec()]),
         }
     }
 
@@ -106,6 +107,8 @@ struct Entry {
     status: Status,
     role: Role,
     usage: Usage,
+    /// `S_IRUSR` and `S_IWUSR`, if a descriptor or mapping permits reading and writing.
+    access: u32,
     is_scratch: bool,
     /// Whether the user owns the file. It is only determined in scratch space.
     is_own: bool,
@@ -154,8 +157,9 @@ impl Entry {
             self.target = fs::read_link(&path).unwrap_or_default().into();
         }
         let is_name = metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
-        let is_needed =
-            metadata.is_file() || (is_name && self.is_scratch && self.role > Role::Input);
+        // The job's own subdirectories are needed for their inode numbers.
+        let is_tracked = self.is_scratch || (metadata.is_dir() && location.path().is_relative());
+        let is_needed = metadata.is_file() || (is_name && is_tracked && self.role > Role::Input);
         (self.status, self.is_touched, self.is_suspect) = (now, false, false);
         is_needed
     }
@@ -198,6 +202,8 @@ pub(super) struct Catalog {
     /// Number of addresses that have been assigned to the contents of files.
     allocated: u64,
     numbers: InodeNumbers,
+    /// The inodes whose link counts may include backups.
+    backed_up: BTreeSet<u64>,
 }
 
 impl Catalog {
@@ -266,6 +272,9 @@ impl Inventory {
             let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
             is_current || entry.refresh(&self.root, places, file)
         });
+        let linked = entries.values().filter(|it| it.status.links > 1);
+        let linked = BTreeSet::from_iter(linked.map(|it| it.status.id.inode));
+        self.catalog.backed_up.retain(|it| linked.contains(it));
         self.add_parents();
         self.forget_oldest();
         self.update_checksums(PAUSE_BYTES_MAX);
@@ -286,7 +295,7 @@ impl Inventory {
             (file.ancestors().skip(1))
                 .take_while(|it| it.path().parent().is_some() && !entries.contains_key(it))
         });
-        for parent in parents.collect::<std::collections::BTreeSet<_>>() {
+        for parent in parents.collect::<BTreeSet<_>>() {
             let mut entry = Entry {
                 role: Role::Parent,
                 ..Entry::default()
@@ -337,11 +346,13 @@ impl Inventory {
                 .find(|it| self.catalog.places.is_scratch(it) && self.root.resolve(it).is_file())
         {
             let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            let place = recreate::mounted_directories(&self.root).next();
             host.warn(format!(
                 "the program's node-local files, such as {}, were re-created from a checkpoint; \
-                 their final versions are on host {}",
+                 their final versions are on host {}{}",
                 self.root.describe(file),
-                name.trim()
+                name.trim(),
+                place.map_or(String::new(), |it| format!(", in {}", it.display()))
             ));
         }
     }

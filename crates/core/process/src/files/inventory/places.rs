@@ -83,7 +83,7 @@ impl Places {
     }
 
     /// Returns whether `file` is in scratch space.
-    pub(super) fn is_scratch(&self, file: &Location) -> bool {
+    pub(in crate::files) fn is_scratch(&self, file: &Location) -> bool {
         let is_local = || {
             let existing = file.path().ancestors().skip(1).find(|it| it.exists());
             existing.is_some_and(|it| has_type(it, &LOCAL_TYPES))

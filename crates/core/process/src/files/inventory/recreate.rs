@@ -18,6 +18,7 @@ use super::verify::{Name, OVERRIDE};
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
 use crate::error::{Context as _, Error, Result};
 use crate::files::access::{Inode, create_private};
+use crate::files::location::has_name_prefix;
 use crate::files::{Change, FileId, Files, Location, Root};
 use crate::memory::{self, PageSource};
 use crate::sys::namespaces;
@@ -37,12 +38,22 @@ pub(in crate::files) enum Relocation {
     /// The files were not rolled back, because they are on another host.
     Abandoned(Vec<(Location, FileId)>, SystemTime),
     Recreated(Vec<(Location, FileId)>),
+    /// A rollback changes the status of the files, and then removes the records that explain this.
+    RolledBack(Vec<(Location, FileId)>),
 }
 
 impl Catalog {
     pub(super) fn relocate(&mut self, relocation: &Relocation) {
-        let (Relocation::Abandoned(files, _) | Relocation::Recreated(files)) = relocation;
+        let (Relocation::Abandoned(files, _)
+        | Relocation::Recreated(files)
+        | Relocation::RolledBack(files)) = relocation;
         for (file, id) in files {
+            self.entries
+                .entry(file.clone())
+                .and_modify(|it| it.status.changed = None);
+            if let Relocation::RolledBack(_) = relocation {
+                continue;
+            }
             let copies = self.abandoned.entry(file.clone()).or_default();
             copies.retain(|it| !it.0.is_same_inode(*id));
             if let Relocation::Abandoned(_, time) = relocation {
@@ -133,6 +144,32 @@ fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }
 
+/// Returns the places for the directories that [`provide_directory`] mounts, and their prefix.
+fn mount_sources(root: &Root) -> ([PathBuf; 3], String) {
+    let parents = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
+    (parents, format!("plurix-scratch-{:x}-", root.history.job))
+}
+
+pub(super) fn mounted_directories(root: &Root) -> impl Iterator<Item = PathBuf> {
+    let (parents, prefix) = mount_sources(root);
+    let entries = parents.into_iter().flat_map(fs::read_dir).flatten();
+    let paths = entries.flatten().map(|it| it.path());
+    paths.filter(move |it| has_name_prefix(it, &prefix) && is_own(it))
+}
+
+/// Removes the directories that were mounted for a job that has ended, except for its files.
+pub(in crate::files) fn remove_mounted_directories(root: &Root) {
+    fn prune(path: PathBuf) {
+        if !path.is_symlink()
+            && let Ok(entries) = fs::read_dir(&path)
+        {
+            entries.flatten().for_each(|it| prune(it.path()));
+            let _ = fs::remove_dir(path);
+        }
+    }
+    mounted_directories(root).for_each(prune);
+}
+
 /// Creates a directory. If only the scheduler could, as for the `TMPDIR` of an earlier job, a
 /// directory in the current `TMPDIR` is mounted in its place.
 fn provide_directory(root: &Root, location: &Location) -> Result<()> {
@@ -145,9 +182,8 @@ fn provide_directory(root: &Root, location: &Location) -> Result<()> {
     let created = match create_directory(&root.resolve(location)) {
         Err(error) if is_denied(&error) && location.path().has_root() => {
             let crc = crc32fast::hash(location.path().as_os_str().as_encoded_bytes());
-            let name = format!("plurix-scratch-{:x}-{crc:x}", root.history.job);
-            let parents = [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()];
-            let mut spares = parents.iter().map(|it| it.join(&name));
+            let (parents, prefix) = mount_sources(root);
+            let mut spares = parents.iter().map(|it| it.join(format!("{prefix}{crc:x}")));
             let spare =
                 spares.find(|it| create_directory(it).is_ok() || (!it.is_symlink() && is_own(it)));
             let is_mounted =
@@ -163,9 +199,10 @@ fn provide_directory(root: &Root, location: &Location) -> Result<()> {
 }
 
 impl Recovery {
-    /// Iterates over the directories. Each precedes its subdirectories.
+    /// Iterates over the scratch directories. Each precedes its subdirectories.
     fn directories(&self) -> impl DoubleEndedIterator<Item = (&Location, &Entry)> {
-        (self.catalog.entries.iter()).filter(|it| it.1.status.kind() == libc::S_IFDIR)
+        (self.catalog.entries.iter())
+            .filter(|it| it.1.is_scratch && it.1.status.kind() == libc::S_IFDIR)
     }
 
     /// Checks the scratch directories, and creates those that the program has found in place.
@@ -277,6 +314,12 @@ impl Recovery {
         abandoned.retain(|file, it| {
             !it.is_empty() && (entries.contains_key(file) || room.next().is_some())
         });
+        let known = entries.iter().filter(|it| it.1.status.changed.is_some());
+        let mut changed = Vec::from_iter(known.map(|(file, it)| (file.clone(), it.status.id)));
+        changed.retain(|it| self.recorded.contains(&it.1.inode));
+        for batch in changed.chunks(BATCH_FILES) {
+            self.log(files, host, Relocation::RolledBack(batch.to_vec()))?;
+        }
         let mut names = self.scratch_names();
         let is_here = |(file, id, _): &&Name| {
             Status::at(&files.root.resolve(file)).is_some_and(|it| it.id.is_same_inode(*id))
@@ -378,15 +421,8 @@ impl Recovery {
         drafts: &mut Vec<PathBuf>,
     ) -> Result<()> {
         let (mut inodes, mut links) = (Vec::new(), BTreeMap::<FileId, PathBuf>::new());
-        let mut counts = BTreeMap::<FileId, u64>::new();
-        for (file, entry) in self
-            .catalog
-            .entries
-            .iter()
-            .filter(|it| it.1.status.links > 1)
-        {
-            *counts.entry(entry.status.id).or_default() += 1;
-            if !self.missing.contains(file) {
+        for (file, entry) in &self.catalog.entries {
+            if entry.status.links > 1 && !self.missing.contains(file) {
                 links.insert(entry.status.id, files.root.resolve(file));
             }
         }
@@ -406,15 +442,6 @@ impl Recovery {
             }
             inodes.push((file.clone(), Status::at(&path).unwrap_or_default().id));
             files.unsynced.extend(entry.stored.as_ref().map(|_| draft));
-            if counts
-                .get(&entry.status.id)
-                .is_some_and(|it| *it < entry.status.links)
-            {
-                host.warn(format!(
-                    "{name} is re-created as a separate file, so changes to it do not reach the \
-                     other hard links that it had"
-                ));
-            }
             if !entry.is_scratch {
                 host.warn(format!(
                     "{name} is missing on this host, and is re-created from the checkpoint; unless \

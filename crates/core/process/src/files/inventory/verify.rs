@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
+use std::time::UNIX_EPOCH;
 
 use super::checksums::Likeness;
 use super::{Catalog, Entry, Marker, Role, Status, Usage, is_own, open};
@@ -18,6 +19,9 @@ use crate::tracer::Host;
 
 /// The user creates this file in the job's directory to resume although files have changed.
 pub(super) const OVERRIDE: &str = "plurix-accept-changes";
+
+/// Allows for slow writes and for the clock of a file server.
+const WRITE_DELAY_SECONDS: i64 = 60;
 
 /// A name of a file, and whether a stale copy of the file may be deleted.
 pub(super) type Name = (Location, FileId, bool);
@@ -63,6 +67,10 @@ pub(in crate::files) struct Recovery {
     pub(super) named: Vec<(Name, Option<Location>)>,
     /// The inodes to which the program has made hard links since the checkpoint.
     linked: BTreeSet<u64>,
+    /// The inodes that have undo records.
+    pub(super) recorded: BTreeSet<u64>,
+    /// The time by which the program had completed its last write, in seconds.
+    last_write: Option<i64>,
     /// Whether the program has written results below the job's directory.
     uses_root: bool,
     /// Whether the job has ended since the checkpoint, as far as the [`Marker`] shows.
@@ -72,7 +80,7 @@ pub(in crate::files) struct Recovery {
     deferred: BTreeSet<Location>,
     pub(super) missing: BTreeSet<Location>,
     pub(super) substituted: BTreeSet<Location>,
-    /// Files with other inodes but the right contents, to which the undo log applies. Each comes
+    /// Files with the right contents, to which the undo log applies under any inode. Each comes
     /// with whether the rollback replaces all of its contents, so that none could be compared.
     pub(super) copies: BTreeMap<Location, bool>,
 }
@@ -99,6 +107,9 @@ impl Recovery {
         while let Some((position, bytes)) = host.last_record(snapshot.log_position..end)? {
             let record = decode(&bytes)?;
             match record.change {
+                Change::Window(it) => {
+                    (recovery.last_write).get_or_insert(it.times.end + WRITE_DELAY_SECONDS);
+                }
                 Change::Relocated(relocation) => relocations.push(relocation),
                 _ => recovery.on_record(position, record, &mut deleted),
             }
@@ -128,6 +139,7 @@ impl Recovery {
             inode,
             created,
         });
+        self.recorded.extend(inode);
         let (saved, size) = match change {
             Change::Overwritten { offset, bytes, .. } => (offset..offset + bytes.len() as u64, 0),
             Change::Copied { extract, .. } => {
@@ -205,6 +217,7 @@ impl Recovery {
         let changed = entries.find(|(file, it)| {
             it.role >= Role::Changed
                 && !it.is_scratch
+                && it.status.kind() == libc::S_IFREG
                 && Status::at(&root.resolve(file)) != Some(it.status)
         });
         let name = root.describe(changed.map_or(&Location::default(), |it| it.0));
@@ -219,8 +232,22 @@ impl Recovery {
         file.ancestors().any(|it| self.moved.contains(&it))
     }
 
+    /// Counts the unknown hard links of the files whose known names are all missing.
+    fn separated(&self, root: &Root) -> BTreeMap<FileId, u64> {
+        let mut unknown = BTreeMap::new();
+        for (file, entry) in &self.catalog.entries {
+            let count = unknown.entry(entry.status.id).or_insert(entry.status.links);
+            let exists = || self.is_moved(file) || root.resolve(file).exists();
+            let is_lost = *count > 1 && !exists();
+            *count = if is_lost { *count - 1 } else { 0 };
+        }
+        unknown.retain(|_, it| *it > 0);
+        unknown
+    }
+
     fn check(&mut self, root: &Root, host: &mut dyn Host, is_rolled_back: bool) -> Result<()> {
         let (mut refused, mut changed) = (Vec::new(), Vec::new());
+        let separated = self.separated(root);
         for (file, entry) in &self.catalog.entries {
             let has_links = entry.status.links > 1 && entry.role > Role::Input
                 || self.linked.contains(&entry.status.id.inode);
@@ -236,6 +263,22 @@ impl Recovery {
             }
             let verdict = match now {
                 Some(now) => self.judge(root, host, (file, entry), now)?,
+                None if separated.contains_key(&entry.status.id) => {
+                    let name = root.describe(file);
+                    let is_written = !entry.checksums.own.is_empty()
+                        || entry.access & libc::S_IWUSR != 0
+                        || self.logged.contains_key(file);
+                    let may_be_backups = self.catalog.backed_up.contains(&entry.status.id.inode);
+                    if is_written && !may_be_backups && !self.accepts_changes {
+                        return Err(Error::Incompatible(format!(
+                            "cannot restore {name}: it is missing, and writes to a copy would not \
+                             reach its other hard links; link it again, or create the file \
+                             {OVERRIDE} in the working directory"
+                        )));
+                    }
+                    host.warn(format!("{name} is missing, and loses its other hard links"));
+                    judge_missing(root, file, entry)
+                }
                 None => judge_missing(root, file, entry),
             };
             match verdict {
@@ -250,11 +293,11 @@ impl Recovery {
             }
             let is_copy = now.is_some_and(|it| !it.id.is_same_inode(entry.status.id));
             if let (Verdict::Keep | Verdict::Warn, Some(logged)) = (verdict, self.logged.get(file))
-                && is_copy
-                && root.has_original_inodes
+&& let is_unchecked = logged.restores(0..entry.status.size)
+// A copy may have reused the inode number.
+&& (is_copy || !is_unchecked) && root.has_original_inodes
             {
-                self.copies
-                    .insert(file.clone(), logged.restores(0..entry.status.size));
+                self.copies.insert(file.clone(), is_unchecked);
             }
         }
         if let [(file, reason), others @ ..] = &refused[..] {
@@ -285,6 +328,21 @@ impl Recovery {
                 .and_modify(|it| it.invalidate(&everything));
         }
         Ok(())
+    }
+
+    /// Returns whether the timestamps of a file show no write by another process.
+    fn explains_times(&self, then: Status, now: Status, logged: Option<&Logged>) -> bool {
+        if let Some(logged) = logged {
+            let time = now.modified.unwrap_or(UNIX_EPOCH);
+            let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+            return self.last_write.is_none_or(|it| time.as_secs() as i64 <= it)
+                || logged.restores(0..then.size);
+        }
+        now.modified == then.modified
+            && (then.changed.is_none()
+                || self.recorded.contains(&then.id.inode)
+                || !now.id.is_same_inode(then.id)
+                || (now.mode, now.links) != (then.mode, then.links))
     }
 
     /// Decides about a file that exists with the status `now`.
@@ -329,10 +387,13 @@ impl Recovery {
             Ok(current) => entry.checksums.compare(then.size, |range| {
                 read_rolled_back(root, host, (file, &current), saved, range)
             })?,
+            Err(_) if then.size == 0 => Likeness::Equal,
             Err(_) => Likeness::SamplesEqual,
         };
         let has_grown = now.size > then.size.max(logged.map_or(0, |it| it.size_max));
         let can_substitute = entry.is_system(file) && entry.stored.is_some() && logged.is_none();
+        // Other processes may be sharing the file if the program cannot read it, or within one run.
+        let may_be_shared = entry.access == libc::S_IWUSR || host.log_generation().is_none();
         Ok(match likeness {
             _ if can_substitute && (likeness != Likeness::Equal || has_grown) => {
                 Verdict::Substitute
@@ -349,8 +410,14 @@ impl Recovery {
             {
                 FOREIGN
             }
-            Likeness::OwnPartsEqual => Verdict::Warn,
-            Likeness::SamplesEqual if is_newer && logged.is_none() => Verdict::Warn,
+            Likeness::OwnPartsEqual if may_be_shared => Verdict::Warn,
+            Likeness::OwnPartsEqual => Verdict::Refuse("another process has changed it"),
+            Likeness::SamplesEqual if !self.explains_times(then, now, logged) => {
+                match has_grown && entry.checksums.is_log {
+                    true => Verdict::Warn,
+                    false => Verdict::Refuse("its timestamps have changed since the checkpoint"),
+                }
+            }
             _ if has_grown && entry.role == Role::Input && logged.is_none() => Verdict::Warn,
             Likeness::Equal | Likeness::SamplesEqual => Verdict::Keep,
         })

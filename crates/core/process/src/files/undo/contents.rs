@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rustix::fs::OFlags;
 
@@ -35,9 +35,19 @@ impl Undo<'_> {
                 // Only the owner may set the time, which is merely informative.
                 let _ = open(OFlags::WRONLY)?.set_modified(*time);
             }
-            Change::Extended { from, to }
-                if size > *from && (size <= *to || self.claim(record, inode)?) =>
-            {
+            Change::Extended { from, to, deadline } if size > *from => {
+                let is_last = |it| self.histories[&it].last_bound == position;
+                let is_late = deadline.is_some_and(|it| self.found[&inode.id()].mtime() > it)
+                    && record.inode.is_some_and(is_last);
+                let is_foreign =
+                    size > *to || (deadline.is_some() && self.overgrown.contains(&inode.id()));
+                if (is_foreign || is_late) && !self.claim(record, inode)? {
+                    if is_foreign {
+                        self.overgrown.insert(inode.id());
+                        return Ok(true);
+                    }
+                    self.files.preserve(self.host, &record.file, inode)?;
+                }
                 self.cut(record, inode, *from)?;
             }
             Change::Appended {
@@ -117,6 +127,7 @@ impl Undo<'_> {
 
     /// Truncates a file, including the appends that could not be removed one by one.
     fn cut(&mut self, record: &Record, inode: &Inode, size: u64) -> Result<()> {
+        self.overgrown.remove(&inode.id());
         let appends = self.remaining.remove(&inode.id()).into_iter().flatten();
         self.batch.extend(appends.map(|it| it.0));
         let action = self.action(&record.file);

@@ -19,8 +19,8 @@ use super::durability::Window;
 use super::rollback::{Remaining, decode};
 use super::{Change, FileId, Files, Location, Record, Snapshot, backups, nfs};
 use crate::error::{Context as _, Error, Result};
-use crate::procfs;
 use crate::tracer::Host;
+use crate::{procfs, sys};
 
 /// What the records say about one inode number.
 #[derive(Debug, Default)]
@@ -32,6 +32,11 @@ struct History {
     /// The largest size that the records explain.
     size_max: u64,
     is_shared: bool,
+    handles: BTreeSet<u32>,
+    /// The position of the newest record that bounds the size.
+    last_bound: u64,
+    /// The inode numbers of the file's spares.
+    spares: Vec<u64>,
 }
 
 /// The state of a rollback.
@@ -41,10 +46,12 @@ struct Undo<'a> {
     histories: BTreeMap<u64, History>,
     /// The last window, if a power failure may have lost its records.
     lost: Option<Window>,
-    /// The status change time and the size of each file before the rollback.
-    found: BTreeMap<FileId, (i64, u64)>,
+    /// The metadata of each file before the rollback.
+    found: BTreeMap<FileId, fs::Metadata>,
     /// Files whose unrecorded changes the rollback may discard.
     claimed: BTreeSet<FileId>,
+    /// Files that are larger than a newer record permits, so that older slack does not apply.
+    overgrown: BTreeSet<FileId>,
     /// The inodes that the program deleted without a backup after the current record.
     deleted: BTreeSet<u64>,
     /// Whether the previously undone record has identified a new entry.
@@ -76,6 +83,7 @@ impl Files {
             lost: None,
             found: BTreeMap::new(),
             claimed: BTreeSet::new(),
+            overgrown: BTreeSet::new(),
             deleted: BTreeSet::new(),
             is_identified: false,
             visited: BTreeSet::new(),
@@ -83,13 +91,17 @@ impl Files {
             renamed: BTreeSet::new(),
             remaining: Remaining::new(),
         };
-        let windows = undo.survey(snapshot.log_position)?;
+        let mut last = undo.survey(snapshot.log_position)?;
         let mut end = u64::MAX;
         while let Some((position, bytes)) = undo.host.last_record(snapshot.log_position..end)? {
             let record = decode(&bytes)?;
             if !matches!(record.change, Change::Window(_) | Change::Relocated(_)) {
                 let is_undone = undo.undo(position, &record)?;
-                undo.batch.extend(is_undone.then_some(position));
+                match record.change {
+                    // The older records need this one in order to recognize their file.
+                    Change::Spare { .. } => last.push(position),
+                    _ => undo.batch.extend(is_undone.then_some(position)),
+                }
                 undo.files
                     .unsynced
                     .extend([record.file.sibling(""), record.file]);
@@ -97,7 +109,7 @@ impl Files {
             end = position;
         }
         snapshot.hidden.values().try_for_each(|it| undo.visit(it))?;
-        undo.batch.extend(windows);
+        undo.batch.extend(last);
         undo.end_batch()?;
         undo.files.first_position = undo.files.log_position;
         Ok(undo.remaining)
@@ -117,9 +129,9 @@ impl Undo<'_> {
                                 space for the old contents; start over with a new --dir";
                     return Err(Error::Incompatible(text.to_owned()));
                 }
-                Change::Window(window) => {
+                Change::Window(ref window) => {
                     if windows.is_empty() && Some(window.generation) != self.host.log_generation() {
-                        self.lost = Some(window);
+                        self.lost = Some(window.clone());
                     }
                     windows.push(position);
                     0
@@ -134,6 +146,14 @@ impl Undo<'_> {
                 history.created.insert(record.created);
                 history.size_max = history.size_max.max(size);
                 history.is_shared |= record.is_shared;
+                history.handles.extend(record.handle);
+                match record.change {
+                    Change::Spare { spare, .. } => history.spares.push(spare.inode),
+                    Change::Modified { .. } | Change::Extended { .. } => {
+                        history.last_bound = history.last_bound.max(position);
+                    }
+                    _ => {}
+                }
             }
             end = position;
         }
@@ -207,6 +227,7 @@ impl Undo<'_> {
         match (&record.change, Inode::at(&path).context(self.action(file))?) {
             (Change::Deleted, _) => self.deleted.extend(record.inode),
             (Change::Creating { .. }, _) if is_identified => {}
+            (Change::Spare { .. }, Some(_)) => {}
             (Change::Copying, inode) => {
                 drop(inode);
                 self.end_batch()?;
@@ -238,14 +259,29 @@ impl Undo<'_> {
         };
         // A file server does not lose a deletion, so a file with that number is a new one.
         let is_reused = is_deleted && id.created.is_none() && !id.is_on_block_device();
+        let history = record.inode.and_then(|it| self.histories.get(&it));
         let is_same = record.inode.is_none_or(|it| id.matches(it, record.created))
+            || history.is_some_and(|it| it.spares.contains(&id.inode))
             || self.files.root.copies.contains(&record.file);
         is_alike && !is_reused && (is_same || !self.files.root.has_original_inodes)
     }
 
     fn undo_change(&mut self, position: u64, record: &Record, inode: Inode) -> Result<bool> {
-        let found = (inode.metadata.ctime(), inode.metadata.len());
-        self.found.entry(inode.id()).or_insert(found);
+        // A handle can also change with the mount options, so the record is undone regardless.
+        if !self.found.contains_key(&inode.id())
+            && inode.metadata.is_file()
+            && self.files.root.has_original_inodes
+            && !self.files.root.copies.contains(&record.file)
+            && record.inode == Some(inode.id().inode)
+            && let handles = &self.histories[&inode.id().inode].handles
+            && !handles.is_empty()
+            && sys::handle_checksum(&inode.handle).is_some_and(|it| !handles.contains(&it))
+        {
+            self.files.preserve(self.host, &record.file, &inode)?;
+        }
+        self.found
+            .entry(inode.id())
+            .or_insert(inode.metadata.clone());
         match &record.change {
             Change::Creating { kind } => self.undo_unconfirmed(record, inode, *kind),
             Change::Created { size, is_link, .. } => self.remove(record, inode, *size, *is_link),
@@ -275,7 +311,7 @@ impl Undo<'_> {
         let Some(window) = self.lost.as_ref().filter(is_private) else {
             return Ok(false);
         };
-        let (time, size) = self.found[&id];
+        let (time, size) = (self.found[&id].ctime(), self.found[&id].len());
         let is_older_state =
             time < window.times.start && history.is_some_and(|it| size <= it.size_max);
         if self.claimed.insert(id) && !window.times.contains(&time) && !is_older_state {

@@ -33,6 +33,14 @@ impl Undo<'_> {
             && file.path().is_relative()
             && !self.files.places.is_temporary(file);
         match &record.change {
+            Change::Spare { backup, spare } => match root.resolve(backup).symlink_metadata() {
+                Ok(it) if FileId::of(&it).is_same_inode(*spare) || !root.has_original_inodes => {
+                    fs::rename(root.resolve(backup), root.resolve(file)).context(self.action(file))
+                }
+                Ok(_) => Err(backups::missing(root, backup)),
+                // An interrupted rollback has used the spare.
+                Err(_) => Ok(()),
+            },
             Change::Lost { mode } if mode & libc::S_IFMT == libc::S_IFDIR => {
                 let (path, mode) = (root.resolve(file), PermissionsExt::from_mode(*mode));
                 let created = fs::create_dir(&path).and_then(|()| fs::set_permissions(&path, mode));

@@ -93,21 +93,10 @@ fn change(directory: &Path, log: &mut Log) {
         let [old, new] = [from, to].map(|it| directory.join(it));
         let file = File::options().write(true).open(&old).unwrap();
         let metadata = || file.metadata().unwrap();
-        let (id, [from, to]) = (
-            FileId::of(&metadata()),
-            [&old, &new].map(|it| files.root.locate(it)),
-        );
-        files
-            .log(
-                log,
-                &to,
-                Some(id),
-                Change::Renamed {
-                    from,
-                    is_exchange: false,
-                },
-            )
-            .unwrap();
+        let id = FileId::of(&metadata());
+        let ([from, to], is_exchange) = ([&old, &new].map(|it| files.root.locate(it)), false);
+        let change = Change::Renamed { from, is_exchange };
+        files.log(log, &to, Some(id), change).unwrap();
         files.changed.entry(id).and_modify(|it| it.location = to);
         fs::rename(old, new).unwrap();
         files
@@ -152,6 +141,28 @@ fn rollback_can_be_interrupted_anywhere() {
                 break;
             }
         }
+    }
+}
+
+#[test]
+fn foreign_data_in_slack_or_in_a_reused_inode_is_preserved() {
+    for is_reused in [false, true] {
+        let (directory, mut log) = (directory(), Log::default());
+        let path = directory.path();
+        let [a, b] = ["a", "b"].map(|it| path.join(it));
+        let (mut files, mut id) = (Files::new(root(path)), FileId::of(&b.metadata().unwrap()));
+        id.created = id.created.filter(|_| !is_reused);
+        let (file, time) = (files.root.locate(&a), std::time::UNIX_EPOCH);
+        let (size, from, to, deadline) = (0, 0, 99, (!is_reused).then_some(0));
+        for change in [
+            Change::Modified { size, time },
+            Change::Extended { from, to, deadline },
+        ] {
+            files.log(&mut log, &file, Some(id), change).unwrap();
+        }
+        fs::rename(b, a).unwrap();
+        Files::roll_back(root(path), &mut log, None, &[]).unwrap();
+        assert!(contents(path).into_values().eq([&b""[..], b"old contents"]));
     }
 }
 
