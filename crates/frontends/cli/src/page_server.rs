@@ -110,6 +110,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     options
         .supervised
         .exit_with_supervisor(signals::SHUT_DOWN)?;
+    crate::run::lease::renew_inherited()?;
     let placeholder = Address::Unix(PathBuf::new());
     let mut config = ServerOptions::new(&options.dir, placeholder);
     let peers = options.peers.clone();

@@ -21,7 +21,7 @@ use plurix::{ErrorKind, Incarnation, Result, Station};
 use tracing::warn;
 
 use crate::collector::Collector;
-use crate::native::{NO_HOST, NativeState, suspension};
+use crate::native::{NO_HOST, NativeState, retry_submitted, suspension};
 use crate::record::{Record, record, running_record};
 use crate::supervisor::{Exit, Supervisor};
 use crate::worker::Executable;
@@ -72,6 +72,7 @@ pub struct Launcher {
     events: Sender<WorkerExit>,
     exits: Receiver<WorkerExit>,
     collector: Collector,
+    has_polled: bool,
 }
 
 /// A worker process has exited and will not be restarted on this host.
@@ -108,7 +109,8 @@ impl WorkerExit {
             return Ok(Preserved::No);
         }
         let reason = exit.failure.as_deref().unwrap_or_default();
-        if NativeState::update(tx, number, |tx, it| it.suspend(tx, exit.code, reason))? {
+        if NativeState::get(tx, number)?.is_resumable != 0 {
+            NativeState::update(tx, number, |tx, it| it.suspend(tx, exit.code, reason))?;
             return Ok(Preserved::Suspended);
         }
         Ok(
@@ -136,6 +138,7 @@ impl Launcher {
             events,
             exits,
             collector: Collector::default(),
+            has_polled: false,
         }
     }
 
@@ -143,6 +146,16 @@ impl Launcher {
     /// least once per [`poll_interval`](Self::poll_interval), with a station that receives updates
     /// in between. Returns a warning for the operator, if there is one.
     pub fn poll(&mut self, station: &mut Station) -> Result<Option<String>> {
+        if !std::mem::replace(&mut self.has_polled, true) {
+            for number in station.transaction(|tx| catalog::active(tx))? {
+                // Claim the job before the stations on which it has failed.
+                if station.transaction(|tx| retry_submitted(tx, number))?
+                    && let Some(since) = Instant::now().checked_sub(PREFERENCE_DELAY)
+                {
+                    self.understaffed_since.insert(number, since);
+                }
+            }
+        }
         while let Ok(event) = self.exits.try_recv() {
             self.handle_exit(station, event)?;
         }

@@ -43,3 +43,7 @@ pub use record::{
 };
 pub use slots::{WaitReporter, is_registered, register_process};
 pub use submit::{Submission, submit, submit_with};
+
+/// The environment variable with the path of the file that reserves the `--dir` of a run. Once
+/// another run has removed that file, the processes of this run must not write anything.
+pub const LEASE_VARIABLE: &str = "PLURIX_LEASE";

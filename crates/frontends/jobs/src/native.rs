@@ -25,6 +25,11 @@ use crate::{Entry, JobError, Stream};
 pub const WORKER_COMMAND: &str = "native-worker";
 /// The start of the message with which a station reports that no host can run a job.
 pub const NO_HOST: &str = "no host can run the job";
+/// The message that reports a restore, without the checkpoint's number.
+pub const RESTORED: &str = "restored the program from checkpoint";
+/// What a suspended job of `plurix submit` waits for.
+pub(crate) const NEW_STATION: &str = "a new station, which tries the job's checkpoint again; start \
+                                      one with 'plurix station', or give up with 'plurix cancel'";
 /// Maximum number of entries that one transaction removes.
 const TRIM_ENTRIES: usize = 256;
 
@@ -271,19 +276,22 @@ impl NativeState {
     }
 
     /// Stops the job after a failure, but keeps its checkpoints and its undo log. No station runs
-    /// it until `suspension` is reset. Returns `false` if the job is not resumable.
-    pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<bool> {
-        if self.is_resumable != 0 {
-            let text = format!(
-                "plurix: {reason}\nplurix: the job is not recorded as finished, and keeps its \
-                 checkpoint; run the same command to try again, here or on another host, or \
-                 accept this result by deleting --dir and any .plurix-* files of the job\n"
-            );
-            self.output
-                .push(tx, &[&[tag::WARNING], text.as_bytes()].concat())?;
-            self.suspension = code.max(1) as u64;
-        }
-        Ok(self.is_resumable != 0)
+    /// it until `suspension` is reset.
+    pub fn suspend(&mut self, tx: &mut Transaction<'_>, code: i32, reason: &str) -> Result<()> {
+        let remedy = match self.is_resumable {
+            0 => &format!("it is waiting for {NEW_STATION}"),
+            _ => {
+                "run the same command to try again, here or on another host, or accept this result \
+                 by deleting --dir and any .plurix-* files of the job"
+            }
+        };
+        let text = format!(
+            "plurix: {reason}\nplurix: the job is not recorded as finished, and keeps its \
+             checkpoint; {remedy}\n"
+        );
+        self.suspension = code.max(1) as u64;
+        let entry = [&[tag::WARNING], text.as_bytes()].concat();
+        self.output.push(tx, &entry).map(drop)
     }
 
     /// Returns the current path of the directory in which the job was started.
@@ -349,6 +357,22 @@ pub fn make_resumable(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
         (state.is_resumable, state.suspension) = (1, 0);
     }
     Ok(())
+}
+
+/// Lets the stations run job `number` again if it is suspended, and no command can resume it.
+pub(crate) fn retry_submitted(tx: &mut Transaction<'_>, number: u64) -> Result<bool> {
+    let is_waiting = awaits_station(tx, number)?;
+    if is_waiting && let Some(at) = record(tx, number)? {
+        tx.get_mut(at)?.claims.fill(0);
+        let state = tx.root::<NativeState>(&state_root(number))?;
+        tx.get_mut(state)?.suspension = 0;
+    }
+    Ok(is_waiting)
+}
+
+/// Returns whether job `number` waits for a [`NEW_STATION`].
+pub(crate) fn awaits_station(tx: &Transaction<'_>, number: u64) -> Result<bool> {
+    Ok(find_in(tx, number)?.is_some_and(|it| it.suspension != 0 && it.is_resumable == 0))
 }
 
 fn find(station: &mut Station, number: u64) -> Result<Option<NativeState>> {

@@ -165,6 +165,9 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
     if !record.is_running() {
         return Ok(None);
     }
+    if crate::native::awaits_station(tx, record.number)? {
+        return Ok(Some(crate::native::NEW_STATION.to_owned()));
+    }
     for slot in slots(tx, record.number)? {
         let note = slot.note(tx)?;
         if note.contains(TeamError::CHECKPOINT_UNAVAILABLE) {

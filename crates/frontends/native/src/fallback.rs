@@ -4,6 +4,7 @@
 //! also contain the checkpoint that was restored, the *fallback*. This needs no additional upload,
 //! because the first checkpoint after a restore stores all pages again.
 
+use std::io::{ErrorKind, Write as _};
 use std::time::{Duration, Instant};
 
 use plurix::team::job::CheckpointStore;
@@ -21,6 +22,8 @@ const RETENTION: Duration = Duration::from_secs(60);
 const JOURNAL_BYTES_MAX: u64 = 256 << 20;
 /// Time after a restore during which an error exit is not final.
 const SUSPECT_PERIOD: Duration = Duration::from_secs(600);
+/// On a disk with less free space, `--dir` may occupy the space that the program needs.
+const FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// Describes the fallback whose pages are [pinned](PageMap::pin) in a checkpoint.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -97,8 +100,25 @@ pub(crate) fn is_suspect(exit: Exit, restored: Instant) -> bool {
     }
 }
 
+/// Returns whether the disk or the quota of a resumable job's directory is nearly exhausted.
+pub(crate) fn is_disk_full(heap: &Heap) -> Result<bool> {
+    let (dir, job) = heap.read(|tx, state| Ok((state.directory(tx)?, *state)))?;
+    // Only a write reveals a quota.
+    let write = || {
+        let path = dir.join(format!(".plurix-space-{:x}", job.team));
+        let mut file = plurix::private::create(&path)?;
+        std::fs::remove_file(path)?;
+        file.write_all(&vec![1; 1 << 20]).and(file.sync_data())
+    };
+    let is_full = |it| matches!(it, ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    let is_tight = rustix::fs::statvfs(&dir)
+        .is_ok_and(|it| it.f_blocks > 0 && it.f_bavail < FREE_BYTES_MIN / it.f_frsize.max(1));
+    Ok(job.is_resumable != 0 && (is_tight || write().is_err_and(|it| is_full(it.kind()))))
+}
+
 /// Handles a [suspect](is_suspect) exit, which `crash` describes if a signal has caused it. Returns
-/// whether the job is suspended. Otherwise it cannot be resumed, and must end.
+/// whether the job is suspended. Otherwise it must end, because it `is_temporary`, or because it
+/// was submitted and has not crashed.
 ///
 /// # Errors
 /// [`Error::Incompatible`] if another station should try first.
@@ -107,7 +127,9 @@ pub(crate) fn on_suspect_exit(
     code: i32,
     crash: Option<String>,
     circumstance: &str,
+    is_temporary: bool,
 ) -> Result<bool> {
+    let can_wait = crash.is_some() && !is_temporary;
     let can_move = crash.is_some() && heap.station().members() > 1;
     let cause = crash.unwrap_or_else(|| format!("the program exited with code {code}"));
     let reason = format!("{cause} {circumstance}");
@@ -117,7 +139,8 @@ pub(crate) fn on_suspect_exit(
         tx.durable();
         match can_move && is_first {
             true => Ok(None),
-            false => state.suspend(tx, code, &reason).map(Some),
+            false if state.is_resumable == 0 && !can_wait => Ok(Some(false)),
+            false => state.suspend(tx, code, &reason).map(|()| Some(true)),
         }
     })?;
     is_suspended.ok_or(Error::Incompatible(reason))

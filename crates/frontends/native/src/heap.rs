@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use plurix::team::TeamError;
 use plurix::{Station, Transaction};
-use plurix_jobs::is_registered;
 use plurix_jobs::native::{Journal, NativeState};
+use plurix_jobs::{LEASE_VARIABLE, is_registered};
 use plurix_process::Result;
 
 use crate::{host_error, lock};
@@ -87,6 +87,12 @@ impl Heap {
         let mut start = lock(&self.lease_start);
         if start.elapsed() >= self.failure_timeout / 2 {
             let now = Instant::now();
+            // The page server of a run that was suspended and taken over may still answer.
+            if let Some(Err(error)) = std::env::var_os(LEASE_VARIABLE).map(std::fs::File::open)
+                && plurix::private::is_gone(&error)
+            {
+                return Err(host_error("another run has taken over --dir"));
+            }
             self.station().latest().map_err(host_error)?;
             self.read(|_, _| Ok(()))?;
             *start = now;

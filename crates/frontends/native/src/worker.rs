@@ -17,7 +17,7 @@ use plurix::team::job::{
     CheckpointStore, EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, WorkerEnvironment,
 };
 use plurix::{Options, Station};
-use plurix_jobs::native::{NativeState, Program, tag};
+use plurix_jobs::native::{NativeState, Program, RESTORED, tag};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
 use plurix_process::distributed::{Home, HomeOptions, Link};
 use plurix_process::{Error, Exit, Files, Host, Namespaces, Process, Result, Root};
@@ -298,7 +298,7 @@ fn run(
         store.on_restart();
         let text = match saved.map_or(0, |it| it.number) {
             0 => "restarted the program, which had no checkpoint yet".to_owned(),
-            count => format!("restored the program from checkpoint {count}"),
+            count => format!("{RESTORED} {count}"),
         };
         shared.heap.notify(tag::RECOVERY, &text)?;
     }
@@ -327,7 +327,9 @@ fn run(
     })?;
     crate::signals::watch_blocked(main.clone())?;
     let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
-    let suspicion = if exit != Exit::Code(0) && process.files().was_short_of_space() {
+    let suspicion = if !matches!(exit, Exit::Code(0) | Exit::Killed(_))
+        && (process.files().was_short_of_space() || fallback::is_disk_full(&shared.heap)?)
+    {
         Some("while its disk was short of space")
     } else {
         restored
@@ -490,8 +492,9 @@ fn finish(
     };
     let shared = Arc::clone(&host.shared);
     let mut unsynced = process.files().finish(host)?;
+    let is_temporary = host.bundle.manifest.options.is_temporary;
     // A job that is recorded as finished does not run again after a power failure.
-    if !host.bundle.manifest.options.is_temporary {
+    if !is_temporary {
         unsynced.sync()?;
     }
     let _publisher = lock(&shared.publisher);
@@ -506,7 +509,7 @@ fn finish(
     }
     let (code, crash) = describe_exit(exit);
     if let Some(circumstance) = suspicion
-        && fallback::on_suspect_exit(&shared.heap, code, crash, circumstance)?
+        && fallback::on_suspect_exit(&shared.heap, code, crash, circumstance, is_temporary)?
     {
         std::process::exit(0);
     }

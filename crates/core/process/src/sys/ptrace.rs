@@ -119,9 +119,9 @@ pub(crate) enum Stop {
     Suspended,
 }
 
-/// Returns the next event of any child or traced thread, or `None` if there is none yet.
+/// Returns the next event of any child or tracee of this thread, or `None` if there is none yet.
 pub(crate) fn wait(should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
-    let flags = libc::__WALL | if should_block { 0 } else { libc::WNOHANG };
+    let flags = libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG };
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
     let tid = check(unsafe { libc::waitpid(-1, &raw mut status, flags) })? as Pid;
@@ -170,6 +170,12 @@ pub(crate) fn seize(pid: Pid) -> io::Result<()> {
         | libc::PTRACE_O_TRACEFORK
         | libc::PTRACE_O_TRACEVFORK;
     control(libc::PTRACE_SEIZE, pid, 0, options as u64)
+}
+
+/// Starts to trace and stops one thread, which continues if the tracer exits.
+pub(crate) fn attach(tid: Pid) -> io::Result<()> {
+    let options = libc::PTRACE_O_TRACESYSGOOD as u64;
+    control(libc::PTRACE_SEIZE, tid, 0, options).and_then(|()| interrupt(tid))
 }
 
 /// Asks a thread to stop. Any other stop that occurs first cancels the request.

@@ -1,8 +1,11 @@
 //! Recognizes SIGTERM, SIGINT and SIGHUP from outside the companion's PID namespace.
 
+use std::os::fd::AsRawFd as _;
+use std::{fs, io};
+
 use libc::{SI_QUEUE, SI_TKILL, SI_USER, SIGHUP, SIGINT, SIGTERM};
 
-use super::ptrace::SignalInfo;
+use super::ptrace::{self, SignalInfo, Stop};
 
 /// The stop signals as a kernel signal set.
 pub(crate) const MASK: u64 = 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) | 1 << (SIGTERM - 1);
@@ -28,4 +31,44 @@ pub(crate) fn intercept(info: &SignalInfo) -> bool {
 pub(super) fn pass_on(signal: i32) {
     // The call cannot fail, because the companion is a member of the group.
     let _ = super::kill(0, signal);
+}
+
+/// Changes the signals that the signalfd `file` accepts.
+pub(crate) fn set_accepted(file: &fs::File, mask: u64) -> io::Result<()> {
+    let (call, file) = (libc::SYS_signalfd, file.as_raw_fd());
+    // SAFETY: `mask` is a kernel signal set of 8 bytes.
+    super::check(unsafe { libc::syscall(call, file, &raw const mask, 8_usize) }).map(drop)
+}
+
+/// Redirects to this process each SIGTERM and SIGHUP that `child` receives with `sigwait`. Blocks
+/// until the waiting thread exits. The calling thread must have no children.
+///
+/// # Errors
+/// If `child` cannot be traced, or none of its threads is in `sigwait`.
+pub fn redirect_stop_signals(child: u32) -> io::Result<()> {
+    let call = format!("{} ", libc::SYS_rt_sigtimedwait);
+    let mut threads = fs::read_dir(format!("/proc/{child}/task"))?.flatten();
+    let waiter = threads.find_map(|it| {
+        let state = fs::read_to_string(it.path().join("syscall")).ok()?;
+        (state.strip_prefix(&call)).and(it.file_name().to_str()?.parse().ok())
+    });
+    ptrace::attach(waiter.ok_or(io::ErrorKind::NotFound)?)?;
+    while let Some((tid, stop)) = ptrace::wait(true)? {
+        match stop {
+            Stop::Exited(_) | Stop::Killed(_) => break,
+            Stop::Suspended => ptrace::listen(tid)?,
+            Stop::Signal(signal) => ptrace::resume(tid, signal, true)?,
+            _ => {
+                let registers = ptrace::registers(tid)?;
+                if registers.orig_rax == libc::SYS_rt_sigtimedwait
+                    && let signal @ (SIGTERM | SIGHUP) = registers.rax as i32
+                {
+                    ptrace::skip_syscall(tid, -i64::from(libc::EINTR))?;
+                    super::kill(std::process::id() as i32, signal)?;
+                }
+                ptrace::resume(tid, 0, true)?;
+            }
+        }
+    }
+    Ok(())
 }

@@ -146,6 +146,7 @@ impl Process {
             held: Vec::new(),
             last_signal: (0, false),
             is_pending_examined: None,
+            signalfds: [].into(),
             exit: None,
             report_orphans_at: None,
             spin_after: Instant::now(),

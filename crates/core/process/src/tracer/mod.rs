@@ -198,6 +198,8 @@ pub struct Process {
     last_signal: (i32, bool),
     /// Set while a stop signal is pending: whether its sender has been examined.
     is_pending_examined: Option<bool>,
+    /// The mask that was requested for each signalfd, by process and descriptor.
+    signalfds: BTreeMap<(Pid, i32), u64>,
     exit: Option<Exit>,
     /// When to warn that the job waits for processes which outlive the program.
     report_orphans_at: Option<Instant>,
@@ -387,6 +389,7 @@ impl Process {
 
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
         self.tasks.remove(&tid);
+        self.signalfds.retain(|(pid, _), _| *pid != tid);
         if tid != self.pid {
             return;
         }

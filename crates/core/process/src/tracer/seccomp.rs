@@ -3,6 +3,7 @@
 
 use libc::*;
 
+use super::stop_signals::{SEND_CALLS, signal_argument};
 use super::{Allocations, Executable, Launch, observed};
 use crate::files::{Files, InodeNumbers};
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
@@ -41,6 +42,8 @@ const TRACED: &[c_long] = &[
     SYS_readlinkat,
     SYS_rt_sigtimedwait,
     SYS_rt_sigpending,
+    SYS_signalfd,
+    SYS_signalfd4,
     SYS_bind,
     SYS_exit,
 ];
@@ -145,9 +148,11 @@ pub(super) fn filter(
         let conditions = [is_call(SYS_ioctl), equals(1, *request as c_int)];
         program.rule(&conditions, SECCOMP_RET_ERRNO | EOPNOTSUPP as u32);
     }
-    program.trace(SYS_kill, &[equals(1, SIGKILL)]);
-    program.trace(SYS_tkill, &[equals(1, SIGKILL)]);
-    program.trace(SYS_tgkill, &[equals(2, SIGKILL)]);
+    for signal in [SIGKILL, SIGTERM, SIGINT, SIGHUP] {
+        for call in SEND_CALLS {
+            program.trace(call, &[equals(signal_argument(call) as u32, signal)]);
+        }
+    }
     // The companion could not inspect an undumpable process, so the call succeeds without effect.
     let undumpable = [is_call(SYS_prctl), equals(0, PR_SET_DUMPABLE), equals(1, 0)];
     program.rule(&undumpable, SECCOMP_RET_ERRNO);

@@ -8,7 +8,7 @@ use super::{OVERFLOW, Process, Tracee};
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::ptrace::{self, SignalInfo, Syscall};
-use crate::sys::stop_signals::{MASK, intercept, is_external};
+use crate::sys::stop_signals::{MASK, intercept, is_external, set_accepted};
 
 const ACTION: &str = "examine a signal";
 const INFO_BYTES: u64 = size_of::<SignalInfo>() as u64;
@@ -16,8 +16,57 @@ const INFO_BYTES: u64 = size_of::<SignalInfo>() as u64;
 const RED_ZONE_BYTES: u64 = 128;
 /// Number of `siginfo_t` buffers at the end of the stub's permanently mapped data.
 const INFO_SLOTS: u64 = 256;
+/// The system calls that send a signal.
+pub(super) const SEND_CALLS: [i64; 5] = [
+    libc::SYS_kill,
+    libc::SYS_tkill,
+    libc::SYS_tgkill,
+    libc::SYS_rt_sigqueueinfo,
+    libc::SYS_pidfd_send_signal,
+];
+
+/// Returns the index of the signal among the arguments of one of the [`SEND_CALLS`].
+pub(super) fn signal_argument(call: i64) -> usize {
+    1 + usize::from(call == libc::SYS_tgkill)
+}
 
 impl Process {
+    /// Makes the signalfd `number` ignore future stop signals, because its reads are not traced.
+    pub(super) fn after_signalfd(
+        &mut self,
+        tracee: Tracee,
+        call: &Syscall,
+        number: i32,
+    ) -> Result<()> {
+        let mask: u64 = tracee.read(call.arguments[1]).context(ACTION)?;
+        let status = procfs::read_text(tracee.tid, "status")?;
+        let pending = |name| procfs::field(&status, name, 16).unwrap_or(0);
+        self.signalfds.insert((tracee.pid, number), mask);
+        let mask = mask & (!MASK | pending("ShdPnd") | pending("SigPnd"));
+        // Another thread may have closed the descriptor.
+        let _ = (tracee.descriptor(number)).and_then(|it| set_accepted(&it, mask));
+        Ok(())
+    }
+
+    /// Prepares for a SIGKILL or a stop signal from within the job, which a signalfd must accept.
+    pub(super) fn before_send(&mut self, call: &Syscall) {
+        let target = call.arguments[0] as i32;
+        if call.arguments[signal_argument(call.number)] as i32 == libc::SIGKILL {
+            if [0, self.pid, -self.pid].contains(&target) {
+                self.last_signal = (libc::SIGKILL, false);
+            }
+            return;
+        }
+        for (&(creator, number), mask) in &self.signalfds {
+            let pid = self.tasks.get(&target).map_or(creator, |it| it.pid);
+            if pid == creator || !self.signalfds.contains_key(&(pid, number)) {
+                // This fails unless the process still has the signalfd, or has inherited it.
+                let file = Tracee::main(pid).descriptor(number);
+                let _ = file.and_then(|it| set_accepted(&it, *mask));
+            }
+        }
+    }
+
     /// Looks for a stop signal that causes no event, because the program blocks it. Call this
     /// periodically.
     pub fn poll_blocked_signals(&mut self) {
@@ -42,8 +91,8 @@ impl Process {
         Ok(())
     }
 
-    /// Prepares a call of `rt_sigtimedwait` or `rt_sigpending`. Both reveal a signal without
-    /// delivering it.
+    /// Prepares a call of `rt_sigtimedwait`, `rt_sigpending` or `signalfd`, which reveal a signal
+    /// without delivering it.
     pub(super) fn before_signal_call(&mut self, tracee: Tracee, call: Syscall) -> Result<()> {
         self.task(tracee.tid).pending = Some(call);
         if call.number == libc::SYS_rt_sigtimedwait && call.arguments[1] == 0 {

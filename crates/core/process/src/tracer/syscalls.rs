@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::inject::DATA;
-use super::stop_signals::{after_sigpending, after_sigtimedwait};
+use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait};
 use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer, observed};
 use crate::error::{Context as _, Result};
 use crate::files::{FileId, InodeNumbers, Outcome, Request, Write};
@@ -47,13 +47,14 @@ impl Process {
             }
             libc::SYS_rt_sigreturn => return self.return_from_handler(tracee),
             libc::SYS_exit if is_program => self.exit_thread(tracee)?,
-            libc::SYS_kill | libc::SYS_tkill | libc::SYS_tgkill => {
-                if [0, self.pid, -self.pid].contains(&(call.arguments[0] as i32)) {
-                    self.last_signal = (libc::SIGKILL, false);
-                }
+            number if SEND_CALLS.contains(&number) => {
+                self.before_send(&call);
                 Outcome::Proceed
             }
-            libc::SYS_rt_sigtimedwait | libc::SYS_rt_sigpending => {
+            libc::SYS_rt_sigtimedwait
+            | libc::SYS_rt_sigpending
+            | libc::SYS_signalfd
+            | libc::SYS_signalfd4 => {
                 self.before_signal_call(tracee, call)?;
                 Outcome::Proceed
             }
@@ -220,6 +221,9 @@ impl Process {
                 return self.files.numbers.adjust(tracee, &call).context(ACTION);
             }
             libc::SYS_rt_sigpending => return after_sigpending(tracee, &call),
+            libc::SYS_signalfd | libc::SYS_signalfd4 => {
+                return self.after_signalfd(tracee, &call, result as i32);
+            }
             _ => {}
         }
         if observed::is_observed(call.number) {

@@ -11,7 +11,7 @@ use plurix_apps::AppError;
 use plurix_jobs::Submission;
 use plurix_jobs::native::NativeState;
 use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input, Invalidation};
-pub(crate) use plurix_native::{TEST_PROGRAM, run_worker};
+pub(crate) use plurix_native::{TEST_PROGRAM, redirect_stop_signals, run_worker};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::StartOptions;

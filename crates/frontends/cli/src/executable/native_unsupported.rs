@@ -62,3 +62,7 @@ pub(crate) fn cpu() -> crate::run::hosts::cpus::Cpu {
 pub(crate) fn clean_up(_: &mut Station, _: u64) -> Result<(), AppError> {
     Ok(())
 }
+
+pub(crate) fn redirect_stop_signals(_: u32) -> std::io::Result<()> {
+    Err(std::io::ErrorKind::Unsupported.into())
+}

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use plurix::Station;
+use plurix_jobs::native::suspension;
 use plurix_jobs::{Job, JobError, OutputReader, State, Stream, WaitReporter, find};
 
 use crate::client::args::ConnectArgs;
@@ -92,7 +93,8 @@ impl Reader<'_> {
         let number = self.options.number;
         let mut waits = WaitReporter::default();
         loop {
-            let job = find(station, number)?;
+            let mut job = find(station, number)?;
+            let suspension = station.transaction(|tx| suspension(tx, number))?;
             if *self.submitted.get_or_insert(job.submitted) != job.submitted {
                 return Err(JobError::Unknown(number));
             }
@@ -114,6 +116,10 @@ impl Reader<'_> {
             self.reconnects = 0;
             if self.printed.is_finished() || !self.options.follow {
                 return find(station, number).map(Some);
+            }
+            if let Some(code) = suspension {
+                job.exit_code = code;
+                return Ok(Some(job));
             }
             if let Some(report) = waits.report(number, job.waiting.as_deref()) {
                 output::eprint_line(report);

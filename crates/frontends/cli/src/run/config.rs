@@ -42,6 +42,11 @@ pub(super) fn resolve(
     if is_native && !options.forwarded.has_stations {
         options.stations = 1;
     }
+    let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    // The log of a native job has no pages. A page server needs space for three segments.
+    if is_native && !is_given("segment_bytes") {
+        (options.forwarded.settings).push("--segment-bytes=17MiB".into());
+    }
     let hosts = Hosts::resolve(options)?;
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
@@ -89,7 +94,6 @@ pub(super) fn resolve(
 
     let exchanges_pages = team.is_some_and(|team| team.model != Consistency::Transactional);
     options.exchanges_pages = exchanges_pages;
-    let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let message = if options.page_servers > 1 && options.listen.is_some() {
         "--listen requires --page-servers 1; use --hosts, or start the servers manually"
     } else if options.team_checkpoint_interval.is_some() && placement.checkpoints.is_none() {

@@ -6,27 +6,31 @@
 //!
 //! A holder locks its file and rewrites it periodically. Neither suffices: some file systems keep
 //! locks on one host, NFS retains the locks of a crashed host, and a suspended process does not
-//! write. A file is removed only if both indicate that its holder has ended.
+//! write. A file is removed only if both indicate that its holder has ended. The holder's page
+//! servers rewrite the file too, because Ctrl-Z does not suspend them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use plurix::checkpoints::{LEASE_PREFIX, LOCK_FILE};
 use plurix::private::{self, is_gone};
-use rustix::fs::OFlags;
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use plurix_jobs::LEASE_VARIABLE;
+use rustix::fs::{OFlags, major, minor};
+use rustix::process::{Pid, Signal, geteuid, getppid, kill_process};
+use signal_hook::consts::{SIGCONT, SIGTSTP};
 
 use super::random;
 use crate::output;
+use crate::threads::{lock, spawn};
 
 const RENEW_PERIOD: Duration = Duration::from_secs(1);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -40,10 +44,18 @@ const REPORT_AFTER: Duration = Duration::from_secs(3);
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
 /// The start of a lease file whose holder is running its job.
 const ACTIVE: &str = "active";
+/// The offset of a byte in a lease file that is 1 while a scheduler has suspended its holder.
+const SUSPENDED: usize = 32;
+
+/// The file of the latest lease that this process has acquired.
+static ACQUIRED: Mutex<Option<PathBuf>> = Mutex::new(None);
 
 /// Another run holds the data directory.
 #[derive(Debug, thiserror::Error)]
-#[error("{dir} is in use by another run ({holder}); stop that run, or choose another --dir")]
+#[error(
+    "{dir} is in use by another run ({holder}); stop that run, or choose another --dir. If it was \
+     killed while it was suspended, delete its {LEASE_PREFIX}* files"
+)]
 pub(super) struct InUse {
     dir: PathBuf,
     holder: String,
@@ -82,6 +94,7 @@ impl Lease {
                 let (own, others) = list(dir, run)?;
                 // Another run may have removed the file before it was locked.
                 if others.is_empty() && own.iter().any(|it| lease.path.ends_with(it)) {
+                    *lock(&ACQUIRED) = Some(lease.path.canonicalize()?);
                     return Ok(Ok(lease));
                 }
                 drop(lease);
@@ -163,6 +176,50 @@ impl Drop for Lease {
         // The next run removes a file that remains.
         let _ = fs::remove_file(&self.path);
     }
+}
+
+/// Returns the environment variable that passes this process's lease to a member.
+pub(super) fn environment() -> Option<(&'static str, PathBuf)> {
+    lock(&ACQUIRED).clone().map(|it| (LEASE_VARIABLE, it))
+}
+
+/// Renews the lease of the parent process while that exists, and exits if the lease is lost.
+pub(crate) fn renew_inherited() -> anyhow::Result<()> {
+    let (Some(path), parent) = (std::env::var_os(LEASE_VARIABLE), getppid()) else {
+        return Ok(());
+    };
+    // Slurm announces a suspension with SIGTSTP.
+    if has_local_locks(Path::new(&path))? {
+        let file = File::options().write(true).open(&path)?;
+        crate::signals::on_signals([SIGTSTP, SIGCONT], move |signal| {
+            let written = file.write_all_at(&[(signal == SIGTSTP).into()], SUSPENDED as u64);
+            // The parent reports a lease that cannot be written.
+            let _ = written.and(file.sync_data());
+        })?;
+    }
+    spawn("plurix-lease", move || {
+        let path = Path::new(&path);
+        while getppid() == parent {
+            let (file, text) = (File::options().write(true).open(path), random().to_string());
+            // Keep the state, which only the parent knows.
+            let renewed = file.and_then(|it| it.write_all_at(text.as_bytes(), ACTIVE.len() as u64));
+            if renewed.is_err_and(|it| is_gone(&it)) {
+                abort_run(path.parent().unwrap_or(path));
+            }
+            thread::sleep(EXPIRY / 3);
+        }
+    })?;
+    Ok(())
+}
+
+/// Whether the mount options hide the locks on `path` from other hosts.
+fn has_local_locks(path: &Path) -> io::Result<bool> {
+    let device = path.metadata()?.dev();
+    let device = format!(" {}:{} ", major(device), minor(device));
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mount = mounts.lines().find(|it| it.contains(&device));
+    let mut options = mount.unwrap_or_default().split(',');
+    Ok(options.any(|it| matches!(it, "localflock" | "local_lock=all" | "local_lock=flock")))
 }
 
 /// Creates or checks the data directory. If the user keeps other files there, beside the page
@@ -254,11 +311,12 @@ impl Holder {
             self.renewals = if is_active { self.renewals + 1 } else { 0 };
             self.renewed_at = self.waited;
         }
+        let is_suspended = contents.get(SUSPENDED) == Some(&1);
         self.contents = Some(contents);
         let has_ended = match file.try_lock_shared() {
             Err(TryLockError::WouldBlock) => false,
             Ok(()) if self.is_local => true,
-            _ => self.waited - self.renewed_at > EXPIRY,
+            _ => !is_suspended && self.waited - self.renewed_at > EXPIRY,
         };
         if has_ended && !has_members() {
             fs::remove_file(path)?;
@@ -317,6 +375,9 @@ mod tests {
             renew(&file, true).unwrap();
             assert!(survives(EXPIRY / 2), "the lock may be invisible");
         }
+        file.write_all_at(&[1], SUSPENDED as u64).unwrap();
+        assert!(survives(EXPIRY * 2), "the holder is suspended");
+        file.set_len(0).unwrap();
         file.lock().unwrap();
         assert!(survives(EXPIRY * 2), "the holder may be suspended");
         file.unlock().unwrap();

@@ -23,7 +23,7 @@ mod emulation;
 mod event;
 pub(crate) mod hosts;
 mod kill_spec;
-mod lease;
+pub(crate) mod lease;
 pub(crate) mod options;
 mod process;
 mod progress;

@@ -38,6 +38,7 @@ impl Process {
             .args(arguments)
             .arg("--report-signals")
             .arg(format!("--supervisor={}", std::process::id()))
+            .envs(super::lease::environment())
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer)

@@ -8,11 +8,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use plurix_skip::{require_program, skip};
+use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
 use crate::common::network::{Host, Network};
-use crate::common::{KillOnDrop, PLURIX, TestPath, assert_succeeds, wait_until, write_file};
+use crate::common::signals::{process_tree, signal_all};
+use crate::common::{
+    KillOnDrop, PLURIX, TestPath, assert_succeeds, proc_file, wait_until, write_file,
+};
 
 const NODES: usize = 4;
 
@@ -125,6 +129,13 @@ fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
         command.env("SLURM_JOB_NODELIST", "node[0-3]");
         Launcher::spawn(command)
     };
+    let mut first = launch(&format!("--dir stopped {JACOBI} 1000000"));
+    first.wait_for_log(" phases,");
+    let mut steps = process_tree(Pid::from_child(&first.child.0));
+    steps.retain(|it| proc_file(*it, "cmdline").starts_with("srun"));
+    signal_all(&steps, Signal::TERM);
+    assert_eq!(first.wait(), Some(85), "{}", first.log());
+
     let (first, line) = start_long_job(launch);
     drop(first);
     let mut run = launch(&line);

@@ -6,7 +6,7 @@ use rustix::process::{Pid, Signal};
 
 use super::{Cluster, RESTORED, Run, Sandbox};
 use crate::common::signals::{parent, process_tree, signal_all};
-use crate::common::{assert_contains, concurrently, proc_file, wait_for_members};
+use crate::common::{assert_contains, concurrently, proc_file, wait_for_members, wait_until};
 
 /// With this interval, only a final checkpoint keeps any work.
 const JOB: &str = "$PLURIX run --dir ../heap --checkpoint-interval 1h";
@@ -33,6 +33,7 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
         ("../stops default", "page-server", Signal::TERM),
         ("../stops handler", "program", Signal::TERM),
         ("../stops sigwait", "program", Signal::TERM),
+        ("../stops signalfd", "program", Signal::TERM),
         ("../stops blocked", "program", Signal::TERM),
         (
             "--stations 2 --always-distribute ../stops sigwait",
@@ -46,7 +47,7 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
         };
         let script = format!("exec env --default-signal {JOB} {program} >out");
         let mut run = sandbox.start(&script);
-        run.wait_for_log("point 1");
+        run.wait_for_log("point ");
         let mut all = process_tree(Pid::from_child(&run.child.0));
         all.retain(|pid| match target {
             "all" => true,
@@ -58,6 +59,7 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
             "launcher" => run.signal(signal),
             _ => signal_all(&all, signal),
         }
+        sandbox.release(0);
         let stopped = run.finish();
         stopped.assert_fails(85, "the final checkpoint has committed");
         assert!(!stopped.log.contains("restarted"), "{}", stopped.log);
@@ -172,4 +174,22 @@ fn a_write_error_loses_neither_work_nor_output() {
         let outcome = sandbox.native(&format!("$PLURIX {command} >/dev/full"));
         outcome.assert_fails(1, "No space left");
     }
+}
+
+#[test]
+fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
+    let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+        return;
+    };
+    let job = format!("{JOB} ../stops default >>out 2>&1");
+    let run = sandbox.start(&format!("exec {job}"));
+    wait_until("point 1", || read_output(&sandbox).contains("point 1"));
+    run.signal(Signal::TERM);
+    run.finish().assert_fails(85, "");
+    release_all(&sandbox);
+    let script = format!(
+        "cp -a ../heap ../old; {job}; sed -i 's/step 99/step 9other\\n9/' out; cp out ../expected; \
+         rm -r ../heap; mv ../old ../heap; {job} && ! diff out ../expected | grep step >&2"
+    );
+    sandbox.start(&script).finish().assert_fails(0, "");
 }

@@ -205,3 +205,15 @@ fn backups_do_not_exhaust_space_or_inodes() {
         }
     }
 }
+
+#[test]
+fn a_job_remains_resumable_if_its_heap_fills_the_disk() {
+    let sandbox = Sandbox::new();
+    let Some(_disk) = Mount::new(&sandbox, "job", "mount -t tmpfs -o size=99m tmpfs $0") else {
+        return;
+    };
+    let job = "$PLURIX run --dir heap dd if=/dev/zero of=out bs=1M count=10";
+    let script = format!("fallocate -l 75M other && ! {job} && rm other && {job}");
+    let outcome = sandbox.spawn(sandbox.shell("job", &script)).finish();
+    outcome.assert_fails(0, "short of space");
+}

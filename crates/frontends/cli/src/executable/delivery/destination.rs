@@ -141,6 +141,7 @@ impl Destination {
                 // The heap may be an older copy.
                 self.expect_output(old.synced.length, false)?;
             }
+            (self.overlap.iter_mut()).try_for_each(Overlap::detect_later_run)?;
             return Ok(true);
         }
         self.may_be_damaged = is_same;

@@ -5,14 +5,18 @@
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 
 use plurix_jobs::Stream;
+use plurix_jobs::native::RESTORED;
 
 /// Maximum number of consecutive bytes from other writers.
 const FOREIGN_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of entries of standard error that may differ, because they have timings or report
 /// a recovery.
 const MISSES_MAX: u32 = 100;
+/// Maximum number of bytes with which another writer's line may start like the rest of a line.
+const COINCIDENCE_BYTES_MAX: usize = 3;
 
 /// The part of a file that may contain the next output.
 #[derive(Debug)]
@@ -34,11 +38,28 @@ impl Overlap {
         Ok(Self {
             file: BufReader::new(file),
             range,
-            is_confirmed,
+            is_confirmed: is_confirmed,
             is_expected: is_confirmed,
             misses_left: MISSES_MAX,
             has_hole: false,
         })
+    }
+
+    /// Looks for the report of a restore, which suggests that the heap is an older copy.
+    pub(super) fn detect_later_run(&mut self) -> io::Result<()> {
+        let length = FOREIGN_BYTES_MAX.min(self.range.end - self.range.start);
+        let mut text = vec![0; length as usize];
+        (self.file.get_ref()).read_exact_at(&mut text, self.range.start)?;
+        if memchr::memmem::find(&text, RESTORED.as_bytes()).is_some() {
+            if !self.is_confirmed {
+                crate::output::eprint_line(
+                    "warning: the output file has lines of a run that --dir does not record; they \
+                     are not printed again",
+                );
+            }
+            (self.is_confirmed, self.is_expected) = (true, false);
+        }
+        Ok(())
     }
 
     /// The offset in the file after the last recognized byte.
@@ -55,43 +76,79 @@ impl Overlap {
     pub(super) fn skip(&mut self, bytes: &[u8], stream: Stream) -> io::Result<usize> {
         let expected = memchr::memchr(b'\n', bytes).map_or(bytes, |end| &bytes[..=end]);
         let Range { start, end } = self.range;
-        let (mut offset, mut line) = (start, Vec::new());
-        let gap = if self.is_confirmed {
-            FOREIGN_BYTES_MAX
-        } else {
-            0
-        };
-        while offset < end && offset - start <= gap {
-            line.clear();
-            let length = (end - offset).min(expected.len() as u64);
-            offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;
-            if line.is_empty() {
-                break;
+        let mut found = self.find(expected)?;
+        let is_ours = |it: &mut Range<u64>| self.is_confirmed || it.start == start;
+        if let Some(line) = found.take_if(is_ours) {
+            // Plurix's own messages can be at other places in each run.
+            if line.start > start && stream == Stream::Stderr && bytes.starts_with(b"plurix: ") {
+                self.file.seek(SeekFrom::Start(start))?;
+            } else {
+                (self.range.start, self.is_confirmed) = (line.end, true);
             }
+            return Ok((line.end - line.start) as usize);
+        }
+        if self.has_hole {
+            self.misses_left = 0;
+            return Ok(0);
+        }
+        let has_more = self.is_confirmed && start < end;
+        if has_more && let count @ 1.. = self.skip_interrupted(expected)? {
+            return Ok(count);
+        }
+        self.file.seek(SeekFrom::Start(start))?;
+        self.misses_left = match stream {
+            Stream::Stderr if has_more => self.misses_left - 1,
+            _ => 0,
+        };
+        if self.has_ended() && (found.is_some() || (has_more && !self.is_expected)) {
+            crate::output::eprint_line(format_args!(
+                "warning: the output file differs from the job's output after {start} bytes; the \
+                 output from there on is appended, so a part may appear twice"
+            ));
+        }
+        Ok(0)
+    }
+
+    /// Skips the start of the `expected` line if other lines separate it from its rest.
+    fn skip_interrupted(&mut self, expected: &[u8]) -> io::Result<usize> {
+        self.file.seek(SeekFrom::Start(self.range.start))?;
+        let pairs = (&mut self.file).bytes().zip(expected);
+        let common = pairs
+            .take_while(|(a, b)| a.as_ref().ok() == Some(b))
+            .count();
+        for count in (1..expected.len().min(common + 1))
+            .rev()
+            .take(COINCIDENCE_BYTES_MAX + 1)
+        {
+            self.file.seek(SeekFrom::Start(self.range.start))?;
+            if let Some(rest) = self.find(&expected[count..])? {
+                self.range.start = self.file.seek(SeekFrom::Start(rest.start))?;
+                return Ok(count);
+            }
+        }
+        Ok(0)
+    }
+
+    /// Reads from the start of the range through the first line that matches `expected`.
+    fn find(&mut self, expected: &[u8]) -> io::Result<Option<Range<u64>>> {
+        let Range { start, end } = self.range;
+        let (mut offset, mut line) = (start, Vec::new());
+        while offset < end && offset - start <= FOREIGN_BYTES_MAX {
+            line.clear();
+            let (at, length) = (offset, (end - offset).min(expected.len() as u64));
+            offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;
             if expected.starts_with(&line) {
-                (self.range.start, self.is_confirmed) = (offset, true);
-                return Ok(line.len());
+                return Ok((offset > at).then_some(at..offset));
             }
             if !line.ends_with(b"\n") {
                 let length = (end - offset).min(FOREIGN_BYTES_MAX);
                 offset += (&mut self.file).take(length).read_until(b'\n', &mut line)? as u64;
             }
             if line.contains(&0) {
-                (self.has_hole, self.misses_left) = (true, 0);
-                return Ok(0);
+                self.has_hole = self.is_confirmed || at == start;
+                break;
             }
         }
-        self.file.seek(SeekFrom::Start(start))?;
-        if stream == Stream::Stdout && self.is_confirmed && !self.is_expected && start < end {
-            crate::output::eprint_line(format_args!(
-                "warning: standard output differs from the job's output after {start} bytes; the \
-                 output from there on is appended, so a part may appear twice"
-            ));
-        }
-        self.misses_left = match stream {
-            Stream::Stderr if self.is_confirmed && start < end => self.misses_left - 1,
-            _ => 0,
-        };
-        Ok(0)
+        Ok(None)
     }
 }

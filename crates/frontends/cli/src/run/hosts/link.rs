@@ -21,6 +21,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::protocol::{Reply, Request, spawn_writer};
+use crate::executable::native::redirect_stop_signals;
 use crate::threads::spawn;
 
 /// This process's executable, even if its file has been replaced or removed.
@@ -138,9 +139,17 @@ impl Link {
                 let _ = error_lines.send(String::from_utf8_lossy(&line).trim().to_owned());
             }
         })?;
+        let srun = (*shell == Shell::Slurm).then(|| child.id());
         spawn("plurix-link", move || {
-            // The launcher may already be exiting.
-            let emit = |event| drop(events.send((index, event)));
+            let emit = |event| {
+                // `srun` kills its step on a stop signal, even on one that is ignored or blocked.
+                // If this fails, the launcher reports that there is no final checkpoint.
+                if let (LinkEvent::Opened(_), Some(srun)) = (&event, srun) {
+                    let _ = spawn("plurix-srun", move || drop(redirect_stop_signals(srun)));
+                }
+                // The launcher may already be exiting.
+                let _ = events.send((index, event));
+            };
             let result = bootstrap_and_forward(input, output, &script, &emit);
             let lines = std::iter::from_fn(|| last_errors.recv_timeout(LAST_ERROR_WAIT).ok());
             let lines: Vec<_> = lines.take(1000).filter(|it| !it.is_empty()).collect();

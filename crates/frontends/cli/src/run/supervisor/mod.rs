@@ -327,7 +327,9 @@ impl Supervisor {
                     for message in slot::kill_dropped(&mut self.slots, requested_at, &status) {
                         self.view.info(message);
                     }
-                    self.preemption.status = Some(status.clone());
+                    if crate::status::checkpoint_timings(&status).count() > 0 {
+                        self.preemption.status = Some(status.clone());
+                    }
                     self.stall.on_status(self.active_clock.now(), *status);
                 }
                 Some(Event::ProbeFailed(error)) => self.stall.on_error(error),

@@ -22,7 +22,7 @@ pub(super) struct Preemption {
     /// When this process first received a stop signal.
     signaled_at: Option<Instant>,
     is_requested: bool,
-    /// The latest status of the cluster.
+    /// The latest status of the cluster in which the job was computing.
     pub(super) status: Option<Box<plurix::Status>>,
     /// Set once the run should stop: whether the final checkpoint has committed, or why not.
     pub(super) result: Option<anyhow::Result<()>>,
@@ -99,7 +99,7 @@ impl Supervisor {
                 self.remote.iter_mut().for_each(|it| it.hold());
                 let (address, events) = (lock(address).clone(), self.events.clone());
                 let credentials = self.credentials.clone();
-                // A signal to `srun` kills its step before the request can arrive.
+                // A signal to an untraced `srun` kills its step before the request can arrive.
                 let uses_srun = self.remote.as_ref().is_some_and(|it| it.uses_srun());
                 let earlier = preemption.status.take().filter(|_| uses_srun);
                 let take = move || {

@@ -2,6 +2,7 @@
 #include "steps.h"
 #include <pthread.h>
 #include <signal.h>
+#include <sys/signalfd.h>
 #include <sys/wait.h>
 
 static sigset_t term;
@@ -21,6 +22,15 @@ int main(int count, char **arguments) {
     sigaddset(&term, SIGTERM);
     sigprocmask(SIG_BLOCK, &term, NULL);
     CHECK(kill(getpid(), SIGTERM) == 0 && sigwaitinfo(&term, NULL) == SIGTERM);
+
+    /* A signalfd receives the program's own signal, and no other. */
+    for (int is_own = 1; is_own >= 0 && !strcmp(arguments[1], "signalfd"); is_own--) {
+        struct signalfd_siginfo info;
+        int file = signalfd(-1, &term, SFD_NONBLOCK);
+        if (is_own) kill(getpid(), SIGTERM);
+        else hold("..", 0);
+        CHECK((read(file, &info, sizeof info) > 0) == is_own && close(file) == 0);
+    }
 
     pthread_t thread;
     if (!strcmp(arguments[1], "handler")) signal(SIGTERM, on_signal);
