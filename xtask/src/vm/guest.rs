@@ -15,19 +15,40 @@ use super::switch::Switch;
 use crate::shell::{KillOnDrop, command, run_checked};
 
 /// Deadline for a boot, a script or a condition. It allows for emulation on a busy host.
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(1200);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// `plurix run`, with a failure timeout that allows for emulation.
-pub(super) const RUN: &str = "plurix run --failure-timeout 20s";
+/// Factor by which the clocks of [dilated](Machine::dilated) guests are slow.
+const TIME_DILATION: f64 = 8.0;
+/// The library that slows down QEMU's clocks.
+const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 /// A kind of host.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Machine {
     /// The series of Debian's kernel: `6.1` or `6.12`.
-    pub(super) kernel: &'static str,
+    kernel: &'static str,
     /// The value of QEMU's `-cpu` option.
-    pub(super) cpu: &'static str,
+    cpu: &'static str,
+    is_dilated: bool,
+}
+
+impl Machine {
+    pub(super) const fn new(kernel: &'static str, cpu: &'static str) -> Self {
+        Self {
+            kernel,
+            cpu,
+            is_dilated: false,
+        }
+    }
+
+    /// Slows down the guest's clocks if it is emulated (time dilation; Gupta et al., NSDI 2006).
+    /// An emulated context switch takes about a millisecond, so in real time, the heartbeats of
+    /// a few hosts would saturate two processors.
+    pub(super) fn dilated(self) -> Self {
+        let is_dilated = !has_kvm();
+        Self { is_dilated, ..self }
+    }
 }
 
 /// The network and the disks of one scenario's guests.
@@ -62,7 +83,8 @@ impl Cluster {
         guests.try_into().ok().context("a guest is missing")
     }
 
-    fn power_on(&self, number: u8, Machine { kernel, cpu }: Machine) -> Result<Guest> {
+    fn power_on(&self, number: u8, machine: Machine) -> Result<Guest> {
+        let Machine { kernel, cpu, .. } = machine;
         let name = format!("node{number}");
         let disk = format!("{name}.qcow2");
         if !self.dir.join(&disk).exists() {
@@ -75,7 +97,7 @@ impl Cluster {
             true => (format!("kvm -smp 2 -cpu {cpu}"), ""),
             false => (
                 format!("tcg -cpu {cpu},-erms"),
-                "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests",
+                "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests no_timer_check",
             ),
         };
         let arguments = format!(
@@ -92,10 +114,15 @@ impl Cluster {
         qemu.arg(format!(
             "console=ttyS0 quiet panic=-1 node={number} {tuning}"
         ));
+        if machine.is_dilated {
+            qemu.env("LD_PRELOAD", LIBFAKETIME);
+            qemu.env("FAKETIME", format!("+0 x{}", 1.0 / TIME_DILATION));
+        }
         qemu.stdin(Stdio::null()).stdout(console.try_clone()?);
         Ok(Guest {
             transcript: console.try_clone()?,
             start: Instant::now(),
+            is_slow: !has_kvm() && !machine.is_dilated,
             qemu: KillOnDrop(qemu.stderr(console).spawn()?),
             control: self.dir.join(format!("{name}.control")),
             name,
@@ -119,9 +146,19 @@ pub(super) struct Guest {
     /// The console log, to which each script is added.
     transcript: File,
     start: Instant,
+    /// Whether the guest is emulated in real time.
+    is_slow: bool,
 }
 
 impl Guest {
+    /// Returns the command `plurix run`, with a longer failure timeout if the guest needs it.
+    pub(super) fn plurix_run(&self) -> &'static str {
+        match self.is_slow {
+            true => "plurix run --failure-timeout 20s",
+            false => "plurix run",
+        }
+    }
+
     /// Runs a `bash -e` script without privileges, and returns its output if it succeeds.
     pub(super) fn run(&self, script: &str) -> Result<String> {
         self.run_as("user", script)

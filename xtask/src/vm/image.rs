@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use crate::shell::{command, run_checked};
 
 /// The programs that the host needs, each with its Debian package.
-const TOOLS: [(&str, &str); 7] = [
+const TOOLS: [(&str, &str); 8] = [
     ("qemu-system-x86_64", "qemu-system-x86"),
     ("qemu-img", "qemu-utils"),
     ("mmdebstrap", "mmdebstrap"),
@@ -17,6 +17,7 @@ const TOOLS: [(&str, &str); 7] = [
     ("depmod", "kmod"),
     ("zstdcat", "zstd"),
     ("ssh-keygen", "openssh-client"),
+    ("faketime", "faketime"),
 ];
 const GUEST_FILES: &str = "xtask/guest";
 const TEST_PROGRAMS: &str = "crates/frontends/cli/tests/native/programs";

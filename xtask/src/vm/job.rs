@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::guest::{Guest, RUN, wait_until};
+use super::guest::{Guest, wait_until};
 
 /// A program under `plurix run`, which any guest that sees its directory can continue.
 pub(super) struct Job {
@@ -46,9 +46,10 @@ impl Job {
             program,
             options,
         } = self;
+        let run = guest.plurix_run();
         let script = format!(
             "rm -f exit; cd work; set +e
-            (STEPS_CONTROL={dir} {RUN} --dir ../state {options} {program}; echo $? >../exit) \
+            (STEPS_CONTROL={dir} {run} --dir ../state {options} {program}; echo $? >../exit) \
                 >>../output 2>>../log &"
         );
         self.run(guest, &script).map(drop)

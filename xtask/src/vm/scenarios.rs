@@ -2,23 +2,14 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::guest::{Cluster, Guest, Machine, RUN, wait_until};
+use super::guest::{Cluster, Guest, Machine, wait_until};
 use super::job::Job;
 
 // Each CPU has more features and a larger XSAVE area than the one before. QEMU cannot emulate
 // AVX-512, but the AVX and MPX registers enlarge the area in the same way.
-const WESTMERE: Machine = Machine {
-    kernel: "6.12",
-    cpu: "Westmere,+xsave,+xsaveopt",
-};
-const HASWELL: Machine = Machine {
-    kernel: "6.1",
-    cpu: "Haswell-noTSX",
-};
-const SKYLAKE: Machine = Machine {
-    kernel: "6.12",
-    cpu: "Skylake-Client-noTSX-IBRS,+mpx,+pku",
-};
+const WESTMERE: Machine = Machine::new("6.12", "Westmere,+xsave,+xsaveopt");
+const HASWELL: Machine = Machine::new("6.1", "Haswell-noTSX");
+const SKYLAKE: Machine = Machine::new("6.12", "Skylake-Client-noTSX-IBRS,+mpx,+pku");
 
 const HOME: &str = "/home/user";
 const NFS: &str = "/nfs";
@@ -130,7 +121,8 @@ fn docker(cluster: &Cluster) -> Result<()> {
     let docker = "docker run --rm --user 1000:1000 --workdir /tmp \
                   -v /bin:/bin -v /lib:/lib -v /lib64:/lib64 -v /usr:/usr";
     guest.run(&format!("! {docker} empty plurix doctor"))?;
-    let advice = guest.run(&format!("! {docker} empty {RUN} journal"))?;
+    let run = guest.plurix_run();
+    let advice = guest.run(&format!("! {docker} empty {run} journal"))?;
     let words = advice.split(|it: char| !it.is_alphabetic() && it != '=');
     let options = words.filter(|word| word.ends_with("=unconfined"));
     let options: Vec<_> = options.map(|it| format!("--security-opt {it}")).collect();
@@ -139,13 +131,13 @@ fn docker(cluster: &Cluster) -> Result<()> {
         .run(&format!("{docker} plurix doctor"))
         .context(advice)?;
     guest
-        .run(&format!("diff <(journal) <({docker} {RUN} journal)"))
+        .run(&format!("diff <(journal) <({docker} {run} journal)"))
         .map(drop)
 }
 
 /// A team and the threads of an executable span two kernels and CPUs.
 fn mixed_hosts(cluster: &Cluster) -> Result<()> {
-    let [first, _second] = cluster.boot([SKYLAKE, HASWELL])?;
+    let [first, _second] = cluster.boot([SKYLAKE, HASWELL].map(Machine::dilated))?;
     first.run("plurix doctor --hosts node1,node2")?;
     let options = "--hosts node1,node2 --stations 2";
     jacobi(&first, options)?;
@@ -154,10 +146,11 @@ fn mixed_hosts(cluster: &Cluster) -> Result<()> {
 
 /// FastTree runs on three different hosts with its files on NFS, and its host loses power.
 fn fasttree(cluster: &Cluster) -> Result<()> {
-    let [login, hosts @ ..] = cluster.boot([HASWELL, SKYLAKE, HASWELL, SKYLAKE])?;
+    let machines = [HASWELL, SKYLAKE, HASWELL, SKYLAKE].map(Machine::dilated);
+    let [login, hosts @ ..] = cluster.boot(machines)?;
     share(&login, &[&login, &hosts[0], &hosts[1], &hosts[2]], "4.2")?;
-    login.run("alignment 150 >/nfs/alignment.fa")?;
-    let options = "--hosts node2,node3,node4 --checkpoint-interval 8s --election-timeout 5s";
+    login.run("alignment 300 >/nfs/alignment.fa")?;
+    let options = "--hosts node2,node3,node4 --checkpoint-interval 1s";
     let program = "fasttreeMP -nt -log ../progress -out tree /nfs/alignment.fa";
     let job = Job::start_with(&login, NFS, options, program)?;
     job.wait_for(&login, "grep 'Total branch-length' log")?;
@@ -195,7 +188,8 @@ fn share(server: &Guest, clients: &[&Guest], version: &str) -> Result<()> {
 }
 
 fn jacobi(guest: &Guest, options: &str) -> Result<()> {
-    let run = format!("{RUN} jacobi {options} --side 128 --iterations 40 --json");
+    let run = guest.plurix_run();
+    let run = format!("{run} jacobi {options} --side 128 --iterations 40 --json");
     guest
         .run(&format!(
             "{run} >summary; grep '\"verified\": *true' summary"
@@ -204,8 +198,9 @@ fn jacobi(guest: &Guest, options: &str) -> Result<()> {
 }
 
 fn nbody(guest: &Guest, options: &str) -> Result<()> {
+    let run = guest.plurix_run();
     let warnings = guest.run(&format!(
-        "export OMP_NUM_THREADS=2; {RUN} --always-distribute {options} nbody 256 10 >bodies
+        "export OMP_NUM_THREADS=2; {run} --always-distribute {options} nbody 256 10 >bodies
         nbody 256 10 | diff - bodies"
     ))?;
     ensure!(!warnings.contains("warning"), "{warnings}");
