@@ -22,8 +22,12 @@ use super::handshake::{Client, ClientKind, ConnectError, Connected, connect_to};
 
 /// Delay before the next page server is tried while an earlier attempt is still pending.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(25);
+/// Before a follower is asked again, the client pauses this many times as long as the last answer
+/// took. Otherwise, waiting clients could keep slow servers busy with handshakes.
+const RETRY_PAUSE_FACTOR: u32 = 2;
 
-type Outcome = (Address, Result<Connected, ConnectError>);
+/// The address, duration and result of a connection attempt.
+type Outcome = (Address, Duration, Result<Connected, ConnectError>);
 
 /// Tracks the known page servers of a cluster and connects to their leader. Clones share their
 /// state.
@@ -130,9 +134,9 @@ impl LeaderLocator {
                 }
             }
             let wait = next_attempt.saturating_duration_since(Instant::now());
-            let (address, error) = match outcomes.recv_timeout(wait) {
-                Ok((address, Ok(connected))) => return Ok((address, connected)),
-                Ok((address, Err(error))) => (address, error),
+            let (address, took, error) = match outcomes.recv_timeout(wait) {
+                Ok((address, _, Ok(connected))) => return Ok((address, connected)),
+                Ok((address, took, Err(error))) => (address, took, error),
                 Err(_) => continue,
             };
             if let ConnectError::NotLeader {
@@ -145,6 +149,7 @@ impl LeaderLocator {
                     queue.swap(0, at);
                 }
                 followers.push_back(address.clone());
+                next_attempt = next_attempt.max(Instant::now() + took * RETRY_PAUSE_FACTOR);
                 failure = Some(error);
             } else {
                 failure.get_or_insert(error);
@@ -183,19 +188,20 @@ fn attempt(
     overlap: bool,
     outcomes: &Sender<Outcome>,
 ) {
+    let start = Instant::now();
     if overlap {
         let (address, outcomes) = (address.clone(), outcomes.clone());
         let spawned = client.spawn(move |client| {
             let outcome = connect_to(&address, client, caller);
             // Ignore a send error: the receiver is dropped once another attempt has succeeded.
-            let _ = outcomes.send((address, outcome));
+            let _ = outcomes.send((address, start.elapsed(), outcome));
         });
         if spawned.is_ok() {
             return;
         }
     }
     let outcome = connect_to(&address, client, caller);
-    let _ = outcomes.send((address, outcome));
+    let _ = outcomes.send((address, start.elapsed(), outcome));
 }
 
 impl Client<'_> {

@@ -25,6 +25,7 @@ mod logging;
 mod members;
 mod metrics;
 mod output;
+mod pacer;
 mod page_server;
 mod reporter;
 mod restore;

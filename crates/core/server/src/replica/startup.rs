@@ -31,8 +31,9 @@ use crate::{
     Wakers, checkpoints, leader_settings, open_store, system_error,
 };
 
-/// Delay before the other servers are probed again.
+/// Initial and maximum delay before the other servers are probed again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// The longest pause after a failed snapshot transfer.
 const TRANSFER_PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -185,8 +186,10 @@ impl Bootstrap {
         peers: &mut Peers,
         may_create: bool,
     ) -> Result<(), ServerError> {
+        let start = Instant::now();
         while !self.probe_peers(options, peers, may_create)? {
-            pause(peers, RETRY_INTERVAL)?;
+            let backoff = (start.elapsed() / 8).clamp(RETRY_INTERVAL, RETRY_INTERVAL_MAX);
+            pause(peers, backoff)?;
         }
         if self.new_heap.is_some() {
             // Start from an empty directory, because the leader will replicate its WAL from the

@@ -195,7 +195,8 @@ impl Shared {
                 Err(error) => {
                     debug!(target: "plurix::server", error, "cannot report shards to the leader");
                     connection = None;
-                    (last_report.elapsed() / 8).min(POLL_INTERVAL)
+                    let pause_max = POLL_INTERVAL.max(lock(&self.work).timeout / 20);
+                    (last_report.elapsed() / 8).min(pause_max)
                 }
             };
             // Watch the connection during the pause, to look for a new leader as soon as it closes.

@@ -6,7 +6,9 @@ use plurix::error::SessionRejection;
 use plurix::net::{Address, ConnectError, Credentials};
 use plurix::{Error, ErrorKind, Options, Station};
 
-/// Delay between two join attempts.
+use crate::pacer::backoff;
+
+/// Minimum delay between two join attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns the options for joining as an observer: a member that runs no tasks or jobs.
@@ -58,7 +60,7 @@ fn join_retrying(
                 if !std::mem::replace(&mut has_reported, true) {
                     on_wait(&error);
                 }
-                std::thread::sleep(RETRY_DELAY);
+                std::thread::sleep(backoff(begin).max(RETRY_DELAY));
             }
             result => return result,
         }

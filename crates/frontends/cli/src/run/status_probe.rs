@@ -13,12 +13,15 @@ use plurix::Status;
 use plurix::net::{Address, Credentials};
 
 use super::event::Event;
+use crate::pacer::{Pacer, backoff};
 
 /// Interval between status requests during a recovery, and therefore the resolution of the measured
 /// commit times. The leader needs about 0.1 ms for a request.
 pub(super) const FAST_PERIOD: Duration = Duration::from_millis(1);
 /// Interval between requests to a page server on this machine.
 pub(super) const LOCAL_PERIOD: Duration = Duration::from_millis(100);
+/// Maximum interval between requests to a leader that responds slowly.
+const SLOW_PERIOD: Duration = Duration::from_secs(2);
 
 const NORMAL: u8 = 0;
 const FAST: u8 = 1;
@@ -75,9 +78,15 @@ fn poll_loop(
     events: &Sender<Event>,
     mode: &AtomicU8,
 ) {
+    let (mut pacer, mut outage_start) = (Pacer::new(Duration::ZERO, SLOW_PERIOD), None);
     loop {
         let requested_at = Instant::now();
-        let event = match plurix::status(&address, credentials) {
+        let status = plurix::status(&address, credentials);
+        outage_start = outage_start.or(Some(requested_at));
+        outage_start.take_if(|_| status.is_ok());
+        // Each request costs the page servers a handshake, so `poll_now` cannot skip this pause.
+        let pause = outage_start.map_or_else(|| pacer.pause_after(requested_at.elapsed()), backoff);
+        let event = match status {
             Ok(status) => {
                 address = leader_first(address, &status);
                 let (at, status) = (Instant::now(), Box::new(status));
@@ -95,7 +104,10 @@ fn poll_loop(
         match mode.load(Ordering::Relaxed) {
             STOPPED => return,
             FAST => sleep(FAST_PERIOD),
-            _ => park_timeout(period),
+            _ => {
+                sleep(pause);
+                park_timeout(period.saturating_sub(pause));
+            }
         }
     }
 }

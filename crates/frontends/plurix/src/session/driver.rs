@@ -13,7 +13,7 @@ use plurix_net::{ConnectError, MAX_TIMEOUT, NetError, Spinner};
 use plurix_protocol::Time;
 use plurix_protocol::station::{State, Station as Machine};
 use plurix_wire::message::{SessionRejection, ToStation};
-use plurix_wire::{ClusterId, Generation};
+use plurix_wire::{ClusterId, Generation, Term};
 use tracing::{debug, info, warn};
 
 use super::Interrupt;
@@ -34,7 +34,9 @@ const BACKOFF_DIVISOR: u32 = 8;
 /// Maximum time that a leaving station waits for the write-back of its dirty pages.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence from the leader, the station looks for a new leader in the background.
+/// The time doubles whenever the search finds the same leader, which was therefore only slow.
 const SEARCH_AFTER: Duration = Duration::from_millis(300);
+const SEARCH_AFTER_MAX: Duration = Duration::from_secs(10);
 /// If the driver has not run for this long, the process is assumed to have been suspended.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
 /// An outage of the page server is reported after this time.
@@ -61,6 +63,8 @@ pub(crate) struct Driver {
     connection: Option<Box<dyn Link>>,
     /// An attempt to connect to the leader while `connection` is silent, and when it started.
     search: Option<(Receiver<Box<dyn Link>>, Instant)>,
+    /// The longer silence that is tolerated from the leader of this term, after it has been slow.
+    slow_leader: Option<(Term, Duration)>,
     watch: SessionWatch,
     /// When `watch` is next updated.
     publish_due: Instant,
@@ -113,6 +117,7 @@ impl Driver {
             platform,
             connection: Some(connection),
             search: None,
+            slow_leader: None,
             watch: SessionWatch::default(),
             publish_due: now,
             is_reported: false,
@@ -264,13 +269,17 @@ impl Driver {
             warn!(target: "plurix::progress", "waiting for the page server: {cause}");
         }
         self.is_reported = is_long;
-        if silence <= SEARCH_AFTER || self.connection.is_none() {
+        let is_silent = silence > SEARCH_AFTER && !self.is_leader_only_slow(now, silence);
+        if !is_silent || self.connection.is_none() {
             self.search = None;
             return;
         }
         let search = self.search.as_ref();
         match search.map(|(attempt, started)| (attempt.try_recv(), *started)) {
             Some((Ok(connection), _)) => {
+                // Reconnecting adds to the load that has made a leader slow, and restarts a join.
+                let tolerated = (silence * 2).min(SEARCH_AFTER_MAX);
+                self.slow_leader = Some((self.machine.cluster_view(now).term, tolerated));
                 // Announce the disconnect. On a Unix socket, the leader would otherwise take the
                 // closed connection as proof that this station has crashed.
                 self.machine.send_disconnect();
@@ -281,12 +290,30 @@ impl Driver {
             }
             Some((Err(TryRecvError::Empty), _)) => {}
             Some((Err(TryRecvError::Disconnected), started))
-                if self.last_step < started + BACKOFF_MAX => {}
+                if self.last_step < started + self.backoff_max() => {}
             Some((Err(TryRecvError::Disconnected), _)) | None => {
                 let attempt = self.platform.find_leader(self.cluster());
                 self.search = attempt.map(|attempt| (attempt, self.last_step));
             }
         }
+    }
+
+    /// Whether the current leader has been slow enough before to explain `silence`.
+    fn is_leader_only_slow(&self, now: Time, silence: Duration) -> bool {
+        let view = self.machine.cluster_view(now);
+        // A member must find a new leader before that leader declares it failed.
+        let can_wait = view.incarnation.is_none() || silence < self.failure_timeout() / 3;
+        let tolerated = self.slow_leader.filter(|(term, _)| *term == view.term);
+        can_wait && tolerated.is_some_and(|(_, tolerated)| silence < tolerated)
+    }
+
+    fn failure_timeout(&self) -> Duration {
+        Duration::from_nanos(self.machine.failure_timeout().0)
+    }
+
+    /// Returns the longest pause between two connection attempts.
+    fn backoff_max(&self) -> Duration {
+        (self.failure_timeout() / 20).clamp(BACKOFF_MAX, 10 * BACKOFF_MAX)
     }
 
     /// Opens or resumes the session on a new connection.
@@ -432,6 +459,7 @@ impl Driver {
     /// the page server crashes, so silence there means a stall, and the station waits much longer.
     fn should_disconnect(&self, now: Time, silent: bool) -> bool {
         let silence = Duration::from_nanos(self.machine.time_since_leader_contact(now).0);
+        let silent = silent && !self.is_leader_only_slow(now, silence);
         let connection = self.connection.as_ref().filter(|_| silent);
         connection.is_some_and(|link| {
             !link.close_proves_failure() || silence > self.options.connect_timeout
@@ -545,7 +573,7 @@ impl Driver {
             }));
         }
         self.outage.last_error = Some(error);
-        self.outage.backoff = (outage / BACKOFF_DIVISOR).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        self.outage.backoff = (outage / BACKOFF_DIVISOR).clamp(BACKOFF_MIN, self.backoff_max());
         self.outage.retry_at = now + self.outage.backoff;
         Ok(())
     }

@@ -47,6 +47,8 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Deadline for a cluster to form, unless a heap of unknown size has to be copied.
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
+/// A cluster with a long failure timeout gets this many of them instead of [`FORM_TIMEOUT`].
+const FORM_FAILURE_TIMEOUTS: u32 = 10;
 /// Time after which the launcher prints which hosts have not answered yet.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
@@ -511,6 +513,7 @@ impl Startup<'_> {
         let (sender, statuses) = channel();
         Probe::spawn(&job.address(), &credentials, STATUS_PERIOD, &sender)?;
         let is_copying = !job.is_committed && job.servers.iter().any(|it| it.is_seed);
+        let timeout = FORM_TIMEOUT.max(job.failure_timeout * FORM_FAILURE_TIMEOUTS);
         let mut stall = StallDetector::new(job.homes.len() as u32);
         let started_at = self.remote.clock.now();
         // When the cluster was first ready except for a shard store, and the host of that store.
@@ -548,9 +551,9 @@ impl Startup<'_> {
                 let text = format_args!("the cluster is not ready: {reason}");
                 self.run.view().warning(text);
             }
-            let is_store_overdue = missing_store.is_some_and(|(at, _)| waited > at + FORM_TIMEOUT);
-            if (waited > FORM_TIMEOUT && !is_copying) || is_store_overdue {
-                let timeout = format_duration(FORM_TIMEOUT);
+            let is_store_overdue = missing_store.is_some_and(|(at, _)| waited > at + timeout);
+            if (waited > timeout && !is_copying) || is_store_overdue {
+                let timeout = format_duration(timeout);
                 bail!("the cluster was not ready after {timeout}: {reason}");
             }
         }

@@ -29,8 +29,9 @@ use crate::team::membership::watchdog::Warnings;
 use crate::transaction::Transaction;
 
 /// An upload is abandoned if the stores accept no pages for this long, because the process may be
-/// paused meanwhile.
-const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// paused meanwhile. The timeout doubles each time, so that a slow disk still gets checkpoints.
+const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// The first checkpoint is taken early if it is expected to cost at most this much. It saves what
 /// the process has chosen at startup, such as a random seed, and calibrates the cost model.
 const EARLY_COST_MAX: Duration = Duration::from_millis(500);
@@ -49,6 +50,7 @@ pub struct CheckpointStore {
     costs: CostModel,
     capacity: u32,
     failure_timeout: Duration,
+    stall_timeout: Duration,
     /// Number of committed checkpoints, including those of earlier processes.
     count: u64,
     ordinal: u32,
@@ -118,11 +120,13 @@ impl CheckpointStore {
             chain.restore(latest.number);
         }
         let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
+        let failure_timeout = Duration::from_nanos(session.failure_timeout().0);
         Ok(Self {
             client: ConnectedClient::new(connector, mailbox.clone()),
             mailbox,
             chain,
-            failure_timeout: Duration::from_nanos(session.failure_timeout().0),
+            failure_timeout,
+            stall_timeout: failure_timeout.clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX),
             warnings: Warnings::new(session, ""),
             policy,
             costs: CostModel::default(),
@@ -257,7 +261,8 @@ impl CheckpointStore {
     fn send_batch(&mut self, batch: Vec<Pages>, is_last: bool) -> Result<bool> {
         let is_ready =
             |store: &Self| store.upload.is_none() || store.client.wants_pages().is_some();
-        if !self.wait(&[], STALL_TIMEOUT, is_ready)? {
+        if !self.wait(&[], self.stall_timeout, is_ready)? {
+            self.stall_timeout = (self.stall_timeout * 2).min(STALL_TIMEOUT_MAX);
             self.abandon();
         }
         let Some(upload) = &mut self.upload else {

@@ -44,8 +44,10 @@ use load::Loads;
 use upload::Upload;
 
 /// Number of failure timeouts for which a store may not respond during an upload. The limit allows
-/// for a slow link, and for a disk that has much data to sync.
-const UPLOAD_TIMEOUTS: u64 = 5;
+/// for a slow link, and for a disk that has much data to sync. It doubles when an avoided store
+/// times out again, because the client then has no faster store to choose.
+const UPLOAD_TIMEOUTS_MIN: u64 = 5;
+const UPLOAD_TIMEOUTS_MAX: u64 = 320;
 /// Number of checkpoints for which a store is avoided after an upload to it has failed.
 const AVOIDED_CHECKPOINTS: u32 = 8;
 
@@ -144,6 +146,8 @@ pub struct CheckpointClient {
     aborted: Option<ShardHeader>,
     /// The stores to which an upload has failed, with the number of checkpoints to avoid them for.
     avoided: BTreeMap<StoreAddress, u32>,
+    /// The timeout of uploads, as a multiple of the failure timeout.
+    upload_timeouts: u64,
 }
 
 impl CheckpointClient {
@@ -157,6 +161,7 @@ impl CheckpointClient {
             upload: None,
             aborted: None,
             avoided: BTreeMap::new(),
+            upload_timeouts: UPLOAD_TIMEOUTS_MIN,
         }
     }
 
@@ -241,7 +246,7 @@ impl CheckpointClient {
             self.settings
                 .failure_timeout
                 .0
-                .saturating_mul(UPLOAD_TIMEOUTS),
+                .saturating_mul(self.upload_timeouts),
         );
         let read_timeout = self.loads.timeout(&self.settings);
         let timeout = |link| match self.upload.as_ref().is_some_and(|it| it.uses(link)) {
@@ -249,6 +254,12 @@ impl CheckpointClient {
             false => read_timeout,
         };
         for link in self.links.expired(now, timeout) {
+            let upload = self.upload.iter().filter(|it| it.uses(link));
+            let mut lagging = upload.flat_map(Upload::lagging_stores);
+            if lagging.any(|it| self.avoided.contains_key(it)) {
+                self.upload_timeouts = (self.upload_timeouts * 2).min(UPLOAD_TIMEOUTS_MAX);
+            }
+            drop(lagging);
             self.on_store_closed(link, "it did not respond in time");
         }
         self.loads.tick(now, &mut self.links, &self.settings);

@@ -7,13 +7,14 @@ use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
 use super::members::Members;
 use super::stop_signal::StopSignal;
 use super::{is_same_user, replicas};
+use crate::pacer::Pacer;
 use crate::run::clock::ActiveClock;
 use crate::run::hosts::doctor::{check_resume, examine};
 use crate::run::hosts::network::{Responder, reach};
@@ -22,7 +23,8 @@ use crate::run::lease::{InUse, Lease};
 use crate::signals;
 use crate::threads::spawn;
 
-const TICK: Duration = Duration::from_millis(10);
+const TICK_MIN: Duration = Duration::from_millis(10);
+const TICK_MAX: Duration = Duration::from_millis(100);
 /// Failure timeout that the daemon uses until it receives a job, which has its own.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of failure timeouts to wait for a new launcher after the connection has closed.
@@ -107,8 +109,11 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
 
 impl Daemon {
     fn serve(&mut self, inbox: &Receiver<Input>) -> anyhow::Result<()> {
+        let (mut pacer, mut woken_at) = (Pacer::new(TICK_MIN, TICK_MAX), Instant::now());
         loop {
-            let mut next = inbox.recv_timeout(TICK).ok();
+            let tick = pacer.pause_after(woken_at.elapsed());
+            let mut next = inbox.recv_timeout(tick).ok();
+            woken_at = Instant::now();
             while let Some(input) = next {
                 if !self.handle(input)? {
                     return Ok(());

@@ -14,12 +14,13 @@ use plurix_jobs::State;
 
 use crate::client::join::observer_options;
 use crate::drain::REQUEST_PERIOD;
+use crate::pacer::{Pacer, backoff};
 use crate::run::hosts::layout::{self, Layout};
 use crate::threads::{lock, spawn};
 
-/// Interval between polls of the membership, and the initial delay before rejoining.
+/// Minimum interval between polls of the membership, and the initial delay before rejoining.
 const PERIOD: Duration = Duration::from_millis(40);
-const REJOIN_DELAY_MAX: Duration = Duration::from_millis(250);
+const PERIOD_MAX: Duration = Duration::from_secs(1);
 /// Time without membership after which the reason is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
@@ -121,13 +122,13 @@ impl Presence {
 
 /// Joins the cluster, and rejoins after every lost session, until the `Presence` is dropped.
 fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>) {
-    let (mut delay, mut report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
+    let (mut outage_start, mut is_reported) = (Instant::now(), false);
     loop {
         let latest = shared.upgrade().and_then(|it| lock(&it).address.clone());
         let joined = Station::join(latest.as_ref().unwrap_or(address), options.clone());
         let result = joined.and_then(|mut station| {
             let result = observe(&mut station, options, shared);
-            (delay, report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
+            (outage_start, is_reported) = (Instant::now(), false);
             result
         });
         let Some(view) = shared.upgrade() else {
@@ -135,13 +136,13 @@ fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>)
         };
         lock(&view).joined_at = None;
         if let Err(error) = result
-            && report_at.take_if(|at| *at < Instant::now()).is_some()
+            && outage_start.elapsed() > REPORT_AFTER
+            && !std::mem::replace(&mut is_reported, true)
         {
             lock(&view).problem = Some(format!("cannot join the cluster: {error}"));
         }
         drop(view);
-        sleep(delay);
-        delay = REJOIN_DELAY_MAX.min(delay + PERIOD / 4);
+        sleep(backoff(outage_start).max(PERIOD));
     }
 }
 
@@ -153,11 +154,13 @@ fn observe(
 ) -> plurix::Result<()> {
     let (joined_at, incarnation) = (Instant::now(), station.incarnation());
     let (mut stored, mut requested_at) = (Vec::new(), None::<Instant>);
+    let mut pacer = Pacer::new(PERIOD, PERIOD_MAX);
     // Stop observing if the station's identity changes. That happens when the cluster removes the
     // station and it rejoins automatically, possibly under another number.
     while options.station.is_none_or(|it| it == station.number())
         && station.incarnation() == incarnation
     {
+        let polled_at = Instant::now();
         station.latest()?;
         // This transaction also refreshes the member list.
         let changed = station.transaction(|tx| {
@@ -193,7 +196,7 @@ fn observe(
             view.wants_rebalance &= !wanted.wants_rebalance;
         }
         drop(view);
-        sleep(PERIOD);
+        sleep(pacer.pause_after(polled_at.elapsed()));
     }
     Ok(())
 }
