@@ -69,7 +69,6 @@ pub use options::{CheckpointOptions, RestorePoint, ServerOptions};
 use peers::Peers;
 use plurix_net::{Address, ConnectError, ListenError, Listener, Spinner};
 use replica::Replicated;
-pub use replica::Witness;
 use shards::ShardService;
 pub use store_only::StoreServer;
 pub use temp_dir::TemporaryDir;

@@ -64,8 +64,8 @@ pub use inspect::{
 pub use manifest::{Checkpoint, Origin};
 pub use options::Options;
 pub use real::{
-    MappedSegment, RealDisk, RealShardDisk, StoreOnlyDirectory, WitnessState, WitnessStore,
-    boot_id, install_snapshot, mark_recovering, prepare_incoming_dir, remove_heap,
+    MappedSegment, RealDisk, RealShardDisk, StoreOnlyDirectory, boot_id, install_snapshot,
+    mark_recovering, prepare_incoming_dir, remove_heap,
 };
 pub use replay::{Recovered, TornTail};
 pub use shards::{SHARDS_DIRECTORY, ShardDisk, ShardError, ShardStore, ShardWriter};

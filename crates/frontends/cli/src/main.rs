@@ -47,7 +47,6 @@ mod top;
 #[cfg(feature = "research")]
 mod trace;
 mod units;
-mod witness;
 
 use std::process::ExitCode;
 
@@ -115,10 +114,7 @@ fn main() -> ExitCode {
     };
     logging.init();
     plurix::retain_freed_memory();
-    let is_member = matches!(
-        command,
-        Command::PageServer(_) | Command::Station(_) | Command::Witness(_)
-    );
+    let is_member = matches!(command, Command::PageServer(_) | Command::Station(_));
     if is_member && let Err(error) = output::start_background_writer() {
         output::eprint_line(format_args!("error: cannot start a thread: {error}"));
         return Exit::Failed.into();
@@ -141,7 +137,6 @@ fn main() -> ExitCode {
         Command::Members(options) => members::run(&options),
         Command::Drain(options) => drain::drain(&options),
         Command::AddHost(options) => drain::add_host(&options),
-        Command::Witness(options) => witness::run(&options),
         #[cfg(feature = "research")]
         Command::Trace(command) => trace::run(command, &matches),
         #[cfg(feature = "research")]

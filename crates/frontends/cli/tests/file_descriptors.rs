@@ -66,25 +66,24 @@ fn server_without_free_descriptors_backs_off_and_recovers() {
 }
 
 #[test]
-fn cluster_with_witness_forms_despite_idle_connections() {
+fn cluster_forms_despite_idle_connections() {
     let dir = Scratch::new();
     let socket = |name: &str| dir.join(format!("{name}.socket"));
     let address = |name: &str| format!("unix:{}", socket(name));
-    let peers = ["a", "b", "w"].map(address).join(",");
-    let start_flooded = |(role, name): (&str, &str)| {
+    let peers = ["a", "b", "c"].map(address).join(",");
+    let start_flooded = |name: &str| {
         let (heap, listen) = (dir.join(name), address(name));
-        let line = format!("{role} --dir {heap} --listen {listen} --peers {peers}");
+        let line = format!("page-server --dir {heap} --listen {listen} --peers {peers}");
         let member = Member::spawn(with_fd_limit(&line));
         let idle = open_idle_connections(|| UnixStream::connect(socket(name)));
         (member, idle)
     };
     // Flood each member with idle connections while it waits for its peers. Server `a`, which
     // creates the cluster, starts last.
-    let members = [("witness", "w"), ("page-server", "b"), ("page-server", "a")];
-    let _members = members.map(start_flooded);
+    let _members = ["c", "b", "a"].map(start_flooded);
     wait_until("all members", || {
         let list = page_servers(&peers);
-        let has_role = |role: &&str| list.iter().any(|it| it["role"] == *role);
-        ["leader", "voter", "witness"].iter().all(has_role)
+        let count = |role: &str| list.iter().filter(|it| it["role"] == role).count();
+        (count("leader"), count("voter")) == (1, 2)
     });
 }

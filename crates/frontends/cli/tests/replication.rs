@@ -380,63 +380,6 @@ fn any_page_server_serves_read_only_snapshots() {
 }
 
 #[test]
-fn two_page_servers_and_witness_tolerate_one_failure() {
-    let dir = Scratch::new();
-    let path = |name: &str| dir.join(name).to_string();
-    let addresses = ["one", "two", "three"].map(|name| format!("unix:{}.socket", path(name)));
-    let both = format!("{},{}", addresses[0], addresses[1]);
-    let start = |index: usize| {
-        let (heap, listen) = (path(["one", "two"][index]), &addresses[index]);
-        let line = format!("page-server --dir {heap} --listen {listen} --peers {both}");
-        Member::start(&line)
-    };
-    let list = || page_servers(&both);
-    let wait_for_members = |count: usize| {
-        wait_until("all members to catch up", || {
-            let list = list();
-            let is_caught_up = |it: &Value| {
-                let roles = ["leader", "voter", "witness"];
-                roles.iter().any(|role| it["role"] == *role) && it["lag"] == 0
-            };
-            list.len() == count && list.iter().all(is_caught_up)
-        });
-    };
-    let mut servers = [start(0), start(1)].map(Some);
-    wait_for_members(2);
-    text(&format!("members add {} --join {both}", addresses[2]));
-    let witness = || {
-        let (dir, listen) = (path("three"), &addresses[2]);
-        let line = format!("witness --dir {dir} --listen {listen} --peers {both}");
-        Member::start_ready(&line).0
-    };
-    let mut third = witness();
-    wait_for_members(3);
-    let station = Member::station(&both);
-    let mut bank = Workload::bank(&both, None);
-    bank.wait_for_commits(100);
-
-    let leader = list().into_iter().find(|it| it["role"] == "leader");
-    let leader = usize::from(leader.unwrap()["address"] == addresses[1]);
-    servers[leader] = None;
-    bank.wait_for_commits(100);
-    servers[leader] = Some(start(leader));
-    wait_until("the failed server to rejoin", || {
-        let list = list();
-        list.len() == 3 && list.iter().all(|it| it["role"] != "unreachable")
-    });
-    drop(third);
-    bank.wait_for_commits(100);
-    third = witness();
-    bank.finish();
-    let files = files_in(&dir.join("three"));
-    let bytes: u64 = files.iter().map(|it| it.metadata().unwrap().len()).sum();
-    assert!(bytes < 64 << 10, "the witness stores {bytes} bytes");
-    for member in [station, third] {
-        member.terminate();
-    }
-}
-
-#[test]
 fn invalid_replication_options_are_reported() {
     let dir = Scratch::new();
     let server = format!("page-server --dir {dir}/heap --listen unix:{dir}/a");

@@ -93,7 +93,7 @@ pub use plurix_memory::{interpose_libc_io, simd};
 pub use plurix_server::{
     Checkpoint, CheckpointId, CheckpointOptions, Monitor, PageServer, RestorePoint, ServerError,
     ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, StoreServer, TemporaryDir,
-    Witness, checkpoints,
+    checkpoints,
 };
 #[doc(hidden)]
 pub use plurix_sys::private;

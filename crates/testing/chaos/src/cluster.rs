@@ -182,9 +182,8 @@ impl Cluster {
         let leader = wait_for(Instant::now(), SETTLE_TIMEOUT, || {
             self.check_processes()?;
             let servers = self.files.status().map_or(Vec::new(), |it| it.servers);
-            let is_caught_up = |server: &ServerStatus| match server.role.as_str() {
-                "leader" | "voter" => server.lag == Some(0),
-                role => role == "witness",
+            let is_caught_up = |server: &ServerStatus| {
+                matches!(server.role.as_str(), "leader" | "voter") && server.lag == Some(0)
             };
             let all_caught_up =
                 servers.len() == self.scenario.servers && servers.iter().all(is_caught_up);
@@ -244,29 +243,23 @@ impl Cluster {
 
     fn start_server(&mut self, index: usize) -> Result<()> {
         let scenario = &self.scenario;
-        let is_witness = self.settings.witness && index + 1 == scenario.servers;
-        let is_standalone = scenario.servers == 1 && !is_witness;
-        let subcommand = if is_witness { "witness" } else { "page-server" };
-        let mut command = self.command(Node::Server(index), &self.settings.plurix, subcommand);
+        let is_standalone = scenario.servers == 1;
+        let mut command = self.command(Node::Server(index), &self.settings.plurix, "page-server");
         command.arg("--dir").arg(self.files.heap(index));
-        if is_witness {
-            command.args(scenario.durable.then_some("--durable"));
-        } else {
-            let timeout = scenario.failure_timeout.as_millis();
-            let durability = durability_name(scenario.durable);
-            command
-                .arg("--segment-bytes=20MiB")
-                .args(&scenario.checkpoints)
-                .arg(format!("--durability={durability}"))
-                .arg(format!("--heap-bytes={HEAP_BYTES}"))
-                .arg(format!("--failure-timeout={timeout}ms"))
-                .arg(format!("--listen={}", self.files.socket(index)));
-        }
+        let timeout = scenario.failure_timeout.as_millis();
+        let durability = durability_name(scenario.durable);
+        command
+            .arg("--segment-bytes=20MiB")
+            .args(&scenario.checkpoints)
+            .arg(format!("--durability={durability}"))
+            .arg(format!("--heap-bytes={HEAP_BYTES}"))
+            .arg(format!("--failure-timeout={timeout}ms"))
+            .arg(format!("--listen={}", self.files.socket(index)));
         if is_standalone {
             command.arg(format!("--listen={}", self.topology.listen_address()));
         } else {
             command.arg(format!("--peers={}", self.server_addresses()));
-            if is_witness || self.settings.networks {
+            if self.settings.networks {
                 command.arg(format!("--listen={}", self.server_address(index)));
             }
         }

@@ -73,9 +73,6 @@ struct Options {
     /// Number of page servers. With --networks, each has its own network namespace.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     page_servers: u8,
-    /// Make the last page server a witness, which votes but stores no pages.
-    #[arg(long, requires = "page_servers")]
-    witness: bool,
     /// Target number of transactions per second and worker.
     #[arg(long, default_value_t = 300)]
     rate: u64,
@@ -182,7 +179,6 @@ fn settings(options: &Options) -> Result<Settings> {
         workers: options.workers.map(|workers| workers as usize),
         rate: options.rate,
         servers: options.page_servers.into(),
-        witness: options.witness,
         networks: options.networks,
         plurix,
         directory: std::path::absolute(directory)?,
@@ -218,11 +214,10 @@ fn check_saved_run(directory: &Path, falsify: Option<Falsification>) -> Result<E
 
 fn reproduction_hint(settings: &Settings) -> String {
     let networks = if settings.networks { " --networks" } else { "" };
-    let witness = if settings.witness { " --witness" } else { "" };
     let workers = settings.workers.map(|it| format!(" --workers {it}"));
     format!(
         "to reproduce: cargo xtask chaos --page-servers {} --seed {} --minutes {} --round {} \
-         --rate {}{}{networks}{witness}\n\
+         --rate {}{}{networks}\n\
          histories, write-ahead log and process output: {}",
         settings.servers,
         settings.seed,

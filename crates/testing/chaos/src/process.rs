@@ -57,7 +57,7 @@ impl Drop for Process {
     }
 }
 
-/// A page server or witness process.
+/// A page server process.
 #[derive(Debug)]
 pub(crate) struct ServerProcess {
     pub(crate) process: Process,

@@ -50,8 +50,6 @@ pub struct Settings {
     pub rate: u64,
     /// Number of page servers.
     pub servers: usize,
-    /// Whether the last page server is a witness.
-    pub witness: bool,
     /// Whether nodes run in separate network namespaces.
     pub networks: bool,
     /// Path of the `plurix` executable under test.

@@ -204,8 +204,6 @@ pub struct ServerRole {
     pub servers: Vec<String>,
     /// `None` on the leader. Otherwise `Some(leader)`, with the leader's address if it is known.
     pub redirect: Option<Option<String>>,
-    /// Whether this server is a witness, which votes but stores no pages.
-    pub is_witness: bool,
 }
 
 impl ServerRole {
@@ -215,9 +213,7 @@ impl ServerRole {
         let can_serve = match caller {
             ClientKind::Station => false,
             ClientKind::Server => true,
-            ClientKind::Reader | ClientKind::Shards => {
-                cluster != ClusterId::default() && !self.is_witness
-            }
+            ClientKind::Reader | ClientKind::Shards => cluster != ClusterId::default(),
         };
         self.redirect.clone().filter(|_| !can_serve)
     }

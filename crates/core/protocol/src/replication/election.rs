@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use noraft::Message;
 use plurix_wire::message::replication::{LogId, ToServer, Vote};
-use plurix_wire::server_membership::{Role, Server};
+use plurix_wire::server_membership::Role;
 use plurix_wire::{Generation, ServerId, Term};
 
 use super::{Replica, node_id, raft_term, to_raft_position};
@@ -64,8 +64,7 @@ impl Replica {
             peer.is_connected = false;
         }
         if self.leadership.is_some() {
-            // A witness is sent only records that the responsive followers have, so this disconnect
-            // may unblock replication to it.
+            // Another follower may now be needed for the quorum, so send its deferred records.
             self.replicate(now, false);
         }
         if process_exited && self.leader == Some(server) && !self.has_leader_exited {
@@ -118,7 +117,7 @@ impl Replica {
         }
         self.reset_election_timer(now);
         let own = self.servers.get(self.id());
-        if self.is_witness || own.is_none_or(|own| own.role == Role::Learner) {
+        if own.is_none_or(|own| own.role == Role::Learner) {
             return;
         }
         let campaign = Campaign {
@@ -187,7 +186,7 @@ impl Replica {
     }
 
     pub(super) fn on_pre_vote(&mut self, now: Time, from: ServerId, term: Term, last: LogId) {
-        if self.may_have_live_leader(now) || self.truncate_witness_log(from, last) {
+        if self.may_have_live_leader(now) {
             return;
         }
         if term <= self.term() {
@@ -200,31 +199,6 @@ impl Replica {
             // The sender's log is behind this server's, so campaign immediately.
             self.campaign_by(now);
         }
-    }
-
-    /// Resolves the deadlock in which a witness has acknowledged records that no other server has.
-    ///
-    /// A witness never votes for a log that is behind its own. If every other voter reports such a
-    /// log, a power failure has destroyed the remaining records. The witness then truncates its log
-    /// and restarts as recovering, which leads to a new generation. Returns whether it did so.
-    fn truncate_witness_log(&mut self, from: ServerId, last: LogId) -> bool {
-        if !self.is_witness {
-            return false;
-        }
-        self.candidate_positions.insert(from, last);
-        let positions = &self.candidate_positions;
-        let has_reported = |it: &Server| it.id == self.id() || positions.contains_key(&it.id);
-        let have_all_reported = self.voters().all(has_reported);
-        let longest = positions.values().max().copied().unwrap_or_default();
-        if !have_all_reported || longest >= self.log.last_position() {
-            return false;
-        }
-        let common = self.log.find_common_position(longest);
-        self.hard_state.truncate_to = Some(common.map_or(0, |common| common.index));
-        self.hard_state.is_recovering = true;
-        self.save_hard_state();
-        self.restart();
-        true
     }
 
     pub(super) fn on_pre_vote_grant(&mut self, now: Time, from: ServerId, term: Term) {

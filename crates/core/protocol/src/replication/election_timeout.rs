@@ -48,7 +48,6 @@ impl Replica {
     pub(super) fn wait_for_leader(&mut self, now: Time) {
         self.last_leader_contact = now;
         self.campaign = None;
-        self.candidate_positions.clear();
         self.reset_election_timer(now);
     }
 

@@ -8,10 +8,6 @@
 //! This is the thrifty optimization of Moraru, Andersen and Kaminsky ("There Is More Consensus in
 //! Egalitarian Parliaments", SOSP 2013, section 6.3). The other followers receive the records
 //! shortly afterward in larger batches, which saves wake-ups.
-//!
-//! A witness acknowledges records without storing them. While the full replicas are responsive, it
-//! is therefore sent only records that they already have. Losing the leader and its disk then loses
-//! no commit.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,7 +19,6 @@ use plurix_wire::server_membership::{Role, Server};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{ServerId, Term};
 
-use super::membership::LAG_MAX;
 use super::{Command, Replica, node_id, raft_term, to_raft_position};
 use crate::{Span, Time};
 
@@ -192,10 +187,6 @@ impl Replica {
                 continue;
             }
             let mut needs_heartbeat = is_heartbeat;
-            let end = match self.is_witness(server) {
-                true => self.end_for_witness(now, newest),
-                false => newest,
-            };
             let can_defer = !is_for_all && self.can_defer(server);
             while let Some(peer) = self.peers.get_mut(&server).filter(|it| it.is_connected) {
                 let progress = &mut peer.progress;
@@ -208,8 +199,8 @@ impl Replica {
                         progress.probe();
                     }
                 }
-                let after = progress.sent.unwrap_or(end);
-                let has_records = after < end && progress.can_send();
+                let after = progress.sent.unwrap_or(newest);
+                let has_records = after < newest && progress.can_send();
                 if has_records && can_defer && progress.sent.is_some() {
                     let leadership = self.leadership.as_mut().expect("only a leader replicates");
                     leadership.deferred_until.get_or_insert(now + THRIFTY_DELAY);
@@ -221,10 +212,8 @@ impl Replica {
                 }
                 let found = match &last {
                     _ if !has_records => Some((Bytes::new(), after)),
-                    Some((from, records, to)) if *from == after && *to <= end => {
-                        Some((records.clone(), *to))
-                    }
-                    _ => self.log.encode(after, end, self.settings.append_bytes_max),
+                    Some((from, records, to)) if *from == after => Some((records.clone(), *to)),
+                    _ => self.log.encode(after, self.settings.append_bytes_max),
                 };
                 let Some((records, to)) = found else {
                     progress.needs_snapshot = true;
@@ -271,7 +260,7 @@ impl Replica {
     fn can_defer(&self, server: ServerId) -> bool {
         let rank = |server| {
             let peer = self.peers.get(&server)?;
-            let is_responsive = peer.is_connected && peer.progress.is_probed && !peer.is_witness;
+            let is_responsive = peer.is_connected && peer.progress.is_probed;
             is_responsive.then_some((peer.progress.is_slow, server))
         };
         let own = rank(server);
@@ -283,24 +272,6 @@ impl Replica {
             before += usize::from(is_voter && rank(other.id).is_some_and(comes_first));
         }
         before >= voters / 2 && !self.servers.is_changing()
-    }
-
-    /// Returns the last log position that may be sent to a witness.
-    fn end_for_witness(&self, now: Time, newest: LogId) -> LogId {
-        let Some(leadership) = &self.leadership else {
-            return newest;
-        };
-        let others = self.servers.with_roles(&[Role::Voter, Role::Leaving]);
-        let others = others.filter(|server| {
-            let peer = self.peers.get(&server.id);
-            let is_reachable = peer.is_some_and(|peer| peer.is_connected && !peer.is_witness);
-            let acked_at = leadership.last_ack(server.id).max(leadership.started);
-            is_reachable && now.since(acked_at) <= self.settings.election_timeout
-        });
-        let matched = others.filter_map(|server| self.match_index(server.id));
-        let slowest = matched.filter(|it| it + LAG_MAX >= newest.index).min();
-        let position = slowest.and_then(|matched| self.log.position_at(matched));
-        position.unwrap_or(newest)
     }
 
     /// Handles a follower's reply to an append.

@@ -78,23 +78,17 @@ impl Log {
         last.map_or(self.base_commit, |record| record.stamp.number)
     }
 
-    /// Encodes the records after `after` up to and including `until`, and returns them with the
-    /// position of the last one.
+    /// Encodes the records after `after`, and returns them with the position of the last one.
     ///
     /// The output is limited to `bytes_max` bytes, except that it holds at least one record if any
     /// is available. Returns `None` if the records were compacted.
-    pub(super) fn encode(
-        &self,
-        after: LogId,
-        until: LogId,
-        bytes_max: usize,
-    ) -> Option<(Bytes, LogId)> {
+    pub(super) fn encode(&self, after: LogId, bytes_max: usize) -> Option<(Bytes, LogId)> {
         let begin = after.index.checked_sub(self.base.index)? as usize;
         let mut encoded = Vec::new();
         let mut end = after;
         for record in self.records.range(begin.min(self.records.len())..) {
             let is_full = !encoded.is_empty() && encoded.len() + record.encoded_bytes() > bytes_max;
-            if is_full || end >= until {
+            if is_full {
                 break;
             }
             record.encode(WIRE_SEGMENT, CommitNumber(0), &mut encoded);
@@ -172,17 +166,17 @@ mod tests {
     #[test]
     fn records_round_trip_and_compaction_drops_oldest() {
         let mut log = log(&[1, 1, 2, 4, 4]);
-        let (first, last) = (position(1, 1), log.last_position());
-        let (bytes, end) = log.encode(first, last, 1).unwrap();
+        let first = position(1, 1);
+        let (bytes, end) = log.encode(first, 1).unwrap();
         assert_eq!((decode(&bytes).unwrap().len(), end), (1, position(1, 2)));
-        let (bytes, end) = log.encode(first, last, 1 << 20).unwrap();
+        let (bytes, end) = log.encode(first, 1 << 20).unwrap();
         assert_eq!((decode(&bytes).unwrap().len(), end), (4, position(4, 5)));
         assert!(decode(&bytes.slice(..bytes.len() - 8)).is_err());
         log.compact(3, 0);
         assert_eq!(log.base(), position(2, 3));
         assert_eq!(log.last_position(), position(4, 5));
         assert_eq!(log.commit_at(3), CommitNumber(3));
-        assert!(log.encode(position(1, 2), log.last_position(), 1).is_none());
+        assert!(log.encode(position(1, 2), 1).is_none());
         assert_eq!(log.find_common_position(position(1, 5)), None);
     }
 }

@@ -86,8 +86,6 @@ pub struct InitialState {
     pub checkpoint: u64,
     /// The log records after `base`.
     pub records: Vec<Record>,
-    /// Whether this server is a witness, which votes but stores no heap and never leads.
-    pub is_witness: bool,
 }
 
 /// An input to a [`Replica`].
@@ -99,8 +97,6 @@ pub enum Event {
         server: ServerId,
         /// The address at which the peer can be reached.
         address: String,
-        /// Whether the peer is a voting-only witness.
-        is_witness: bool,
     },
     /// The connection to a peer was lost.
     Disconnected {
@@ -155,7 +151,6 @@ pub enum Command {
 struct Peer {
     address: String,
     is_connected: bool,
-    is_witness: bool,
     progress: Progress,
 }
 
@@ -201,11 +196,6 @@ pub struct Replica {
     leadership: Option<LeaderState>,
     /// When this server starts its next election.
     election_deadline: Time,
-    /// Set if this server only votes and never leads.
-    is_witness: bool,
-    /// On a witness, the last log position of each server that has sent a pre-vote request since
-    /// there last was a leader.
-    candidate_positions: BTreeMap<ServerId, LogId>,
     commands: VecDeque<Command>,
     is_stopped: bool,
 }
@@ -273,8 +263,6 @@ impl Replica {
             campaign: None,
             leadership: None,
             election_deadline: now,
-            is_witness: start.is_witness,
-            candidate_positions: BTreeMap::new(),
             commands: VecDeque::new(),
             is_stopped: false,
         };
@@ -291,14 +279,9 @@ impl Replica {
             return;
         }
         match event {
-            Event::Connected {
-                server,
-                address,
-                is_witness,
-            } => {
+            Event::Connected { server, address } => {
                 let peer = self.peers.entry(server).or_default();
                 (peer.address, peer.is_connected) = (address, true);
-                peer.is_witness = is_witness;
                 peer.progress = Progress::default();
                 self.advance_membership();
             }
@@ -387,25 +370,10 @@ impl Replica {
         server == self.id() || peer.is_some_and(|peer| peer.is_connected)
     }
 
-    /// Returns whether `server` is a peer that is known to be a witness.
-    #[must_use]
-    pub fn is_witness(&self, server: ServerId) -> bool {
-        let peer = self.peers.get(&server);
-        peer.is_some_and(|peer| peer.is_witness)
-    }
-
     /// Returns the position of the last record in the log.
     #[must_use]
     pub fn last_position(&self) -> LogId {
         self.log.last_position()
-    }
-
-    /// Returns the log position and the latest heap commit at index `records`, if that part of the
-    /// log is retained.
-    #[must_use]
-    pub fn position_at(&self, records: u64) -> Option<(LogId, CommitNumber)> {
-        let position = self.log.position_at(records)?;
-        Some((position, self.log.commit_at(records)))
     }
 
     /// Returns the Raft commit index: the number of records that a quorum is known to have.

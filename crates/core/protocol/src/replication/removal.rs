@@ -21,7 +21,7 @@ pub(super) struct MembershipRequest {
 /// Why the leader refused to remove a member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RemovalRefused {
-    /// No member that can lead would remain.
+    /// No voter would remain.
     #[error("it is the last page server that stores the heap; add another one first")]
     LastServer,
     /// Too few of the remaining voters are available.
@@ -59,14 +59,13 @@ impl Replica {
         if leaving.is_empty() {
             return Some(Ok(()));
         }
-        if remaining.iter().all(|server| self.is_witness(server.id)) {
+        if remaining.is_empty() {
             return Some(Err(RemovalRefused::LastServer));
         }
         let probed = request.probed?;
         let (available, unavailable): (Vec<&Server>, Vec<_>) =
             (remaining.iter()).partition(|server| self.is_available(server, probed));
-        let can_lead = available.iter().any(|server| !self.is_witness(server.id));
-        if can_lead && 2 * available.len() > remaining.len() {
+        if 2 * available.len() > remaining.len() {
             return Some(Ok(()));
         }
         let waited = self.leadership.as_ref()?.last_heartbeat?.since(probed);

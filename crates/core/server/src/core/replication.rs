@@ -19,7 +19,6 @@ use plurix_wire::message::{
     CheckpointStatus, FETCH_PAGES_MAX, FollowerPages, PageRange, ServerStatus,
 };
 use plurix_wire::mutant::{self, Mutant};
-use plurix_wire::server_membership::Role;
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{Durability, ServerId, Term};
 
@@ -37,9 +36,6 @@ pub struct ReplicaConfig {
     pub servers: Vec<String>,
     /// Whether this server bootstraps the cluster: no other server has its heap yet.
     pub is_founder: bool,
-    /// Whether this server acts as a witness and never leads. Used by the simulator, whose
-    /// witnesses do store a heap.
-    pub is_witness: bool,
     /// Limits and timeouts of the replication protocol.
     pub settings: replication::Settings,
 }
@@ -115,7 +111,6 @@ impl<D: Disk> Core<D> {
             servers,
             checkpoint,
             records,
-            is_witness: config.is_witness,
         };
         core.replica = Some(Replica::new(now, start, config.settings));
         Ok((core, recovered))
@@ -358,7 +353,6 @@ impl<D: Disk> Core<D> {
             let role = match replica.is_connected_to(server.id) {
                 _ if is_leader => "leader",
                 false => "unreachable",
-                true if server.role == Role::Voter && replica.is_witness(server.id) => "witness",
                 true => server.role.name(),
             };
             ServerStatus {

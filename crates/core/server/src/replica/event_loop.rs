@@ -64,7 +64,7 @@ impl PageServer {
         let id = replica.id();
         check_member(&options, (id, &bootstrap.own_address), replica.servers())?;
         let (address, dialed) = (bootstrap.own_address.clone(), Arc::clone(&wakers.dialed));
-        let links = ReplicaLinks::new(address, (id, false), info.cluster, &options, dialed);
+        let links = ReplicaLinks::new(address, id, info.cluster, &options, dialed);
         let address = bootstrap.own_address.clone();
         let mut server = Self::new((core, info), peers, address, options, wakers, origin)?;
         server.replicated = Some(Replicated {
@@ -124,23 +124,6 @@ impl PageServer {
                 let leader = leader.and_then(|leader| replicated.links.address(leader));
                 let chunk = SnapshotChunk::NotLeader(leader.map(str::to_owned));
                 self.peers.send(connection, &ToServer::Snapshot(chunk));
-            }
-            ToServer::RequestPosition => {
-                let replica = self.core.replica().filter(|it| it.leader_term().is_some());
-                let found = replica.and_then(|it| Some((it, it.position_at(it.committed())?)));
-                if let Some((replica, (position, number))) = found {
-                    let mut servers = Vec::new();
-                    replica.committed_servers().encode(&mut servers);
-                    let generation = self.core.leader().generation();
-                    let message = ToServer::Position {
-                        term: replica.term(),
-                        committed: position,
-                        number,
-                        generation,
-                        servers,
-                    };
-                    self.peers.send(connection, &message);
-                }
             }
             ToServer::ShutDown => return Ok(LoopAction::Leave),
             message => {
@@ -238,7 +221,6 @@ impl PageServer {
         self.peers.role = ServerRole {
             servers: addresses.into_iter().collect(),
             redirect: (!is_ready).then_some(leader_address),
-            is_witness: false,
         };
         replicated.advertised = Some((is_ready, leader, servers.clone()));
     }

@@ -50,7 +50,6 @@ type DialResult = (String, Result<Connected, ConnectError>);
 #[derive(Debug)]
 struct Target {
     server: Option<ServerId>,
-    is_witness: bool,
     /// The cluster of the server at this address, if the latest attempt found a different one.
     other_cluster: Option<ClusterId>,
     is_dialing: bool,
@@ -74,7 +73,6 @@ struct Link {
 pub(crate) struct ReplicaLinks {
     own_address: String,
     id: ServerId,
-    is_witness: bool,
     cluster: ClusterId,
     credentials: Credentials,
     targets: BTreeMap<String, Target>,
@@ -92,7 +90,7 @@ impl ReplicaLinks {
     /// connection attempt finishes.
     pub(super) fn new(
         own_address: String,
-        (id, is_witness): (ServerId, bool),
+        id: ServerId,
         cluster: ClusterId,
         options: &ServerOptions,
         wake: Arc<OwnedFd>,
@@ -101,7 +99,6 @@ impl ReplicaLinks {
         let mut links = Self {
             own_address,
             id,
-            is_witness,
             cluster,
             credentials: options.credentials.clone(),
             targets: BTreeMap::new(),
@@ -122,7 +119,6 @@ impl ReplicaLinks {
         for address in addresses.filter(|address| *address != self.own_address) {
             self.targets.entry(address).or_insert_with(|| Target {
                 server: None,
-                is_witness: false,
                 other_cluster: None,
                 is_dialing: false,
                 retry_at: Instant::now(),
@@ -160,7 +156,6 @@ impl ReplicaLinks {
         let hello = ToServer::Hello {
             id: self.id,
             address: self.own_address.clone(),
-            is_witness: self.is_witness,
         };
         peers.send(connection, &hello);
         self.links.insert(connection, Link::default());
@@ -180,12 +175,7 @@ impl ReplicaLinks {
         if message.is_election() {
             debug!(target: "plurix::server", from = ?link.server, ?message, "election message");
         }
-        let ToServer::Hello {
-            id,
-            address,
-            is_witness,
-        } = message
-        else {
+        let ToServer::Hello { id, address } = message else {
             return link.server.map(|server| Event::Message(server, message));
         };
         if self.is_duplicate(id, &address) {
@@ -202,12 +192,10 @@ impl ReplicaLinks {
         self.add_targets([&address]);
         if let Some(target) = self.targets.get_mut(&address) {
             (target.server, target.backoff) = (Some(id), BACKOFF_MIN);
-            target.is_witness = is_witness;
         }
         Some(Event::Connected {
             server: id,
             address,
-            is_witness,
         })
     }
 
@@ -269,7 +257,6 @@ impl ReplicaLinks {
             Some(Event::Connected {
                 server,
                 address: address.clone(),
-                is_witness: target.is_witness,
             })
         });
         linked.collect()

@@ -1,5 +1,5 @@
 //! The I/O side of a replicated page server: joining the cluster, the connections between servers,
-//! snapshot transfer to a follower, and the witness.
+//! and snapshot transfer to a follower.
 //!
 //! Raft itself, including the election timeout, is in [`plurix_protocol::replication`].
 
@@ -8,8 +8,6 @@ mod links;
 mod snapshot_transfer;
 mod startup;
 mod transfer_link;
-mod witness;
 
 pub(crate) use event_loop::Replicated;
 pub(crate) use startup::address_of_this_host;
-pub use witness::Witness;

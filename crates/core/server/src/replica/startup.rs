@@ -55,7 +55,7 @@ pub(super) struct Bootstrap {
 
 /// Returns this server's entry in `options.servers`: the configured address if there is one, or
 /// else an entry that this server listens on.
-pub(super) fn own_address(options: &ServerOptions) -> Result<String, ServerError> {
+fn own_address(options: &ServerOptions) -> Result<String, ServerError> {
     let find = |is_own: &dyn Fn(&Address) -> bool| options.servers.iter().find(|it| is_own(it));
     let own = match &options.address {
         Some(own) => find(&|server| server == own),
@@ -135,7 +135,6 @@ impl Bootstrap {
         peers.role = ServerRole {
             servers: bootstrap.servers.clone(),
             redirect: Some(None),
-            is_witness: false,
         };
         if !has_heap {
             // A server that has Raft hard state but no heap was a cluster member and lost its heap.
@@ -321,7 +320,6 @@ impl Bootstrap {
             address: self.own_address.clone(),
             servers: self.servers.clone(),
             is_founder: self.is_founder,
-            is_witness: false,
             settings: ReplicaSettings::with_election_timeout(options.election_timeout.into_span()),
         };
         let settings = leader_settings(&options, heap_bytes);
@@ -364,7 +362,7 @@ pub(super) fn random_server_id() -> Result<ServerId, ServerError> {
 }
 
 /// Waits for `duration`, and serves incoming handshakes meanwhile.
-pub(super) fn pause(peers: &mut Peers, duration: Duration) -> Result<(), ServerError> {
+fn pause(peers: &mut Peers, duration: Duration) -> Result<(), ServerError> {
     let end = Instant::now() + duration;
     while Instant::now() < end {
         serve_handshakes(peers, duration)?;

@@ -7,7 +7,6 @@ mod install_snapshot;
 mod mount;
 mod store_only;
 mod syncer;
-mod witness;
 mod worker;
 
 use std::fs::{self, File};
@@ -32,7 +31,6 @@ pub(crate) use directory::{RealDirectory, make_directory, rename, temp_path};
 pub use install_snapshot::{install_snapshot, mark_recovering, prepare_incoming_dir, remove_heap};
 pub use store_only::StoreOnlyDirectory;
 use syncer::Syncer;
-pub use witness::{WitnessState, WitnessStore};
 use worker::Worker;
 
 const READ_WRITE: OFlags = OFlags::RDWR.union(OFlags::NOFOLLOW);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::CheckpointStatus;
 use crate::Error;
 use crate::frame::Message;
-use crate::ids::{ClusterId, CommitNumber, Generation, ServerId, Term};
+use crate::ids::{ClusterId, Generation, ServerId, Term};
 
 /// A position in the replicated log: a record's term and index. Two logs that contain the same id
 /// are identical up to that record.
@@ -41,8 +41,6 @@ pub enum ToServer {
         id: ServerId,
         /// The address at which the sender accepts connections.
         address: String,
-        /// Whether the sender is a witness, which votes but stores no pages.
-        is_witness: bool,
     },
     /// Keeps an idle connection alive.
     Heartbeat,
@@ -86,22 +84,6 @@ pub enum ToServer {
     RequestSnapshot,
     /// One chunk of a snapshot transfer.
     Snapshot(SnapshotChunk),
-    /// Asks the leader for its committed log position. A witness sends this when it has lost its
-    /// own.
-    RequestPosition,
-    /// The leader's reply to [`RequestPosition`](Self::RequestPosition).
-    Position {
-        /// The leader's term.
-        term: Term,
-        /// The last record that is replicated to a quorum.
-        committed: LogId,
-        /// The latest commit number as of `committed`.
-        number: CommitNumber,
-        /// The heap generation as of `committed`.
-        generation: Generation,
-        /// The page server membership, in its log encoding.
-        servers: Vec<u8>,
-    },
 }
 
 impl ToServer {

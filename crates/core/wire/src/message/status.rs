@@ -99,7 +99,7 @@ pub struct ServerStatus {
     pub id: u64,
     /// The address at which other servers connect to this server.
     pub address: String,
-    /// One of `leader`, `witness`, `voter`, `learner`, `joining`, `leaving`, `unreachable`
+    /// One of `leader`, `voter`, `learner`, `joining`, `leaving`, `unreachable`
     /// or `invited` (expected to join).
     pub role: String,
     /// Replication lag: the number of log records that the server may lack. Only the leader reports

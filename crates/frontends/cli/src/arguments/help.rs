@@ -10,7 +10,7 @@ pub(super) const GROUPS: [(&str, &str); 5] = [
     ("Running jobs", "run submit jobs logs cancel doctor"),
     (
         "Operating a cluster",
-        "page-server station witness members drain add-host keys checkpoint restore shutdown",
+        "page-server station members drain add-host keys checkpoint restore shutdown",
     ),
     ("Monitoring a cluster", "status top tasks inspect"),
     ("Research", "trace compare"),

@@ -20,7 +20,7 @@ use crate::client::args::QueryArgs;
 use crate::logging::LogArgs;
 use crate::{
     EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore, run,
-    shutdown, station, status, tasks, top, witness,
+    shutdown, station, status, tasks, top,
 };
 
 const EXAMPLES: &str = "\
@@ -90,8 +90,6 @@ pub(crate) enum Command {
     Drain(drain::DrainOptions),
     /// Add a host to a running job, and move stations to it.
     AddHost(drain::AddOptions),
-    /// Run a voting-only member that stores no pages.
-    Witness(witness::Options),
     /// Benchmark consistency models and checkpoint strategies, and write a report.
     #[cfg(feature = "research")]
     Compare(crate::compare::Options),

@@ -1,4 +1,4 @@
-//! How page servers, stations and witnesses report events to the user or to their supervisor.
+//! How page servers and stations report events to the user or to their supervisor.
 
 pub(crate) mod events;
 pub(crate) mod ready;

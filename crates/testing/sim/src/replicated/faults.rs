@@ -107,10 +107,7 @@ impl World {
 
     /// Kills a server and marks its heap as unreadable, if the cluster can tolerate that.
     fn corrupt_heap(&mut self, victim: usize) {
-        // Skip clusters with a witness, where the one remaining heap could be lost in the next
-        // power failure.
-        let has_witness = self.hosts.iter().any(Host::is_witness);
-        if self.hosts.len() > 2 && !has_witness && self.is_fully_replicated() {
+        if self.hosts.len() > 2 && self.is_fully_replicated() {
             self.note(format_args!("the heap of server {victim} is damaged"));
             self.stop_server(victim, false);
             self.hosts[victim].is_corrupt = true;

@@ -59,10 +59,6 @@ impl Host {
         self.config.id
     }
 
-    pub(super) fn is_witness(&self) -> bool {
-        self.config.is_witness
-    }
-
     /// Serves a follower read of `page`. The reply is empty if the server is down.
     pub(super) fn follower_read(&mut self, page: PageNumber) -> Result<FollowerPages> {
         match &mut self.core {
@@ -125,22 +121,15 @@ pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
     options.durability = durability;
     options.is_replicated = true;
     let servers: Vec<_> = (0..count).map(address).collect();
-    // A witness needs at least two servers that store the heap.
-    let has_witness = count == 3 && random.chance(20);
     let hosts = (0..count).map(|index| Host {
         machine: Machine::new(),
         options: options.clone(),
-        settings: leader::Settings {
-            // A witness takes no checkpoints.
-            checkpoint: settings.checkpoint.filter(|_| !has_witness || index != 2),
-            ..settings.clone()
-        },
+        settings: settings.clone(),
         config: ReplicaConfig {
             id: ServerId(100 + index as u64),
             address: address(index),
             servers: servers.clone(),
             is_founder: index == 0,
-            is_witness: has_witness && index == 2,
             settings: ReplicaSettings::default(),
         },
         core: None,

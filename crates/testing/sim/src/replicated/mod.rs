@@ -328,7 +328,6 @@ impl World {
         replication::Event::Connected {
             server: self.hosts[host].id(),
             address: address(host),
-            is_witness: self.hosts[host].is_witness(),
         }
     }
 
