@@ -11,7 +11,7 @@ use crate::harness::team::Team;
 const FIRST: PageNumber = PageNumber(1024);
 const PAGES: u32 = 64;
 
-/// Returns two stations with a TSO region that do not retain pages outside a `hold_window`.
+/// Returns two stations with a sequential region that do not retain pages outside a `hold_window`.
 fn two_stations(hold_window: Span) -> Team {
     let settings = Settings {
         wake_up_timeout: Span(0),
@@ -19,7 +19,7 @@ fn two_stations(hold_window: Span) -> Team {
         max_hold_window: hold_window,
         ..Settings::default()
     };
-    let (range, model) = (PageRange::new(FIRST, PAGES), Consistency::TotalStoreOrder);
+    let (range, model) = (PageRange::new(FIRST, PAGES), Consistency::Sequential);
     Team::pair(&settings, range, model, Placement::FirstTouch)
 }
 

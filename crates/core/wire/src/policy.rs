@@ -208,18 +208,10 @@ pub enum Consistency {
     /// In a team that also has other regions, a transactional region is accessible only in atomic
     /// sections, which run one at a time.
     Transactional,
-    /// Total store order as on x86 (Sewell et al., "x86-TSO", CACM 53(7), 2010), but without
-    /// fences.
-    ///
-    /// Like sequential consistency, except that a load may return a value that is up to a
-    /// millisecond stale, until the worker next blocks. A worker can therefore keep reading a page
-    /// while another worker writes to it.
-    TotalStoreOrder,
 }
 
 choice!(Consistency {
     Weak = "weak",
     Sequential = "sequential",
     Transactional = "transactional",
-    TotalStoreOrder = "tso",
 });

@@ -189,7 +189,7 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
     for options in [
         "--checkpoint-interval 10ms",
         "--model sequential --on-failure shrink",
-        "--model tso",
+        "--model sequential",
         "--model transactional",
     ] {
         println!("{options}");

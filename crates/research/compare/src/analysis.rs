@@ -173,7 +173,7 @@ impl<'o> Runs<'_, 'o> {
     /// Returns the models, ordered from weak to transactional, followed by the transactional
     /// variants.
     pub(crate) fn models(&self) -> Vec<&'o str> {
-        const ORDER: [&str; 4] = ["weak", "tso", "sequential", "transactional"];
+        const ORDER: [&str; 3] = ["weak", "sequential", "transactional"];
         let position = |model| ORDER.iter().take_while(|it| **it != model).count();
         let models = self.values(|it| (position(it.model.as_str()), it.model.as_str()));
         models.into_iter().map(|(_, model)| model).collect()

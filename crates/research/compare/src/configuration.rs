@@ -26,7 +26,7 @@ const NONBLOCKING_VARIANTS: [(&str, &str); 3] = [
 ];
 /// The consistency models in which stations exchange pages directly. Only these support a block
 /// size, message logging and snooping.
-const PAGE_MODELS: [&str; 3] = ["weak", "sequential", "tso"];
+const PAGE_MODELS: [&str; 2] = ["weak", "sequential"];
 /// Time of a single failure, as a fraction of the failure-free running time. A study with a minimum
 /// duration uses that instead, so that all of its runs lose the same amount of work.
 const FAILURE_AT: f64 = 0.5;

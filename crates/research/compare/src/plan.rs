@@ -434,7 +434,8 @@ mod tests {
         assert!(error_after_replacing("\"1gbit\"", "\"fast\"").contains("network 'fast'"));
         assert!(error_after_replacing("{n}", "9").contains("needs a size"));
         assert!(error_after_replacing("name = \"lu\"", "name = \"fft\"").contains("named fft"));
-        assert!(error_after_replacing("\"adaptive\"", "\"tso\"").contains("cannot combine tso"));
+        let unsupported = error_after_replacing("\"adaptive\"", "\"transactional\"");
+        assert!(unsupported.contains("cannot combine transactional"));
         assert!(error_after_replacing("precision = ", "precision = -").contains("at least 0"));
         assert!("title = 3".parse::<Plan>().is_err());
     }

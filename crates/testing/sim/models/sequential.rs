@@ -1,9 +1,6 @@
 //! Model 5: a team that shares two sequentially consistent pages, under all interleavings of
 //! messages and worker steps, with a team crash possible at any point.
 //!
-//! The same model checks total store order, where a load may observe an earlier memory state, but
-//! never one older than the worker has already observed.
-//!
 //! Abstractions: `wake_up_timeout` and `page_hold_time` are zero, so a station never holds a page
 //! until its worker has used it, which allows more page transfers than production does. Time
 //! advances only when no other step is possible. Two states are equal if all stations have the same
@@ -46,8 +43,6 @@ struct Station {
     /// Index of the next operation in the script.
     pc: usize,
     is_blocked: bool,
-    /// The latest memory state that the worker has observed, as a prefix length of `Team::stores`.
-    observed_stores: u8,
     /// The barrier at which the worker is waiting.
     pending_barrier: Option<usize>,
 }
@@ -59,10 +54,6 @@ struct Team {
     channels: PeerChannels,
     /// The value last stored to each page.
     bytes: [u8; 2],
-    /// All stores in global order, as page index and value.
-    stores: Vec<(usize, u8)>,
-    /// For each barrier, the number of stores before the last worker arrived.
-    stores_at_barrier: Vec<u8>,
     /// Number of times that a page was revoked from a worker that was about to use it.
     revocations: u8,
     crashes: u8,
@@ -87,7 +78,6 @@ struct Setup {
     max_revocations: u8,
     /// Injected bug: a station acknowledges an invalidation but keeps reading its copy.
     ignores_invalidation: bool,
-    consistency: Consistency,
 }
 
 impl Op {
@@ -105,19 +95,18 @@ impl Op {
 }
 
 impl Station {
-    fn new(rank: u16, size: u16, consistency: Consistency) -> Self {
+    fn new(rank: u16, size: u16) -> Self {
         let settings = Settings {
             wake_up_timeout: Span(0),
             page_hold_time: Span(0),
             max_hold_window: Span(0),
-            invalidation_delay: Span(1),
             read_ahead: 1,
             ..Settings::default()
         };
         let mut peer = Peer::new(Rank(rank), size, settings, MockView::default());
         assert!(peer.add_region(Region {
             range: PageRange::new(PAGES[0], PAGES.len() as u32),
-            consistency,
+            consistency: Consistency::Sequential,
             block_pages: 1,
             placement: Placement::Cyclic(1),
         }));
@@ -125,7 +114,6 @@ impl Station {
             peer: HashedPeer(peer),
             pc: 0,
             is_blocked: false,
-            observed_stores: 0,
             pending_barrier: None,
         }
     }
@@ -138,7 +126,7 @@ impl Station {
 impl Team {
     fn new(setup: &Setup, crashes: u8) -> Self {
         let size = setup.scripts.len() as u16;
-        let station = |rank| Station::new(rank, size, setup.consistency);
+        let station = |rank| Station::new(rank, size);
         Self {
             stations: (0..size).map(station).collect(),
             crashes,
@@ -185,10 +173,7 @@ impl Team {
             Store(..) | Barrier => None,
         };
         if let Some((from, found)) = loaded {
-            let may_be_older = setup.consistency == Consistency::TotalStoreOrder;
-            let is_latest = found == self.bytes[from];
-            require!(self, is_latest || may_be_older && op != Add(from), VALUES);
-            self.check_load(index, from, found);
+            require!(self, found == self.bytes[from], VALUES);
         }
         let found = loaded.map_or(0, |(_, found)| found);
         match op {
@@ -199,8 +184,7 @@ impl Team {
         }
     }
 
-    /// Arrives at a barrier, or passes it if it has opened. After passing, the worker must observe
-    /// all stores that preceded the barrier.
+    /// Arrives at a barrier, or passes it if it has opened.
     fn run_barrier(&mut self, index: usize) {
         let station = &mut self.stations[index];
         if station.pending_barrier.is_none() {
@@ -208,41 +192,20 @@ impl Team {
             station.pending_barrier = Some(barrier);
             let result = station.peer.arrive(None, BarrierKind::WithinPhase);
             require!(self, result.is_ok(), NO_ERROR);
-            // Record how many stores precede this barrier. Each arrival overwrites the count, so it
-            // is final by the time that any worker passes.
-            self.stores_at_barrier.resize(barrier + 1, 0);
-            self.stores_at_barrier[barrier] = self.stores.len() as u8;
         }
         let station = &mut self.stations[index];
         let barrier = station.pending_barrier.unwrap_or_default();
         station.is_blocked = station.peer.interval().0 as usize == barrier;
         if !station.is_blocked {
             station.pending_barrier = None;
-            station.observed_stores = station.observed_stores.max(self.stores_at_barrier[barrier]);
             station.pc += 1;
         }
-    }
-
-    /// Checks that a loaded value belongs to a memory state no older than the last one that the
-    /// worker observed.
-    fn check_load(&mut self, index: usize, page: usize, found: u8) {
-        let observed_stores = self.stations[index].observed_stores;
-        let value_at = |moment: usize| {
-            let last = self.stores[..moment].iter().rfind(|(to, _)| *to == page);
-            last.map_or(0, |(_, value)| *value)
-        };
-        let mut moments = usize::from(observed_stores)..=self.stores.len();
-        let moment = moments.find(|moment| value_at(*moment) == found);
-        let moment = moment.map(|moment| moment as u8);
-        require!(self, moment.is_some(), MONOTONIC_LOADS);
-        self.stations[index].observed_stores = moment.unwrap_or(observed_stores);
     }
 
     fn store(&mut self, index: usize, page: usize, value: u8) {
         let view = self.stations[index].peer.view_mut();
         assert!(view.store(PAGES[page], 0, value));
         self.bytes[page] = value;
-        self.stores.push((page, value));
     }
 
     fn deliver(&mut self, setup: &Setup, from: Rank, to: Rank) {
@@ -280,11 +243,7 @@ impl Team {
         for page in PAGES {
             let stations = || self.stations.iter();
             let count = |least| stations().filter(|it| it.access(page) >= least).count();
-            let excluded = match setup.consistency {
-                Consistency::TotalStoreOrder => Access::Write,
-                _ => Access::Read,
-            };
-            let has_single_writer = count(Access::Write) == 0 || count(excluded) == 1;
+            let has_single_writer = count(Access::Write) == 0 || count(Access::Read) == 1;
             let owners = stations().filter(|it| it.peer.sharing(page).is_some());
             let has_one_owner = owners.count() <= 1;
             require!(self, has_single_writer, SINGLE_WRITER);
@@ -295,7 +254,6 @@ impl Team {
     }
 }
 
-const MONOTONIC_LOADS: &str = "a worker's loads observe memory states in store order";
 const SINGLE_WRITER: &str = "a writer has the only copy";
 const SINGLE_OWNER: &str = "a page has at most one owner";
 
@@ -358,7 +316,6 @@ fn setup(scripts: &'static [Script], crashes: u8, max_revocations: u8) -> Setup 
         crashes,
         max_revocations,
         ignores_invalidation: false,
-        consistency: Consistency::Sequential,
     }
 }
 
@@ -435,16 +392,12 @@ const TRANSITIVE_CAUSALITY: &[Script] = &[
 ];
 
 #[test]
-fn loads_are_monotonic_in_total_store_order() {
+fn loads_respect_causality() {
     for (name, scripts) in [
-        ("total store order, buffering", STORE_BUFFERING),
-        ("total store order, message passing", MESSAGE_PASSING),
-        ("total store order, causality", TRANSITIVE_CAUSALITY),
-        ("total store order, adding", ADDING),
+        ("sequential, message passing", MESSAGE_PASSING),
+        ("sequential, causality", TRANSITIVE_CAUSALITY),
     ] {
-        let mut setup = setup(scripts, 0, 1);
-        setup.consistency = Consistency::TotalStoreOrder;
-        check::verify(name, &setup);
+        check::verify(name, &setup(scripts, 0, 1));
     }
 }
 
@@ -454,11 +407,7 @@ fn pushed_copies_are_up_to_date() {
         ("update push", UPDATE_PUSH),
         ("update push, three stations", UPDATE_PUSH_THREE),
     ] {
-        for consistency in [Consistency::Sequential, Consistency::TotalStoreOrder] {
-            let mut setup = setup(scripts, 0, 4);
-            setup.consistency = consistency;
-            check::verify(&format!("{}, {name}", consistency.name()), &setup);
-        }
+        check::verify(&format!("sequential, {name}"), &setup(scripts, 0, 4));
     }
 }
 

@@ -69,7 +69,6 @@ settings! {
     /// | home migration | `migrate_homes = false` |
     /// | migratory sharing detection | `migratory_probe_interval = 1` |
     /// | hold window | `max_hold_window = Span(0)` |
-    /// | delayed invalidation | `invalidation_delay = Span(0)` |
     /// | deferred stores in a message log | `min_deferred_store_bytes = usize::MAX` |
     ///
     /// [`without_heuristics`](Self::without_heuristics) switches off all of these. Page retention
@@ -164,7 +163,7 @@ settings! {
         /// station that needs something held here, so requests are served again.
         max_holding_wait: Span = Span::from_micros(200), SPANS;
 
-        // Retention and invalidation of sequential pages
+        // Retention of sequential pages
 
         /// Maximum time for which a page is retained for a waiting worker that has not been
         /// scheduled yet.
@@ -188,8 +187,6 @@ settings! {
         max_retention: Span = Span::from_millis(1000), SPANS;
         /// Additional retention time per rank, so that two stations do not time out simultaneously.
         retention_per_rank: Span = Span::from_millis(10), SPANS;
-        /// Maximum time until a remote store becomes visible under total store order.
-        invalidation_delay: Span = Span::from_millis(1), SPANS;
 
         // Message logging
 
@@ -214,7 +211,6 @@ impl Settings {
             migrate_homes: false,
             migratory_probe_interval: 1,
             max_hold_window: Span(0),
-            invalidation_delay: Span(0),
             min_deferred_store_bytes: usize::MAX,
             ..Self::default()
         }

@@ -44,7 +44,7 @@ pub(crate) struct Options {
 /// The configuration of a job, apart from its command line.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct StartOptions {
-    /// Consistency model: weak, tso, sequential or transactional. It applies to all regions of a
+    /// Consistency model: weak, sequential or transactional. It applies to all regions of a
     /// Rust program [default: as the program chooses]. For an unmodified executable, weak delays
     /// every invalidation and sequential none [default: chosen for each page]
     #[arg(long, value_name = "MODEL")]

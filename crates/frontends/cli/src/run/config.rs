@@ -102,14 +102,14 @@ pub(super) fn resolve(
     {
         "--keep-checkpoints and --compress cannot be combined with --checkpoint none"
     } else if snoops && (is_native || !exchanges_pages) {
-        "--snoop requires a team with --model weak, tso or sequential, because other stations \
+        "--snoop requires a team with --model weak or sequential, because other stations \
          exchange no pages"
     } else if snoops && placement.checkpoints.is_none() {
         "--snoop cannot be combined with --checkpoint none, because only checkpoints use its pages"
     } else if snoops && options.stations == 1 && !is_executable {
         "--snoop requires --stations 2 or more, because a single station exchanges no pages"
     } else if options.station_cache_bytes.is_some() && (exchanges_pages || is_executable) {
-        "--station-cache-bytes does not limit executables or teams with --model weak, tso or \
+        "--station-cache-bytes does not limit executables or teams with --model weak or \
          sequential; remove it"
     } else {
         let app = app.into_app(placement)?;

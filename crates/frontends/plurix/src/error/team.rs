@@ -149,7 +149,7 @@ pub enum TeamError {
     TooManyRegions(usize),
     /// Cells were used in a region whose consistency model does not make stores visible without
     /// synchronization.
-    #[error("cells require Consistency::Sequential or TotalStoreOrder, but this region is {0}")]
+    #[error("cells require Consistency::Sequential, but this region is {0}")]
     CellsUnsupported(Consistency),
     /// In a team with mixed consistency models, a worker accessed a transactional region outside an
     /// atomic section.

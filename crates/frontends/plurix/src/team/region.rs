@@ -159,7 +159,7 @@ pub(super) struct RegionRecord {
     placement: u32,
     /// Consecutive pages per station, for cyclic placement.
     stripe_pages: u32,
-    /// 0 for weak, 1 for sequential, 2 for transactional, 3 for total store order.
+    /// 0 for weak, 1 for sequential, 2 for transactional.
     consistency: u32,
 }
 
@@ -185,7 +185,6 @@ impl RegionRecord {
                 Consistency::Weak => 0,
                 Consistency::Sequential => 1,
                 Consistency::Transactional => 2,
-                Consistency::TotalStoreOrder => 3,
             },
         }
     }

@@ -1,6 +1,5 @@
-//! Litmus tests for the consistency models. Each test has an outcome that sequential consistency
-//! forbids (Lamport 1979). Total store order (TSO) allows only the one caused by reordering a store
-//! with a later load. Test names follow Alglave, Maranget and Tautschnig, *Herding cats*, 2014.
+//! Litmus tests for sequential consistency. Each test has an outcome that the model forbids
+//! (Lamport 1979). Test names follow Alglave, Maranget and Tautschnig, *Herding cats*, 2014.
 //!
 //! In round `r` every store writes `r`, so a load returns either `r` or an older, smaller value.
 
@@ -64,17 +63,9 @@ struct LitmusRun {
     rounds: u64,
     /// Whether to access variables with `write_from` and `read_into` instead of cells.
     use_slice_copies: bool,
-    consistency: Consistency,
 }
 
 impl LitmusRun {
-    /// Returns whether this is the store-buffering test under TSO, which allows the outcome that
-    /// sequential consistency forbids.
-    fn may_be_reordered(&self) -> bool {
-        let is_tso = self.consistency == Consistency::TotalStoreOrder;
-        is_tso && self.litmus.name == LITMUS_TESTS[0].name
-    }
-
     fn store(&self, worker: &Worker<'_>, region: Region<u64>, at: usize, new: u64) -> Result<()> {
         if self.use_slice_copies {
             return worker.write_from(region, at, &[new]);
@@ -99,7 +90,7 @@ impl Program for LitmusRun {
     type Output = [u64; 4];
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u64>> {
-        let options = RegionOptions::default().consistency(self.consistency);
+        let options = RegionOptions::default().consistency(Consistency::Sequential);
         setup.region_with(2 * WORDS_PER_PAGE, &options)
     }
 
@@ -122,7 +113,7 @@ impl Program for LitmusRun {
                 let count = ops.iter().filter(|op| matches!(op, Load(_))).count();
                 loads.extend(found[..count].iter().map(|found| *found == round));
             }
-            let is_allowed = loads != self.litmus.forbidden || self.may_be_reordered();
+            let is_allowed = loads != self.litmus.forbidden;
             assert!(is_allowed, "{} in round {round}", self.litmus.name);
             for (sum, is_new) in new.iter_mut().zip(loads) {
                 *sum += u64::from(is_new);
@@ -135,23 +126,18 @@ impl Program for LitmusRun {
 #[test]
 fn forbidden_litmus_outcomes_never_occur() {
     let cluster = Cluster::local(0).unwrap();
-    let models = [Consistency::Sequential, Consistency::TotalStoreOrder];
-    let cases = models.into_iter().flat_map(|model| {
-        let tests = LITMUS_TESTS.iter();
-        tests.flat_map(move |litmus| [(litmus, false, model), (litmus, true, model)])
-    });
-    for (number, (litmus, use_slice_copies, consistency)) in cases.enumerate() {
+    let cases = LITMUS_TESTS.iter().flat_map(|it| [(it, false), (it, true)]);
+    for (number, (litmus, use_slice_copies)) in cases.enumerate() {
         let stations = litmus.workers.len() as u16;
         let options = TeamOptions::new(&format!("litmus-{number}")).stations(stations);
         let run = LitmusRun {
             litmus,
             rounds: 3000,
             use_slice_copies,
-            consistency,
         };
         let found = outputs(cluster.address(), &options, &run);
         eprintln!(
-            "{}, {consistency}: {:?} of 3000 loads found the new value",
+            "{}: {:?} of 3000 loads found the new value",
             litmus.name, found[0]
         );
     }

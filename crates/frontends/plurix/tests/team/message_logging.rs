@@ -14,11 +14,7 @@ use plurix::{Cluster, Interrupt, Result};
 use super::{program, run_with_replacement};
 
 const PHASES: u64 = 6;
-const MODELS: [Consistency; 3] = [
-    Consistency::Weak,
-    Consistency::Sequential,
-    Consistency::TotalStoreOrder,
-];
+const MODELS: [Consistency; 2] = [Consistency::Weak, Consistency::Sequential];
 /// A flag that is never set.
 const UNSET_FLAG: u32 = 1;
 
@@ -265,7 +261,7 @@ fn replacement_replays_lock_and_counter_order() {
         &[(5, LATE_TICKET)],
         &[(1, LATE_TICKET)],
     ];
-    for (model, scenario) in MODELS.into_iter().zip(scenarios) {
+    for (model, scenario) in MODELS.into_iter().cycle().zip(scenarios) {
         for ((phase, worker), times) in run_hash_chain(chain_team(model), failures(scenario)) {
             let is_reexecuted = worker / 2 == scenario[0].0 / 2 && phase <= 3;
             let expected = 1 + usize::from(is_reexecuted);
@@ -283,7 +279,7 @@ fn survivors_do_not_roll_back_under_repeated_failures() {
         (0, 2 * LATE_TICKET - 30),
     ]);
     let intervals = [None, Some(Duration::ZERO), Some(Duration::from_millis(5))];
-    for (model, interval) in MODELS.into_iter().zip(intervals) {
+    for (model, interval) in MODELS.into_iter().cycle().zip(intervals) {
         let mut options = chain_team(model);
         options.checkpoints = interval.map(CheckpointPolicy::every);
         for ((phase, worker), times) in run_hash_chain(options, scenario) {

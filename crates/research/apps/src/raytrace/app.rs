@@ -65,7 +65,7 @@ pub struct Options {
     #[arg(long, value_name = "PIXELS", default_value_t = 32,
           value_parser = clap::value_parser!(u32).range(8..=512))]
     pub tile: u32,
-    /// Render with a team that shares the scene and image under this consistency model: weak, tso,
+    /// Render with a team that shares the scene and image under this consistency model: weak,
     /// sequential or transactional [default: one task per tile]
     #[arg(long, value_name = "MODEL")]
     pub model: Option<Consistency>,

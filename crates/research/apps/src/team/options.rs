@@ -11,9 +11,8 @@ pub struct TeamArguments {
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..))]
     pub workers: u16,
-    /// Consistency model: weak (writes become visible at synchronization), tso (total store order),
-    /// sequential, or transactional (writes commit at barriers, and a failure does not roll back
-    /// other stations)
+    /// Consistency model: weak (writes become visible at synchronization), sequential, or
+    /// transactional (writes commit at barriers, and a failure does not roll back other stations)
     #[arg(long, value_name = "MODEL", default_value_t)]
     pub model: Consistency,
     /// Amount of memory fetched per page fault: a power of two from 4KiB to 64KiB. Applies to weak

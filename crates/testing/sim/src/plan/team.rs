@@ -187,7 +187,7 @@ fn draw_region(index: u64, random: &mut Random) -> Region {
         consistency: random.pick(&[
             Consistency::Weak,
             Consistency::Sequential,
-            Consistency::TotalStoreOrder,
+            Consistency::Sequential,
         ]),
         block_pages: random.pick(&[1, 1, 2, 4]),
         placement: random.pick(&[

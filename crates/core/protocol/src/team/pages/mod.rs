@@ -5,12 +5,12 @@
 //! effect on its pages. Regions of different models coexist in a team: each access and each message
 //! belongs to one protocol, and every protocol takes part in every checkpoint.
 //!
-//! | event | `weak` (home-based release consistency) | `sequential` (also total store order) |
+//! | event | `weak` (home-based release consistency) | `sequential` |
 //! |---|---|---|
-//! | access: `access` | Fetches a copy from the home. The first store to a copy creates a twin. | Fetches a copy from the owner. A store needs ownership and the invalidation of all other copies, which total store order may delay. |
+//! | access: `access` | Fetches a copy from the home. The first store to a copy creates a twin. | Fetches a copy from the owner. A store needs ownership and the invalidation of all other copies. |
 //! | message: `handle`, `on_pages_loaded` | Assigns homes, serves copies and applies diffs. | Forwards requests to the owner. Invalidates copies and acknowledges that. |
-//! | release: `release`, `is_released`, `take_write_notices` | Flushes diffs to the homes, waits for acknowledgments and issues write notices. | Nothing, because a writer has the only copy. Total store order waits for all invalidation acknowledgments. |
-//! | acquire: `acquire` | Invalidates the copies named in the write notices. | Applies delayed invalidations. |
+//! | release: `release`, `is_released`, `take_write_notices` | Flushes diffs to the homes, waits for acknowledgments and issues write notices. | Nothing, because a writer has the only copy. |
+//! | acquire: `acquire` | Invalidates the copies named in the write notices. | Nothing. |
 //! | barrier: `quiesce`, `arrive`, `can_pass`, `pass` | Release and acquire in one exchange. Homes migrate to sole writers. | Waits until no page is in transit, so that each has an owner at a checkpoint. Pushes copies needed after the barrier. |
 //! | checkpoint: `begin_checkpoint`, `rewrite`, `has_unloaded_pages` | Homes write-protect their dirty pages to detect the next store. | Owners do the same. |
 //!

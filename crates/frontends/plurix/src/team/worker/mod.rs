@@ -172,9 +172,9 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Returns atomic access to one element of a sequential or total-store-order region. Any worker
-    /// may load and store a cell at any time, without barriers or locks, and all workers observe
-    /// the stores in the same order.
+    /// Returns atomic access to one element of a sequential region. Any worker may load and store a
+    /// cell at any time, without barriers or locks, and all workers observe the stores in the same
+    /// order.
     ///
     /// ```no_run
     /// # use plurix::team::{Region, Worker};
@@ -191,8 +191,8 @@ impl<'t> Worker<'t> {
     pub fn cell<T: Plain + Number>(&self, region: Region<T>, index: usize) -> Result<Cell<'_, T>> {
         let (offset, _) = region.locate(&(index..index.saturating_add(1)))?;
         match (&self.memory, region.consistency()) {
-            (Memory::Pages(pages), model) if has_cells(model) => pages.cell(offset),
-            (Memory::Threads(threads), model) if has_cells(model) => {
+            (Memory::Pages(pages), Consistency::Sequential) => pages.cell(offset),
+            (Memory::Threads(threads), Consistency::Sequential) => {
                 threads.trace(Event::RacyAccess(offset));
                 Ok(threads.view.cell(offset)?)
             }
@@ -299,7 +299,7 @@ impl<'t> Worker<'t> {
             Memory::Threads(threads) => &threads.view,
             Memory::Heap(_) => return None,
         };
-        has_cells(region.consistency()).then_some(view)
+        (region.consistency() == Consistency::Sequential).then_some(view)
     }
 
     /// Waits until `range` can be accessed without a page fault.
@@ -442,10 +442,4 @@ impl<'t> Worker<'t> {
 
 fn bytes_of<T>(count: usize) -> u64 {
     (count * size_of::<T>()) as u64
-}
-
-/// Returns whether regions of this model allow racy accesses.
-fn has_cells(model: Consistency) -> bool {
-    use Consistency::{Sequential, TotalStoreOrder};
-    matches!(model, Sequential | TotalStoreOrder)
 }

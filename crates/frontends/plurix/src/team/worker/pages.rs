@@ -1,4 +1,4 @@
-//! The worker backend for page-based regions (weak, sequential and total store order).
+//! The worker backend for page-based regions (weak and sequential).
 
 use std::sync::Arc;
 use std::time::Instant;

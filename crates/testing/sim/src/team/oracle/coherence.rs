@@ -9,8 +9,7 @@
 //! For sequential pages, checked at all times:
 //!
 //! - A page has at most one owner.
-//! - If one station has write access, no other has write access. Except in total store order, no
-//!   other has read access either.
+//! - If one station has write access, no other has any access.
 //!
 //! Source: the invariants of the page protocols in `plurix_protocol::team`. Full-map directories
 //! are due to Censier and Feautrier, "A new solution to coherence problems in multicache systems",
@@ -31,8 +30,7 @@ pub(crate) fn check(regions: &[Region], peers: &[&Peer<View>]) -> Result<()> {
     for region in regions {
         for page in region.range.pages() {
             match region.consistency {
-                Consistency::Sequential => check_owned(page, peers, Access::Read)?,
-                Consistency::TotalStoreOrder => check_owned(page, peers, Access::Write)?,
+                Consistency::Sequential => check_owned(page, peers)?,
                 _ if same_interval => check_weak(page, peers)?,
                 _ => {}
             }
@@ -41,9 +39,8 @@ pub(crate) fn check(regions: &[Region], peers: &[&Peer<View>]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `page` has at most one owner, and that no other station has `excluded` access while
-/// one has write access.
-fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Result<()> {
+/// Checks that `page` has at most one owner, and that a writer has the only copy.
+fn check_owned(page: PageNumber, peers: &[&Peer<View>]) -> Result<()> {
     let ranks = |predicate: &dyn Fn(&Peer<View>, PageNumber) -> bool| {
         let peers = peers.iter().filter(|peer| predicate(peer, page));
         peers.map(|peer| peer.rank()).collect::<Vec<_>>()
@@ -54,7 +51,7 @@ fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Res
         "page {page} has several owners: {owners:?}"
     );
     let writers = ranks(&|peer, page| peer.view().access(page) == Access::Write);
-    let others = ranks(&|peer, page| peer.view().access(page) >= excluded);
+    let others = ranks(&|peer, page| peer.view().access(page) >= Access::Read);
     require!(
         writers.is_empty() || others.len() == 1,
         "{writers:?} can write page {page} while {others:?} have access"

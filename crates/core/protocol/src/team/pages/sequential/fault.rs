@@ -190,20 +190,14 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Invalidates the copies of owned pages before a write. Under total store order the pages
-    /// become writable without waiting for the acknowledgments.
+    /// Invalidates the copies of owned pages before a write.
     fn invalidate_copies(&mut self, range: PageRange) {
-        let is_tso = self.pages.is_tso(range.first);
         let mut copysets: Vec<(PageNumber, RankSet)> = Vec::new();
         for page in range.pages() {
             let copyset = self.pages.copysets.take(page);
             let pushes = &mut self.pages.pushes;
             pushes.on_invalidated(page, copyset.clone(), self.context.interval);
             copysets.push((page, copyset.clone()));
-            if is_tso {
-                self.pages.unacked_invalidations += copyset.len();
-                continue;
-            }
             self.pages.entry(page).requested = Access::Write;
             self.pages.in_flight += 1;
             let pending = PendingWrite {
@@ -214,9 +208,6 @@ impl<V: View> Sequential<'_, V> {
         }
         for (range, ranks) in group_by_value(&copysets) {
             self.send_invalidations(range, ranks, self.context.rank);
-        }
-        if is_tso {
-            self.make_writable(range.pages().collect());
         }
     }
 }

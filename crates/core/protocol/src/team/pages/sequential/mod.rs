@@ -16,14 +16,12 @@
 //!
 //! **Invariants**
 //! 1. A writer has the only copy: a page becomes writable once the whole copyset has acknowledged
-//!    the invalidation. Under total store order, [stale copies](delayed_invalidation) may remain
-//!    readable, but never writable.
+//!    the invalidation.
 //! 2. A page has exactly one owner, or its ownership is in transit in exactly one message.
 //! 3. When all workers of a team wait at a barrier, only [pushed copies](update_push) are in
 //!    flight, so each page belongs to one station's checkpoint shard.
 //! 4. A page that a worker has waited for is retained long enough for that worker to make progress.
 
-mod delayed_invalidation;
 mod fault;
 mod migratory;
 mod serve;
@@ -31,7 +29,7 @@ mod state;
 mod update_push;
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{Grant, GrantContent, Pages, Release, SequentialMessage, ToPeer};
+use plurix_wire::message::peer::{Grant, GrantContent, Pages, SequentialMessage, ToPeer};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank, RankSet};
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -44,7 +42,6 @@ use super::{Access, Bound, Consistency, PageProtocol, ProtocolState, Region, Sha
 use crate::page_set::PageSet;
 use crate::team::hold_window::Resource;
 use crate::{Span, Time};
-use delayed_invalidation::DelayedInvalidations;
 use fault::needs_request;
 use migratory::MigratoryDetector;
 use serve::RemoteRequest;
@@ -54,7 +51,7 @@ use update_push::PushPredictor;
 /// The sequential consistency protocol: its state, borrowed together with the station's context.
 type Sequential<'a, V> = Bound<'a, SequentialPages, V>;
 
-/// A station's state for sequential and total-store-order pages.
+/// A station's state for sequential pages.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SequentialPages {
     regions: Regions<Entry>,
@@ -79,15 +76,11 @@ pub(super) struct SequentialPages {
     in_flight: u64,
     /// Outstanding requests for write access.
     pending_writes: FxHashMap<PageNumber, PendingWrite>,
-    delayed: DelayedInvalidations,
-    /// Number of unacknowledged invalidations of pages that are already writable (total store order
-    /// only).
-    unacked_invalidations: u64,
     /// Remote requests that cannot be served yet.
     deferred: Vec<RemoteRequest>,
     /// Maximum time for which a contended page is retained while workers wait for other pages.
     retention_timeout: Span,
-    /// When deferred requests and delayed invalidations must be reconsidered.
+    /// When deferred requests must be reconsidered.
     next_check: Time,
 }
 
@@ -151,7 +144,7 @@ impl SequentialPages {
 
 impl<V: View> PageProtocol for Sequential<'_, V> {
     fn claims(&self, model: Consistency) -> bool {
-        [Consistency::Sequential, Consistency::TotalStoreOrder].contains(&model)
+        model == Consistency::Sequential
     }
 
     fn add_region(&mut self, region: Region) -> bool {
@@ -280,23 +273,6 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
         }
     }
 
-    fn is_released(&self) -> bool {
-        self.pages.unacked_invalidations == 0
-    }
-
-    fn acquire(&mut self, _: &[PageRange]) {
-        self.apply_invalidations();
-    }
-
-    fn refresh_range(&mut self, _: PageRange) {
-        self.apply_invalidations();
-    }
-
-    fn pass(&mut self, _: &Release) -> Result<(), Error> {
-        self.apply_invalidations();
-        Ok(())
-    }
-
     fn quiesce(&mut self) -> bool {
         self.pages.read_predictor.end_sequence();
         self.pages.write_predictor.end_sequence();
@@ -305,7 +281,7 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
         self.pages.lost_pages.clear();
         self.context.hold_window.reset_contention();
         self.retry_deferred();
-        let is_quiescent = self.pages.in_flight == 0 && self.is_released();
+        let is_quiescent = self.pages.in_flight == 0;
         if is_quiescent {
             self.push_copies();
         }
@@ -360,7 +336,6 @@ impl<V: View> Sequential<'_, V> {
 
     /// Installs requested copies. Some may already be present because they were also pushed.
     fn on_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
-        self.apply_invalidations();
         let mut missing = Vec::new();
         for page in pages.range.pages() {
             let entry = self.pages.entry(page);
@@ -380,7 +355,6 @@ impl<V: View> Sequential<'_, V> {
 
     /// Installs pushed copies. A request that crossed the push still gets its own reply.
     fn on_pushed_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
-        self.apply_invalidations();
         for page in pages.range.pages() {
             let entry = self.pages.entry(page);
             let is_missing = entry.state == State::Invalid;
@@ -402,7 +376,6 @@ impl<V: View> Sequential<'_, V> {
 
     /// Takes ownership of the granted pages.
     fn on_grant(&mut self, from: Rank, grant: &Grant) -> Result<(), Error> {
-        self.apply_invalidations();
         let (pages, content, copyset) = (&grant.pages, grant.content, &grant.copyset);
         for page in pages.range.pages() {
             let entry = self.pages.entry(page);
@@ -441,36 +414,27 @@ impl<V: View> Sequential<'_, V> {
     /// Records that `from` has invalidated its copies of `range`.
     fn on_invalidation_ack(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
         for page in range.pages() {
-            if let Some(pending) = self.pages.pending_writes.get_mut(&page) {
-                pending.acked.insert(from);
-            } else {
-                let unacked = &mut self.pages.unacked_invalidations;
-                ensure(*unacked > 0, from, "unexpected invalidation acknowledgment")?;
-                *unacked -= 1;
-            }
+            let Some(pending) = self.pages.pending_writes.get_mut(&page) else {
+                let violation = "unexpected invalidation acknowledgment";
+                return Err(Error::Violation(from, violation));
+            };
+            pending.acked.insert(from);
         }
         self.complete_writes(range);
         Ok(())
     }
 
-    /// Completes the pending writes in `range` whose copies have all been invalidated, or whose
-    /// invalidation may be [delayed](delayed_invalidation).
+    /// Completes the pending writes in `range` whose copies have all been invalidated.
     fn complete_writes(&mut self, range: PageRange) {
-        let is_tso = self.pages.is_tso(range.first);
-        let (mut ready, mut unacked) = (Vec::new(), 0);
+        let mut ready = Vec::new();
         for page in range.pages() {
             if let Some(pending) = self.pages.pending_writes.get(&page)
                 && let Some(copyset) = &pending.copyset
+                && (copyset.difference_len(&pending.acked) == 0
+                    || mutant::triggers(Mutant::StoreEarly))
             {
-                let remaining = copyset.difference_len(&pending.acked);
-                if remaining == 0 || is_tso || mutant::triggers(Mutant::StoreEarly) {
-                    ready.push(page);
-                    unacked += remaining;
-                }
+                ready.push(page);
             }
-        }
-        if is_tso {
-            self.pages.unacked_invalidations += unacked;
         }
         for page in &ready {
             self.pages.pending_writes.remove(page);

@@ -15,7 +15,7 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank, RankSet};
 
 use super::state::State;
-use super::{Access, PageProtocol as _, Sequential, View};
+use super::{Access, Sequential, View};
 use crate::team::pages::group_by_value;
 use crate::{Span, Time};
 
@@ -68,10 +68,9 @@ impl RemoteRequest {
 }
 
 impl<V: View> Sequential<'_, V> {
-    /// Retries the deferred requests, and applies delayed invalidations that are due.
+    /// Retries the deferred requests.
     pub(super) fn retry_deferred(&mut self) {
         self.pages.next_check = Time(u64::MAX);
-        self.poll_invalidations();
         for request in std::mem::take(&mut self.pages.deferred) {
             self.serve(request);
         }
@@ -101,7 +100,7 @@ impl<V: View> Sequential<'_, V> {
     fn disposition(&mut self, page: PageNumber, request: RemoteRequest) -> Disposition {
         let entry = *self.pages.entry(page);
         let RemoteRequest::Fetch(fetch) = request else {
-            return match !self.pages.is_tso(page) && self.should_retain(page, request) {
+            return match self.should_retain(page, request) {
                 true => Disposition::Defer,
                 false => Disposition::Invalidate,
             };
@@ -113,7 +112,6 @@ impl<V: View> Sequential<'_, V> {
         let reduces_access = fetch.is_write || entry.state == State::Exclusive;
         match entry.state {
             _ if is_in_transit => Disposition::Defer,
-            state if state.is_owned() && !self.is_released() => Disposition::Defer,
             State::Invalid | State::Copy => Disposition::Forward(entry.owner),
             // Defer the request if the page arrived for a worker that has not run yet. Otherwise
             // two stations could pass the page back and forth forever.
@@ -257,9 +255,7 @@ impl<V: View> Sequential<'_, V> {
             (entry.state, entry.owner) = (State::Invalid, new_owner);
         }
         self.context.statistics.count_invalidations(range);
-        if self.pages.is_tso(range.first) {
-            self.delay_invalidation(range);
-        } else if !mutant::triggers(Mutant::KeepCopy) {
+        if !mutant::triggers(Mutant::KeepCopy) {
             self.context.view.set_access(range, Access::None);
         }
         self.context
