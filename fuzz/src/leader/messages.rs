@@ -63,7 +63,6 @@ impl World {
                     input.near(1) as u32,
                 )),
                 snapshot: CommitNumber(input.near(self.history.logged)),
-                allow_follower_read: input.rarely(4),
             },
             7 => Request::Evict {
                 pages: self.ranges(input),

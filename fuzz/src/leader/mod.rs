@@ -333,7 +333,6 @@ impl World {
             | ToStation::Status(_)
             | ToStation::Stopping
             | ToStation::Checkpointed(_)
-            | ToStation::FollowerPages(_)
             | ToStation::Holders(_)
             | ToStation::QueryResponse(_) => {}
             ToStation::StoreOrders(orders) => self.check_store_orders(orders),

@@ -1,6 +1,6 @@
 //! A reference model of the heap at every commit, against which every batch is checked.
 
-use plurix_wire::message::{Batch, Delta, FetchedPage, PageContent, StreamItem, Welcome};
+use plurix_wire::message::{Batch, Delta, FetchedPage, StreamItem, Welcome};
 use plurix_wire::{
     CommitId, CommitNumber, Incarnation, PAGE_BYTES, PageBytes, PageNumber, WriteSet,
 };
@@ -124,12 +124,6 @@ impl History {
     fn check_page(&self, page: &FetchedPage) {
         let (base, end) = (page.base.0, page.held_from.0);
         assert!(base <= end);
-        if let PageContent::OnFollower(unchanged_since) = page.content {
-            let contents = self.page_at(page.page, base);
-            let mut between = unchanged_since.0..=base;
-            assert!(page.deltas.is_empty() && unchanged_since.0 <= base);
-            return assert!(between.all(|number| contents == self.page_at(page.page, number)));
-        }
         let mut received = Box::new(page.content.to_page());
         assert_eq!(received, self.page_at(page.page, base));
         let mut since = page.deltas.iter().peekable();

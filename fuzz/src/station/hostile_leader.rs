@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use plurix_protocol::station::Station;
 use plurix_wire::message::{
-    Batch, CacheLineUpdate, CommitRejection, Delta, FetchedPage, FollowerPage, FollowerPages,
-    Member, PageCacheLines, PageContent, SessionRejection, StreamItem, ToStation, Violation,
-    Welcome,
+    Batch, CacheLineUpdate, CommitRejection, Delta, FetchedPage, Member, PageCacheLines,
+    PageContent, SessionRejection, StreamItem, ToStation, Violation, Welcome,
 };
 use plurix_wire::{
     Coherence, CommitNumber, CommitSequence, Generation, Incarnation, PAGE_BYTES, PageNumber,
@@ -118,29 +117,6 @@ impl HostileLeader {
         }
     }
 
-    /// Generates a follower's reply, whose pages may or may not have been requested.
-    pub(super) fn follower_pages(&self, input: &mut Input<'_>) -> FollowerPages {
-        let copy = |input: &mut Input<'_>| FollowerPage {
-            page: input.pick(&self.requested).unwrap_or_default(),
-            since: CommitNumber(input.near(0)),
-            content: match input.below(4) {
-                0 => PageContent::Zero,
-                1 => PageContent::OnFollower(CommitNumber(input.near(0))),
-                _ => {
-                    let value = input.byte();
-                    let length = if input.rarely(8) { 7 } else { PAGE_BYTES };
-                    PageContent::Bytes(vec![value; length].into())
-                }
-            },
-        };
-        FollowerPages {
-            term: Term(input.near(self.term)),
-            generation: Generation(input.near(0) as u32),
-            through: CommitNumber(input.near(self.through)),
-            pages: (0..input.below(6)).map(|_| copy(input)).collect(),
-        }
-    }
-
     fn page(&self, input: &mut Input<'_>, station: &Station) -> FetchedPage {
         let page = input.pick(&self.requested).unwrap_or_default();
         let length = input.near(PAGE_BYTES as u64).min(2 * PAGE_BYTES as u64) as usize;
@@ -158,7 +134,7 @@ impl HostileLeader {
             base: CommitNumber(base),
             held_from: CommitNumber(input.near(self.through.max(base))),
             content: match input.below(2) {
-                _ if input.rarely(16) => PageContent::OnFollower(CommitNumber(input.near(base))),
+                _ if input.rarely(16) => PageContent::Bytes(Bytes::new()),
                 0 => PageContent::Zero,
                 _ => PageContent::Bytes(Bytes::from(vec![input.byte(); length])),
             },

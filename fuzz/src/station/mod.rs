@@ -80,23 +80,9 @@ impl World {
                     self.disconnect();
                 }
             }
-            14 if input.rarely(4) => self.follower_read(input),
             14 if self.is_connected => self.disconnect(),
             14 => self.connect(),
             _ => self.station.request_latest(),
-        }
-    }
-
-    /// Simulates follower reads: a follower connects, replies or fails.
-    fn follower_read(&mut self, input: &mut Input<'_>) {
-        let station = &mut self.station;
-        let result = match station.poll_follower_read() {
-            None if input.rarely(4) => station.on_follower_disconnected(),
-            None => return station.on_follower_connected(),
-            Some(_) => station.handle_follower_pages(self.leader.follower_pages(input)),
-        };
-        if result.is_err() && self.is_connected {
-            self.disconnect();
         }
     }
 

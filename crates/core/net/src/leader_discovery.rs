@@ -65,12 +65,6 @@ impl LeaderLocator {
         }
     }
 
-    /// Whether more than one page server is known.
-    #[must_use]
-    pub fn is_replicated(&self) -> bool {
-        self.known().servers.len() > 1
-    }
-
     /// Connects to the leader, or to any page server if the client only reads. Each attempt is
     /// limited by the client's timeout.
     ///

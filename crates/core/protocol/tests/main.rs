@@ -3,7 +3,6 @@
 mod checkpoint_client;
 mod discard;
 mod durability;
-mod follower_reads;
 mod harness;
 mod heap_checkpoints;
 mod invalidate_mode;

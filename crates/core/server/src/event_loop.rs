@@ -163,11 +163,6 @@ impl PageServer {
             PeerEventKind::Server(message) => {
                 return self.handle_server_message(now, connection, message);
             }
-            PeerEventKind::Reader(ToLeader::FollowerRead(ranges)) => {
-                let pages = self.core.serve_follower_read(&ranges)?;
-                self.peers
-                    .send(connection, &ToStation::FollowerPages(pages));
-            }
             // Reject a read-only station while file descriptors are scarce, because its session
             // would open every file of the checkpoint.
             PeerEventKind::Reader(_) if self.peers.lacks_descriptors() => {

@@ -155,8 +155,6 @@ mutants! {
         IgnoreLease = "ignore-lease", one in 1;
         /// A checkpoint is published although its log position is not committed yet.
         UncommittedCheckpoint = "uncommitted-checkpoint", one in 1;
-        /// A page read from a follower is accepted without checking its version.
-        TrustFollowerRead = "trust-follower-read", one in 1;
     }
     InvalidateMode {
         /// A station does not receive the invalidation of a cached page.

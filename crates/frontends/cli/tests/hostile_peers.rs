@@ -118,7 +118,6 @@ fn fetch(first: u32, count: u32, snapshot: u64) -> Request {
     Request::Fetch {
         range: PageRange::new(PageNumber(first), count),
         snapshot: CommitNumber(snapshot),
-        allow_follower_read: false,
     }
 }
 

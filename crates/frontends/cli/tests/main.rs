@@ -34,7 +34,7 @@ mod native;
 mod option_compatibility;
 mod outbox;
 mod raytrace_scenes;
-mod replica_offload;
+mod replica_checkpoints;
 mod replication;
 mod replication_links;
 mod resume;

@@ -36,12 +36,13 @@ impl Servers {
         servers
     }
 
-    /// Starts all servers with `options`, and returns their ready messages.
-    pub(crate) fn start_with(dir: &Path, options: &str) -> (Self, Vec<Value>) {
+    /// Starts all servers with `options`, and waits until they are ready.
+    pub(crate) fn start_with(dir: &Path, options: &str) -> Self {
         let mut servers = Self::new(dir, &format!("{options} --json"));
-        let members = servers.members.iter_mut().flatten();
-        let ready = members.map(Member::next_json).collect();
-        (servers, ready)
+        for member in servers.members.iter_mut().flatten() {
+            member.next_json();
+        }
+        servers
     }
 
     fn address(&self, index: usize) -> String {
@@ -435,7 +436,7 @@ fn slow_fsync_neither_causes_nor_prevents_election() {
     }
     for durability in ["replicated", "replicated-durable"] {
         let dir = Scratch::new();
-        let (mut servers, _) = Servers::start_with(&dir, &format!("--durability {durability}"));
+        let mut servers = Servers::start_with(&dir, &format!("--durability {durability}"));
         let address = servers.addresses();
         let status = || -> Value {
             let status = format!("status --join {address} --json");

@@ -45,11 +45,6 @@ pub trait Platform: fmt::Debug + Send {
         cluster: Option<ClusterId>,
     ) -> Result<(Box<dyn Link>, ClusterId), ConnectError>;
 
-    /// Returns a connection to a follower of the cluster once one is available. Never blocks.
-    fn connect_follower(&mut self, _cluster: ClusterId) -> Option<Box<dyn Link>> {
-        None
-    }
-
     /// Starts to connect to the current leader of the cluster without blocking. The channel
     /// delivers the connection, or is closed if the attempt fails. Returns `None` if a second
     /// connection cannot work better than the existing one.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use plurix::net::Address;
 
-use crate::link_emulator::{self, LinkConfig};
+use crate::link_emulator;
 use crate::message_sizes::MessageSizes;
 use crate::process::{Affinity, Process, Transport, WaitMode};
 use crate::roles::Role;
@@ -132,7 +132,7 @@ impl EchoBaseline {
     }
 
     /// Like [`start`](Self::start), but connects to the server through an emulated network link.
-    pub(crate) fn start_remote(sizes: MessageSizes, link: LinkConfig) -> Result<Self> {
+    pub(crate) fn start_remote(sizes: MessageSizes, delay: Duration) -> Result<Self> {
         let wait_mode = WaitMode::Blocking;
         let role = Role::Echo {
             listen: "127.0.0.1:0".to_owned(),
@@ -141,7 +141,7 @@ impl EchoBaseline {
         };
         let mut process = Process::spawn_role(&role, Affinity::Any)?;
         let server = process.read_line()?.parse()?;
-        let address = Address::Tcp(link_emulator::start(server, link)?.to_string());
+        let address = Address::Tcp(link_emulator::start(server, delay)?.to_string());
         let client = EchoConnection::connect(&address, sizes, wait_mode)?;
         Ok(Self { process, client })
     }

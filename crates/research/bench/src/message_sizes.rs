@@ -59,11 +59,7 @@ pub(crate) fn miss(page: PageNumber) -> Result<MessageSizes> {
         content: PageContent::Bytes(vec![1; PAGE_BYTES].into()),
         deltas: Vec::new(),
     };
-    let request = Request::Fetch {
-        range,
-        snapshot,
-        allow_follower_read: false,
-    };
+    let request = Request::Fetch { range, snapshot };
     encoded_sizes(request, StreamItem::Page(Box::new(served)))
 }
 

@@ -63,7 +63,7 @@ impl Summarize for ToLeader {
 
     fn class(&self) -> MessageClass {
         match self {
-            Self::FollowerRead(_) | Self::TeamCheckpoint { .. } => MessageClass::Page,
+            Self::TeamCheckpoint { .. } => MessageClass::Page,
             Self::StoreReport(_) => MessageClass::Heartbeat,
             Self::Request(_, request) => match request {
                 Request::Commit(_) => MessageClass::Commit,

@@ -75,7 +75,6 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
         let request = Request::Fetch {
             range: PageRange::new(first, count),
             snapshot,
-            allow_follower_read: false,
         };
         ToLeader::Request(tag, request)
     };

@@ -201,8 +201,6 @@ pub enum CoveragePoint {
         LogTruncated = "log truncated",
         /// A server was too far behind to catch up from the log, and received a snapshot.
         SnapshotTransferred = "snapshot transferred",
-        /// A page was read from a follower.
-        FollowerRead = "follower read",
     }
     /// The coverage points that only teams reach.
     TEAM {

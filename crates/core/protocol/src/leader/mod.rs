@@ -31,7 +31,6 @@
 
 mod context;
 mod events;
-mod follower_reads;
 mod heap_checkpoints;
 mod introspection;
 mod invalidate_mode;
@@ -49,7 +48,7 @@ mod version_store;
 
 use std::sync::Arc;
 
-use plurix_wire::message::{FollowerPage, SessionRejection, Status, ToStation};
+use plurix_wire::message::{SessionRejection, Status, ToStation};
 use plurix_wire::server_membership::Servers;
 use plurix_wire::team_manifest::TeamManifests;
 use plurix_wire::wal_record::{Body, Stamp};
@@ -377,19 +376,6 @@ impl Leader {
     #[must_use]
     pub fn pages_in_memory(&self) -> usize {
         self.cx.pages.resident()
-    }
-
-    /// Serves `page` from this follower's heap, or returns `None` if the page is out of bounds.
-    /// Calls `read` if the page must be loaded from the checkpoint.
-    ///
-    /// # Errors
-    /// Returns any error from `read`.
-    pub fn serve_follower_read<E>(
-        &mut self,
-        page: PageNumber,
-        read: impl FnOnce(PageNumber) -> Result<Arc<PageBytes>, E>,
-    ) -> Result<Option<FollowerPage>, E> {
-        follower_reads::serve(page, read, &mut self.cx)
     }
 
     /// Returns a member's connection, if it has one, so that the driver can look up details of the

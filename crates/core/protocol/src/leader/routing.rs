@@ -164,8 +164,6 @@ impl Leader {
                 let response = Box::new(self.query(now, &query));
                 self.cx.send(connection, ToStation::QueryResponse(response));
             }
-            // Follower reads use a dedicated connection that the driver handles.
-            ToLeader::FollowerRead(_) => result = Err(OUT_OF_ORDER),
             ToLeader::Checkpoint => {
                 if self.checkpoints.add_waiter(connection, &mut self.cx) {
                     self.request_checkpoint(now);
@@ -215,11 +213,7 @@ impl Leader {
                 self.sequencer.token.request(slot, attempt);
             }
             Request::ReturnToken => self.sequencer.token.release(slot),
-            Request::Fetch {
-                range,
-                snapshot,
-                allow_follower_read,
-            } => streams.fetch(slot, range, snapshot, allow_follower_read, cx)?,
+            Request::Fetch { range, snapshot } => streams.fetch(slot, range, snapshot, cx)?,
             Request::Evict { pages } => streams.evict(slot, &pages, &mut cx.pages)?,
             Request::Watch => streams.watch(slot),
             Request::Latest => {

@@ -2,9 +2,9 @@
 //! log where the two diverge.
 
 use noraft::{LogEntries, Message};
+use plurix_wire::ServerId;
 use plurix_wire::message::replication::{Append, AppendResponse, LogId, ToServer};
 use plurix_wire::wal_record::{Body, Record};
-use plurix_wire::{ServerId, Term};
 
 use super::{
     Command, Replica, from_raft_position, log, node_id, raft_entry, raft_term, to_raft_position,
@@ -69,9 +69,6 @@ impl Replica {
         };
         self.send(from, ToServer::AppendResponse(reply));
         if is_match && is_current {
-            if end == self.log.last_position() {
-                self.matched_term = self.term();
-            }
             self.update_recovery(append.end);
         }
     }
@@ -113,14 +110,6 @@ impl Replica {
             }
         }
         self.commands.push_back(Command::Append(records));
-    }
-
-    /// On a follower, returns the latest term in which its log was a prefix of the leader's log.
-    #[must_use]
-    pub fn matched_term(&self) -> Option<Term> {
-        let is_follower =
-            self.leadership.is_none() && !self.is_stopped && self.matched_term > Term(0);
-        is_follower.then_some(self.matched_term)
     }
 
     /// Ends recovery once this log has caught up with the length that the leader first reported.

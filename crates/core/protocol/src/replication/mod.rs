@@ -188,8 +188,6 @@ pub struct Replica {
     election_timeout: Span,
     /// The probe round in which this follower reported its oldest known log position to the leader.
     base_sent_in_round: Option<u32>,
-    /// The latest term in which this server's whole log matched the leader's.
-    matched_term: Term,
     /// The log length at which this server has regained every record that it may have acknowledged.
     recovery_target: Option<u64>,
     campaign: Option<Campaign>,
@@ -258,7 +256,6 @@ impl Replica {
             last_leader_contact: now,
             has_leader_exited: false,
             base_sent_in_round: None,
-            matched_term: Term(0),
             recovery_target: None,
             campaign: None,
             leadership: None,

@@ -27,7 +27,6 @@ mod cache;
 mod dirty;
 mod durability;
 mod eviction;
-mod follower_reads;
 mod overlay;
 mod pages;
 mod pipeline;
@@ -44,7 +43,6 @@ use crate::state_hash::Unhashed;
 use crate::{Span, Time};
 use cache::Cache;
 use dirty::DirtyPages;
-use follower_reads::FollowerReads;
 pub use pages::{InstallPages, PageMemory};
 use pipeline::Pipeline;
 use plurix_wire::message::{
@@ -172,7 +170,6 @@ pub struct Station {
     pipeline: Pipeline,
     /// Pages that have been requested but have not arrived.
     pending_fetches: PageSet,
-    follower_reads: FollowerReads,
     dirty: DirtyPages,
     /// The page that the running transaction is waiting for.
     missed_page: Option<PageNumber>,
@@ -259,7 +256,6 @@ impl Station {
             transaction: Transaction::None,
             pipeline: Pipeline::default(),
             pending_fetches: PageSet::default(),
-            follower_reads: FollowerReads::default(),
             dirty: DirtyPages::default(),
             missed_page: None,
             read_ahead_window: ReadAheadWindow::default(),

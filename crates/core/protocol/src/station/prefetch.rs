@@ -204,11 +204,9 @@ impl Station {
     fn fetch(&mut self, range: PageRange) {
         if matches!(self.state, State::Active) {
             self.pending_fetches.insert_all(range.pages());
-            self.follower_reads.pages_fetched += u64::from(range.count);
             self.request(Request::Fetch {
                 range,
                 snapshot: self.cache.snapshot(),
-                allow_follower_read: self.follower_reads.has_follower,
             });
         }
     }

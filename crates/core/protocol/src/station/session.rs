@@ -84,7 +84,6 @@ impl Station {
         }
         self.send_queue.clear();
         self.pending_fetches = PageSet::default();
-        self.discard_deferred();
         self.token = Default::default();
     }
 
@@ -112,7 +111,6 @@ impl Station {
             | ToStation::Stopping
             | ToStation::Checkpointed(_)
             | ToStation::TeamCheckpoint(_)
-            | ToStation::FollowerPages(_)
             | ToStation::StoreOrders(_)
             | ToStation::Holders(_)
             | ToStation::QueryResponse(_) => Err(StreamError::Violation("unsolicited response")),
@@ -325,7 +323,7 @@ impl Station {
     }
 
     /// Validates and processes the next batch of the update stream.
-    pub(super) fn process_batch(&mut self, batch: Batch) -> Result<(), StreamError> {
+    fn handle_batch(&mut self, batch: Batch) -> Result<(), StreamError> {
         let (State::Active, Some(session)) = (self.state, &mut self.session) else {
             return Err(StreamError::Violation("batch outside an active session"));
         };
@@ -390,7 +388,6 @@ fn is_well_formed(fetched: &FetchedPage) -> bool {
     let is_complete = match &fetched.content {
         PageContent::Zero => true,
         PageContent::Bytes(bytes) => bytes.len() == PAGE_BYTES,
-        PageContent::OnFollower(_) => false,
     };
     let mut written = fetched.deltas.iter().flat_map(|delta| delta.writes.pages());
     is_complete && fetched.base <= fetched.held_from && written.all(|page| page == fetched.page)

@@ -234,7 +234,6 @@ impl Server {
         let request = Request::Fetch {
             range: PageNumber(page).into(),
             snapshot: self.leader.last_commit(),
-            allow_follower_read: false,
         };
         self.request(session, request);
     }

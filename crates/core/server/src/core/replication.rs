@@ -15,9 +15,7 @@ use plurix_protocol::leader::{Event, Settings};
 use plurix_protocol::replication::{self, Command, HardState, InitialState, Replica};
 use plurix_store::{AppendError, Disk, LogSpace, Recovered, Store};
 use plurix_wire::message::replication::{LogId, ToServer};
-use plurix_wire::message::{
-    CheckpointStatus, FETCH_PAGES_MAX, FollowerPages, PageRange, ServerStatus,
-};
+use plurix_wire::message::{CheckpointStatus, ServerStatus};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{Durability, ServerId, Term};
@@ -227,30 +225,6 @@ impl<D: Disk> Core<D> {
             self.store.start_sync()?;
         }
         Ok(())
-    }
-
-    /// Returns this follower's copies of the pages in `ranges`, for a station that the leader has
-    /// redirected here. Returns no pages if the local WAL may have diverged from the leader's.
-    pub fn serve_follower_read(
-        &mut self,
-        ranges: &[PageRange],
-    ) -> Result<FollowerPages, ServerError> {
-        let matched_term = self.replica.as_ref().and_then(Replica::matched_term);
-        let mut response = FollowerPages {
-            term: matched_term.unwrap_or_default(),
-            generation: self.leader.generation(),
-            through: self.leader.last_commit(),
-            pages: Vec::new(),
-        };
-        let pages = ranges.iter().copied().flat_map(PageRange::pages);
-        let limit = matched_term.map_or(0, |_| FETCH_PAGES_MAX as usize);
-        for page in pages.take(limit) {
-            let (store, stored) = (&mut self.store, &self.stored);
-            let load = |page| recovery::load(store, stored, page);
-            let copy = self.leader.serve_follower_read(page, load)?;
-            response.pages.extend(copy);
-        }
-        Ok(response)
     }
 
     /// Waits for the next WAL segment if the current one cannot hold `bytes`.

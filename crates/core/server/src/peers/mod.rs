@@ -62,7 +62,7 @@ pub(super) enum PeerEventKind {
     Message(ToLeader),
     /// A message from another page server.
     Server(ToServer),
-    /// A message from a read-only connection: a snapshot reader or a follower read.
+    /// A message from a snapshot reader.
     Reader(ToLeader),
     /// The peer is a client of the shard store, which must take over the connection.
     ShardClient,

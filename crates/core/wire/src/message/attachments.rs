@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::team_checkpoint::TeamCheckpointRequest;
-use super::{FollowerPage, PageContent, Request, StreamItem, ToLeader, ToStation};
+use super::{PageContent, Request, StreamItem, ToLeader, ToStation};
 use crate::Error;
 use crate::frame::Message;
 use crate::write_set::WriteSet;
@@ -40,7 +40,6 @@ impl Message for ToLeader {
             | Self::Shutdown
             | Self::Checkpoint
             | Self::Query(_)
-            | Self::FollowerRead(_)
             | Self::StoreReport(_)
             | Self::PinShards(_)
             | Self::AnnounceFinalBackup
@@ -60,15 +59,8 @@ impl Message for ToLeader {
 
 impl Message for ToStation {
     fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
-        let items = match self {
-            Self::Batch(batch) => &batch.items,
-            Self::FollowerPages(reply) => {
-                let contents = reply.pages.iter().filter_map(|page| page.content.bytes());
-                return contents.for_each(|bytes| visit(bytes));
-            }
-            _ => return,
-        };
-        for item in items {
+        let Self::Batch(batch) = self else { return };
+        for item in &batch.items {
             match item {
                 StreamItem::Delta(delta) => visit(delta.writes.as_bytes()),
                 StreamItem::CacheLines(lines) => visit(lines.writes.as_bytes()),
@@ -94,20 +86,17 @@ impl Message for ToStation {
     }
 
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
-        let batch = match self {
-            Self::Batch(batch) => batch,
-            Self::FollowerPages(reply) => {
-                let fill = |page: &mut FollowerPage| attach_page(&mut page.content, &mut take);
-                return reply.pages.iter_mut().try_for_each(fill);
-            }
-            _ => return Ok(()),
+        let Self::Batch(batch) = self else {
+            return Ok(());
         };
         for item in &mut batch.items {
             match item {
                 StreamItem::Delta(delta) => attach(&mut delta.writes, &mut take)?,
                 StreamItem::CacheLines(lines) => attach(&mut lines.writes, &mut take)?,
                 StreamItem::Page(page) => {
-                    attach_page(&mut page.content, &mut take)?;
+                    if let PageContent::Bytes(bytes) = &mut page.content {
+                        *bytes = take()?;
+                    }
                     for delta in &mut page.deltas {
                         attach(&mut delta.writes, &mut take)?;
                     }
@@ -117,13 +106,6 @@ impl Message for ToStation {
         }
         Ok(())
     }
-}
-
-fn attach_page(page: &mut PageContent, take: impl FnOnce() -> Attachment) -> Result<(), Error> {
-    if let PageContent::Bytes(bytes) = page {
-        *bytes = take()?;
-    }
-    Ok(())
 }
 
 fn attach(writes: &mut WriteSet, take: impl FnOnce() -> Attachment) -> Result<(), Error> {

@@ -5,7 +5,6 @@
 
 mod attachments;
 mod commit;
-mod follower_reads;
 pub mod introspection;
 pub mod peer;
 mod rejection;
@@ -27,7 +26,6 @@ use crate::policy::{Coherence, Snooping, StationCheckpoints};
 use crate::write_set::WriteSet;
 use crate::{PAGE_BYTES, PageBytes};
 pub use commit::{Commit, CommitRejection, PageCacheLines, WriteBack};
-pub use follower_reads::{FollowerPage, FollowerPages};
 use introspection::{Query, QueryResponse, StationStats};
 pub use rejection::{SessionRejection, Violation};
 use shards::{Holder, ShardRef, StoreOrders, StoreReport};
@@ -67,9 +65,6 @@ pub enum ToLeader {
         /// `true` to allow the server to join, `false` to remove it.
         joins: bool,
     },
-    /// Requests these pages from any page server, which replies with [`FollowerPages`]. Requires no
-    /// session.
-    FollowerRead(Vec<PageRange>),
     /// The periodic report of a shard store. The reply is [`ToStation::StoreOrders`]. Requires no
     /// session.
     StoreReport(Box<StoreReport>),
@@ -239,9 +234,6 @@ pub enum Request {
         range: PageRange,
         /// Snapshot of the transaction that missed the pages.
         snapshot: CommitNumber,
-        /// Whether the leader may reply with [`PageContent::OnFollower`] instead of the page
-        /// contents.
-        allow_follower_read: bool,
     },
     /// Reports that the station has evicted pages from its cache.
     Evict {
@@ -301,8 +293,6 @@ pub enum ToStation {
     TeamCheckpoint(TeamCheckpointResponse),
     /// The reply to [`ToLeader::Query`].
     QueryResponse(Box<QueryResponse>),
-    /// The reply to [`ToLeader::FollowerRead`].
-    FollowerPages(FollowerPages),
     /// The reply to [`ToLeader::StoreReport`].
     StoreOrders(StoreOrders),
     /// The reply to [`ToLeader::PinShards`], with one entry per shard.
@@ -487,32 +477,27 @@ pub enum PageContent {
     Zero,
     /// Exactly [`PAGE_BYTES`] bytes.
     Bytes(#[serde(skip)] Bytes),
-    /// The station must read the page from a follower. The page did not change between this commit
-    /// and the requested one.
-    OnFollower(CommitNumber),
 }
 
 impl PageContent {
-    /// Returns the attached bytes, or `None` for a zero page or a page that must be read from a
-    /// follower.
+    /// Returns the attached bytes, or `None` for a zero page.
     #[must_use]
     pub fn bytes(&self) -> Option<&Bytes> {
         match self {
             Self::Bytes(bytes) => Some(bytes),
-            Self::Zero | Self::OnFollower(_) => None,
+            Self::Zero => None,
         }
     }
 
     /// Returns the contents as a full page.
     ///
     /// # Panics
-    /// If the page must be read from a follower, or if the attached bytes are not exactly one page.
+    /// If the attached bytes are not exactly one page.
     #[must_use]
     pub fn to_page(&self) -> PageBytes {
         match self {
             Self::Zero => [0; PAGE_BYTES],
             Self::Bytes(bytes) => bytes[..].try_into().expect("content is exactly one page"),
-            Self::OnFollower(_) => panic!("page content must be read from a follower"),
         }
     }
 }

@@ -18,7 +18,6 @@ use tracing::{debug, info, warn};
 
 use super::Interrupt;
 use super::driver_lock::Flag;
-use super::follower_reads::FollowerReader;
 use super::metrics::Metrics;
 use super::options::{HANDSHAKE_TIMEOUT, Options};
 use super::watch::SessionWatch;
@@ -70,7 +69,6 @@ pub(crate) struct Driver {
     publish_due: Instant,
     /// Set once a warning has been logged for the current silence of the page server.
     is_reported: bool,
-    follower_reader: FollowerReader,
     options: Options,
     cluster: ClusterId,
     origin: Instant,
@@ -121,7 +119,6 @@ impl Driver {
             watch: SessionWatch::default(),
             publish_due: now,
             is_reported: false,
-            follower_reader: FollowerReader::new(now),
             options,
             cluster,
             origin: now,
@@ -203,7 +200,7 @@ impl Driver {
         // Receive before checking timeouts: after a local stall, queued data shows that the leader
         // is alive.
         let was_active = self.is_active();
-        let exchanged = self.exchange(now, received).and(self.poll_follower_reads());
+        let exchanged = self.exchange(now, received);
         if !was_active && self.is_active() {
             let station = self.machine.station().map(|station| station.0);
             let snapshot = self.machine.snapshot().0;
@@ -413,7 +410,6 @@ impl Driver {
         let until = until.min(self.last_step + SPIN_STEP_INTERVAL);
         let connection = &mut self.connection;
         let has_sent_all = connection.as_ref().is_some_and(|link| !link.is_sending());
-        let is_idle = has_sent_all && !self.follower_reader.is_waiting();
         loop {
             let polls = self.spinner.polls_per_yield();
             let link = connection.as_mut();
@@ -422,7 +418,7 @@ impl Driver {
                 return SpinResult::Received;
             }
             match self.spinner.yield_cpu() {
-                Some(now) if is_idle && now < until => {}
+                Some(now) if has_sent_all && now < until => {}
                 Some(_) => return SpinResult::NoData,
                 None => return SpinResult::CpuContended,
             }
@@ -432,9 +428,6 @@ impl Driver {
     /// Blocks until data arrives, a heartbeat is due, or `end` is reached. Returns whether data was
     /// received. The next read reports any error.
     fn sleep(&mut self, end: Option<Instant>) -> bool {
-        if self.follower_reader.sleep() {
-            return false;
-        }
         // Use a blocking read only if the processor is not contended: on a Unix socket it also
         // wakes up whenever the page server reads, which wastes processor time.
         if let (Some(connection), None) = (&mut self.connection, end)
@@ -500,17 +493,6 @@ impl Driver {
             }
         }
         sent.and(received).map(drop)
-    }
-
-    /// Sends and receives follower reads, if the cluster has several page servers.
-    fn poll_follower_reads(&mut self) -> Result<(), NetError> {
-        if self.options.snapshot {
-            return Ok(());
-        }
-        let (machine, platform) = (&mut self.machine, &mut *self.platform);
-        let reader = &mut self.follower_reader;
-        let result = reader.poll(machine, platform, self.cluster, self.last_step);
-        result.map_err(|_| NetError::Closed)
     }
 
     fn disconnect(&mut self) {

@@ -4,7 +4,6 @@
 
 mod driver;
 mod driver_lock;
-mod follower_reads;
 mod metrics;
 mod options;
 mod os_platform;

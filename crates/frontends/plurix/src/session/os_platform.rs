@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
-use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -19,35 +19,25 @@ use crate::platform::{Link, Platform, Service};
 pub(crate) struct OsPlatform {
     route: LeaderLocator,
     options: Options,
-    /// The connection attempt to a follower that is in progress, if any.
-    follower_attempt: Option<Receiver<Box<dyn Link>>>,
 }
 
 impl OsPlatform {
     pub(crate) fn new(route: LeaderLocator, options: Options) -> Self {
-        Self {
-            route,
-            options,
-            follower_attempt: None,
-        }
+        Self { route, options }
     }
 
-    fn client(&self, cluster: Option<ClusterId>, read_only: bool) -> Client<'_> {
+    fn client(&self, cluster: Option<ClusterId>) -> Client<'_> {
         Client {
             credentials: &self.options.credentials,
             cluster,
             shm_transport: self.options.shm_transport,
             timeout: HANDSHAKE_TIMEOUT,
-            read_only,
+            read_only: self.options.snapshot,
         }
     }
 
     /// Makes one attempt to connect in a new thread. The channel is closed if the attempt fails.
-    fn connect_in_background(
-        &self,
-        cluster: ClusterId,
-        read_only: bool,
-    ) -> Receiver<Box<dyn Link>> {
+    fn connect_in_background(&self, cluster: ClusterId) -> Receiver<Box<dyn Link>> {
         let route = self.route.clone();
         let (sender, receiver) = channel();
         let attempt = move |client: &Client<'_>| {
@@ -58,7 +48,7 @@ impl OsPlatform {
         };
         // If the thread cannot be spawned, `sender` is dropped, which the caller sees as a failed
         // connection attempt.
-        let _ = self.client(Some(cluster), read_only).spawn(attempt);
+        let _ = self.client(Some(cluster)).spawn(attempt);
         receiver
     }
 }
@@ -72,7 +62,7 @@ impl Platform for OsPlatform {
         &mut self,
         cluster: Option<ClusterId>,
     ) -> Result<(Box<dyn Link>, ClusterId), ConnectError> {
-        let client = self.client(cluster, self.options.snapshot);
+        let client = self.client(cluster);
         let (connection, cluster) = self.route.connect(&client)?;
         Ok((Box::new(connection), cluster))
     }
@@ -83,26 +73,11 @@ impl Platform for OsPlatform {
         *PROCESS_ID
     }
 
-    fn connect_follower(&mut self, cluster: ClusterId) -> Option<Box<dyn Link>> {
-        if !self.route.is_replicated() {
-            return None;
-        }
-        let Some(attempt) = &self.follower_attempt else {
-            self.follower_attempt = Some(self.connect_in_background(cluster, true));
-            return None;
-        };
-        let result = attempt.try_recv();
-        if !matches!(result, Err(TryRecvError::Empty)) {
-            self.follower_attempt = None;
-        }
-        result.ok()
-    }
-
     fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
         // A second connection does not help with a Unix socket, which cannot break silently, or
         // with a snapshot session, which cannot move to another connection.
         let may_help = !matches!(self.route.address(), Address::Unix(_)) && !self.options.snapshot;
-        may_help.then(|| self.connect_in_background(cluster, false))
+        may_help.then(|| self.connect_in_background(cluster))
     }
 
     fn sleep(&mut self, duration: Duration) {

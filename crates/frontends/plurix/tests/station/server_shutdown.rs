@@ -56,7 +56,6 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
         let fetch = Request::Fetch {
             range,
             snapshot: welcome.through,
-            allow_follower_read: false,
         };
         slow_peer.queue(&request(&welcome, fetch)).unwrap();
     }

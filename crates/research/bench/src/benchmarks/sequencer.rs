@@ -100,7 +100,6 @@ impl Sequencer {
                 let fetch = Request::Fetch {
                     range: PageRange::new(PageNumber(first as u32), PAGES_PER_STATION as u32),
                     snapshot: sequencer.leader.last_commit(),
-                    allow_follower_read: false,
                 };
                 sequencer.handle(station, sequencer.message(station, fetch));
             }

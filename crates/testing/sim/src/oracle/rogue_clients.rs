@@ -42,7 +42,6 @@ pub(crate) fn classify(message: &ToStation) -> Option<Reply> {
         | ToStation::Stopping
         | ToStation::Checkpointed(_)
         | ToStation::TeamCheckpoint(_)
-        | ToStation::FollowerPages(_)
         | ToStation::StoreOrders(_)
         | ToStation::Holders(_)
         | ToStation::QueryResponse(_) => return None,

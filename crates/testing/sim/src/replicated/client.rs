@@ -3,16 +3,15 @@
 
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::{
-    Batch, Commit, FetchedPage, FollowerPages, IncarnationTag, Join, PageContent, PageRange,
-    Request, Resume, SessionRejection, StreamItem, ToLeader, ToStation,
+    Batch, Commit, FetchedPage, IncarnationTag, Join, PageRange, Request, Resume, SessionRejection,
+    StreamItem, ToLeader, ToStation,
 };
 use plurix_wire::{
-    CACHE_LINE_BYTES, CommitNumber, CommitSequence, Generation, PageNumber, Term, WriteSet,
+    CACHE_LINE_BYTES, CommitNumber, CommitSequence, Generation, PageNumber, WriteSet,
 };
 
 use super::{Event, ORACLE, PAGES, ServerEvent, World};
 use crate::oracle::{Result, require};
-use crate::stats::CoveragePoint;
 
 /// Time after which a client stops waiting for a reply and reconnects to a random server.
 const REQUEST_TIMEOUT: Span = Span::from_millis(250);
@@ -28,8 +27,6 @@ enum Pending {
     Latest(usize, u64),
     /// The page to read: `(writing client, minimum expected value)`.
     Page(usize, u64),
-    /// The page's contents from a follower: `(writing client, minimum expected value)`.
-    FollowerRead(usize, u64),
 }
 
 /// A connection between a client and one process of a server.
@@ -45,8 +42,6 @@ pub(super) struct Connection {
 #[derive(Debug)]
 pub(super) enum ClientEvent {
     Reply(Box<ToStation>),
-    /// A follower's reply, with the leader's redirect that made the client ask the follower.
-    FollowerReply(Box<FetchedPage>, Box<FollowerPages>),
     Closed,
 }
 
@@ -59,11 +54,8 @@ pub(super) struct Client {
     /// The client's incarnation, once it has joined.
     incarnation: Option<IncarnationTag>,
     has_session: bool,
-    term: Term,
     generation: Generation,
     through: CommitNumber,
-    /// Whether the current fetch may be redirected to a follower.
-    allow_follower_read: bool,
     sequence: u64,
     value: u64,
     pending: Pending,
@@ -90,9 +82,7 @@ impl Client {
     /// acknowledged writes may be lost.
     pub(super) fn allow_data_loss(&mut self) {
         match &mut self.pending {
-            Pending::Latest(_, min_value)
-            | Pending::Page(_, min_value)
-            | Pending::FollowerRead(_, min_value) => *min_value = 0,
+            Pending::Latest(_, min_value) | Pending::Page(_, min_value) => *min_value = 0,
             Pending::Nothing | Pending::Write(_) => {}
         }
     }
@@ -126,7 +116,7 @@ impl Client {
     /// Returns the request to send or resend for the pending operation of client `index`.
     fn request(&self, index: usize) -> Option<ToLeader> {
         let request = match self.pending {
-            Pending::Nothing | Pending::FollowerRead(..) => return None,
+            Pending::Nothing => return None,
             Pending::Write(value) => {
                 let (page, offset) = slot_of(index);
                 Request::Commit(Commit {
@@ -143,7 +133,6 @@ impl Client {
             Pending::Page(writer, _) => Request::Fetch {
                 range: PageRange::new(slot_of(writer).0, 1),
                 snapshot: self.through,
-                allow_follower_read: self.allow_follower_read,
             },
         };
         Some(ToLeader::Request(self.incarnation?, request))
@@ -197,9 +186,6 @@ impl World {
             process_id: self.hosts[server].current_process,
         });
         (client.has_session, client.since) = (false, self.now);
-        if let Pending::FollowerRead(writer, min_value) = client.pending {
-            client.pending = Pending::Page(writer, min_value);
-        }
         let hello = client.hello();
         let is_partitioned = client
             .unreachable_server
@@ -243,7 +229,6 @@ impl World {
         let client = &mut self.clients[index];
         match event {
             ClientEvent::Reply(message) => self.on_reply(index, &message),
-            ClientEvent::FollowerReply(page, reply) => self.on_follower_reply(index, *page, &reply),
             ClientEvent::Closed => {
                 (client.connection, client.has_session) = (None, false);
                 Ok(())
@@ -257,7 +242,7 @@ impl World {
             ToStation::Welcome(welcome) => {
                 let tag = IncarnationTag::new(welcome.incarnation, welcome.generation);
                 client.incarnation = Some(tag);
-                (client.term, client.generation) = (welcome.term, welcome.generation);
+                client.generation = welcome.generation;
                 (client.through, client.has_session) = (welcome.through, true);
                 self.send_request(index);
             }
@@ -300,14 +285,7 @@ impl World {
                 }
                 (StreamItem::Latest, Pending::Latest(writer, min_value)) => {
                     client.pending = Pending::Page(writer, min_value);
-                    client.allow_follower_read = self.client_rngs[index].chance(50);
                     self.send_request(index);
-                }
-                (StreamItem::Page(page), Pending::Page(writer, min_value))
-                    if matches!(page.content, PageContent::OnFollower(_)) =>
-                {
-                    client.pending = Pending::FollowerRead(writer, min_value);
-                    self.request_follower_read(index, page);
                 }
                 (StreamItem::Page(page), Pending::Page(writer, min_value))
                     if page.page == slot_of(writer).0 =>
@@ -345,48 +323,6 @@ impl World {
         if let Some(tag) = tag {
             self.send(index, ToLeader::Request(tag, Request::Evict { pages }));
         }
-        Ok(())
-    }
-
-    /// Requests a page from a random server, after the leader redirected the fetch to a follower.
-    fn request_follower_read(&mut self, index: usize, page: &FetchedPage) {
-        if let Some(connection) = self.clients[index].connection {
-            let server = self.client_rngs[index].index(self.hosts.len());
-            let span = self.client_rngs[index].micros(100..3_000);
-            let request = ServerEvent::FollowerRead(connection, Box::new(page.clone()));
-            self.schedule_after(span, Event::Server(server, request));
-        }
-    }
-
-    /// Completes a read with a follower's page, or fetches from the leader again if that page is
-    /// not valid.
-    fn on_follower_reply(
-        &mut self,
-        index: usize,
-        mut page: FetchedPage,
-        reply: &FollowerPages,
-    ) -> Result<()> {
-        let client = &mut self.clients[index];
-        let Pending::FollowerRead(writer, min_value) = client.pending else {
-            return Ok(());
-        };
-        let PageContent::OnFollower(since) = page.content else {
-            return Ok(());
-        };
-        if let Some(candidate) = reply.pages.first()
-            && reply.is_valid(
-                candidate,
-                (client.term, client.generation),
-                (since, page.base),
-            )
-        {
-            page.content = candidate.content.clone();
-            self.stats.cover(CoveragePoint::FollowerRead);
-            return self.check_read(index, &page, writer, min_value);
-        }
-        client.pending = Pending::Page(writer, min_value);
-        client.allow_follower_read = false;
-        self.send_request(index);
         Ok(())
     }
 }

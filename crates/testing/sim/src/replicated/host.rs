@@ -8,14 +8,11 @@ use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_server::core::{CheckpointProgress, Core, Output, ReplicaConfig};
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
 use plurix_store::{BootId, Options, Store};
+use plurix_wire::message::ToLeader;
 use plurix_wire::message::replication::ToServer;
-use plurix_wire::message::{FollowerPages, ToLeader};
 use plurix_wire::server_membership::HardState;
 use plurix_wire::wal_record::{Body, Record};
-use plurix_wire::{
-    CheckpointStrategy, CommitNumber, Durability, Generation, PAGE_BYTES, PageNumber, ServerId,
-    Term,
-};
+use plurix_wire::{CheckpointStrategy, Durability, PAGE_BYTES, ServerId};
 use rustc_hash::FxBuildHasher;
 
 use super::{ClientEvent, Event, ORACLE, PAGES, ServerEvent, World, address, violation};
@@ -57,19 +54,6 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn id(&self) -> ServerId {
         self.config.id
-    }
-
-    /// Serves a follower read of `page`. The reply is empty if the server is down.
-    pub(super) fn follower_read(&mut self, page: PageNumber) -> Result<FollowerPages> {
-        match &mut self.core {
-            Some(core) => core.serve_follower_read(&[page.into()]).map_err(violation),
-            None => Ok(FollowerPages {
-                term: Term(0),
-                generation: Generation(0),
-                through: CommitNumber(0),
-                pages: Vec::new(),
-            }),
-        }
     }
 
     pub(super) fn replica(&self) -> Option<&replication::Replica> {

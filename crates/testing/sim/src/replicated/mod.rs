@@ -23,8 +23,8 @@ use std::collections::BTreeMap;
 
 use plurix_protocol::replication;
 use plurix_protocol::{Span, Time};
+use plurix_wire::message::ToLeader;
 use plurix_wire::message::replication::{LogId, ToServer};
-use plurix_wire::message::{FetchedPage, ToLeader};
 use plurix_wire::{PageNumber, ServerId, Term};
 
 use crate::event_queue::EventQueue;
@@ -83,8 +83,6 @@ enum ServerEvent {
     Message(usize, u64, Box<ToServer>),
     /// A client's message arrives.
     Request(Connection, Box<ToLeader>),
-    /// A client requests a page whose fetch the leader has redirected to a follower.
-    FollowerRead(Connection, Box<FetchedPage>),
 }
 
 /// The connection between two servers.
@@ -283,12 +281,6 @@ impl World {
             }
             ServerEvent::Request(connection, message) if connection.process_id == current => {
                 self.on_request(host, connection.id, *message)
-            }
-            ServerEvent::FollowerRead(connection, page) => {
-                let pages = Box::new(self.hosts[host].follower_read(page.page)?);
-                let reply = ClientEvent::FollowerReply(page, pages);
-                self.schedule_after(Span::from_micros(100), Event::Client(connection, reply));
-                Ok(())
             }
             _ => Ok(()),
         }

@@ -32,7 +32,6 @@ use plurix_wire::message::{FETCH_PAGES_MAX, Request, ToLeader};
 use super::Sessions;
 use crate::ConnectionId;
 use crate::leader::context::Context;
-use crate::leader::follower_reads::is_unchanged_since;
 use crate::leader::pages::Waiter;
 use crate::leader::sequencer::{Sequencer, commit_size, load_dirty_pages};
 
@@ -135,18 +134,10 @@ impl ParkedMessages {
                 }
                 missing
             }
-            ToLeader::Request(
-                _,
-                Request::Fetch {
-                    range,
-                    snapshot,
-                    allow_follower_read,
-                },
-            ) if range.count <= FETCH_PAGES_MAX => {
-                let may_redirect = *allow_follower_read && !cx.is_invalidate_mode();
-                let is_redirected = |page| may_redirect && is_unchanged_since(page, *snapshot, cx);
-                let pages: Vec<_> = range.pages().filter(|page| !is_redirected(*page)).collect();
-                cx.pages.load(pages, waiter)
+            ToLeader::Request(_, Request::Fetch { range, .. })
+                if range.count <= FETCH_PAGES_MAX =>
+            {
+                cx.pages.load(range.pages(), waiter)
             }
             _ => 0,
         }

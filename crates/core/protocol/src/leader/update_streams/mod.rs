@@ -30,11 +30,11 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CacheLineMask, CommitNumber, PageBytes, PageNumber, WriteSet};
 use rustc_hash::FxHashSet;
 
+use super::FROZEN_BYTES_MIN;
 use super::context::Context;
 use super::pages::{PageTable, Waiter};
 use super::sessions::Sessions;
 use super::slots::{Slot, Slots};
-use super::{FROZEN_BYTES_MIN, follower_reads};
 use crate::state_hash::{Unhashed, Unordered};
 use crate::{ConnectionId, Time};
 use collapsed_backlog::HeapView;
@@ -137,7 +137,6 @@ impl UpdateStreams {
         slot: Slot,
         range: PageRange,
         snapshot: CommitNumber,
-        allow_follower_read: bool,
         cx: &mut Context,
     ) -> Result<(), Violation> {
         if range.count == 0 || range.count > FETCH_PAGES_MAX {
@@ -152,12 +151,8 @@ impl UpdateStreams {
             let receiver = &mut self.receivers[slot];
             receiver.stream.remove_page(page);
             receiver.hold(slot, page, &mut cx.pages);
-            let backlog = receiver.stream.reply_bytes();
-            let redirect = follower_reads::redirect(page, snapshot, backlog, cx);
-            let served = redirect.filter(|_| allow_follower_read).unwrap_or_else(|| {
-                cx.pages.touch(page);
-                cx.versions.page_as_of(&cx.pages, page, snapshot, latest)
-            });
+            cx.pages.touch(page);
+            let served = cx.versions.page_as_of(&cx.pages, page, snapshot, latest);
             cx.counters.fetches += 1;
             *receiver.fetches += 1;
             let item = StreamItem::Page(Box::new(served));

@@ -2,10 +2,7 @@
 //!
 //! - Latency of a quorum commit, against the two raw round trips that it needs.
 //! - Commit throughput, against a standalone server and Redis.
-//! - Read throughput with follower reads.
 //! - Failover time when the leader is killed or stopped.
-
-mod follower_reads;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +20,7 @@ use super::commit::message_sizes;
 use super::counters::{COUNTERS, measure_groups, spawn_clients};
 use super::heap_layout::word_at;
 use crate::echo::EchoBaseline;
-use crate::link_emulator::{self, LinkConfig};
+use crate::link_emulator;
 use crate::measurement::{Measurement, Target, pair_rounds};
 use crate::process::{
     Affinity, CheckpointConfig, Process, Server, ServerConfig, Transport, WaitMode,
@@ -33,11 +30,8 @@ use crate::roles::{CounterClient, Role};
 use crate::timing::{Latencies, Plan, monotonic_ns, ms_between};
 
 const SERVERS: usize = 3;
-/// An emulated link with a round-trip time of 2 ms.
-const WAN_LINK: LinkConfig = LinkConfig {
-    delay: Duration::from_millis(1),
-    bytes_per_second: None,
-};
+/// One-way latency of the emulated link.
+const WAN_DELAY: Duration = Duration::from_millis(1);
 const STATIONS: u64 = 2;
 /// Number of client processes in the throughput benchmark.
 const CLIENTS: u64 = 16;
@@ -50,14 +44,12 @@ const STOP: u64 = u64::MAX;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
-    let wan_cluster = Cluster::start(&directory.path().join("wan"), SERVERS, Some(WAN_LINK))?;
+    let wan_cluster = Cluster::start(&directory.path().join("wan"), SERVERS, Some(WAN_DELAY))?;
     let wan_measurement = wan_latency(plan, &wan_cluster)?;
     drop(wan_cluster);
-    let reads = follower_reads::run(plan, directory.path())?;
     let mut cluster = Cluster::start(directory.path(), SERVERS, None)?;
     let mut measurements = vec![latency(plan, directory.path(), &cluster)?, wan_measurement];
     measurements.extend(throughput(plan, directory.path(), &cluster)?);
-    measurements.push(reads);
     measurements.extend(leader_failover(plan, &mut cluster)?);
     Ok(measurements)
 }
@@ -79,19 +71,19 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `count` page servers. If `link` is set, each is reached through its own emulated
+    /// Starts `count` page servers. If `delay` is set, each is reached through its own emulated
     /// link.
-    fn start(directory: &Path, count: usize, link: Option<LinkConfig>) -> Result<Self> {
+    fn start(directory: &Path, count: usize, delay: Option<Duration>) -> Result<Self> {
         let name = |index| format!("server-{index}");
         // The listen address and the advertised address of each server.
         let endpoints = |index| -> Result<(String, String)> {
-            let Some(link) = link else {
+            let Some(delay) = delay else {
                 let socket = directory.join(name(index)).join("socket");
                 let address = format!("unix:{}", socket.display());
                 return Ok((address.clone(), address));
             };
             let listen = link_emulator::free_address()?;
-            let proxy = link_emulator::start(listen, link)?;
+            let proxy = link_emulator::start(listen, delay)?;
             Ok((listen.to_string(), proxy.to_string()))
         };
         let endpoints: Vec<_> = (0..count).map(endpoints).collect::<Result<_>>()?;
@@ -172,7 +164,7 @@ fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measureme
 /// Measures the commit latency of one station over emulated links with added delay.
 fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     let sizes = message_sizes()?;
-    let mut baseline = EchoBaseline::start_remote(sizes, WAN_LINK)?;
+    let mut baseline = EchoBaseline::start_remote(sizes, WAN_DELAY)?;
     let mut station = cluster.join()?;
     let mut random = SplitMix64::new(2);
     let mut rounds = Vec::new();

@@ -1,10 +1,9 @@
-//! Tests the work that replicated page servers share in addition to the WAL: checkpoint status
-//! and follower reads.
+//! Tests that replicated page servers report their checkpoints, and that evicted pages are read
+//! back from them.
 
 use plurix::net::Address;
 use plurix::{Options, Ptr, Station, Transaction};
 
-use crate::common::http::metric;
 use crate::common::{Scratch, json, wait_for};
 use crate::replication::Servers;
 
@@ -28,11 +27,10 @@ fn write(station: &mut Station) -> Ptr<[u64]> {
 }
 
 #[test]
-fn replicas_report_checkpoints_and_serve_follower_reads() {
+fn replicas_report_checkpoints_and_serve_evicted_pages() {
     let dir = Scratch::new();
-    let options =
-        "--checkpoint log --checkpoint-interval 50ms --cache-bytes 1MiB --metrics 127.0.0.1:0";
-    let (servers, ready) = Servers::start_with(&dir, options);
+    let options = "--checkpoint log --checkpoint-interval 50ms --cache-bytes 1MiB";
+    let servers = Servers::start_with(&dir, options);
     let address: Address = servers.addresses().parse().unwrap();
     let mut writer = Station::join(&address, Options::default()).unwrap();
     let numbers = write(&mut writer);
@@ -55,8 +53,4 @@ fn replicas_report_checkpoints_and_serve_follower_reads() {
         };
         assert!(reader.transaction(read).unwrap(), "chunk at {at}");
     }
-    let pages_served = |ready| metric(ready, "plurix_pages_served_total").unwrap_or(0.0) as u64;
-    let served: Vec<u64> = ready.iter().map(pages_served).collect();
-    let by_followers = served.iter().sum::<u64>() - served.iter().max().unwrap();
-    assert!(by_followers > 256, "{served:?}");
 }
