@@ -22,13 +22,12 @@
 //! write. So do the distributed threads of unmodified programs (`threads/`).
 //!
 //! A run is a function of its seed and a [`Mask`]. When a run fails, [`shrink()`] uses the mask to
-//! minimize it. [`record`] captures the events of a run, as text or as a [chart](RecordedRun::svg).
+//! minimize it. [`record`] captures the events of a run.
 //!
 //! To add a fault, add a variant to `nemesis::Fault` and the code that injects it. To add an
 //! oracle, add a file in `oracle/` that cites the source of its property, and call it from the run.
 //! To test an oracle, add a [`Mutant`], a deliberate bug in the code under test.
 
-mod chart;
 mod clock;
 mod event_queue;
 mod history;
@@ -46,7 +45,6 @@ mod random;
 mod recorded_run;
 mod replicated;
 mod rogue_client;
-mod scale;
 mod server;
 mod shrink;
 mod station_driver;
@@ -66,7 +64,6 @@ pub use oracle::Violation;
 pub use panics::install_quiet_panic_hook;
 pub use random::Random;
 pub use recorded_run::{RecordedRun, record, run_twice};
-pub use scale::{Clock, ScaleMetrics, Traffic, measure_scale};
 pub use shrink::{Progress, shrink};
 pub use stats::{CoveragePoint, RunStats};
 use trace::{Trace, TraceOptions};

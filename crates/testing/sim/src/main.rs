@@ -1,5 +1,5 @@
 //! Command-line interface of the simulator. Runs one seed, or many until one fails. A failing run
-//! is shrunk, reported with the command that reproduces it, and optionally drawn as a chart.
+//! is shrunk, and reported with the command that reproduces it.
 
 mod command;
 mod mutants;
@@ -21,11 +21,10 @@ const EXAMPLES: &str = "\
 Examples:
   plurix-sim --seed 7                      run one seed and print a summary
   plurix-sim --seed 7 --trace              print every event of that run
-  plurix-sim --seed 7 --trace run.html     write that run as a sequence chart
+  plurix-sim --seed 7 --trace run.txt      write the last events of that run to a file
   plurix-sim --seeds 1000 --from 5000      run many seeds; stop at the first failure
   plurix-sim --for 3m                      run new seeds for three minutes
   plurix-sim --seeds 50 --twice            check that runs are deterministic
-  plurix-sim scale --stations 10,100,1000  measure the cost of a commit by cluster size
   plurix-sim team --seeds 300              simulate teams on weakly consistent memory
   plurix-sim servers --seeds 300           simulate replicated page servers
   plurix-sim threads --seeds 300           simulate the distributed threads of a process
@@ -95,8 +94,6 @@ enum Mode {
     Threads(Box<RunArgs>),
     /// Enable each mutant in turn, and report which oracles detect it in how many seeds.
     Mutants(mutants::MutationArgs),
-    /// Measure the cost of a commit as the number of stations grows.
-    Scale(command::scale::ScaleOptions),
 }
 
 #[derive(Debug, clap::Args)]
@@ -142,9 +139,9 @@ struct MaskOptions {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Output")]
 struct OutputArgs {
-    /// Print every event of one seed, or write the run to FILE (.html or .svg for a chart, .txt for
-    /// text). With many seeds, FILE receives the shrunk failing run.
-    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-", value_parser = command::parse_trace)]
+    /// Print every event of one seed, or write the run to FILE. With many seeds, FILE receives the
+    /// shrunk failing run.
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
     /// Write only the last N events to the file.
     #[arg(long, value_name = "N", default_value_t = 2000, requires = "trace")]
@@ -224,7 +221,6 @@ fn main() -> anyhow::Result<ExitCode> {
     restore_default_sigpipe().context("cannot restore the default SIGPIPE action")?;
     match &arguments.mode {
         Some(Mode::Mutants(args)) => mutants::mutation_test(args),
-        Some(Mode::Scale(options)) => command::scale::run(options),
         Some(Mode::Team(runs)) => run(runs, &runs.options(Target::Team)),
         Some(Mode::Servers(runs)) => run(runs, &runs.options(Target::Servers)),
         Some(Mode::Threads(runs)) => run(runs, &runs.options(Target::Threads)),

@@ -11,14 +11,12 @@ use plurix_wire::message::team_checkpoint::TeamCheckpointRequest;
 use plurix_wire::message::{PageRange, Request, StreamItem, ToLeader, ToStation, WriteBack};
 
 use crate::oracle::CommitPoint;
-use crate::trace::{MessageClass, ShortIncarnation};
+use crate::trace::ShortIncarnation;
 
 /// A message that can be summarized in the trace.
 pub(crate) trait Summarize: Message {
     /// Writes a one-line summary of the message.
     fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
-    /// Returns the category of the message.
-    fn class(&self) -> MessageClass;
 }
 
 /// Displays the summary of a message. Costs nothing unless it is formatted.
@@ -60,25 +58,6 @@ impl Summarize for ToLeader {
         }
         write!(f, " writes {:?}", commit.writes)
     }
-
-    fn class(&self) -> MessageClass {
-        match self {
-            Self::TeamCheckpoint { .. } => MessageClass::Page,
-            Self::StoreReport(_) => MessageClass::Heartbeat,
-            Self::Request(_, request) => match request {
-                Request::Commit(_) => MessageClass::Commit,
-                Request::Fetch { .. } | Request::WriteBack(_) => MessageClass::Page,
-                Request::Evict { .. } | Request::Latest => MessageClass::Page,
-                Request::Token { .. } | Request::ReturnToken => MessageClass::Page,
-                Request::Heartbeat
-                | Request::Durable { .. }
-                | Request::Watch
-                | Request::Stats(_) => MessageClass::Heartbeat,
-                Request::Leave | Request::Disconnect => MessageClass::Session,
-            },
-            _ => MessageClass::Session,
-        }
-    }
 }
 
 impl Summarize for ToStation {
@@ -108,27 +87,6 @@ impl Summarize for ToStation {
         }
         f.write_str(if batch.last { "]." } else { "]…" })
     }
-
-    fn class(&self) -> MessageClass {
-        let Self::Batch(batch) = self else {
-            return MessageClass::Session;
-        };
-        let is_page = |item: &StreamItem| {
-            matches!(
-                item,
-                StreamItem::Page(_) | StreamItem::Latest | StreamItem::Token
-            )
-        };
-        if batch.items.iter().any(is_commit_reply) {
-            MessageClass::Commit
-        } else if batch.items.iter().any(is_page) {
-            MessageClass::Page
-        } else if batch.items.is_empty() {
-            MessageClass::Heartbeat
-        } else {
-            MessageClass::Stream
-        }
-    }
 }
 
 impl Summarize for StoreRequest {
@@ -144,10 +102,6 @@ impl Summarize for StoreRequest {
             other => write!(f, "{other:?}"),
         }
     }
-
-    fn class(&self) -> MessageClass {
-        MessageClass::Page
-    }
 }
 
 impl Summarize for StoreResponse {
@@ -156,10 +110,6 @@ impl Summarize for StoreResponse {
             Self::Pages(pages) => write!(f, "pages {}", Range(pages.range)),
             other => write!(f, "{other:?}"),
         }
-    }
-
-    fn class(&self) -> MessageClass {
-        MessageClass::Page
     }
 }
 
@@ -214,17 +164,6 @@ impl Summarize for ToPeer {
                 write!(f, "retransmit {}", Range(pages.range))
             }
             other => write!(f, "{other:?}"),
-        }
-    }
-
-    fn class(&self) -> MessageClass {
-        match self {
-            Self::Weak(WeakMessage::Diffs(_) | WeakMessage::DiffAck(_)) => MessageClass::Stream,
-            Self::Weak(_) | Self::Sequential(_) | Self::Snoop(_) => MessageClass::Page,
-            Self::ToCoordinator(ToCoordinator::FetchAdd { .. })
-            | Self::FromCoordinator(FromCoordinator::FetchAddResult(_)) => MessageClass::Heartbeat,
-            Self::ToCoordinator(_) | Self::FromCoordinator(_) => MessageClass::Commit,
-            Self::Leave | Self::Abort | Self::Heartbeat => MessageClass::Session,
         }
     }
 }

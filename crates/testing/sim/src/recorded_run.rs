@@ -1,4 +1,4 @@
-//! Records the events of a run, so that they can be printed, compared or drawn.
+//! Records the events of a run, so that they can be printed or compared.
 
 use crate::trace::{Entry, TraceOptions};
 use crate::{Failure, Options, Report, run, run_recording};
@@ -8,9 +8,7 @@ use crate::{Failure, Options, Report, run, run_recording};
 pub struct RecordedRun {
     /// The result of the run.
     pub report: Report,
-    pub(crate) entries: Vec<Entry>,
-    /// Number of earlier events that were discarded.
-    pub(crate) skipped: u64,
+    entries: Vec<Entry>,
 }
 
 /// Runs one seed like [`run`] and retains its last `keep` events. If `print` is set, also prints
@@ -18,13 +16,8 @@ pub struct RecordedRun {
 #[must_use]
 pub fn record(seed: u64, options: &Options, keep: usize, print: bool) -> RecordedRun {
     let (report, trace) = run_recording(seed, options, TraceOptions { print, keep });
-    let length = trace.length;
     let entries = Vec::from(trace.entries);
-    RecordedRun {
-        report,
-        skipped: length - entries.len() as u64,
-        entries,
-    }
+    RecordedRun { report, entries }
 }
 
 /// Runs one seed twice. If the traces differ, reports a `determinism` failure that names the first
@@ -63,6 +56,20 @@ impl RecordedRun {
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.entries.iter().map(ToString::to_string)
     }
+
+    /// Returns the events as text, followed by the violation if there is one.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let violation = self
+            .report
+            .failure
+            .iter()
+            .map(|it| format!("VIOLATION {it}"));
+        self.lines()
+            .chain(violation)
+            .map(|line| line + "\n")
+            .collect()
+    }
 }
 
 #[cfg(test)]
@@ -73,6 +80,13 @@ mod tests {
         let mut options = Options::default();
         options.mask.until_event = until_event;
         record(3, &options, usize::MAX, false)
+    }
+
+    #[test]
+    fn text_has_one_line_per_retained_event() {
+        let mut options = Options::default();
+        options.mask.until_event = Some(2000);
+        assert_eq!(record(7, &options, 500, false).text().lines().count(), 500);
     }
 
     #[test]

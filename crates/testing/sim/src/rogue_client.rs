@@ -23,7 +23,6 @@ use crate::network::{Endpoints, Side};
 use crate::oracle::rogue_clients::{self, Reply};
 use crate::oracle::{Result, Violation};
 use crate::random::Random;
-use crate::trace::MessageClass;
 use crate::world::World;
 
 /// The behavior of a rogue client.
@@ -195,7 +194,7 @@ impl World {
                 let random = &mut self.rogue_clients.random;
                 let bytes: Vec<u8> = (0..length).map(|_| random.below(256) as u8).collect();
                 let text = format_args!("{length} bytes of garbage");
-                self.send_frame(connection, Side::Server, bytes, MessageClass::Session, text);
+                self.send_frame(connection, Side::Server, bytes, text);
                 return Ok(());
             }
             Probe::NoSession => {

@@ -6,7 +6,7 @@
 //!                                   |
 //!                                   +-----> recorder   optional: prints, retains the last entries
 //!                                                |
-//!                                                +--> tail of a failure report, sequence chart
+//!                                                +--> tail of a failure report
 //! ```
 
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ use rustc_hash::FxHasher;
 
 use crate::oracle::CommitPoint;
 
-/// The process that an event belongs to, which is one lane of the sequence chart.
+/// The process that an event belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Lane {
     Leader,
@@ -49,21 +49,6 @@ impl fmt::Display for ShortIncarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "i{}.{}", self.0.0 >> 32, self.0.0 as u32)
     }
-}
-
-/// The category of a message, which determines its style in the chart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum MessageClass {
-    /// Session setup and teardown.
-    Session,
-    /// Commit requests and replies.
-    Commit,
-    /// Page requests and replies.
-    Page,
-    /// Updates made by other stations.
-    Stream,
-    /// Heartbeats.
-    Heartbeat,
 }
 
 /// The result of one transaction attempt.
@@ -111,7 +96,6 @@ pub(crate) enum EntryKind {
         frame: Option<u64>,
         from: Lane,
         to: Lane,
-        class: MessageClass,
     },
     /// A message arrived.
     Delivered { frame: u64, to: Lane },
@@ -159,7 +143,6 @@ impl fmt::Display for Entry {
                 frame: Some(frame),
                 from,
                 to,
-                ..
             } => write!(f, "{from} -> {to} [{frame}]: {text}"),
             EntryKind::Sent { from, to, .. } => write!(f, "{from} -> {to} [not sent]: {text}"),
             EntryKind::Delivered { frame, to } => write!(f, "{to} <- [{frame}]"),
@@ -212,8 +195,6 @@ pub(crate) struct Trace {
     options: TraceOptions,
     /// The most recent entries.
     pub(crate) entries: VecDeque<Entry>,
-    /// Number of entries recorded so far, including those that were not retained.
-    pub(crate) length: u64,
 }
 
 impl Trace {
@@ -236,7 +217,6 @@ impl Trace {
     pub(crate) fn record(&mut self, now: Time, kind: EntryKind, text: impl fmt::Display) {
         self.digest.0.write_u64(now.0);
         kind.hash(&mut self.digest.0);
-        self.length += 1;
         if !self.options.print && self.options.keep == 0 {
             return;
         }

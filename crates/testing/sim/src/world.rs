@@ -28,12 +28,11 @@ use crate::plan::Plan;
 use crate::program::ProgramState;
 use crate::random::{Random, RandomStream};
 use crate::rogue_client::RogueClients;
-use crate::scale::Meter;
 use crate::server::Server;
 use crate::station_driver::Member;
 use crate::stats::RunStats;
 use crate::team::Team;
-use crate::trace::{EntryKind, Lane, MessageClass, Trace, TraceOptions};
+use crate::trace::{EntryKind, Lane, Trace, TraceOptions};
 
 /// Number of commits that each station must complete after fault injection ends.
 pub(crate) const LIVENESS_COMMITS: u32 = 3;
@@ -106,15 +105,13 @@ pub(crate) struct World {
     pub(crate) min_commits: u64,
     /// Whether disk syncs or writes currently fail.
     pub(crate) disk_fails: bool,
-    /// Measures the cost of commits in the scalability experiment.
-    pub(crate) meter: Option<Meter>,
     phase_deadline: Time,
     /// Number of events processed at the current virtual time.
     events_at_instant: u32,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, options: &Options, recording: TraceOptions) -> Self {
+    pub(crate) fn new(seed: u64, options: &Options, tracing: TraceOptions) -> Self {
         let mut plan = Plan::from_seed(seed, options.target);
         if options.commits > 0 {
             plan.tune_for_long_run();
@@ -122,16 +119,6 @@ impl World {
         if options.black_box_only {
             plan.collect_history();
         }
-        Self::from_plan(plan, seed, options, recording)
-    }
-
-    /// Creates the cluster that `plan` describes.
-    pub(crate) fn from_plan(
-        plan: Plan,
-        seed: u64,
-        options: &Options,
-        tracing: TraceOptions,
-    ) -> Self {
         let mut trace = Trace::new(tracing);
         trace.note(Time(0), format_args!("seed {seed}: {plan}"));
         trace.note(Time(0), format_args!("{plan:?}"));
@@ -169,7 +156,6 @@ impl World {
             faults_enabled: true,
             min_commits: options.commits,
             disk_fails: false,
-            meter: None,
             events_at_instant: 0,
             phase_deadline: Time(0),
             plan,
@@ -285,7 +271,7 @@ impl World {
 
     pub(crate) fn send<M: Summarize>(&mut self, connection: ConnectionId, to: Side, message: &M) {
         let text = format_args!("{}", MessageSummary(message));
-        self.send_frame(connection, to, encode(message), message.class(), text);
+        self.send_frame(connection, to, encode(message), text);
     }
 
     pub(crate) fn send_frame(
@@ -293,7 +279,6 @@ impl World {
         connection: ConnectionId,
         to: Side,
         bytes: Vec<u8>,
-        class: MessageClass,
         text: fmt::Arguments<'_>,
     ) {
         let Some(endpoints) = self.network.endpoints(connection) else {
@@ -301,15 +286,11 @@ impl World {
         };
         self.trace.hash_frame(&bytes);
         self.stats.bytes += bytes.len() as u64;
-        if let Some(meter) = &mut self.meter {
-            meter.on_frame_sent(to, bytes.len());
-        }
         let sent = self.network.send(self.now, connection, to, bytes);
         let kind = EntryKind::Sent {
             frame: sent.map(|(frame, _)| frame),
             from: endpoints.at(to.other()),
             to: endpoints.at(to),
-            class,
         };
         self.record(kind, text);
         if let Some((_, Some(arrival))) = sent {

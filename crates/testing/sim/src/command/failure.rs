@@ -59,7 +59,7 @@ pub(crate) fn report_failure(
         eprintln!("\nTo reproduce the original run:\n  {original}");
         eprintln!("To reproduce the shrunk run:\n  {shortest}");
     }
-    eprintln!("Add --trace to print every event, or --trace run.html for a chart.");
+    eprintln!("Add --trace to print every event, or --trace FILE to save the last ones.");
     Ok(())
 }
 

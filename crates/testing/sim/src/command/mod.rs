@@ -4,11 +4,10 @@
 pub(crate) mod failure;
 pub(crate) mod many_seeds;
 pub(crate) mod pool;
-pub(crate) mod scale;
 pub(crate) mod single_seed;
 mod summary;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -28,25 +27,9 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, humantime::Duration
     seconds.or_else(|_| humantime::parse_duration(text))
 }
 
-/// Parses the path of a trace file, whose extension selects the format. `-` means standard output.
-pub(crate) fn parse_trace(text: &str) -> Result<PathBuf, String> {
-    let extension = Path::new(text).extension().and_then(|e| e.to_str());
-    match extension {
-        Some("html" | "svg" | "txt") => Ok(text.into()),
-        _ if text == "-" => Ok(text.into()),
-        _ => Err("unknown trace format: the file name must end in .html, .svg or .txt".to_owned()),
-    }
-}
-
-/// Writes a recorded run to `file`, in the format that its extension selects.
+/// Writes a recorded run to `file` as text.
 pub(crate) fn write_trace(run: &RecordedRun, file: &Path) -> anyhow::Result<()> {
-    let extension = file.extension().and_then(|e| e.to_str());
-    let text = match extension {
-        Some("html") => run.html(),
-        Some("svg") => run.svg(),
-        _ => run.text(),
-    };
-    std::fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
+    std::fs::write(file, run.text()).with_context(|| format!("cannot write {}", file.display()))
 }
 
 #[cfg(test)]

@@ -21,12 +21,10 @@ use plurix_wire::{
 };
 
 use crate::Target;
-use crate::clock::EXACT_PERMILLE;
 use crate::library;
 use crate::nemesis::Fault;
 use crate::network::NetworkConditions;
 use crate::random::{Random, RandomStream};
-use crate::scale;
 use crate::station_driver::Role;
 use crate::workload::ScriptKind;
 use fault_mix::FaultMix;
@@ -170,8 +168,6 @@ pub(crate) struct Workload {
     pub(crate) backoff_us: Range<u64>,
     /// Minimum pause between any two transactions, in microseconds.
     pub(crate) idle_us: Range<u64>,
-    /// If set, stations only run the scalability workload on this partitioned heap.
-    pub(crate) partitioned_heap: Option<scale::PartitionedHeap>,
 }
 
 impl Plan {
@@ -354,39 +350,6 @@ impl Plan {
         for (_, mean) in &mut self.faults {
             *mean = (*mean).max(LONG_RUN_FAULT_INTERVAL);
         }
-    }
-
-    /// Converts the plan into the scalability experiment: no faults, and stations that run
-    /// transactions at a low rate on a partitioned heap.
-    pub(crate) fn for_scale(mut self, heap: scale::PartitionedHeap) -> Self {
-        (self.library, self.scenario) = (None, None);
-        (self.stations, self.observers) = (heap.stations(), 0);
-        self.leader = leader::Settings::new(heap.bytes(), Durability::Memory);
-        self.leader.stations_max = self.stations as u32;
-        self.station = station::Settings {
-            // Disable read-ahead, which would make a station cache its neighbor's private pages.
-            read_ahead: 1,
-            ..station::Settings::default()
-        };
-        self.network = NetworkConditions {
-            delay_us: scale::DELAY_US..scale::DELAY_US + 1,
-            slow_percent: 0,
-            window_bytes: usize::MAX,
-            ..self.network
-        };
-        self.disk.segment_bytes = 1 << 20;
-        self.faults.clear();
-        self.chaos_duration = team::UNLIMITED_CHAOS;
-        self.clock_permille = EXACT_PERMILLE..EXACT_PERMILLE + 1;
-        (self.audit_percent, self.sync_percent, self.durable_percent) = (0, 0, 0);
-        let workload = &mut self.workload;
-        workload.partitioned_heap = Some(heap);
-        workload.idle_us = 0..2 * scale::PAUSE_US;
-        workload.aligned = false;
-        (workload.latest_percent, workload.evict_percent) = (0, 0);
-        (workload.prefetch_percent, workload.leave_permille) = (0, 0);
-        workload.abandon_permille = 0;
-        self
     }
 
     /// Enables history collection, which restricts the workload to scripts that write unique

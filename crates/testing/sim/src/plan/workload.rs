@@ -37,7 +37,6 @@ pub(super) fn draw_workload(random: &mut Random) -> Workload {
         think_us: random.pick(&[1..100, 50..2_000, 100..50_000]),
         backoff_us: random.pick(&[0..1, 1..200, 50..5_000]),
         idle_us: 0..1,
-        partitioned_heap: None,
     }
 }
 

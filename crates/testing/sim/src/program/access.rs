@@ -31,7 +31,7 @@ pub(super) fn perform(
             attempt.writes.extend(range.clone().zip(bytes));
             return Ok(Ok(()));
         }
-        Step::Think(_) | Step::CheckTotal | Step::Prefetch(..) => return Ok(Ok(())),
+        Step::Think(_) | Step::CheckTotal => return Ok(Ok(())),
         Step::AddToTotal(offset) => {
             let slice = heap.read_slice::<u8>(offset, REGISTER_BYTES as usize)?;
             let seen: [u8; 8] = slice.try_into().expect("a register was read");

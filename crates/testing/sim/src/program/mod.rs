@@ -242,12 +242,7 @@ impl World {
             program.tries = 0;
             let workload = &self.plan.workload;
             let writes = member.role != Role::Reader;
-            let is_first = member.attempts == 1;
-            let author = Author {
-                index,
-                writes,
-                is_first,
-            };
+            let author = Author { index, writes };
             program.script = match self.phase {
                 Phase::Chaos => Script::draw(workload, author, &mut member.random),
                 _ => Script::liveness_probe(workload, author, &mut member.random),
@@ -332,11 +327,6 @@ impl World {
             self.finish_script(index);
             return Ok(());
         };
-        if let Step::Prefetch(first, count) = step {
-            process.station.prefetch(first, count);
-            process.program.next += 1;
-            return Ok(());
-        }
         if let Step::Think(span) = step {
             process.program.next += 1;
             process.program.run_state = ProgramState::Thinking;

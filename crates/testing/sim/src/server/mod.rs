@@ -34,7 +34,6 @@ use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
 use crate::oracle::{Result, Violation, memory_bounds, require};
 use crate::plan::Plan;
-use crate::scale::Input;
 use crate::stats::CoveragePoint;
 use crate::trace::{EntryKind, Lane};
 use crate::world::World;
@@ -305,10 +304,6 @@ impl World {
         let message: ToLeader = frame::decode(bytes).map_err(violation)?;
         self.observe_requester(connection, &message);
         self.observe_shard_header(connection, &message);
-        if let Some(meter) = &mut self.meter {
-            let now = self.server.clock.read(self.now);
-            meter.on_leader_input(now, Input::Frame(connection, bytes.to_vec()));
-        }
         self.dispatch_to_leader(leader::Event::Message(connection, message))
     }
 
@@ -334,9 +329,6 @@ impl World {
             return Ok(()); // A later tick supersedes this one.
         }
         process.tick_at = None;
-        if let Some(meter) = &mut self.meter {
-            meter.on_leader_input(now, Input::Tick);
-        }
         process.core.handle(now, leader::Event::Tick);
         memory_bounds::check_leader(process.leader(), &self.plan)?;
         self.pump_leader()
@@ -547,9 +539,6 @@ impl World {
                 return Ok(());
             };
             self.check_batch(&message)?;
-            if let Some(meter) = &mut self.meter {
-                meter.on_message_to_station(&message);
-            }
             if !self.drop_commit_reply(connection, &message) {
                 self.send(connection, Side::Client, &message);
             }

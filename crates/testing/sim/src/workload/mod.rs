@@ -14,7 +14,7 @@ mod scripts;
 use std::ops::Range;
 
 use plurix_protocol::Span;
-use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, PAGE_BYTES, PageNumber};
+use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, PAGE_BYTES};
 
 use crate::plan::Workload;
 use crate::random::Random;
@@ -46,8 +46,6 @@ pub(crate) enum Step {
     CheckTotal,
     /// Pauses for the given time.
     Think(Span),
-    /// Prefetches pages: `(first, count)`.
-    Prefetch(PageNumber, u32),
 }
 
 /// The station for which a script is generated.
@@ -57,8 +55,6 @@ pub(crate) struct Author {
     pub(crate) index: usize,
     /// Whether the station may write.
     pub(crate) writes: bool,
-    /// Whether this is the station's first transaction.
-    pub(crate) is_first: bool,
 }
 
 /// The steps of one transaction. If it is rejected, it is retried with new values.
@@ -72,12 +68,6 @@ pub(crate) struct Script {
 
 impl Script {
     pub(crate) fn draw(workload: &Workload, author: Author, random: &mut Random) -> Self {
-        if let Some(heap) = workload.partitioned_heap {
-            return Self {
-                steps: heap.steps(author, random),
-                ..Self::default()
-            };
-        }
         let weights: Vec<u64> = workload.scripts.iter().map(|(_, weight)| *weight).collect();
         let chosen = workload.scripts.get(random.weighted(&weights));
         let kind = chosen.map_or(ScriptKind::default(), |(kind, _)| *kind);
