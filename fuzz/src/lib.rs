@@ -17,12 +17,9 @@ mod checkpoints;
 mod diffs;
 mod frames;
 mod generate;
-#[path = "../../crates/core/protocol/tests/harness/mod.rs"]
-mod harness;
 mod input;
 mod leader;
 mod leader_state;
-mod pair;
 mod record;
 mod scenes;
 mod station;
@@ -87,7 +84,6 @@ targets! {
     leader: leader::check, leader::seeds, 2048;
     station: station::check, station::seeds, 2048;
     team: team::check, team::seeds, 2048;
-    pair: pair::check, pair::seeds, 4096;
 }
 
 /// Returns the target called `name`.

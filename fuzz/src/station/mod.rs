@@ -15,7 +15,6 @@ use plurix_wire::{CommitSequence, Incarnation, PAGE_BYTES, PageNumber};
 
 use crate::Seeds;
 use crate::input::Input;
-use crate::pair::Progress;
 use hostile_leader::HostileLeader;
 
 const PAGES: u32 = 12;
@@ -23,6 +22,15 @@ const PAGES: u32 = 12;
 /// could not be mapped.
 const HEAP_BYTES_MAX: u64 = 1 << 20;
 const STEPS_MAX: usize = 200;
+
+/// The state of the program's current transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Idle,
+    Running,
+    Missing(PageNumber),
+    Committing,
+}
 
 pub(crate) fn check(bytes: &[u8]) {
     let mut input = Input::new(bytes);

@@ -1,7 +1,6 @@
 //! A leader and stations, connected by FIFO channels. The test controls message delivery and
 //! connection failures.
 
-use std::borrow::BorrowMut;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,10 +8,9 @@ use plurix_protocol::leader::{Event, Settings};
 use plurix_protocol::station::{InstallPages, Miss, Outcome, PageMemory, Station};
 use plurix_protocol::{ConnectionId, Span, Time, station};
 use plurix_wire::message::{Batch, PageCacheLines, StreamItem, ToLeader, ToStation, Welcome};
-use plurix_wire::wal_record::Record;
 use plurix_wire::{
-    CacheLineMask, CommitNumber, Durability, Generation, Incarnation, PAGE_BYTES, PageBytes,
-    PageNumber, Section, StationId, StreamSequence, Term, WriteSet,
+    CacheLineMask, CommitNumber, Durability, Incarnation, PAGE_BYTES, PageBytes, PageNumber,
+    Section, StationId, StreamSequence, Term, WriteSet,
 };
 
 use super::server::{LOG_SPACE, Server};
@@ -21,7 +19,7 @@ pub(crate) const HEAP_BYTES: u64 = 64 * PAGE_BYTES as u64;
 /// Maximum number of batches at one instant. Exceeding it indicates a livelock in the leader.
 const BATCHES_MAX: usize = 5_000;
 
-/// A connection. Either side can close its end, and messages sent before that are still delivered.
+/// A connection. Messages that the leader sent before it closed its end are still delivered.
 struct Channel {
     id: ConnectionId,
     station: usize,
@@ -33,10 +31,10 @@ struct Channel {
     process_exited: bool,
 }
 
-/// A leader and its stations. `S` is a [`Station`] or a type that contains one.
-pub(crate) struct Cluster<S = Station> {
+/// A leader and its stations.
+pub(crate) struct Cluster {
     pub(crate) server: Server,
-    pub(crate) stations: Vec<S>,
+    pub(crate) stations: Vec<Station>,
     /// The page memory of each station added with [`join`](Cluster::join).
     pub(crate) memories: Vec<Memory>,
     /// Messages to the stations marked here are queued until
@@ -46,27 +44,11 @@ pub(crate) struct Cluster<S = Station> {
     connections: u64,
 }
 
-impl<S: BorrowMut<Station>> Cluster<S> {
-    /// Creates a leader with an empty heap and no stations.
-    pub(crate) fn with_settings(settings: Settings) -> Self {
-        Self {
-            server: Server::new(settings),
-            stations: Vec::new(),
-            memories: Vec::new(),
-            slow: Vec::new(),
-            channels: Vec::new(),
-            connections: 0,
-        }
-    }
-
+impl Cluster {
     /// Returns the channel whose station end is open.
     fn channel(&mut self, index: usize) -> Option<&mut Channel> {
         let mut channels = self.channels.iter_mut();
         channels.find(|channel| channel.station == index && channel.station_open)
-    }
-
-    pub(crate) fn is_connected(&mut self, index: usize) -> bool {
-        self.channel(index).is_some()
     }
 
     /// Opens a connection from a station to the leader.
@@ -82,55 +64,34 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         });
         self.connections += 1;
         let now = self.server.now;
-        self.stations[index].borrow_mut().connected(now);
+        self.stations[index].connected(now);
     }
 
-    /// Closes the station's end of its connection. If `is_lossy` is set, its undelivered messages
-    /// are dropped.
-    pub(crate) fn close_station_end(&mut self, index: usize, is_lossy: bool, process_exited: bool) {
+    /// Closes the station's end of its connection, and drops the undelivered messages.
+    fn close_station_end(&mut self, index: usize, process_exited: bool) {
         let Some(channel) = self.channel(index) else {
             return;
         };
         (channel.station_open, channel.process_exited) = (false, process_exited);
         channel.to_station.clear();
-        if is_lossy {
-            channel.to_leader.clear();
-        }
-        self.stations[index].borrow_mut().disconnected();
+        channel.to_leader.clear();
+        self.stations[index].disconnected();
     }
 
-    /// Simulates a leader crash, which closes all connections, and starts a new leader from `log`.
-    pub(crate) fn restart_leader(
-        &mut self,
-        log: &[Record],
-        term: Term,
-        generation: Option<Generation>,
-    ) {
-        self.server.restart_from_log(log, term, generation);
-        for channel in &mut self.channels {
-            channel.leader_open = false;
-        }
-    }
-
-    /// Moves a station's outgoing messages to its channel, and calls `inspect` on each.
-    pub(crate) fn send_from_station(
-        &mut self,
-        index: usize,
-        mut inspect: impl FnMut(&mut S, &ToLeader),
-    ) {
+    /// Moves a station's outgoing messages to its channel.
+    fn send_from_station(&mut self, index: usize) {
         let mut channels = self.channels.iter_mut();
         let channel = channels.find(|channel| channel.station == index && channel.station_open);
         let station = &mut self.stations[index];
         if let Some(channel) = channel {
-            while let Some(message) = station.borrow_mut().poll().cloned() {
-                inspect(station, &message);
+            while let Some(message) = station.poll().cloned() {
                 channel.to_leader.push_back(message);
             }
         }
     }
 
     /// Delivers one message or the close event from the station's oldest connection to the leader.
-    pub(crate) fn deliver_to_leader(&mut self, index: usize) -> bool {
+    fn deliver_to_leader(&mut self, index: usize) -> bool {
         let mut channels = self.channels.iter_mut();
         let Some(channel) = channels.find(|c| c.station == index && c.leader_open) else {
             return false;
@@ -153,18 +114,18 @@ impl<S: BorrowMut<Station>> Cluster<S> {
     }
 
     /// Delivers one message or the close event to a station.
-    pub(crate) fn deliver_to_station(&mut self, index: usize) -> bool {
+    fn deliver_to_station(&mut self, index: usize) -> bool {
         let now = self.server.now;
         let Some(channel) = self.channel(index) else {
             return false;
         };
         match channel.to_station.pop_front() {
             Some(message) => {
-                let result = self.stations[index].borrow_mut().handle(now, message);
+                let result = self.stations[index].handle(now, message);
                 result.expect("the leader's message is valid");
             }
             None if channel.leader_open => return false,
-            None => self.close_station_end(index, true, false),
+            None => self.close_station_end(index, false),
         }
         true
     }
@@ -205,7 +166,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         let mut is_quiet = false;
         while !std::mem::replace(&mut is_quiet, true) {
             for index in 0..self.stations.len() {
-                self.send_from_station(index, |_, _| {});
+                self.send_from_station(index);
                 while self.deliver_to_leader(index) {
                     is_quiet = false;
                 }
@@ -218,14 +179,19 @@ impl<S: BorrowMut<Station>> Cluster<S> {
             }
         }
     }
-}
 
-impl Cluster {
     /// Creates a leader with an empty heap and `count` joined stations.
     pub(crate) fn new(count: usize, adjust: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = Settings::new(HEAP_BYTES, Durability::Memory);
         adjust(&mut settings);
-        let mut cluster = Self::with_settings(settings);
+        let mut cluster = Self {
+            server: Server::new(settings),
+            stations: Vec::new(),
+            memories: Vec::new(),
+            slow: Vec::new(),
+            channels: Vec::new(),
+            connections: 0,
+        };
         (0..count).for_each(|_| cluster.join(station::Settings::default()));
         cluster
     }
@@ -272,7 +238,7 @@ impl Cluster {
 
     /// Closes a station's connection and notifies the leader.
     pub(crate) fn close(&mut self, index: usize, process_exited: bool) {
-        self.close_station_end(index, true, process_exited);
+        self.close_station_end(index, process_exited);
         self.deliver_to_leader(index);
     }
 
