@@ -404,7 +404,7 @@ pub enum RestoreError {
     Identity(FileError),
 }
 
-/// Failure to inspect, export or prune the checkpoints of a store.
+/// Failure to inspect or prune the checkpoints of a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InspectError {
@@ -457,25 +457,13 @@ pub enum InspectError {
     /// Writing a file failed.
     #[error(transparent)]
     Write(#[from] CheckpointError),
-    /// The output file already exists.
-    #[error("{} exists; choose another name, or pass --force to replace it", file.display())]
-    Exists {
-        /// Path of the output file.
-        file: PathBuf,
-    },
-    /// The output path is not a valid file name.
-    #[error("{} is not a valid output file name", file.display())]
-    BadName {
-        /// The offending path.
-        file: PathBuf,
-    },
 }
 
 /// Failure to import a checkpoint. Partially imported files have been removed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// The file to import is missing or corrupt.
+    /// A file to import is missing or corrupt.
     #[error(transparent)]
     File(#[from] CheckpointFileError),
     /// The target directory is not empty.
@@ -492,12 +480,6 @@ pub enum ImportError {
     /// The files of the new store could not be written.
     #[error(transparent)]
     Write(#[from] CheckpointError),
-    /// The operating system failed to provide required information.
-    #[error("operating system error: {source}")]
-    System {
-        /// The underlying I/O error.
-        source: io::Error,
-    },
 }
 
 impl From<FileError> for InspectError {

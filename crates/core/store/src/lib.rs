@@ -57,10 +57,7 @@ pub use error::{
 };
 pub use hard_state::NAME as HARD_STATE_FILE;
 pub use identity::{BootId, FORMAT_VERSION};
-pub use inspect::{
-    CheckpointDiff, CheckpointFileInfo, FileState, FileVerification, Inspector, PageDiff, Progress,
-    Snapshot,
-};
+pub use inspect::{CheckpointFileInfo, FileState, FileVerification, Inspector, Progress, Snapshot};
 pub use manifest::{Checkpoint, Origin};
 pub use options::Options;
 pub use real::{
@@ -71,7 +68,6 @@ pub use replay::{Recovered, TornTail};
 pub use shards::{SHARDS_DIRECTORY, ShardDisk, ShardError, ShardStore, ShardWriter};
 pub use store::{CheckpointEstimate, DiskPressure, Store};
 pub use transfer::{
-    CheckpointDescriptor, CheckpointFileRef, ExportOptions, Exported, FileRange, ImportOptions,
-    Imported, ShardSource, import, import_files,
+    CheckpointDescriptor, CheckpointFileRef, FileRange, Imported, ShardSource, import_files,
 };
 pub use wal::LogSpace;

@@ -32,7 +32,7 @@ pub enum Origin {
     Taken(CheckpointStrategy),
     /// Created by a rollback, as a duplicate of an earlier checkpoint.
     Restored,
-    /// Imported from an exported file, a backup or a snapshot.
+    /// Imported from a backup or a snapshot.
     Imported,
 }
 

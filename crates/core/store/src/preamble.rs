@@ -1,5 +1,5 @@
 //! The common preamble of the identity file, manifests, checkpoint file headers and footers, and
-//! export headers.
+//! checkpoint descriptors.
 //!
 //! ```text
 //!  0          8         12      16

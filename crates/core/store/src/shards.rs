@@ -495,7 +495,7 @@ pub(crate) fn open_file(
 ) -> Result<(CheckpointFile<'_>, u64), CheckpointFileError> {
     let bad_magic = "expected magic bytes PLURIXSH";
     let header = |it: &[u8]| preamble::decode::<u8>(it, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic);
-    let (file, _) = CheckpointFile::open_exported(directory, &file_name(id), header)?;
+    let (file, _) = CheckpointFile::open_with_header(directory, &file_name(id), header)?;
     match file.state()?.split_first_chunk() {
         Some((checksum, name)) if name == id.to_string().as_bytes() => {
             Ok((file, u64::from_le_bytes(*checksum)))

@@ -252,3 +252,14 @@ fn open_fails_without_space_for_first_segment() {
     let error = open(tmpfs.0.path()).err();
     assert_matches!(error, Some(Error::Open(OpenError::NoSpace { .. })));
 }
+
+#[test]
+fn new_file_replaces_a_link_instead_of_following_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let [target, link] = ["target", "link"].map(|name| directory.path().join(name));
+    std::fs::write(&target, "unchanged").unwrap();
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    plurix_sys::private::create(&link).unwrap();
+    assert!(!link.is_symlink());
+    assert_eq!(std::fs::read_to_string(target).unwrap(), "unchanged");
+}

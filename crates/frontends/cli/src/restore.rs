@@ -10,7 +10,9 @@ use plurix_backup::{Backup, Backups, Location, Selection, TimelineChoice};
 use serde::Serialize;
 
 use crate::backup::{DEFAULT_TIMEOUT, parse_timeout};
-use crate::checkpoint::{Imported, age_ms, calendar, parse_id, with_progress};
+use crate::checkpoint::{
+    CheckpointRow, age_ms, calendar, format_position, parse_id, with_progress,
+};
 use crate::units::{format_bytes, parse_bytes};
 use crate::{Exit, output, table};
 
@@ -121,7 +123,33 @@ fn restore(
             backup.timeline().number
         ));
     }
-    Imported::new(dir, &restored).print(options.json)
+    let restored = Restored {
+        dir: dir.display().to_string(),
+        cluster: restored.cluster.to_string(),
+        heap_bytes: restored.heap_bytes,
+        source_id: restored.source_id.0,
+        checkpoint: CheckpointRow::new(restored.checkpoint.status()),
+    };
+    output::print_result(options.json, &restored, |restored| {
+        let (dir, status) = (&restored.dir, &restored.checkpoint.status);
+        output::print_line(format_args!(
+            "{dir} holds cluster {} at {}, {} pages; start it with: plurix page-server --dir {dir}",
+            restored.cluster,
+            format_position(status),
+            status.pages
+        ));
+    })
+}
+
+/// JSON output of a restore.
+#[derive(Debug, Serialize)]
+struct Restored {
+    dir: String,
+    cluster: String,
+    heap_bytes: u64,
+    /// The id that the checkpoint has in the backup.
+    source_id: u32,
+    checkpoint: CheckpointRow,
 }
 
 /// One backup in the output of `--list` and `--verify`.

@@ -1,13 +1,14 @@
-//! Tests that backups, exports and rollbacks include the shards of team checkpoints.
+//! Tests that backups and rollbacks include the shards of team checkpoints.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use plurix::checkpoints::{ShardReader, ShardSource as _, inspect};
 use rustix::process::Signal;
 
 use crate::common::{
-    Member, Scratch, TestPath, assert_contains, fails, files_in, flip_bit, items, json, output,
-    text, verified, wait_until,
+    Member, Scratch, TestPath, assert_contains, fails, files_in, flip_bit, items, json, text,
+    verified, wait_until,
 };
 
 /// Runs a job in `dir/heap`, and preempts it with SIGTERM once its team has started. Returns the
@@ -102,9 +103,9 @@ fn job_resumes_from_a_backup_only_if_its_shards_are_intact() {
 }
 
 #[test]
-fn backups_and_exports_of_replicas_include_the_shards_of_other_servers() {
+fn backups_of_replicas_include_the_shards_of_other_servers() {
     let dir = Scratch::new();
-    let [heap, backup, file, imported] = ["heap", "backup", "file", "copy"].map(|it| dir.join(it));
+    let [heap, backup] = ["heap", "backup"].map(|it| dir.join(it));
     let servers = [1, 2, 3].map(|number| heap.join(format!("server-{number}")));
     let peers = servers.each_ref().map(|it| format!("unix:{it}/socket"));
     let peers = peers.join(",");
@@ -117,54 +118,42 @@ fn backups_and_exports_of_replicas_include_the_shards_of_other_servers() {
         .find(|it| !shards_in_state(it, "absent").is_empty());
     let verify = format!("checkpoint verify --dir {}", incomplete.unwrap());
     fails(&verify, 1, &["shards are missing", "--local"]);
-    let export = format!("checkpoint export {file} --dir {}", incomplete.unwrap());
-    fails(&export, 1, &["unavailable", "--join"]);
-    let running = servers.each_ref().map(|it| {
-        let listen = format!("--listen unix:{it}/socket --peers {peers}");
-        Member::start(&format!("page-server --dir {it} {listen} --replicas 1"))
-    });
-    wait_until("an export", || {
-        output(&format!("{export} --join {peers}")).status.success()
-    });
-    drop(running);
+    let in_state = |state| shards_in_state(incomplete.unwrap(), state);
+    let mut expected = ["intact", "absent"].map(in_state).concat();
+    expected.sort();
     fs::remove_dir_all(&heap).unwrap();
 
-    text(&format!("checkpoint import {file} --dir {imported}"));
-    let expected = shards_in_state(&imported, "intact");
-    assert!(shards_in_state(&imported, "absent").is_empty());
     for number in 1..=3 {
         let restored = dir.join(format!("restored-{number}"));
         text(&format!(
             "restore --from {backup}/server-{number} --dir {restored}"
         ));
-        assert_eq!(shards_in_state(&restored, "intact"), expected);
+        let mut found = shards_in_state(&restored, "intact");
+        found.sort();
+        assert_eq!(found, expected);
+        assert!(shards_in_state(&restored, "absent").is_empty());
     }
     assert_resumes(&job, &dir.join("restored-2"));
 }
 
 #[test]
-fn job_resumes_from_an_export_only_if_its_shards_are_intact() {
+fn damaged_shard_is_reported_and_not_offered_to_a_backup() {
     let dir = Scratch::new();
-    let [heap, file, imported] = ["heap", "file", "copy"].map(|name| dir.join(name));
-    let job = preempt(&dir, "", &format!("unix:{heap}/socket"));
-    let export = format!("checkpoint export {file} --dir {heap} --force");
-    text(&export);
-
+    let heap = dir.join("heap");
+    preempt(&dir, "", &format!("unix:{heap}/socket"));
     let id = shards_in_state(&heap, "intact").pop().unwrap();
     flip_bit(&heap.join(format!("shards/{id}.shard")), |_| 5000);
     fails(&format!("checkpoint verify --dir {heap}"), 1, &["damaged"]);
-    fails(&export, 1, &[&id, "no intact copy"]);
-    fs::remove_dir_all(&heap).unwrap();
 
-    let import = format!("checkpoint import {file} --dir {imported}");
-    // These offsets are in the entry of the first shard, and in its first page.
-    for offset in [0, 20, 5000] {
-        flip_bit(&file, |_| offset);
-        fails(&import, 1, &["damaged"]);
-        flip_bit(&file, |_| offset);
-    }
-    text(&import);
-    assert_resumes(&job, &imported);
+    let inspector = inspect(heap.to_path_buf()).unwrap();
+    let mut reader = ShardReader::new(heap.to_path_buf(), None);
+    let latest = inspector.checkpoint(None).unwrap().id;
+    let shards = inspector.shards(latest, &reader).unwrap();
+    reader.pin(&shards).unwrap();
+    let error = shards.iter().find_map(|it| reader.open(*it).err());
+    let error = error.unwrap().to_string();
+    assert_contains(&error, &id);
+    assert_contains(&error, "no intact copy");
 }
 
 #[test]

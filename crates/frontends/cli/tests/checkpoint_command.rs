@@ -1,5 +1,5 @@
 //! Tests of `plurix checkpoint` and `--restore` with real page servers: taking, inspecting,
-//! restoring, exporting and pruning checkpoints, and the error messages.
+//! restoring and pruning checkpoints, and the error messages.
 
 use plurix::{ErrorKind, Ptr, Station};
 use rustix::process::Signal;
@@ -51,6 +51,16 @@ impl Heap {
 
     fn checkpoint_now(&self) -> Value {
         json(&format!("checkpoint now --json --join {}", self.address()))
+    }
+
+    /// Backs up the heap, whose page server must be stopped. Returns the backup location.
+    fn back_up(&self) -> TestPath {
+        let backup = self.path("backup");
+        let options = format!("--segment-bytes 20MiB --backup-to {backup}");
+        let (server, address) = Member::server(&self.path("heap"), &options);
+        text(&format!("checkpoint now --join {address}"));
+        server.terminate();
+        backup
     }
 
     /// Creates a heap with checkpoints at the counter values 1, 2 and 3, and a current value of 4.
@@ -124,10 +134,8 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     assert_eq!(shown["files"].as_array().unwrap().len(), 1);
     let verified = json(&format!("checkpoint verify --json --dir {dir}"));
     assert_eq!(verified["is_intact"], true);
-    let diff = json(&format!("checkpoint diff 1 2 --json --dir {dir}"));
-    assert!(diff["pages_changed"].as_u64().unwrap() > 0, "{diff}");
     // Human-readable output fits an 80-column terminal.
-    for subcommand in ["list", "show", "verify", "diff 1 2"] {
+    for subcommand in ["list", "show", "verify"] {
         let printed = text(&format!("checkpoint {subcommand} --dir {dir}"));
         let fits = |line: &str| line.chars().count() <= 80;
         assert!(printed.lines().all(fits), "{printed}");
@@ -193,32 +201,21 @@ fn run_with_invalid_restore_starts_nothing() {
 }
 
 #[test]
-fn export_and_import_move_a_heap() {
+fn backup_moves_a_heap() {
     let mut heap = Heap::with_three_checkpoints();
-    let (dir, file) = (heap.dir(), heap.path("heap.plurix"));
-    let export = format!("checkpoint export {file} 2 --json --dir {dir}");
-    let exported = json(&format!("{export} --compress lz4"));
-    assert_eq!(exported["checkpoint"]["id"], 2);
-    let refused = output(&format!("checkpoint export {file} --dir {dir}"));
-    assert_fails(&refused, 1, &[&file.to_string(), "--force"]);
-    json(&format!("{export} --force"));
-    for (name, option) in [("copy", ""), ("twin", "--new-cluster")] {
-        let copy = heap.path(name);
-        let imported = json(&format!(
-            "checkpoint import {file} --json --dir {copy} --segment-bytes 20MiB {option}"
-        ));
-        assert_eq!(imported["checkpoint"]["strategy"], "imported");
-        let same =
-            imported["cluster"] == json(&format!("checkpoint show --json --dir {dir}"))["cluster"];
-        assert_eq!(same, name == "copy");
-        let (server, ready) = Member::start_ready(&format!("{} {SETTINGS}", server_args(&copy)));
-        // The imported heap starts a new generation, but does not report a rollback.
-        assert_eq!(ready["generation"], 1);
-        assert_eq!(ready["rolled_back"], false);
-        assert_eq!(increment(&mut join(&socket_address(&copy))), 3);
-        server.stop_with(Signal::KILL);
-    }
-    let refused = output(&format!("checkpoint import {file} --dir {dir}"));
+    let (dir, copy) = (heap.dir(), heap.path("copy"));
+    let restore = format!("restore --from {} --segment-bytes 20MiB", heap.back_up());
+    let restored = json(&format!("{restore} --json --dir {copy}"));
+    assert_eq!(restored["checkpoint"]["strategy"], "imported");
+    let original = json(&format!("checkpoint show --json --dir {dir}"));
+    assert_eq!(restored["cluster"], original["cluster"]);
+    let (server, ready) = Member::start_ready(&format!("{} {SETTINGS}", server_args(&copy)));
+    // The restored heap starts a new generation, but does not report a rollback.
+    assert_eq!(ready["generation"], 1);
+    assert_eq!(ready["rolled_back"], false);
+    assert_eq!(increment(&mut join(&socket_address(&copy))), 5);
+    server.stop_with(Signal::KILL);
+    let refused = output(&format!("{restore} --dir {dir}"));
     assert_fails(&refused, 1, &[&dir, "empty"]);
     // The original heap is unchanged.
     assert_eq!(increment(&mut heap.start("")), 5);
@@ -228,13 +225,6 @@ fn export_and_import_move_a_heap() {
 fn corrupt_checkpoint_is_reported_and_not_used() {
     let heap = Heap::with_three_checkpoints();
     let dir = heap.dir();
-    let file = heap.path("heap.plurix");
-    text(&format!("checkpoint export {file} 1 --dir {dir}"));
-    flip_bit(&file, |_| 5000);
-    let copy = heap.path("copy");
-    let line = format!("checkpoint import {file} --dir {copy}");
-    fails(&line, 1, &["heap.plurix", "damaged"]);
-    assert!(!copy.join("cluster").exists());
     let image = heap.path("heap/images/0000000001.image");
     flip_bit(&image, |_| 5000);
     let verified = output(&format!("checkpoint verify --dir {dir}"));
@@ -268,8 +258,6 @@ fn usage_errors_suggest_a_fix() {
     for line in [
         format!("checkpoint show 9 --dir {dir}"),
         format!("checkpoint verify 9 --dir {dir}"),
-        format!("checkpoint diff 1 9 --dir {dir}"),
-        format!("checkpoint export {missing} 9 --dir {dir}"),
         format!("page-server --dir {dir} --listen unix:{dir}.s --restore 9"),
     ] {
         fails(&line, 1, &["checkpoint 9", "1, 2, 3"]);
@@ -300,16 +288,13 @@ fn full_disk_is_reported_and_leaves_no_partial_file() {
     let Some(namespace) = Namespace::new(Kind::Mounts) else {
         return;
     };
-    let (dir, disk, file) = (heap.dir(), heap.path("disk"), heap.path("file"));
+    let (backup, disk) = (heap.back_up(), heap.path("disk"));
     std::fs::create_dir(&disk).unwrap();
     namespace.run("mount", &format!("-t tmpfs -o size=1m tmpfs {disk}"));
     let inside = namespace.root().join(disk.strip_prefix("/").unwrap());
-    // Leave too little free space for the exported file or a WAL segment.
+    // Leave too little free space for a WAL segment.
     std::fs::write(inside.join("ballast"), vec![1; (1 << 20) - 8192]).unwrap();
-    let refused = namespace.output(&format!("checkpoint export {disk}/file --dir {dir}"));
-    assert_fails(&refused, 1, &["not enough space", "free some disk space"]);
-    text(&format!("checkpoint export {file} --dir {dir}"));
-    let refused = namespace.output(&format!("checkpoint import {file} --dir {disk}/copy"));
+    let refused = namespace.output(&format!("restore --from {backup} --dir {disk}/copy"));
     assert_fails(&refused, 1, &["not enough space", "free some disk space"]);
     for path in files_in(&inside) {
         assert!(

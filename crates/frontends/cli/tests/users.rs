@@ -49,15 +49,12 @@ impl Node {
 #[cfg(target_arch = "x86_64")]
 fn data_is_private_but_the_program_keeps_its_umask() {
     let Some(node) = Node::new() else { return };
-    node.run(OTHER, "touch stolen; ln -s stolen export.new");
     let script = "mkdir job; ./plurix run --dir job --backup-to backup sh -c umask";
     assert_eq!(node.run(OWNER, script), "0000\n");
-    let script = "./plurix checkpoint export --dir job export
-        ./plurix checkpoint import --dir imported export
-        ./plurix restore --from backup --dir restored
+    let script = "./plurix restore --from backup --dir restored
         ./plurix run --hosts a,b,c --ssh 'sh -s' --dir hosts --checkpoint-interval 20ms sleep 0.3";
     node.run(OWNER, script);
-    let exposed = "cat stolen; find job backup export imported restored hosts -perm /077";
+    let exposed = "find job backup restored hosts -perm /077";
     assert_eq!(node.run(OWNER, exposed), "");
     // A directory that also has the user's own files keeps its mode.
     let script = "mkdir project; touch project/input

@@ -1,5 +1,5 @@
-//! Reads the shards of a heap checkpoint for a backup or an export: from the local data directory
-//! if possible, and otherwise from the stores that hold them.
+//! Reads the shards of a heap checkpoint for a backup: from the local data directory if possible,
+//! and otherwise from the stores that hold them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -46,34 +46,15 @@ pub struct RemoteShards {
     leader: LeaderLocator,
     cluster: ClusterId,
     credentials: Credentials,
+    /// Holds one fetched shard at a time. It is created, and then removed with all of its contents.
     scratch: PathBuf,
     /// Compression of the fetched shards.
-    pub compression: Compression,
+    compression: Compression,
     /// Fetching fails rather than leave less than this many bytes of free disk space.
     reserved_bytes: u64,
 }
 
 impl RemoteShards {
-    /// Prepares to fetch shards from `cluster`, which has page servers at `servers`. One shard at a
-    /// time is stored in the directory `scratch`, which is created and then removed with all of its
-    /// contents.
-    #[must_use]
-    pub fn new(
-        servers: &Address,
-        cluster: ClusterId,
-        credentials: Credentials,
-        scratch: PathBuf,
-    ) -> Self {
-        Self {
-            leader: LeaderLocator::new(servers),
-            cluster,
-            credentials,
-            scratch,
-            compression: Compression::None,
-            reserved_bytes: 0,
-        }
-    }
-
     /// Prepares to fetch shards on behalf of the page server that has these `options`.
     pub(crate) fn for_server(
         options: &ServerOptions,
@@ -84,7 +65,10 @@ impl RemoteShards {
         Self {
             compression: options.compression,
             reserved_bytes: 2 * options.segment_bytes,
-            ..Self::new(servers, cluster, options.credentials.clone(), scratch)
+            leader: LeaderLocator::new(servers),
+            cluster,
+            credentials: options.credentials.clone(),
+            scratch,
         }
     }
 
@@ -157,7 +141,7 @@ impl ShardReader {
     /// Pins the shards at the current leader, and updates their holders.
     fn locate(&mut self) -> Result<(), Failure> {
         let remote = self.remote.as_ref();
-        let remote = remote.ok_or("pass --join to read it from a running cluster")?;
+        let remote = remote.ok_or("no other page server is known")?;
         let request = ToLeader::PinShards(self.pinned.keys().copied().collect());
         let ToStation::Holders(holders) = remote.request(&mut self.leader, &request)? else {
             return Err("the leader did not list its holders".into());

@@ -37,7 +37,6 @@ use crate::error::{CheckpointError, FileError, UnreadablePage};
 use crate::manifest::{Checkpoint, LogPosition, Manifest};
 use crate::options::Options;
 use jobs::CompletedFile;
-pub(crate) use jobs::run;
 pub use prune::{Pruned, prune};
 pub use restore::{RecoveryBase, Skipped};
 pub(crate) use restore::{load, open};

@@ -56,8 +56,8 @@ impl<'a> CheckpointFile<'a> {
         Ok(opened)
     }
 
-    /// Opens an exported checkpoint. Also returns its header, as parsed by `decode`.
-    pub(crate) fn open_exported<T>(
+    /// Opens a file that no manifest lists. Also returns its header, as parsed by `decode`.
+    pub(crate) fn open_with_header<T>(
         directory: &'a dyn Directory,
         name: &str,
         decode: impl FnOnce(&[u8]) -> Result<T, DecodeError>,

@@ -54,18 +54,6 @@ impl CheckpointFileWriter {
     ) -> Result<Self, FileError> {
         let created = files.create(name);
         created.map_err(|error| files.directory().file_error("write", name, error))?;
-        Self::append_to_open_file(files, name, header, (id, cluster), compression)
-    }
-
-    /// Starts a checkpoint file at the end of the open file `name`. Offsets are relative to
-    /// `header`.
-    pub(crate) fn append_to_open_file(
-        files: &mut dyn Files,
-        name: &str,
-        header: &[u8],
-        (id, cluster): (CheckpointId, ClusterId),
-        compression: Compression,
-    ) -> Result<Self, FileError> {
         debug_assert_eq!(header.len(), BLOCK_BYTES);
         let writer = Self {
             name: name.to_owned(),

@@ -5,7 +5,6 @@
 //! data read is consistent, though possibly stale. The server may remove obsolete checkpoint files
 //! at any time. Rereading the manifest distinguishes such a removal from corruption.
 
-mod diff;
 mod verify;
 
 use std::sync::Arc;
@@ -21,7 +20,6 @@ use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointFileError, InspectError, OpenError};
 use crate::identity::Identity;
 use crate::manifest::{Checkpoint, FileRecord, Manifest};
-pub use diff::{CheckpointDiff, PageDiff};
 pub use verify::{FileState, FileVerification};
 
 /// Number of attempts to read a file. A file that is replaced during a read appears corrupt until
@@ -118,30 +116,22 @@ impl Inspector {
         records.map(CheckpointFileInfo::new).collect()
     }
 
-    /// Loads the page locations and the leader's state of `checkpoint`. Its pages then remain
-    /// readable even if the page server removes its files.
-    pub(crate) fn open_checkpoint(
-        &self,
-        checkpoint: &Checkpoint,
-    ) -> Result<Snapshot, InspectError> {
-        let pages = self.identity.heap_bytes / PAGE_BYTES as u64;
-        let opened = checkpoint::open(&*self.directory, &self.manifest, checkpoint, pages);
-        let (locations, state) = opened.map_err(|error| self.read_error(checkpoint.id, error))?;
-        Ok(Snapshot {
-            inspector: self.clone(),
-            id: checkpoint.id,
-            stamp: checkpoint.stamp,
-            locations,
-            state,
-        })
-    }
-
     /// Opens the latest checkpoint as a snapshot that stays readable for as long as it is held.
     ///
     /// # Errors
     /// Returns [`InspectError`], for example if there is no checkpoint yet.
     pub fn into_snapshot(self) -> Result<Snapshot, InspectError> {
-        self.open_checkpoint(self.checkpoint(None)?)
+        let checkpoint = self.checkpoint(None)?;
+        let pages = self.identity.heap_bytes / PAGE_BYTES as u64;
+        let opened = checkpoint::open(&*self.directory, &self.manifest, checkpoint, pages);
+        let (locations, state) = opened.map_err(|error| self.read_error(checkpoint.id, error))?;
+        Ok(Snapshot {
+            id: checkpoint.id,
+            stamp: checkpoint.stamp,
+            locations,
+            state,
+            inspector: self,
+        })
     }
 
     /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from corruption.
@@ -180,7 +170,7 @@ pub struct Snapshot {
     inspector: Inspector,
     id: CheckpointId,
     stamp: Stamp,
-    pub(crate) locations: Locations,
+    locations: Locations,
     state: Vec<u8>,
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use plurix_wire::message::shards::ShardRef;
 use plurix_wire::{CheckpointId, ClusterId, Generation, Term};
 
-use super::header::{EXPORT_VERSION, ExportHeader};
+use super::header::{DESCRIPTOR_VERSION, DescriptorHeader};
 use super::import::{Imported, clean_up, commit_import, imported_identity, prepare_directory};
 use super::shards::{ENTRY_BYTES, ShardEntry, import_shard, leftovers};
 use crate::checkpoint_file::format::{self, BLOCK_BYTES};
@@ -29,7 +29,7 @@ type Fetch<'a> = &'a mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>;
 /// The metadata that is needed, in addition to its files, to build a store from a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointDescriptor {
-    header: ExportHeader,
+    header: DescriptorHeader,
     /// A manifest that lists only this checkpoint.
     manifest: Manifest,
     /// The shards that are transferred with the checkpoint. [`Inspector::describe`] lists none.
@@ -62,7 +62,7 @@ impl Inspector {
             return Err(InspectError::Unusable { id, source });
         }
         Ok(CheckpointDescriptor {
-            header: ExportHeader::new(&self.identity, checkpoint),
+            header: DescriptorHeader::new(&self.identity, checkpoint),
             manifest: Manifest {
                 cluster: self.cluster(),
                 newest_id: checkpoint.id,
@@ -85,7 +85,7 @@ impl CheckpointDescriptor {
     /// Serializes the descriptor, to be stored with the copied files.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let entry = |&shard| ShardEntry { shard, bytes: 0 }.encode();
+        let entry = |&shard| ShardEntry { shard }.encode();
         let entries = self.shards.iter().flat_map(entry).collect();
         [entries, self.header.encode(), self.manifest.encode()].concat()
     }
@@ -101,7 +101,7 @@ impl CheckpointDescriptor {
             let short = DecodeError::Damaged("the file is too short");
             let (header, manifest) = bytes.split_at_checked(BLOCK_BYTES).ok_or(short)?;
             Ok(Self {
-                header: ExportHeader::decode(header)?,
+                header: DescriptorHeader::decode(header)?,
                 manifest: Manifest::decode(manifest)?,
                 shards,
             })
@@ -109,7 +109,9 @@ impl CheckpointDescriptor {
         match decode() {
             Ok(found) if found.is_consistent() => Ok(found),
             Ok(_) => Err(damaged(file, "the header and the manifest do not match")),
-            Err(error) => Err(error.in_file(file, EXPORT_VERSION, |reason| damaged(file, reason))),
+            Err(error) => {
+                Err(error.in_file(file, DESCRIPTOR_VERSION, |reason| damaged(file, reason)))
+            }
         }
     }
 
@@ -206,7 +208,7 @@ pub fn import_files(
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
     let header = &descriptor.header;
-    let mut identity = imported_identity(header, header.cluster);
+    let mut identity = imported_identity(header);
     if is_replica {
         identity.generation = header.generation;
     }

@@ -1,4 +1,4 @@
-//! The header block of an exported checkpoint.
+//! The header block of a checkpoint descriptor.
 //!
 //! ```text
 //!  0          8         12      16    24           40      48      56     64           72         4096
@@ -9,8 +9,8 @@
 //! +----------+---------+-------+-----+------------+-------+-------+------+------------+---------+
 //! ```
 //!
-//! `term` and `generation` are the latest that the store had used at the time of the export. A
-//! store imported from the file continues with higher values.
+//! `term` and `generation` are the latest that the source store had used. An imported store
+//! continues with higher values.
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId, Generation, Term};
@@ -21,14 +21,14 @@ use crate::identity::Identity;
 use crate::manifest::Checkpoint;
 use crate::preamble::{self, DecodeError};
 
-/// Format version of exports. The data after the header has the format of a checkpoint file.
-pub(crate) const EXPORT_VERSION: u32 = crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
+/// Format version of checkpoint descriptors.
+pub(crate) const DESCRIPTOR_VERSION: u32 = crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 
 const MAGIC: &[u8; 8] = b"PLURIXCP";
 
 /// Contents of the header block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ExportHeader {
+pub(crate) struct DescriptorHeader {
     pub(crate) id: CheckpointId,
     pub(crate) cluster: ClusterId,
     pub(crate) heap_bytes: u64,
@@ -38,9 +38,9 @@ pub(crate) struct ExportHeader {
     pub(crate) generation: Generation,
 }
 
-layout!(ExportHeader { id [4], cluster, heap_bytes, taken_at_ms, term, generation [4] });
+layout!(DescriptorHeader { id [4], cluster, heap_bytes, taken_at_ms, term, generation [4] });
 
-impl ExportHeader {
+impl DescriptorHeader {
     /// Builds the header for `checkpoint` of the store with the given `identity`.
     pub(crate) fn new(identity: &Identity, checkpoint: &Checkpoint) -> Self {
         Self {
@@ -54,12 +54,12 @@ impl ExportHeader {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        preamble::encode(MAGIC, EXPORT_VERSION, self, BLOCK_BYTES)
+        preamble::encode(MAGIC, DESCRIPTOR_VERSION, self, BLOCK_BYTES)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let bad_magic = "not an exported checkpoint";
-        let header: Self = preamble::decode(bytes, MAGIC, EXPORT_VERSION, bad_magic)?;
+        let bad_magic = "not a checkpoint descriptor";
+        let header: Self = preamble::decode(bytes, MAGIC, DESCRIPTOR_VERSION, bad_magic)?;
         let used = Stamp::new(header.generation, header.term, Default::default());
         // Reject a term or generation that would overflow, because an imported store immediately
         // increments both.
@@ -73,8 +73,8 @@ mod tests {
     use super::*;
     use crate::preamble::testing;
 
-    fn sample() -> ExportHeader {
-        ExportHeader {
+    fn sample() -> DescriptorHeader {
+        DescriptorHeader {
             id: CheckpointId(7),
             cluster: ClusterId([3; 16]),
             heap_bytes: 1 << 40,
@@ -86,13 +86,13 @@ mod tests {
 
     #[test]
     fn round_trips_and_detects_bit_flips_and_newer_versions() {
-        testing::assert_decodes(&sample().encode(), sample(), ExportHeader::decode);
+        testing::assert_decodes(&sample().encode(), sample(), DescriptorHeader::decode);
     }
 
     #[test]
     fn rejects_generation_without_successor() {
         let mut header = sample();
         header.generation = Generation(u32::MAX - 1);
-        testing::assert_damaged(ExportHeader::decode(&header.encode()));
+        testing::assert_damaged(DescriptorHeader::decode(&header.encode()));
     }
 }

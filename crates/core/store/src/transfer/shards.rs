@@ -14,7 +14,7 @@ use plurix_wire::message::shards::{ShardId, ShardRef};
 use plurix_wire::{CheckpointId, Rank, TeamId};
 
 use super::file_copy::fetch_atomically;
-use super::header::EXPORT_VERSION;
+use super::header::DESCRIPTOR_VERSION;
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::directory::TEMP_SUFFIX;
 use crate::disk::Directory;
@@ -27,8 +27,6 @@ use crate::shards::{file_name, open_file};
 /// Size of an encoded [`ShardEntry`].
 pub(super) const ENTRY_BYTES: usize = 64;
 const MAGIC: &[u8; 8] = b"PLURIXSE";
-/// Number of bytes per read when a shard file is copied.
-const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Provides the shards of a heap checkpoint, which may be on other hosts.
 pub trait ShardSource {
@@ -102,46 +100,6 @@ impl FileRange {
         }
     }
 
-    /// Passes the remaining bytes to `write` in chunks.
-    pub(super) fn copy(&self, mut write: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-        let mut buffer = vec![0; CHUNK_BYTES.min(self.remaining()) as usize];
-        for offset in self.range.clone().step_by(CHUNK_BYTES as usize) {
-            let chunk = &mut buffer[..CHUNK_BYTES.min(self.range.end - offset) as usize];
-            self.file.read_exact_at(chunk, offset)?;
-            write(chunk)?;
-        }
-        Ok(())
-    }
-
-    /// Removes the next shard from the start of an export, if there is one.
-    pub(super) fn take_shard(&mut self) -> Result<Option<(ShardRef, Self)>, CheckpointFileError> {
-        let damaged = |reason: &str| CheckpointFileError::Damaged {
-            file: self.path.clone(),
-            offset: self.range.start,
-            reason: reason.to_owned(),
-        };
-        let mut bytes = [0; ENTRY_BYTES];
-        if self.remaining() >= ENTRY_BYTES as u64 {
-            self.read_at("", 0, &mut bytes)?;
-        }
-        let entry = ShardEntry::decode(&bytes);
-        let Some(entry) = entry.map_err(|it| it.in_file(&self.path, EXPORT_VERSION, damaged))?
-        else {
-            return Ok(None);
-        };
-        let start = self.range.start + ENTRY_BYTES as u64;
-        if entry.bytes > self.range.end - start {
-            return Err(damaged("unexpected end of file"));
-        }
-        let range = start..start + entry.bytes;
-        self.range.start = range.end;
-        let file = Self {
-            range,
-            ..self.clone()
-        };
-        Ok(Some((entry.shard, file)))
-    }
-
     fn unsupported(&self, operation: &'static str) -> FileError {
         self.file_error(operation, "", io::ErrorKind::Unsupported.into())
     }
@@ -195,27 +153,26 @@ impl Directory for FileRange {
     }
 }
 
-/// Names a shard at the start of an export or of a checkpoint descriptor.
+/// Names a shard at the start of a checkpoint descriptor.
 pub(super) struct ShardEntry {
     pub(super) shard: ShardRef,
-    /// Length of the shard file that follows the entry. Zero in a descriptor.
-    pub(super) bytes: u64,
 }
 
 ids!(TeamId Rank);
 layout!(ShardId { team, epoch, ordinal, rank [2] });
 layout!(ShardRef { id, checksum });
-layout!(ShardEntry { shard, bytes });
+layout!(ShardEntry { shard });
 
 impl ShardEntry {
     pub(super) fn encode(&self) -> Vec<u8> {
-        preamble::encode(MAGIC, EXPORT_VERSION, self, ENTRY_BYTES)
+        preamble::encode(MAGIC, DESCRIPTOR_VERSION, self, ENTRY_BYTES)
     }
 
     /// Decodes the entry at the start of `bytes`. Returns `None` if they start with other data.
     pub(super) fn decode(bytes: &[u8]) -> Result<Option<Self>, DecodeError> {
         let entry = bytes.get(..ENTRY_BYTES).filter(|it| it.starts_with(MAGIC));
-        let decode = |entry| preamble::decode(entry, MAGIC, EXPORT_VERSION, "invalid shard entry");
+        let decode =
+            |entry| preamble::decode(entry, MAGIC, DESCRIPTOR_VERSION, "invalid shard entry");
         entry.map(decode).transpose()
     }
 }

@@ -78,7 +78,7 @@ pub(crate) enum Command {
     Inspect(inspect::Command),
     /// List pending, running and failed tasks.
     Tasks(tasks::Options),
-    /// Take, inspect, export and remove checkpoints of a heap.
+    /// Take, inspect and remove checkpoints of a heap.
     Checkpoint(checkpoint::Options),
     /// Restore a page server's data directory from a backup.
     Restore(restore::Options),

@@ -20,7 +20,7 @@ use crate::{Exit, output, table};
 #[derive(Debug, Serialize)]
 pub(crate) struct CheckpointRow {
     #[serde(flatten)]
-    pub(super) status: CheckpointStatus,
+    pub(crate) status: CheckpointStatus,
     age_ms: u64,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a Checkpoi
 }
 
 /// Formats a checkpoint's generation and commit number, such as `g0c17`.
-pub(super) fn format_position(status: &CheckpointStatus) -> String {
+pub(crate) fn format_position(status: &CheckpointStatus) -> String {
     format!("g{}c{}", status.generation, status.commit)
 }
 

@@ -1,18 +1,15 @@
-//! `plurix checkpoint`: takes checkpoints, and inspects, exports and removes those in a data
-//! directory.
+//! `plurix checkpoint`: takes checkpoints, and inspects and removes those in a data directory.
 //!
 //! ```text
-//!   now, servers ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify, diff
-//!                                                  │ ▲
-//!                                     FILE ◄─export┘ └─prune, if no page server runs there
-//!                                       └──import──► NEWDIR
+//!   now, servers ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify
+//!                                                  ▲
+//!                                                  └─prune, if no page server runs there
 //! ```
 
 pub(crate) mod calendar;
-mod diff;
-mod export_import;
 mod listing;
 mod progress;
+mod prune;
 mod servers;
 
 use std::path::PathBuf;
@@ -24,9 +21,8 @@ use plurix::CheckpointId;
 use crate::client::args::{ConnectArgs, QueryArgs};
 use crate::units::parse_duration;
 use crate::{Exit, output};
-pub(crate) use export_import::Imported;
-use listing::{CheckpointRow, print_table};
-pub(crate) use listing::{age_ms, describe_checkpoint};
+use listing::print_table;
+pub(crate) use listing::{CheckpointRow, age_ms, describe_checkpoint, format_position};
 pub(crate) use progress::with_progress;
 use progress::with_spinner;
 
@@ -35,12 +31,8 @@ Examples:
   plurix checkpoint now --join 127.0.0.1:7700
   plurix checkpoint servers --join one:7700
   plurix checkpoint list --dir heap
-  plurix checkpoint diff 16 17 --dir heap
   plurix page-server --dir heap --restore 16
       Roll the heap back to checkpoint 16
-  plurix checkpoint export heap.plurix --dir heap
-  plurix checkpoint import heap.plurix --dir copy
-      Copy the heap to another directory or machine
 
 Exit codes: 0 success, 1 failure or damaged data, 2 usage error.";
 
@@ -63,14 +55,8 @@ enum Action {
     Show(ShowOptions),
     /// Read checkpoints and their shards completely, and verify their checksums.
     Verify(VerifyOptions),
-    /// Show which pages differ between two checkpoints.
-    Diff(diff::DiffOptions),
     /// Remove old checkpoints from the directory of a stopped page server.
-    Prune(export_import::PruneOptions),
-    /// Export a checkpoint as a single self-contained file.
-    Export(export_import::ExportOptions),
-    /// Create a data directory from an exported checkpoint.
-    Import(export_import::ImportOptions),
+    Prune(prune::PruneOptions),
 }
 
 const NOW_EXAMPLES: &str = "\
@@ -142,10 +128,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         Action::List(args) => listing::list(args),
         Action::Show(options) => listing::show(options),
         Action::Verify(options) => listing::verify(options),
-        Action::Diff(options) => diff::diff(options),
-        Action::Prune(options) => export_import::prune(options),
-        Action::Export(options) => export_import::export(options),
-        Action::Import(options) => export_import::import(options),
+        Action::Prune(options) => prune::prune(options),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -108,25 +108,43 @@ pub(super) fn distribute() -> Result<()> {
     workspace.run(&line, 0)
 }
 
-/// Starts and preempts the test program. Returns its exported and compressed checkpoint.
+/// The objects of a backup: their paths relative to its location, and their contents.
+type Objects = Vec<(PathBuf, Vec<u8>)>;
+
+/// Starts and preempts the test program. Returns a compressed backup of its checkpoint.
 pub(super) fn checkpoint() -> Result<Vec<u8>> {
     let workspace = Workspace::new()?;
-    workspace.run(
-        &format!("{RUN} --dir ../heap ./test-program"),
-        EXIT_PREEMPTED,
-    )?;
-    workspace.run("checkpoint export ../export --dir ../heap", 0)?;
-    let (file, mut bytes) = (File::open(workspace.path("../export"))?, Vec::new());
-    GzEncoder::new(file, flate2::Compression::fast()).read_to_end(&mut bytes)?;
+    let line = format!("{RUN} --dir ../heap --backup-to ../backup --backup-keep 1 ./test-program");
+    workspace.run(&line, EXIT_PREEMPTED)?;
+    let (backup, mut objects) = (workspace.path("../backup"), Objects::new());
+    let mut pending = vec![backup.clone()];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            for entry in fs::read_dir(path)? {
+                pending.push(entry?.path());
+            }
+        } else {
+            objects.push((path.strip_prefix(&backup)?.to_owned(), fs::read(&path)?));
+        }
+    }
+    let (packed, mut bytes) = (postcard::to_extend(&objects, Vec::new())?, Vec::new());
+    GzEncoder::new(&packed[..], flate2::Compression::fast()).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Resumes the test program from the result of [`checkpoint`], which may come from another host.
 pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
     let workspace = Workspace::new()?;
-    let mut file = File::create(workspace.path("../export"))?;
-    std::io::copy(&mut GzDecoder::new(checkpoint), &mut file)?;
-    workspace.run("checkpoint import ../export --dir ../heap", 0)?;
+    let mut packed = Vec::new();
+    GzDecoder::new(checkpoint).read_to_end(&mut packed)?;
+    let mut folders = fs::DirBuilder::new();
+    folders.recursive(true).mode(0o700);
+    for (name, bytes) in postcard::from_bytes::<Objects>(&packed)? {
+        let path = workspace.path("../backup").join(name);
+        path.parent().map_or(Ok(()), |it| folders.create(it))?;
+        fs::write(path, bytes)?;
+    }
+    workspace.run("restore --from ../backup --dir ../heap", 0)?;
     File::create(workspace.path("ready"))?;
     File::create(workspace.path("resumed"))?;
     workspace.run(&format!("{RUN} --dir ../heap ./test-program"), 0)
