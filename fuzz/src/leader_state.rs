@@ -98,7 +98,7 @@ fn drain(leader: &mut Leader) {
 fn sample(members: &[(u32, u64, &[u64])]) -> Vec<u8> {
     let mut state = Vec::new();
     let mut put = |bytes: &[u8]| state.extend_from_slice(bytes);
-    put(&[1, 0, 0, 0, 1, 0, 0, 0]);
+    put(&[3, 0, 0, 0, 1, 0, 0, 0]);
     put(&STAMP.generation.0.to_le_bytes());
     put(&40u64.to_le_bytes());
     put(&(members.len() as u32).to_le_bytes());
@@ -114,6 +114,8 @@ fn sample(members: &[(u32, u64, &[u64])]) -> Vec<u8> {
             put(&number.to_le_bytes());
         }
     }
+    // No teams, log records or page servers.
+    put(&[0; 16]);
     state
 }
 

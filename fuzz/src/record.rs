@@ -14,8 +14,6 @@ use crate::Seeds;
 use crate::write_set::sample;
 
 const SEGMENT: u64 = 7;
-/// An obsolete record kind. It is no longer written, and is decoded as an empty commit.
-const V1_TEAM_CHECKPOINT_KIND: u8 = 7;
 
 /// The first byte selects whether checksums are fixed. The remaining bytes are the segment.
 pub(crate) fn check(bytes: &[u8]) {
@@ -40,10 +38,6 @@ pub(crate) fn check(bytes: &[u8]) {
         };
         let length = verified_length(&segment, SEGMENT, at).expect("a record has a valid checksum");
         assert_eq!(next, at + length.next_multiple_of(wal_record::ALIGN));
-        if segment[at + 8] == V1_TEAM_CHECKPOINT_KIND {
-            at = next;
-            continue;
-        }
         assert_eq!(next - at, record.encoded_bytes());
         let mut encoded = Vec::new();
         record.encode(SEGMENT, synced, &mut encoded);

@@ -12,8 +12,8 @@ const NUMBER: CommitNumber = CommitNumber(9);
 
 /// Checks `bytes` as the manifests in a heap checkpoint, and as an update in the WAL.
 pub(crate) fn check(bytes: &[u8]) {
-    let mut manifests = TeamManifests::from_bytes(NUMBER, bytes);
-    assert_round_trip(&manifests);
+    let manifests = TeamManifests::from_bytes(NUMBER, bytes);
+    let mut manifests = manifests.inspect(assert_round_trip).unwrap_or_default();
     let decoded = ManifestUpdate::from_bytes(bytes);
     if let Some(update) = &decoded {
         assert_eq!(ManifestUpdate::from_bytes(&update.to_bytes()), decoded);
@@ -29,7 +29,7 @@ pub(crate) fn check(bytes: &[u8]) {
 
 fn assert_round_trip(manifests: &TeamManifests) {
     let decoded = TeamManifests::from_bytes(NUMBER, &manifests.to_bytes());
-    assert_eq!(decoded, *manifests);
+    assert_eq!(decoded.as_ref(), Some(manifests));
 }
 
 /// Returns a checkpoint of two shards, which partly supersedes that of the previous `ordinal`.
@@ -59,6 +59,5 @@ pub(crate) fn seeds() -> Seeds {
         ("commit", update(3).to_bytes()),
         ("fall-back", ManifestUpdate::FallBack.to_bytes()),
         ("manifests", manifests.to_bytes()),
-        ("earlier-version", vec![3, 0, 0]),
     ]
 }

@@ -40,22 +40,18 @@ impl BackupName {
     pub(crate) fn parse(object: &str) -> Option<Self> {
         let rest = object.strip_prefix(DESCRIPTIONS_FOLDER)?;
         let fields: Vec<_> = rest.strip_prefix('/')?.split('-').collect();
-        let (timeline, position, highest_seen) = match fields[..] {
-            [generation, term, id] => (Timeline::LEGACY, [generation, term, id], 0),
-            [number, timeline, generation, term, id, seen] => {
-                let timeline = Timeline {
-                    number: number.strip_prefix('t')?.parse().ok()?,
-                    id: u64::from_str_radix(timeline, 16).ok()?,
-                };
-                (timeline, [generation, term, id], seen.parse().ok()?)
-            }
-            _ => return None,
+        let [number, timeline, generation, term, id, seen] = fields[..] else {
+            return None;
         };
-        let [generation, term, id] = position.map(|field| field.parse().ok());
+        let timeline = Timeline {
+            number: number.strip_prefix('t')?.parse().ok()?,
+            id: u64::from_str_radix(timeline, 16).ok()?,
+        };
+        let [generation, term, id] = [generation, term, id].map(|field| field.parse().ok());
         let name = Self {
             timeline,
             position: [generation?, term?, id?],
-            highest_seen,
+            highest_seen: seen.parse().ok()?,
         };
         (name.object_name() == object).then_some(name)
     }
@@ -63,9 +59,6 @@ impl BackupName {
     pub(crate) fn object_name(&self) -> String {
         let [generation, term, checkpoint] = self.position;
         let position = format!("{generation:010}-{term:010}-{checkpoint:010}");
-        if self.timeline == Timeline::LEGACY {
-            return format!("{DESCRIPTIONS_FOLDER}/{position}");
-        }
         let (Timeline { number, id }, seen) = (self.timeline, self.highest_seen);
         format!("{DESCRIPTIONS_FOLDER}/t{number:06}-{id:016x}-{position}-{seen:06}")
     }
@@ -74,9 +67,6 @@ impl BackupName {
 /// The name prefix of a timeline's checkpoint files. Timelines share no files, so retention in one
 /// cannot damage another.
 fn file_prefix(timeline: Timeline) -> String {
-    if timeline == Timeline::LEGACY {
-        return format!("{FILES_FOLDER}/");
-    }
     format!("{FILES_FOLDER}/t{:016x}-", timeline.id)
 }
 

@@ -64,18 +64,6 @@ pub enum BackupError {
         /// The timelines that have it.
         timelines: Vec<Timeline>,
     },
-    /// Backups that predate timelines appear to come from diverged heaps.
-    #[error(
-        "the newest backup is ambiguous: checkpoint {last} has the highest term, but another \
-         was taken later; compare them with --list, or restore the later one with \
-         --checkpoint {latest}"
-    )]
-    LegacyOutOfOrder {
-        /// The checkpoint with the highest generation and term.
-        last: u64,
-        /// The checkpoint with the latest timestamp.
-        latest: u64,
-    },
     /// The selected backup is incomplete or corrupt.
     #[error(
         "cannot restore checkpoint {checkpoint} of timeline {timeline}: {problems}; \

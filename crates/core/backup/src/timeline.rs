@@ -3,7 +3,7 @@
 //! Generations, terms and checkpoint numbers cannot do that: two directories restored from one
 //! backup reuse the same values. Each data directory therefore stores a random timeline id. A
 //! restored directory has none, so its first upload starts a timeline with the next free number.
-//! No decision depends on a clock, except for backups that predate timelines.
+//! No decision depends on a clock.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,11 +25,6 @@ pub struct Timeline {
     /// A random id, which distinguishes timelines that started concurrently and took the same
     /// number.
     pub id: u64,
-}
-
-impl Timeline {
-    /// The timeline of backups that were written before Plurix supported timelines.
-    pub(crate) const LEGACY: Self = Self { number: 0, id: 0 };
 }
 
 impl fmt::Display for Timeline {
@@ -112,19 +107,6 @@ impl Selection {
                 None => BackupError::Diverged(timelines),
             });
         }
-        // Backups made before Plurix supported timelines may come from heaps that have diverged.
-        // Detect that by comparing their order with their timestamps.
-        if timeline == Timeline::LEGACY && newest.description.is_some() {
-            let latest = matching.iter().max_by_key(|backup| taken_at_ms(backup));
-            let latest = latest.copied().unwrap_or(newest);
-            if self.checkpoint.is_none() && latest.name != newest.name {
-                return Err(BackupError::LegacyOutOfOrder {
-                    last: newest.checkpoint(),
-                    latest: latest.checkpoint(),
-                });
-            }
-            return Ok(latest);
-        }
         // Prefer an intact backup if this checkpoint was backed up several times, but never fall
         // back to an older checkpoint.
         let mut same = matching.iter().rev().filter(|it| {
@@ -168,7 +150,7 @@ pub(crate) fn load_id(dir: &Path) -> io::Result<Option<u64>> {
 
 /// Gives a data directory a new timeline id, durably.
 pub(crate) fn create_id(dir: &Path) -> io::Result<u64> {
-    let id = getrandom::u64()?.max(1);
+    let id = getrandom::u64()?;
     let mut file = plurix_sys::private::create(&dir.join(TIMELINE_FILE))?;
     file.write_all(format!("{id:016x}\n").as_bytes())?;
     file.sync_all()?;

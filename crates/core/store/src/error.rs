@@ -25,18 +25,19 @@ pub struct FileError {
     pub source: Arc<io::Error>,
 }
 
-/// A file was written by a newer version of Plurix.
+/// A file was written by another version of Plurix.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "{} has format version {found}, but this build supports up to {supported}; upgrade Plurix",
+    "{} has format version {found}, but this build reads only version {supported}; use the \
+     version of Plurix that wrote it",
     file.display()
 )]
-pub struct NewerVersion {
+pub struct UnsupportedVersion {
     /// Path of the file.
     pub file: PathBuf,
     /// Format version of the file.
     pub found: u32,
-    /// Latest format version that this build can read.
+    /// The format version that this build can read.
     pub supported: u32,
 }
 
@@ -90,9 +91,9 @@ pub enum OpenError {
         /// Description of the corruption.
         reason: &'static str,
     },
-    /// A newer version of Plurix wrote the store.
+    /// Another version of Plurix wrote the store.
     #[error(transparent)]
-    NewerVersion(#[from] NewerVersion),
+    UnsupportedVersion(#[from] UnsupportedVersion),
     /// No valid checkpoint manifest was found.
     #[error("{reason}; restore it from a backup")]
     ManifestDamaged {
@@ -221,9 +222,9 @@ pub enum ReplayError {
         /// Actual length in bytes.
         found: u64,
     },
-    /// A newer version of Plurix wrote the segment or a checkpoint file.
+    /// Another version of Plurix wrote the segment or a checkpoint file.
     #[error(transparent)]
-    NewerVersion(#[from] NewerVersion),
+    UnsupportedVersion(#[from] UnsupportedVersion),
     /// The segment belongs to another cluster, or its index does not match its file name.
     #[error(
         "{} is not the expected log segment: {reason}; nothing was loaded; restore the \
@@ -262,7 +263,7 @@ impl ReplayError {
             | Self::Length { .. }
             | Self::Foreign { .. } => true,
             Self::Io(error) => error.source.raw_os_error() == Some(Errno::IO.raw_os_error()),
-            Self::NewerVersion(_) | Self::RetainedCommit { .. } | Self::Apply { .. } => false,
+            Self::UnsupportedVersion(_) | Self::RetainedCommit { .. } | Self::Apply { .. } => false,
         }
     }
 }
@@ -310,9 +311,9 @@ pub enum CheckpointFileError {
         /// Description of the corruption.
         reason: String,
     },
-    /// A newer version of Plurix wrote the file.
+    /// Another version of Plurix wrote the file.
     #[error(transparent)]
-    NewerVersion(#[from] NewerVersion),
+    UnsupportedVersion(#[from] UnsupportedVersion),
     /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] FileError),

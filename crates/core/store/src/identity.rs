@@ -16,9 +16,8 @@ use crate::fields::{Field, ids, layout};
 use crate::preamble::{self, DecodeError};
 
 /// Format version of the identity file and the WAL. Checkpoint files and manifests are versioned
-/// separately. Version 2 added team checkpoint pages to the WAL, and version 3 added the page
-/// server membership.
-pub const FORMAT_VERSION: u32 = 3;
+/// separately.
+pub const FORMAT_VERSION: u32 = 4;
 
 pub(crate) const NAME: &str = "cluster";
 const MAGIC: &[u8; 8] = b"PLURIXID";
@@ -134,11 +133,24 @@ mod tests {
     }
 
     #[test]
+    fn older_version_is_rejected() {
+        let older = FORMAT_VERSION - 1;
+        let bytes = preamble::encode(MAGIC, older, &sample(), BYTES);
+        assert_eq!(
+            Identity::decode(&bytes),
+            Err(DecodeError::UnsupportedVersion(older))
+        );
+    }
+
+    #[test]
     fn newer_version_may_be_longer() {
         let mut bytes = sample().encode();
         bytes[8] = 9;
         bytes.extend_from_slice(&[1; 40]);
         preamble::write_checksum(&mut bytes);
-        assert_eq!(Identity::decode(&bytes), Err(DecodeError::NewerVersion(9)));
+        assert_eq!(
+            Identity::decode(&bytes),
+            Err(DecodeError::UnsupportedVersion(9))
+        );
     }
 }

@@ -53,7 +53,7 @@ pub use directory::{LEASE_PREFIX, LOCK_FILE, TIMELINE_FILE};
 pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 pub use error::{
     AppendError, CheckpointError, CheckpointFileError, FileError, ImportError, InspectError,
-    NewerVersion, NoSuchCheckpoint, OpenError, ReplayError, RestoreError, UnreadablePage,
+    NoSuchCheckpoint, OpenError, ReplayError, RestoreError, UnreadablePage, UnsupportedVersion,
 };
 pub use hard_state::NAME as HARD_STATE_FILE;
 pub use identity::{BootId, FORMAT_VERSION};

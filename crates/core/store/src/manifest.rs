@@ -43,14 +43,12 @@ impl Default for Origin {
 }
 
 impl Origin {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 5] = [
         Self::Taken(CheckpointStrategy::Blocking),
         Self::Taken(CheckpointStrategy::NonBlocking),
         Self::Taken(CheckpointStrategy::Log),
         Self::Restored,
         Self::Imported,
-        // Index 5 was the removed strategy `independent`, a variant of `log`.
-        Self::Taken(CheckpointStrategy::Log),
     ];
 
     /// Returns the name shown to users.

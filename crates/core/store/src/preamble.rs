@@ -10,11 +10,11 @@
 //! ```
 //!
 //! In every format version the checksum covers the whole structure except the checksum field, so a
-//! flipped bit is never mistaken for a newer version.
+//! flipped bit is never mistaken for another version.
 
 use std::path::Path;
 
-use crate::error::NewerVersion;
+use crate::error::UnsupportedVersion;
 use crate::fields::{Field, array};
 
 /// Byte offset of the checksum.
@@ -34,13 +34,13 @@ pub(crate) const OUT_OF_RANGE: DecodeError =
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DecodeError {
     Damaged(&'static str),
-    NewerVersion(u32),
+    UnsupportedVersion(u32),
 }
 
 impl DecodeError {
-    /// Converts this error for `file`, whose format this build reads up to version `supported`.
+    /// Converts this error for `file`, of whose format this build reads only version `supported`.
     /// `damaged` builds the error for corrupt contents from a description of the corruption.
-    pub(crate) fn in_file<E: From<NewerVersion>>(
+    pub(crate) fn in_file<E: From<UnsupportedVersion>>(
         self,
         file: &Path,
         supported: u32,
@@ -48,7 +48,7 @@ impl DecodeError {
     ) -> E {
         match self {
             Self::Damaged(reason) => damaged(reason),
-            Self::NewerVersion(found) => E::from(NewerVersion {
+            Self::UnsupportedVersion(found) => E::from(UnsupportedVersion {
                 file: file.to_owned(),
                 found,
                 supported,
@@ -75,12 +75,12 @@ pub(crate) fn write_checksum(bytes: &mut [u8]) {
     bytes[CRC_OFFSET..BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Validates the preamble and decodes the body that follows it. Accepts versions up to
-/// `max_version`. `bad_magic` is the error text for a wrong magic.
+/// Validates the preamble and decodes the body that follows it. Accepts only version `supported`.
+/// `bad_magic` is the error text for a wrong magic.
 pub(crate) fn decode<T: Field>(
     bytes: &[u8],
     magic: &[u8; 8],
-    max_version: u32,
+    supported: u32,
     bad_magic: &'static str,
 ) -> Result<T, DecodeError> {
     if bytes.len() < BYTES || &bytes[..8] != magic {
@@ -91,7 +91,7 @@ pub(crate) fn decode<T: Field>(
     }
     match u32::from_le_bytes(array(bytes, 8)) {
         0 => Err(DecodeError::Damaged("invalid format version 0")),
-        version if version > max_version => Err(DecodeError::NewerVersion(version)),
+        version if version != supported => Err(DecodeError::UnsupportedVersion(version)),
         _ => T::take(&mut &bytes[BYTES..]).ok_or(INVALID_CONTENTS),
     }
 }
@@ -138,7 +138,7 @@ pub(crate) mod testing {
         let mut newer = bytes.to_vec();
         newer[8] = 9;
         write_checksum(&mut newer);
-        assert_eq!(decode(&newer), Err(DecodeError::NewerVersion(9)));
+        assert_eq!(decode(&newer), Err(DecodeError::UnsupportedVersion(9)));
     }
 
     /// Asserts that `decode` reports every proper prefix of `bytes` as corruption.

@@ -123,8 +123,8 @@ impl<'a> LogReader<'a> {
         base: &RecoveryBase,
         max_records: Option<u64>,
     ) -> Result<Self, ReplayError> {
-        if let Some(newer) = &base.newer_version {
-            return Err(newer.clone().into());
+        if let Some(error) = &base.unsupported_version {
+            return Err(error.clone().into());
         }
         let begin = base.position().unwrap_or(LogPosition::segment_start(1));
         let last = base.stamp();

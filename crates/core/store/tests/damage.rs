@@ -255,8 +255,8 @@ fn newer_version_is_distinguished_from_damage() {
         });
         match read(&machine, 1) {
             Err(
-                Error::Replay(ReplayError::NewerVersion(newer))
-                | Error::Open(OpenError::NewerVersion(newer)),
+                Error::Replay(ReplayError::UnsupportedVersion(newer))
+                | Error::Open(OpenError::UnsupportedVersion(newer)),
             ) => assert_eq!(newer.found, NEWER),
             other => panic!("{file}: {other:?}"),
         }

@@ -19,8 +19,7 @@ use crate::message::PageRange;
 use crate::message::shards::ShardRef;
 use crate::mutant::{self, Mutant};
 
-/// Prefix of the encodings. Earlier versions stored the coordinator's state in their place, which
-/// starts with a varint. This prefix is not a valid varint.
+/// Prefix of the encodings, which ends with their format version.
 const MAGIC: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffM1";
 
 /// A shard that a manifest refers to.
@@ -86,34 +85,26 @@ pub struct TeamManifests {
     pub latest: Manifest,
     /// The checkpoint before `latest`. Its shards may have been deleted.
     pub previous: Option<Manifest>,
-    /// The record of a checkpoint in a format that this version cannot resume from. It is preserved
-    /// for the version that wrote it, and `latest` has an empty state.
-    #[serde(skip)]
-    foreign: Option<Vec<u8>>,
 }
 
 impl TeamManifests {
     /// Encodes the manifests for a heap checkpoint.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.foreign.clone().unwrap_or_else(|| encode(self))
+        encode(self)
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes) for a team whose latest checkpoint is
-    /// commit `number`. Any other input yields a checkpoint with an empty state.
+    /// commit `number`. Returns `None` for any other input.
     #[must_use]
-    pub fn from_bytes(number: CommitNumber, bytes: &[u8]) -> Self {
-        let mut manifests = decode(bytes).unwrap_or_else(|| Self {
-            foreign: Some(bytes.to_vec()),
-            ..Self::default()
-        });
+    pub fn from_bytes(number: CommitNumber, bytes: &[u8]) -> Option<Self> {
+        let mut manifests: Self = decode(bytes)?;
         manifests.latest.number = number;
-        manifests
+        Some(manifests)
     }
 
     /// Applies the update that was logged as commit `number`.
     pub fn apply(&mut self, number: CommitNumber, update: ManifestUpdate) {
-        self.foreign = None;
         match update {
             ManifestUpdate::Commit {
                 state,
@@ -134,7 +125,7 @@ impl Manifest {
     fn add_shards(&mut self, added: CommitNumber, shards: Vec<(ShardRef, Vec<PageRange>)>) {
         let (mut covered, mut new) = (Vec::new(), Vec::new());
         for (shard, ranges) in shards {
-            // Manifests of earlier versions may list identical copies of a page in several shards.
+            // Map each page to one shard, even if the update lists it in several.
             let (pages, ranges) = (page_count(&ranges), subtract(&ranges, &covered));
             covered.extend_from_slice(&ranges);
             covered.sort_by_key(|range| range.first);
@@ -251,19 +242,12 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(&found, &expected);
-                prop_assert_eq!(&TeamManifests::from_bytes(number, &manifests.to_bytes()), &manifests);
+                let decoded = TeamManifests::from_bytes(number, &manifests.to_bytes());
+                prop_assert_eq!(decoded.as_ref(), Some(&manifests));
                 let mut fallen_back = manifests.clone();
                 fallen_back.apply(number.next(), ManifestUpdate::FallBack);
                 prop_assert_eq!(fallen_back.latest.shards, before.shards);
             }
         }
-    }
-
-    #[test]
-    fn record_of_an_earlier_version_is_preserved_but_has_no_state() {
-        let manifests = TeamManifests::from_bytes(CommitNumber(4), &[5, 0, 0]);
-        assert_eq!(manifests.latest.number, CommitNumber(4));
-        assert!(manifests.latest.state.is_empty());
-        assert_eq!(manifests.to_bytes(), [5, 0, 0]);
     }
 }

@@ -323,9 +323,6 @@ fn decode_body(kind: u8, payload: &Bytes) -> Result<Body, Error> {
         (4, 0) => Body::Term,
         (5, 0) => Body::Generation,
         (6, 0) => Body::CleanShutdown,
-        // A team checkpoint of format version 1, which did not log its pages. Treat it as an empty
-        // commit.
-        (7, 8) => Body::commit(CommitId::default(), CommitSequence(0), WriteSet::EMPTY),
         (8, TEAM_PREFIX..) => Body::TeamCheckpointChunk {
             team: TeamId(word(0)),
             chunk: u32_at(payload, 8),

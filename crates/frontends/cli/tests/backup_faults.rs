@@ -121,25 +121,6 @@ fn directory_reset_to_snapshot_starts_new_timeline() {
 }
 
 #[test]
-fn backups_that_predate_timelines_are_restored_and_retained() {
-    let site = Site::new();
-    site.run_until("heap", 4);
-    for (folder, fields) in [("images", 1..3), ("checkpoints", 2..5)] {
-        for path in site.objects(folder) {
-            let name = path.file_name().unwrap().to_str().unwrap();
-            let legacy = name.split('-').collect::<Vec<_>>()[fields.clone()].join("-");
-            fs::rename(&path, path.with_file_name(legacy)).unwrap();
-        }
-    }
-    assert_eq!(site.restore("restored", ""), 4);
-    for changes in 5..=9 {
-        site.run_until("restored", changes);
-    }
-    assert_eq!(site.restore("legacy", "--timeline 0"), 4);
-    assert_eq!(site.restore("newest", ""), 9);
-}
-
-#[test]
 fn deleted_and_truncated_objects_are_uploaded_again() {
     let site = Site::new();
     site.run_until("heap", 4);

@@ -259,7 +259,7 @@ fn newer_format_version_is_rejected_unmodified() {
             let checksum = crc32fast::hash(&parts.concat());
             bytes[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4].copy_from_slice(&checksum.to_le_bytes());
         });
-        killed.assert_startup_fails(&[&name(&file), "format version 9", "upgrade"]);
+        killed.assert_startup_fails(&[&name(&file), "format version 9", "that wrote it"]);
         fs::write(&file, before).unwrap();
     }
     assert!(fs::read(killed.newest_checkpoint_file()).unwrap() == original);

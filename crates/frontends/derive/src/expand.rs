@@ -181,8 +181,7 @@ fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStrea
                 ::core::mem::size_of::<Self>(),
                 ::core::mem::align_of::<Self>(),
             )
-            #(#layouts)*
-            .stored();
+            #(#layouts)*;
         }
     }
 }

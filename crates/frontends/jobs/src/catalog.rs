@@ -12,8 +12,6 @@
 
 use plurix::{ErrorKind, Incarnation, Plain, Ptr, Result, Station, Transaction, plain};
 
-use crate::record::directory;
-
 pub(crate) const ACTIVE: &str = "programs/active";
 pub(crate) const RETAINED: &str = "programs/retained";
 const BLOCKS: &str = "programs/blocks";
@@ -35,8 +33,6 @@ pub(crate) struct Block {
     pub(crate) bytes: Ptr<[u8]>,
     /// The session that is filling the block, or zero.
     owner: u64,
-    /// Unused. Existing heaps contain this field.
-    job: u64,
     /// The snapshot number at which the block was added to the list. It distinguishes successive
     /// blocks at the same address.
     since: u64,
@@ -59,12 +55,7 @@ pub(crate) fn write<T: Plain>(tx: &mut Transaction<'_>, name: &str, values: &[T]
 /// Returns the numbers of the jobs that are running or whose memory has not been garbage-collected
 /// yet, in ascending order.
 pub(crate) fn active(tx: &Transaction<'_>) -> Result<Vec<u64>> {
-    if let Some(active) = read(tx, ACTIVE)? {
-        return Ok(active);
-    }
-    // A heap from an earlier version of Plurix has no list of active jobs. Those versions never
-    // freed a job's memory, so every job counts as active.
-    Ok((1..=directory(tx)?.map_or(0, |directory| directory.last)).collect())
+    Ok(read(tx, ACTIVE)?.unwrap_or_default())
 }
 
 /// Returns the finished jobs that have not expired, in the order in which they were collected.
@@ -103,7 +94,6 @@ impl Block {
         let block = Self {
             bytes,
             owner,
-            job: 0,
             since,
         };
         let mut blocks = blocks(tx)?;

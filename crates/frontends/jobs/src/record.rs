@@ -12,7 +12,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
-use plurix::{ErrorKind, Incarnation, Ptr, Result, Station, Transaction, plain};
+use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
 use crate::submit::Invocation;
@@ -198,11 +198,7 @@ pub(crate) fn directory_mut<'t>(tx: &'t mut Transaction<'_>) -> Result<&'t mut D
 
 /// Returns a pointer to the record of job `number`, if it exists.
 pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Record>>> {
-    match tx.find_root(&root(number)) {
-        // The jobs of an earlier version have another layout, and are treated as expired.
-        Err(error) if matches!(error.kind(), ErrorKind::LayoutMismatch { .. }) => Ok(None),
-        found => found,
-    }
+    tx.find_root(&root(number))
 }
 
 /// Returns a pointer to the record of job `number`, if that job is running.

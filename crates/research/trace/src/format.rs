@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::PAGE_BYTES;
 
-/// The version of the format. Version 1 has the events with tags up to 10, and version 2 up to 14.
+/// The version of the format.
 const VERSION: u32 = 3;
 
 /// Maximum total compute time of all workers: 100 days, in microseconds. The simulator must be able
@@ -107,8 +107,7 @@ impl Trace {
             let body = rest.split_off(..usize::try_from(worker.length).ok()?)?;
             workers.push(inflate(body, worker.events)?);
         }
-        let is_complete =
-            (1..=VERSION).contains(&header.plurix_trace) && rest.is_empty() && !workers.is_empty();
+        let is_complete = header.plurix_trace == VERSION && rest.is_empty() && !workers.is_empty();
         is_complete.then_some(Self {
             bytes: header.bytes,
             is_page_granular: header.by_page,

@@ -41,6 +41,12 @@ pub enum ReplayError {
         /// The commit number of the team checkpoint.
         found: CommitNumber,
     },
+    /// The commit record of a team checkpoint cannot be decoded.
+    #[error("team checkpoint {found} has a malformed manifest; roll back to an older checkpoint")]
+    MalformedManifest {
+        /// The commit number of the team checkpoint.
+        found: CommitNumber,
+    },
     /// A commit was made in invalidate mode, so the log does not contain its data.
     #[error("cannot replay commit {found}: its data was not logged (invalidate mode)")]
     DataNotLogged {

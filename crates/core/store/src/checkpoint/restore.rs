@@ -11,7 +11,7 @@ use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::directory;
 use crate::disk::{Directory, Disk, SegmentFile as _};
-use crate::error::{CheckpointFileError, NewerVersion, OpenError, ReplayError};
+use crate::error::{CheckpointFileError, OpenError, ReplayError, UnsupportedVersion};
 use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
 use crate::preamble::DecodeError;
 use crate::segment::{self, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, StartMarker};
@@ -29,9 +29,9 @@ pub struct RecoveryBase {
     /// Set if the checkpoint created by a rollback or import is unusable. Recovery cannot fall back
     /// to an older checkpoint, because the WAL starts at this one.
     pub(crate) rollback_target_unusable: bool,
-    /// Set if a newer version of Plurix wrote a checkpoint file. Replay then fails, because
+    /// Set if another version of Plurix wrote a checkpoint file. Replay then fails, because
     /// skipping the file would eventually delete it.
-    pub(crate) newer_version: Option<NewerVersion>,
+    pub(crate) unsupported_version: Option<UnsupportedVersion>,
 }
 
 /// A checkpoint or manifest that was skipped because it is unusable.
@@ -94,8 +94,8 @@ pub(crate) fn load(
                 continue;
             }
             Err(DecodeError::Damaged(reason)) => reason,
-            Err(DecodeError::NewerVersion(found)) => {
-                return Err(OpenError::from(NewerVersion {
+            Err(DecodeError::UnsupportedVersion(found)) => {
+                return Err(OpenError::from(UnsupportedVersion {
                     file,
                     found,
                     supported: CHECKPOINT_FILE_VERSION,
@@ -134,8 +134,8 @@ impl Checkpoints {
                     base.state = state;
                     break;
                 }
-                Err(CheckpointFileError::NewerVersion(newer_version)) => {
-                    base.newer_version = Some(newer_version);
+                Err(CheckpointFileError::UnsupportedVersion(unsupported_version)) => {
+                    base.unsupported_version = Some(unsupported_version);
                     break;
                 }
                 Err(error) => {

@@ -54,19 +54,6 @@ fn output_outlives_its_job_and_is_read_once() {
 }
 
 #[test]
-fn a_job_of_an_earlier_version_has_expired() {
-    let mut cluster = cluster();
-    let station = &mut cluster.stations()[0];
-    let number = submit(station);
-    let other_layout = station.transaction(|tx| tx.alloc(0_u64)).unwrap();
-    let replaced = station.transaction(|tx| tx.set_root(&root(number), other_layout));
-    replaced.unwrap();
-    collect(station).unwrap();
-    assert!(list(station).unwrap().is_empty());
-    assert!(matches!(find(station, number), Err(JobError::Expired(_))));
-}
-
-#[test]
 fn nothing_is_freed_while_its_session_lives_and_everything_afterwards() {
     let mut cluster = cluster();
     let address = cluster.address().clone();

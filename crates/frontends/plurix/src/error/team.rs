@@ -55,13 +55,6 @@ pub enum TeamError {
          plurix::team::remove (TeamOptions::fingerprint defines what is compared)"
     )]
     FingerprintMismatch(String),
-    /// The named team has an unfinished run whose transactional regions are not in its checkpoints.
-    #[error(
-        "team '{0}' has an unfinished run with transactional regions that an earlier version of \
-         Plurix started; finish it with that version, or start over with another heap or team \
-         name, or after plurix::team::remove"
-    )]
-    IncompatibleRun(String),
     /// The processes of a job passed different programs to [`launch`](crate::team::launch()).
     #[error(
         "the processes of this job passed different values to launch; the Debug output of the \

@@ -117,11 +117,6 @@ impl Transaction<'_> {
         Ok(Some(pointer.expect("a pointer has at most 16 bytes").0))
     }
 
-    /// Returns whether a root called `name` exists, whatever its type.
-    pub(crate) fn has_root(&self, name: &str) -> Result<bool> {
-        Ok(!self.get(self.find_link(name)?)?.is_null())
-    }
-
     /// Removes the root called `name`. The data that it points to is not freed.
     pub fn remove_root(&mut self, name: &str) -> Result<()> {
         let link = self.find_link(name)?;

@@ -1,8 +1,6 @@
 //! Plain old data: types for which every bit pattern is valid. Heap bytes can be borrowed as
 //! references to such types, regardless of what any station wrote there.
 
-mod renamed;
-
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// A type that can be stored in the heap. Implemented for integers, floats, arrays and

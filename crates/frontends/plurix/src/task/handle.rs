@@ -96,7 +96,5 @@ impl<O: Plain> fmt::Debug for TaskHandle<O> {
 }
 
 impl<O: Plain> Plain for TaskHandle<O> {
-    // "Spawned" differs from the type's name but must not change, because existing heaps store
-    // layout fingerprints that are computed from it.
-    const LAYOUT: Layout = Layout::of_primitive("Spawned", 8);
+    const LAYOUT: Layout = Layout::of_primitive("TaskHandle", 8);
 }

@@ -119,8 +119,8 @@ impl TaskCounts {
 /// Identifies a task type by its name and the layouts of its argument and output. The value is
 /// stored in the heap, so the strings hashed here must not change.
 fn fingerprint<A: Task>() -> u64 {
-    const SEED: Layout = Layout::of_primitive("task", 0).stored();
-    let name = const { SEED.hash_str(A::NAME).stored() };
+    const SEED: Layout = Layout::of_primitive("task", 0);
+    let name = const { SEED.hash_str(A::NAME) };
     name.hash_u64(0)
         .hash_u64(<A::Argument as Plain>::LAYOUT.0)
         .field("output", 0, <A::Output as Plain>::LAYOUT)

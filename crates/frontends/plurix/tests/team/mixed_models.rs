@@ -194,17 +194,12 @@ fn only_successful_sections_change_a_transactional_region() {
 }
 
 #[test]
-fn unfinished_mixed_team_of_an_earlier_release_is_not_resumed() {
+fn unfinished_mixed_team_starts_over_after_removal() {
     let cluster = Cluster::local(0).unwrap();
     let (mut station, options) = (cluster.join().unwrap(), TeamOptions::new("bank"));
     let fail = |tx: &mut plurix::Transaction<'_>, _: &_| tx.root::<u8>("missing").map(drop);
     let finished = station.run_team_and_finish(&options, &Bank::default(), fail);
     finished.unwrap_err();
-    let record = station.transaction(|tx| tx.alloc(0_u64)).unwrap();
-    let marked = station.transaction(|tx| tx.set_root("steps/bank", record));
-    marked.unwrap();
-    let resumed = station.run_team(&options, &Bank::default());
-    assert_team_error!(resumed, IncompatibleRun(_));
     assert!(team::remove(&mut station, "bank").unwrap());
     let report = station.run_team(&options, &Bank::default()).unwrap();
     assert_eq!(report.outputs, [expected(1)]);

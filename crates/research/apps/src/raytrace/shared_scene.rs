@@ -13,8 +13,6 @@ pub(super) struct SharedScene {
     materials: Ptr<[Material]>,
     spheres: Ptr<[Sphere]>,
     triangles: Ptr<[Triangle]>,
-    /// Unused, always null.
-    reserved: Ptr<[u8]>,
     lights: Ptr<[Light]>,
     nodes: Ptr<[Node]>,
 }
@@ -27,7 +25,6 @@ impl SharedScene {
             materials: tx.alloc_slice(parts.materials.len())?,
             spheres: tx.alloc_slice(parts.spheres.len())?,
             triangles: tx.alloc_slice(parts.triangles.len())?,
-            reserved: Ptr::null(),
             lights: tx.alloc_slice(parts.lights.len())?,
             nodes: tx.alloc_slice(parts.nodes.len())?,
         })

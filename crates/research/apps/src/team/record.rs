@@ -83,7 +83,7 @@ pub(super) struct StationReport {
     pub(super) retries: u64,
     /// Number of phases that the workers did not have to repeat after another station failed.
     pub(super) preserved_phases: u64,
-    /// The station's [`Costs`](plurix::team::Costs). Zero in reports of earlier versions.
+    /// The station's [`Costs`](plurix::team::Costs).
     pub(super) wire_messages: u64,
     pub(super) wire_bytes: u64,
     pub(super) checkpointing_ns: u64,
@@ -133,7 +133,7 @@ impl TeamRecord {
 
     /// Returns the team's checkpoint policy, or `None` if checkpoints are disabled.
     pub(super) fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
-        // Transactional teams take no checkpoints, but earlier versions stored a policy anyway.
+        // Transactional teams take no checkpoints, whatever their placement specifies.
         let is_page_based = self.model() != Consistency::Transactional;
         CheckpointPolicy::from_words(self.checkpoint_policy).filter(|_| is_page_based)
     }
@@ -290,10 +290,5 @@ mod tests {
         assert_eq!((record.output(), record.mismatches), (Some([1_u64, 2]), 0));
         record.add_output(&[1_u64, 3]);
         assert_eq!((record.output(), record.mismatches), (Some([1_u64, 2]), 1));
-    }
-
-    #[test]
-    fn record_has_the_fingerprint_that_existing_heaps_contain() {
-        assert_eq!(<TeamRecord as Plain>::LAYOUT.0, 0x2417_323c_7c9d_efe0);
     }
 }

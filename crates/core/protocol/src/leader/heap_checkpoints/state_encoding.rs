@@ -4,8 +4,8 @@
 //! ```text
 //!  state:  version u32 | rollbacks u32 | (generation u32, number u64) × rollbacks
 //!          | members u32 | member × members
-//!          | teams u32 | (team u64, number u64, len u32, bytes) × teams    since version 2
-//!          | records u64 | len u32 | page servers, as in the log           since version 3
+//!          | teams u32 | (team u64, number u64, len u32, bytes) × teams
+//!          | records u64 | len u32 | page servers, as in the log
 //!  member: station u32 | incarnation u64 | observer u32 | latest u64 | acknowledged u64
 //!          | outcomes u32 | (sequence u64, number u64) × outcomes
 //! ```
@@ -30,10 +30,10 @@ const VERSION: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateError {
-    /// The state was written by a newer version of Plurix.
+    /// The state was written by another version of Plurix.
     #[error(
-        "the leader state in the checkpoint has format version {0}, but this program supports \
-         only up to version {VERSION}; upgrade Plurix"
+        "the leader state in the checkpoint has format version {0}, but this build reads only \
+         version {VERSION}; use the version of Plurix that wrote it"
     )]
     UnsupportedVersion(u32),
     /// The state is truncated or inconsistent.
@@ -112,10 +112,10 @@ impl SavedState {
     fn parse(bytes: &[u8], members_max: u32) -> Result<Self, StateError> {
         let mut input = Reader(bytes);
         let version = input.u32().ok_or(StateError::Malformed)?;
-        if version > VERSION {
+        if version != VERSION {
             return Err(StateError::UnsupportedVersion(version));
         }
-        let state = Self::read(&mut input, version, members_max);
+        let state = Self::read(&mut input, members_max);
         let state = state.filter(|_| input.0.is_empty());
         state.ok_or(StateError::Malformed)
     }
@@ -136,7 +136,7 @@ impl SavedState {
         ascend && points && members && self.teams.last() <= stamp.number
     }
 
-    fn read(input: &mut Reader<'_>, version: u32, members_max: u32) -> Option<Self> {
+    fn read(input: &mut Reader<'_>, members_max: u32) -> Option<Self> {
         let mut state = Self::default();
         for _ in 0..input.u32()? {
             let point = (Generation(input.u32()?), CommitNumber(input.u64()?));
@@ -150,18 +150,14 @@ impl SavedState {
             }
             state.members.push((member, outcomes));
         }
-        if version > 1 {
-            for _ in 0..input.u32()? {
-                let team = TeamId(input.u64()?);
-                let number = CommitNumber(input.u64()?);
-                let manifests = TeamManifests::from_bytes(number, input.bytes()?);
-                state.teams.insert(team, manifests);
-            }
+        for _ in 0..input.u32()? {
+            let team = TeamId(input.u64()?);
+            let number = CommitNumber(input.u64()?);
+            let manifests = TeamManifests::from_bytes(number, input.bytes()?)?;
+            state.teams.insert(team, manifests);
         }
-        if version > 2 {
-            state.log.records = input.u64()?;
-            state.log.servers = Servers::decode(input.bytes()?)?;
-        }
+        state.log.records = input.u64()?;
+        state.log.servers = Servers::decode(input.bytes()?)?;
         Some(state)
     }
 }
@@ -225,11 +221,10 @@ mod tests {
         });
         let mut teams = Catalog::default();
         for team in 1..3 {
-            let (number, state) = (CommitNumber(30 + team), vec![7; team as usize]);
-            teams.insert(
-                TeamId(team << 13),
-                TeamManifests::from_bytes(number, &state),
-            );
+            let mut manifests = TeamManifests::default();
+            manifests.latest.number = CommitNumber(30 + team);
+            manifests.latest.state = vec![7; team as usize];
+            teams.insert(TeamId(team << 13), manifests);
         }
         let log = SavedLog {
             rollback_points: vec![(Generation(2), CommitNumber(40))],
@@ -249,14 +244,6 @@ mod tests {
         assert_eq!(leader.encode_state(), sample());
         assert_eq!(leader.status(crate::Time(0)).stations.len(), 3);
         assert_eq!(leader.rollback_point(), CommitNumber(40));
-    }
-
-    #[test]
-    fn version_1_is_readable() {
-        let mut old = encode(&SavedLog::default(), &[], &Catalog::default());
-        old[0] = 1;
-        old.truncate(old.len() - 16);
-        assert_eq!(error(STAMP, &old), None);
     }
 
     #[test]

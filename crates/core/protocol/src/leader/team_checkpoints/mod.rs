@@ -39,7 +39,7 @@ use plurix_wire::message::team_checkpoint::{
 use plurix_wire::message::{PageRange, ToStation};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
-use plurix_wire::team_manifest::{ManifestUpdate, TeamManifests, page_count};
+use plurix_wire::team_manifest::{ManifestUpdate, page_count};
 use plurix_wire::wal_record::Body;
 use plurix_wire::{CommitNumber, Incarnation, PAGE_BYTES, TeamId, WriteSet};
 
@@ -347,7 +347,7 @@ impl TeamCheckpoints {
         } else if let Some(update) = ManifestUpdate::from_bytes(state) {
             self.catalog.apply(team, number, update);
         } else {
-            (self.catalog).insert(team, TeamManifests::from_bytes(number, state));
+            return Err(ReplayError::MalformedManifest { found });
         }
         Ok(())
     }

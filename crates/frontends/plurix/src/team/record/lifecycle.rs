@@ -47,8 +47,6 @@ struct Run {
     processes: [u64; TEAM_SIZE_MAX as usize],
     /// The incarnation that has left each rank, or zero.
     left: [u64; TEAM_SIZE_MAX as usize],
-    /// Unused. Existing heaps contain this field.
-    adopted: u64,
     /// The block that holds `Program::Data`. Its offset is zero before setup.
     data: Block,
 }
@@ -89,13 +87,7 @@ fn root(name: &str) -> String {
     format!("trun/{name}")
 }
 
-/// The root that marks a mixed team of an earlier release. The checkpoints of such a team lack its
-/// transactional regions, so it cannot be resumed.
-fn old_mixed_root(name: &str) -> String {
-    format!("steps/{name}")
-}
-
-/// The run of team `name`. Teams that an earlier release created have none.
+/// The run of team `name`, if the team exists.
 fn find(tx: &Transaction<'_>, name: &str) -> Result<Option<Ptr<Run>>> {
     tx.find_root(&root(name))
 }
@@ -104,7 +96,7 @@ fn find(tx: &Transaction<'_>, name: &str) -> Result<Option<Ptr<Run>>> {
 pub(crate) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
     match find(tx, name)? {
         Some(run) => Ok(Some(TeamId(tx.get(run)?.id))),
-        None => Ok(record::offset(tx, name)?.map(TeamId)),
+        None => Ok(None),
     }
 }
 
@@ -203,7 +195,8 @@ fn admit(
         create(tx, team, fingerprint)?;
         return admit(tx, team, fingerprint);
     };
-    let id = id(tx, name)?.or_corrupt("team")?;
+    let run = find(tx, name)?.or_corrupt("team")?;
+    let id = TeamId(tx.get(run)?.id);
     if stations.is_over && !team.retain {
         check_empty(tx, name)?;
         return Ok(Admission::Finished(id));
@@ -219,25 +212,14 @@ fn admit(
         Err(error)
             if size.ranks < team.stations && matches!(error.team(), Some(TeamError::Full(_))) =>
         {
-            return match find(tx, name)? {
-                Some(run) if tx.get(run)?.fingerprint != fingerprint.team => Err(changed()),
-                _ => Ok(Admission::Spare(id)),
+            return match tx.get(run)?.fingerprint == fingerprint.team {
+                true => Ok(Admission::Spare(id)),
+                false => Err(changed()),
             };
         }
         rank => usize::from(rank?),
     };
-    if is_set_up && tx.has_root(&old_mixed_root(name))? {
-        return Err(TeamError::IncompatibleRun(name.clone()).into());
-    }
     let resumes = is_set_up && (size.is_resized || stations.incarnations[rank].is_some());
-    let Some(run) = find(tx, name)? else {
-        // An earlier release started this run and stored no fingerprint. Resume it only for a
-        // launcher, which sets a fingerprint and has checked the program itself.
-        return match team.fingerprint {
-            Some(_) => Ok(Admission::Entered { id, resumes, size }),
-            None => Err(changed()),
-        };
-    };
     let run = tx.get_mut(run)?;
     if !is_set_up && is_empty {
         run.fingerprint = fingerprint.team;
@@ -259,7 +241,7 @@ fn create(tx: &mut Transaction<'_>, team: &TeamOptions, fingerprint: Fingerprint
     record::create(tx, team)?;
     let mut run = Run::new_zeroed();
     // Random, because a counter would repeat after the heap was restored from a checkpoint. The
-    // high bit keeps it apart from the heap offsets that earlier releases used.
+    // high bit keeps it apart from other kinds of team id.
     run.id = getrandom::u64().map_err(ErrorKind::system)? | 1 << 63;
     run.fingerprint = fingerprint.team;
     let run = tx.alloc(run)?;
@@ -381,9 +363,6 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
             }
         }
         statistics::remove(tx, name)?;
-        if tx.has_root(&old_mixed_root(name))? {
-            tx.remove_root(&old_mixed_root(name))?;
-        }
         transactional::remove(tx, name)?;
         record::remove(tx, name)
     })
@@ -406,9 +385,6 @@ fn discard_checkpoints(station: &mut Station, name: &str, id: TeamId) -> Result<
 
 /// Returns the regions that the run's setup allocated.
 fn owned_regions(tx: &Transaction<'_>, name: &str) -> Result<Vec<PageRange>> {
-    if find(tx, name)?.is_none() {
-        return Ok(Vec::new());
-    }
     let regions = record::regions(tx, name)?.into_iter().flatten();
     Ok(regions.map(|region| region.range()).collect())
 }

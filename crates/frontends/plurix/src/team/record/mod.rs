@@ -220,11 +220,6 @@ pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()>
     tx.set_root(&root(&team.name), record)
 }
 
-/// The heap offset of a team's record, if the team exists.
-pub(super) fn offset(tx: &Transaction<'_>, name: &str) -> Result<Option<u64>> {
-    Ok(tx.find_root::<Record>(&root(name))?.map(Ptr::offset))
-}
-
 /// Frees a team's record and name.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     resize::remove(tx, name)?;

@@ -113,7 +113,7 @@ impl CheckpointPolicy {
     ///
     /// The first word is the parameter of the schedule, or zero for no checkpoints. The second has
     /// the blocking flag in bit 0, the kind of schedule in bits 1 and 2, and the buffer size in the
-    /// upper half, where zero selects the default.
+    /// upper half.
     #[must_use]
     pub fn to_words(policy: Option<Self>) -> [u64; 2] {
         let Some(policy) = policy else { return [0; 2] };
@@ -141,10 +141,7 @@ impl CheckpointPolicy {
                 0 => CheckpointStrategy::NonBlocking,
                 _ => CheckpointStrategy::Blocking,
             },
-            buffer_kib: match (flags >> 32) as u32 {
-                0 => Self::default().buffer_kib,
-                kib => kib,
-            },
+            buffer_kib: (flags >> 32) as u32,
         })
     }
 }
@@ -262,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_round_trip_and_old_records_decode() {
+    fn policies_round_trip() {
         let every = CheckpointPolicy::every(SECOND).strategy(CheckpointStrategy::Blocking);
         let mtbf = CheckpointPolicy {
             schedule: Schedule::Mtbf(3600 * SECOND),
@@ -273,7 +270,5 @@ mod tests {
             let words = CheckpointPolicy::to_words(policy);
             assert_eq!(CheckpointPolicy::from_words(words), policy);
         }
-        let old = [1_000_000_000, 1];
-        assert_eq!(CheckpointPolicy::from_words(old), Some(every));
     }
 }
