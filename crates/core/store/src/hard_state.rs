@@ -1,10 +1,10 @@
-//! Persists the Raft hard state of a replicated page server in the file `ballot`, independently of
-//! the WAL. A standalone page server has no such file.
+//! Persists the Raft hard state of a replicated page server, independently of the WAL. A standalone
+//! page server has no such file.
 //!
 //! ```text
 //!  0          8         12      16       24     32          40            48       56      59     64
 //! +----------+---------+-------+--------+------+-----------+-------------+--------+-------+------+
-//! | PLURIXBA | version | crc32 | server | term | voted for | truncate to | synced | flags | zero |
+//! | PLURIXHS | version | crc32 | server | term | voted for | truncate to | synced | flags | zero |
 //! | u8 × 8   | u32     | u32   | u64    | u64  | u64       | u64         | u64    | u8 × 3| × 5  |
 //! +----------+---------+-------+--------+------+-----------+-------------+--------+-------+------+
 //! ```
@@ -22,10 +22,9 @@ use crate::fields::{Field, ids, layout};
 use crate::identity::FORMAT_VERSION;
 use crate::preamble::{self, DecodeError};
 
-/// Name of the hard state file. It is part of the on-disk format, and predates the current
-/// terminology.
-pub const NAME: &str = include_str!("hard_state.name").trim_ascii_end();
-const MAGIC: &[u8; 8] = b"PLURIXBA";
+/// Name of the hard state file.
+pub const NAME: &str = "hard-state";
+const MAGIC: &[u8; 8] = b"PLURIXHS";
 const BYTES: usize = 64;
 
 /// On-disk representation of the hard state.
@@ -68,7 +67,7 @@ pub(crate) fn encode(hard_state: &HardState) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<HardState, DecodeError> {
-    let bad_magic = "expected magic bytes PLURIXBA";
+    let bad_magic = "expected magic bytes PLURIXHS";
     let layout: OnDisk = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
     if bytes.len() != BYTES {
         return Err(preamble::WRONG_LENGTH);

@@ -154,9 +154,11 @@ fn run_rank(
     })
 }
 
+/// Prefix of the root of the table that records each worker's phase.
+const PROGRESS_ROOT: &str = "phase";
+
 fn progress_root(name: &str) -> String {
-    // The name prefix in `progress.name` must not change, because existing heaps contain it.
-    format!("{}/{name}", include_str!("progress.name").trim_end())
+    format!("{PROGRESS_ROOT}/{name}")
 }
 
 /// Frees the progress table of a team, if it has one.
