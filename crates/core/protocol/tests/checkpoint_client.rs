@@ -296,6 +296,23 @@ fn stale_and_unsolicited_responses_have_no_effect() {
 }
 
 #[test]
+fn only_store_gets_more_time_if_it_is_always_slow() {
+    let (mut client, mut now) = (connected(settings()), 0);
+    for (ordinal, timeouts) in (1..).zip([5, 5, 10, 20]) {
+        client.submit(upload(ordinal));
+        receive(&mut client, placed(ordinal, "a"));
+        client.on_collected(Some((vec![pages(0, 2)], true)));
+        client.tick(Time(now));
+        drain(&mut client);
+        now += timeouts * TIMEOUT + 1;
+        client.tick(Time(now - 1));
+        assert_eq!(drain(&mut client), []);
+        client.tick(Time(now));
+        assert!(drain(&mut client).ends_with(&[finished(ordinal, None)]));
+    }
+}
+
+#[test]
 fn failed_store_ends_the_upload_and_is_avoided_for_some_checkpoints() {
     let faults: [fn(&mut CheckpointClient); 4] = [
         |client| client.on_store_closed(LINKS[1], "reset"),

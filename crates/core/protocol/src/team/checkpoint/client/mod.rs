@@ -254,12 +254,11 @@ impl CheckpointClient {
             false => read_timeout,
         };
         for link in self.links.expired(now, timeout) {
-            let upload = self.upload.iter().filter(|it| it.uses(link));
-            let mut lagging = upload.flat_map(Upload::lagging_stores);
-            if lagging.any(|it| self.avoided.contains_key(it)) {
+            let upload = self.upload.as_ref().filter(|it| it.uses(link));
+            let is_avoided = |store| self.avoided.contains_key(store);
+            if upload.is_some_and(|it| it.lagging_stores().any(is_avoided)) {
                 self.upload_timeouts = (self.upload_timeouts * 2).min(UPLOAD_TIMEOUTS_MAX);
             }
-            drop(lagging);
             self.on_store_closed(link, "it did not respond in time");
         }
         self.loads.tick(now, &mut self.links, &self.settings);
