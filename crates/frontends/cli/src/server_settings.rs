@@ -90,7 +90,8 @@ pub(crate) struct ServerSettings {
     /// Size of the updates queued for a slow station at which they are coalesced.
     #[arg(long, global = true, value_name = "SIZE", default_value = "4MiB", value_parser = parse_bytes)]
     backlog_bytes: u64,
-    /// Size of a write-ahead log segment. The largest commit must fit in one segment.
+    /// Size of a write-ahead log segment. The largest commit must fit in one segment. For an
+    /// unmodified executable, the default is 17MiB.
     #[arg(long, global = true, value_name = "SIZE", default_value = "64MiB", value_parser = parse_segment_bytes)]
     segment_bytes: u64,
     /// Checkpoint strategy. `nonblocking`: commits continue during a checkpoint. `blocking`:

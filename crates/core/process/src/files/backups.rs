@@ -1,4 +1,4 @@
-//! Backups: deleted files, and copies of overwritten bytes, under hidden names beside the original.
+//! Backups: deleted files and overwritten bytes, under hidden names next to the original.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
@@ -207,7 +207,7 @@ impl Files {
         is_equal.then(|| (self.backups.remove(index), extract))
     }
 
-    /// Copies `range` of `source` to a new backup beside `file`. The inner error is the copy's.
+    /// Copies `range` of `source` to a new backup next to `file`. The inner error is the copy's.
     fn copy(
         &mut self,
         host: &mut dyn Host,

@@ -19,7 +19,7 @@ const NAMES: [(u32, &str, char); 6] = [
 ];
 const ACTION: &str = "read the resource limits";
 
-/// Checks that this host permits a restore that needs so many descriptor numbers and mappings.
+/// Checks that this host permits a restore with the given numbers of descriptors and mappings.
 pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
     let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(ACTION)?.hard;
     if descriptors > limit {

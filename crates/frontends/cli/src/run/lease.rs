@@ -222,7 +222,7 @@ fn has_local_locks(path: &Path) -> io::Result<bool> {
     Ok(options.any(|it| matches!(it, "localflock" | "local_lock=all" | "local_lock=flock")))
 }
 
-/// Creates or checks the data directory. If the user keeps other files there, beside the page
+/// Creates or checks the data directory. If the user keeps other files there, next to the page
 /// servers' subdirectories, only those subdirectories have to be private.
 fn prepare(dir: &Path) -> io::Result<()> {
     let dir = dir.components().as_path();

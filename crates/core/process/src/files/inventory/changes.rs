@@ -1,4 +1,4 @@
-//! Tells the inventory what the program has changed, and which files it uses.
+//! Reports to the inventory what the program has changed, and which files it uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -333,7 +333,7 @@ impl Inventory {
         }
     }
 
-    /// Tells the user where the scratch files of a program that has ended are, if they have moved.
+    /// Reports where the scratch files of a program that has ended are, if they have moved.
     pub(super) fn report_remaining(&mut self, host: &mut dyn Host, changes: Changes) {
         self.apply(changes, Vec::new(), None);
         let mut files = self

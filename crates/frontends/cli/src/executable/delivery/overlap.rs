@@ -38,7 +38,7 @@ impl Overlap {
         Ok(Self {
             file: BufReader::new(file),
             range,
-            is_confirmed: is_confirmed,
+            is_confirmed,
             is_expected: is_confirmed,
             misses_left: MISSES_MAX,
             has_hole: false,

@@ -119,7 +119,7 @@ impl Supervisor {
         preemption.result.is_some()
     }
 
-    /// Tells the user whether a run that has ended with `result` has a final checkpoint. Returns
+    /// Reports whether a run that has ended with `result` has a final checkpoint. Returns
     /// the result to report.
     pub(super) fn conclude_preemption(
         &mut self,
