@@ -176,7 +176,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
     // Opening a FIFO blocks like a file on an unreachable network file system.
     let folder = site.path("backup/checkpoints");
     fs::create_dir_all(&folder).unwrap();
-    let fifo = folder.join("0000000000-0000000001-0000000001");
+    let fifo = folder.join("t000001-0000000000000001-0000000000-0000000001-0000000001-000001");
     assert!(Command::new("mkfifo").arg(fifo).status().unwrap().success());
 
     let directory = site.path("backup").to_string();
