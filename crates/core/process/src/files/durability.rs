@@ -25,9 +25,12 @@ use super::{Change, FileId, Files, Location, Unsynced};
 use crate::error::Result;
 use crate::tracer::Host;
 
-/// Time after which a write needs a new window.
-const WINDOW_PERIOD: Duration = Duration::from_secs(1);
-/// Covers that period, the rounding of timestamps, and the delay between a record and its write.
+/// Periodic records are due after this multiple of the time that a sync takes, within the bounds
+/// below. On a slow file server, the program would otherwise do nothing but wait for them.
+const PERIOD_PER_SYNC: u32 = 20;
+const PERIOD_MAX: Duration = Duration::from_secs(30);
+const PERIOD_MIN: Duration = Duration::from_secs(1);
+/// Covers that minimum, the rounding of timestamps, and the delay between a record and its write.
 pub(super) const MARGIN_SECONDS: i64 = 4;
 
 /// Announces lazy records.
@@ -45,9 +48,17 @@ impl Files {
     /// Makes the records durable that are not lazy. Call this before their change takes effect.
     pub(super) fn flush(&mut self, host: &mut dyn Host) -> Result<()> {
         if std::mem::take(&mut self.needs_flush) {
+            let start = Instant::now();
             host.sync_log()?;
+            self.sync_times = [start.elapsed(), self.sync_times[0]];
         }
         host.check_lease()
+    }
+
+    /// Returns the time between two periodic records. A single slow sync does not affect it.
+    pub(super) fn sync_period(&self) -> Duration {
+        let [last, previous] = self.sync_times;
+        (last.min(previous) * PERIOD_PER_SYNC).clamp(PERIOD_MIN, PERIOD_MAX)
     }
 
     /// Logs a record that does not concern a single file.
@@ -66,19 +77,17 @@ impl Files {
         let id = FileId::of(file);
         let has_own_clock = !id.is_on_block_device() && self.changed.contains_key(&id);
         let time = if has_own_clock { file.ctime() } else { now };
-        let (start, times) = match self
-            .window
-            .clone()
-            .filter(|it| it.0.elapsed() < WINDOW_PERIOD)
-        {
+        let period = self.sync_period();
+        let ahead = MARGIN_SECONDS + (period - PERIOD_MIN).as_secs_f64().ceil() as i64;
+        let (end, times) = match self.window.clone().filter(|it| Instant::now() < it.0) {
             Some((_, times)) if times.contains(&time) && times.contains(&(time + 2)) => {
                 return Ok(());
             }
             Some(current) => current,
-            None => (Instant::now(), now - MARGIN_SECONDS..now + MARGIN_SECONDS),
+            None => (Instant::now() + period, now - MARGIN_SECONDS..now + ahead),
         };
-        let times = times.start.min(time - MARGIN_SECONDS)..times.end.max(time + MARGIN_SECONDS);
-        self.window = Some((start, times.clone()));
+        let times = times.start.min(time - MARGIN_SECONDS)..times.end.max(time + ahead);
+        self.window = Some((end, times.clone()));
         let first_position = self.first_position;
         let change = Change::Window(Window {
             generation,

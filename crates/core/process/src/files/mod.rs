@@ -36,7 +36,7 @@ use std::io::{self, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -232,7 +232,9 @@ pub struct Files {
     first_position: u64,
     /// Whether the log has records that must be durable before the next change.
     needs_flush: bool,
-    /// The start and the times of the current [window](durability::Window).
+    /// The durations of the last two syncs of the log.
+    sync_times: [Duration; 2],
+    /// The end and the times of the current [window](durability::Window).
     window: Option<(Instant, Range<i64>)>,
     /// The log position and the new name of each inode whose rename or link may not be durable.
     new_names: BTreeMap<u64, (u64, Location)>,
@@ -286,6 +288,7 @@ impl Files {
             log_position: 0,
             first_position: 0,
             needs_flush: false,
+            sync_times: Default::default(),
             window: None,
             new_names: BTreeMap::new(),
             shared: BTreeSet::new(),

@@ -7,7 +7,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +16,6 @@ use crate::error::Result;
 use crate::files::access::create_private;
 use crate::files::{BACKUP_PREFIX, Files, Location, Root};
 use crate::tracer::Host;
-
-/// Minimum time between two updates of the hidden file.
-const PERIOD: Duration = Duration::from_secs(1);
 
 /// The identity of a job, and how far its undo log reaches.
 #[derive(Debug, Clone, Copy, Default)]
@@ -90,9 +87,10 @@ impl Files {
 
     /// Updates the marker before a change to a file. It never gets ahead of the durable log.
     pub(in crate::files) fn advance_marker(&mut self, host: &mut dyn Host) -> Result<()> {
-        if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= PERIOD) {
-            host.sync_log()?;
-            host.check_lease()?;
+        let period = self.sync_period();
+        if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= period) {
+            self.needs_flush = true;
+            self.flush(host)?;
             self.marker = Marker::write(&self.root, self.log_position);
             self.marked_at = Some(Instant::now());
             self.unsynced
