@@ -122,7 +122,7 @@ impl Cluster {
         Ok(Guest {
             transcript: console.try_clone()?,
             start: Instant::now(),
-            is_slow: !has_kvm() && !machine.is_dilated,
+            is_dilated: machine.is_dilated,
             qemu: KillOnDrop(qemu.stderr(console).spawn()?),
             control: self.dir.join(format!("{name}.control")),
             name,
@@ -146,14 +146,14 @@ pub(super) struct Guest {
     /// The console log, to which each script is added.
     transcript: File,
     start: Instant,
-    /// Whether the guest is emulated in real time.
-    is_slow: bool,
+    /// See [`Machine::dilated`].
+    pub(super) is_dilated: bool,
 }
 
 impl Guest {
     /// Returns the command `plurix run`, with a longer failure timeout if the guest needs it.
     pub(super) fn plurix_run(&self) -> &'static str {
-        match self.is_slow {
+        match !has_kvm() && !self.is_dilated {
             true => "plurix run --failure-timeout 20s",
             false => "plurix run",
         }

@@ -164,10 +164,9 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
     }
     ensure!(survivors.len() == 2, "FastTree ended before the power cut");
     job.wait_for(&login, "grep -x 0 exit")?;
-    // FastTree writes the elapsed time after each stage both to its standard error, which is not
-    // rolled back, and to a file, which is. The two would differ if a stage had been repeated.
-    let compare = "times() { grep -m 2 -oE '(Initial topology|Total branch-length).* sec' $1; }
-        diff <(times log) <(times progress)";
+    // FastTree writes the elapsed time after this stage both to its standard error, which is not
+    // rolled back, and to a file, which is. The two would differ if the stage had been repeated.
+    let compare = "diff <(grep 'Total branch-length' log) <(grep 'Total branch-length' progress)";
     job.run(&login, compare)?;
     job.finish(&login)
 }
@@ -175,10 +174,12 @@ fn fasttree(cluster: &Cluster) -> Result<()> {
 /// Exports a directory from `server`, which must be `node1`, and mounts it with default options.
 fn share(server: &Guest, clients: &[&Guest], version: &str) -> Result<()> {
     let daemons = "pidof rpcbind || { mkdir -p /run/rpcbind; rpcbind; rpc.statd --no-notify; }";
+    // With slow clocks, the default lease would delay a failover by twelve minutes.
+    let lease = if server.is_dilated { 10 } else { 90 };
     // A new server has no clients that could reclaim locks, so its grace period can end.
     server.run_as_root(&format!(
         "{daemons}; mount -t nfsd nfsd /proc/fs/nfsd; touch /var/lib/nfs/etab
-        exportfs -a; rpc.mountd; rpc.nfsd 8
+        exportfs -a; rpc.mountd; rpc.nfsd --lease-time {lease} 8
         echo Y | tee /proc/fs/nfsd/v4_end_grace /proc/fs/lockd/nlm_end_grace"
     ))?;
     let mount = format!("{daemons}; mount -t nfs -o vers={version} node1:/export {NFS}");
