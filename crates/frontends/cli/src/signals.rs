@@ -21,6 +21,9 @@ use crate::threads::spawn;
 /// The signal with which a launcher or an agent shuts down a member.
 pub(crate) const SHUT_DOWN: Signal = Signal::POWER;
 
+/// Set once `plurix run` knows of a stop signal that ends the run.
+pub(crate) static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
 /// Calls `handler` for every subsequent SIGINT or SIGTERM.
 pub(crate) fn on_stop(mut handler: impl FnMut() + Send + 'static) -> anyhow::Result<()> {
     on_signals([SIGINT, SIGTERM], move |_| handler())

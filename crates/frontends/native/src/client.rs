@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _, Read as _, Seek as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use plurix::Station;
 use plurix_jobs::native::NativeState;
@@ -47,8 +47,9 @@ pub enum ClientError {
 #[derive(Debug)]
 pub struct Input {
     pub(crate) kind: InputKind,
-    /// `None` if the input is not a stream, or has ended.
+    /// `None` if the input is not a stream, or has been closed.
     stream: Option<File>,
+    ended_at: Option<Instant>,
     /// The number of bytes of the stream that the heap has, and their checksum.
     position: u64,
     crc: crc32fast::Hasher,
@@ -83,6 +84,7 @@ impl Input {
         let input = Self {
             stream: matches!(kind, InputKind::Stream | InputKind::Terminal).then_some(file),
             kind,
+            ended_at: None,
             position: 0,
             crc: crc32fast::Hasher::new(),
             unsent: Vec::new(),
@@ -96,10 +98,31 @@ impl Input {
         station.transaction(|tx| self.on_create(tx, number))
     }
 
-    /// Returns whether the input is a stream that has not ended.
+    /// Returns whether the input is a stream that has not been closed.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.stream.is_some()
+    }
+
+    /// Returns when the end of the stream was read.
+    #[must_use]
+    pub fn ended_at(&self) -> Option<Instant> {
+        self.ended_at
+    }
+
+    /// Passes the end of the stream on to the job, if it was read at least `delay` ago.
+    pub fn close_after(
+        &mut self,
+        station: &mut Station,
+        number: u64,
+        delay: Duration,
+    ) -> plurix::Result<()> {
+        let is_due = self.ended_at.is_some_and(|it| it.elapsed() >= delay);
+        if is_due && self.is_open() {
+            station.transaction(|tx| complete_input(tx, number))?;
+            self.stream = None;
+        }
+        Ok(())
     }
 
     /// Records the kind of input in the transaction that creates job `number`.
@@ -126,18 +149,15 @@ impl Input {
             .as_mut()
             .filter(|_| self.kind == InputKind::Stream)
         else {
-            self.position = end;
-            self.stream.take_if(|_| is_complete);
-            if was_stream && end > 0 {
+            if was_stream && end > 0 && end != self.position {
                 return Err(mismatch());
             }
-            let close = !self.is_open() && !is_complete;
-            return Ok(station.transaction(|tx| {
-                NativeState::update(tx, number, |_, state| {
-                    let _: () = state.is_input_complete |= u64::from(close);
-                    Ok(())
-                })
-            })?);
+            self.position = end;
+            self.stream.take_if(|_| is_complete);
+            if !self.is_open() && !is_complete {
+                station.transaction(|tx| complete_input(tx, number))?;
+            }
+            return Ok(());
         };
         // A pipe that is merely inherited delivers nothing, and matches any other empty input.
         if !was_stream {
@@ -157,6 +177,7 @@ impl Input {
             }
             let count = self.unsent.len().min((end - self.position) as usize);
             if count == 0 {
+                self.ended_at = Some(Instant::now());
                 return Err(mismatch());
             }
             self.crc.update(self.unsent.drain(..count).as_slice());
@@ -175,7 +196,7 @@ impl Input {
     }
 
     /// Uploads the input that arrives within `timeout`. If the job `is_attached`, this stops once
-    /// the upload is well ahead of the program.
+    /// the upload is well ahead of the program. The end is left to [`Self::close_after`].
     pub fn forward(
         &mut self,
         station: &mut Station,
@@ -183,7 +204,7 @@ impl Input {
         timeout: Duration,
         is_attached: bool,
     ) -> Result<(), ClientError> {
-        while let Some(stream) = &mut self.stream {
+        while let (Some(stream), None) = (&mut self.stream, self.ended_at) {
             let state = station.transaction(|tx| NativeState::get(tx, number))?;
             if is_attached && state.input.end >= state.input_fetched + WINDOW_BYTES {
                 return Ok(());
@@ -214,13 +235,12 @@ impl Input {
                         state.input.push(tx, &self.unsent)?;
                     }
                     state.input_crc = crc.clone().finalize().into();
-                    state.is_input_complete = has_ended.into();
                     Ok(())
                 })
             })?;
             let count = std::mem::take(&mut self.unsent).len();
             (self.position, self.crc) = (self.position + count as u64, crc);
-            self.stream.take_if(|_| has_ended);
+            self.ended_at = has_ended.then(Instant::now);
             // Return to the caller, which has other work, unless the stream is fast.
             if count < ENTRY_BYTES {
                 break;
@@ -228,6 +248,13 @@ impl Input {
         }
         Ok(())
     }
+}
+
+fn complete_input(tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {
+    NativeState::update(tx, number, |_, state| {
+        state.is_input_complete = 1;
+        Ok(())
+    })
 }
 
 /// Waits until `stream` can be read without blocking.

@@ -242,6 +242,8 @@ impl App for JobApp {
         let job = find(station, self.number).map_err(to_app_error)?;
         if let Some(failure) = &job.failure {
             let _ = writeln!(io::stderr().lock(), "{failure}");
+        } else if job.exit_code == 0 {
+            self.output.check_intact()?;
         }
         let mut report = Report::default()
             .with("exit_code", job.exit_code)

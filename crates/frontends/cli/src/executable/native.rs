@@ -16,14 +16,19 @@ use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::StartOptions;
 use crate::output;
+use crate::signals::IS_STOPPING;
 
 /// Time after which `plurix submit` explains that it waits for its input.
 const INPUT_NOTICE_AFTER: Duration = Duration::from_secs(2);
+/// Time for which the end of a resumable job's input is held back. A stop signal also kills the
+/// writer of a pipe, and may reach it first.
+const END_DELAY: Duration = Duration::from_secs(1);
 
 /// What this process passes on to a native job.
 #[derive(Debug)]
 pub(crate) struct Native {
     input: Input,
+    end_delay: Duration,
     /// Set when this process has received SIGUSR1 and SIGUSR2.
     signals: [Arc<AtomicBool>; 2],
 }
@@ -75,7 +80,11 @@ impl Native {
             let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
             flag
         });
-        Ok(Self { input, signals })
+        Ok(Self {
+            input,
+            end_delay: END_DELAY * u32::from(!start.is_temporary),
+            signals,
+        })
     }
 
     /// Call this in the transaction that creates job `number`.
@@ -91,7 +100,16 @@ impl Native {
         directory: &Path,
     ) -> Result<(), AppError> {
         plurix_native::adopt_directory(station, number, directory).map_err(to_app_error)?;
-        self.input.resume(station, number).map_err(to_app_error)
+        let resumed = self.input.resume(station, number);
+        if matches!(resumed, Err(ClientError::Mismatch(_))) && self.input.ended_at().is_some() {
+            // An input that a stop signal has cut short is verified by the next run.
+            std::thread::sleep(self.end_delay);
+            let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
+            if IS_STOPPING.load(Ordering::Relaxed) && job.state == plurix_jobs::State::Running {
+                return Ok(());
+            }
+        }
+        resumed.map_err(to_app_error)
     }
 
     /// Passes the available input and the received signals to a job that `is_running`.
@@ -114,6 +132,10 @@ impl Native {
                 })?;
             }
         }
+        if IS_STOPPING.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.input.close_after(station, number, self.end_delay)?;
         self.input
             .forward(station, number, Duration::ZERO, true)
             .map_err(to_app_error)
@@ -137,6 +159,7 @@ impl Native {
             }
             self.input
                 .forward(station, number, Duration::from_millis(100), false)?;
+            self.input.close_after(station, number, Duration::ZERO)?;
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use plurix::net::Address;
 use plurix::{ErrorKind, Station};
 use plurix_apps::{App, AppError, Report};
 
+use super::claim::Claim;
 use super::event::{CoordinatorEvent, Event};
 use crate::client::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
@@ -31,6 +32,8 @@ pub(super) struct Coordinator {
     pub(super) events: Sender<Event>,
     /// Whether an earlier session has reached the setup stage.
     pub(super) has_joined: bool,
+    /// Set if other launchers can attach to the job.
+    pub(super) claim: Option<Claim>,
     /// Set if the stations were started on an existing heap.
     pub(super) resumption: Option<Resumption>,
     /// Makes the coordinator poll the progress one last time, which prints the job's output.
@@ -68,6 +71,7 @@ impl Coordinator {
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
         plurix_apps::register_all(&mut station);
         station.latest()?;
+        self.hold_claim(&mut station)?;
         let root = self.app.root();
         let has_run = station.roots()?.iter().any(|found| found.name == root);
         // Report a resumed run only if an earlier command started it, not when this coordinator
@@ -89,6 +93,7 @@ impl Coordinator {
             if is_last {
                 station.latest()?;
             }
+            self.hold_claim(&mut station)?;
             let progress = self.app.progress(&mut station)?;
             if is_last {
                 self.app.interrupt(&mut station)?;
@@ -110,6 +115,20 @@ impl Coordinator {
         self.report_status();
         station.latest()?;
         self.app.finish(&mut station)
+    }
+
+    fn hold_claim(&mut self, station: &mut Station) -> Result<(), AppError> {
+        if self
+            .claim
+            .as_mut()
+            .map_or(Ok(true), |it| it.hold(station))?
+        {
+            return Ok(());
+        }
+        self.send(CoordinatorEvent::Displaced);
+        let text = "another 'plurix run' is attached to this job and prints its output; to \
+                    continue here, stop that command and repeat this one";
+        Err(AppError::Input(text.to_owned()))
     }
 
     /// Applies this command's options to the run and opens the [`resume_gate`], if the stations are

@@ -54,6 +54,8 @@ pub(super) enum CoordinatorEvent {
     Status(Box<Status>),
     /// All work is done, and the result is being verified.
     WorkDone,
+    /// Another launcher coordinates the job, so this one must leave it running.
+    Displaced,
     /// The coordinator has finished with this result.
     Finished(Result<Report, AppError>),
 }

@@ -16,6 +16,7 @@
 mod chaos;
 mod chaos_report;
 mod checkpoint_stats;
+mod claim;
 mod clock;
 mod config;
 mod coordinator;

@@ -85,6 +85,8 @@ pub(super) struct Exited {
     pub(super) cause: String,
     /// The process's own error message, or else `cause`.
     pub(super) reason: String,
+    /// Whether a stop signal arrived before the process had installed its handler.
+    pub(super) is_signaled: bool,
 }
 
 impl Slot {
@@ -174,7 +176,13 @@ impl Slot {
             bail!("{member} failed {exits} times right after starting; last error: {reason}");
         }
         self.restart_at = Some(at + backoff(exits));
-        Ok(Some(Exited { pid, cause, reason }))
+        let is_signaled = crate::signals::stop_signals().any(|it| status.signal() == Some(it));
+        Ok(Some(Exited {
+            pid,
+            cause,
+            reason,
+            is_signaled,
+        }))
     }
 
     /// Whether the slot is empty and its back-off has expired.

@@ -3,6 +3,8 @@
 use std::fs;
 use std::process::Stdio;
 
+use rustix::process::Signal;
+
 use super::shell::Hosts;
 use super::{Launcher, script};
 use crate::common::{assert_contains, plurix, wait_for, wait_until};
@@ -60,4 +62,18 @@ fn agents_hold_the_directory_without_their_launcher() {
     let mut attached = start(&hosts, "a,b");
     attached.wait_for_log("attaching");
     assert_ran_once(&hosts, attached);
+}
+
+#[test]
+fn a_second_launcher_replaces_only_an_unresponsive_one() {
+    let hosts = Hosts::new();
+    let mut first = start(&hosts, "a,b");
+    wait_until("the start", || hosts.dir.join("starts").exists());
+    start(&hosts, "a,b").wait_for_log("is attached to this job");
+    first.signal(Signal::STOP);
+    let mut second = start(&hosts, "a,b");
+    second.wait_for_log("resuming");
+    first.signal(Signal::CONT);
+    assert_eq!(first.wait(), Some(1), "{}", first.log());
+    assert_ran_once(&hosts, second);
 }

@@ -193,3 +193,52 @@ fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
     );
     sandbox.start(&script).finish().assert_fails(0, "");
 }
+
+#[test]
+fn a_stop_signal_to_the_writer_of_a_pipe_does_not_end_the_input() {
+    let sandbox = Sandbox::new();
+    let program = "while read n; do echo got $n >&2; last=$n; done; echo $last";
+    let job = format!("{JOB} sh -c '{program}'");
+    // The second writer is stopped while its data is compared with that of the first.
+    for (count, condition) in [(5, "grep -q 'got 5' err"), (2, "[ -S ../heap/socket ]")] {
+        let writer = format!("seq {count}; until {condition}; do sleep 0.1; done; exec >&-");
+        let script =
+            format!("mkfifo in; ({writer}; sleep 0.1; kill $$) >in & exec {job} <in 2>err");
+        sandbox.start(&script).finish().assert_fails(85, "");
+    }
+    let resumed = sandbox.start(&format!("seq 9 | {job}")).finish();
+    resumed.assert_fails(0, RESTORED);
+    assert_eq!(resumed.text(), "9\n");
+}
+
+#[test]
+fn truncation_during_a_run_is_an_error_unless_the_file_is_appended_to() {
+    concurrently([(">out", 1), (">>out", 0)], |(redirection, code)| {
+        let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+            return;
+        };
+        let start = |rest| sandbox.start(&format!("{JOB} ../stops default {rest}"));
+        let mut run = start(redirection);
+        run.wait_for_log("point 1");
+        fs::write(sandbox.0.join("job/out"), "").unwrap();
+        release_all(&sandbox);
+        run.finish().assert_fails(code, "was truncated");
+        start(">>out").finish().assert_fails(0, "");
+        assert_eq!(read_output(&sandbox) == steps(), code == 1);
+    });
+}
+
+#[test]
+fn standard_error_is_complete_after_it_leaves_a_shared_file() {
+    let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+        return;
+    };
+    let job = format!("exec {JOB} ../stops default >out");
+    let run = sandbox.start(&format!("{job} 2>&1"));
+    wait_until("point 1", || read_output(&sandbox).contains("point 1"));
+    run.signal(Signal::TERM);
+    run.finish().assert_fails(85, "");
+    release_all(&sandbox);
+    sandbox.start(&job).finish().assert_fails(0, "point 1");
+    assert_eq!(read_output(&sandbox), steps());
+}

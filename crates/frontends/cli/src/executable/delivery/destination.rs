@@ -54,6 +54,8 @@ pub(super) struct History {
     /// Where the destination's part of the output starts.
     first: Mark,
     has_output: bool,
+    /// Set if another process has destroyed output in a file that is not in append mode.
+    pub(super) is_damaged: bool,
     /// The offset at which the output started in the latest file before this destination.
     earlier_offset: u64,
     /// The end of the output that survives a power failure.
@@ -82,6 +84,8 @@ pub(super) struct Destination {
     overlap: Option<Overlap>,
     /// Whether this is the job's earlier file, and may have lost some of its data.
     may_be_damaged: bool,
+    /// A mark after some of this run's output, which reveals a later truncation.
+    witness: Option<Mark>,
     pub(super) history: History,
 }
 
@@ -98,6 +102,7 @@ impl Destination {
             is_appending: fcntl_getfl(&file)?.contains(OFlags::APPEND),
             overlap: None,
             may_be_damaged: false,
+            witness: None,
             history: History {
                 path: path.map(|it| it.display().to_string()),
                 ..History::default()
@@ -120,7 +125,7 @@ impl Destination {
         let is_same = path.is_some() && path == old.path;
         let may_be_moved = old.has_output && self.contents.is_some() && old.synced.length > 0;
         let is_partial = record.is_complete && old.first.position != Position::default();
-        if (is_same || may_be_moved) && self.has(old.synced) && !is_partial {
+        if (is_same || may_be_moved) && self.has(old.synced) && !is_partial && !old.is_damaged {
             self.history = History {
                 path,
                 ..old.clone()
@@ -175,6 +180,14 @@ impl Destination {
         Ok(!prints_again || (!old.has_output && !is_partial))
     }
 
+    /// Starts no later than `other` if that rewrites a file which both streams used to share.
+    pub(super) fn split_from(&mut self, other: &History) -> io::Result<()> {
+        if !other.has_output && !self.history.has_output && other.written < self.history.written {
+            self.start_at(other.written)?;
+        }
+        Ok(())
+    }
+
     /// Whether the user may wrongly expect the start of the output in this destination.
     pub(super) fn lacks_start(&self) -> bool {
         self.history.first.position != Position::default() && !self.file.is_terminal()
@@ -216,6 +229,9 @@ impl Destination {
             };
             self.history.written.offset += count;
             self.history.has_output |= count > 0;
+            if self.witness.is_none() && count > 0 {
+                self.witness = Some(self.mark(self.history.written)?);
+            }
         }
         Ok(true)
     }
@@ -268,11 +284,30 @@ impl Destination {
 
     /// Advances the synced mark, after flushing a file to disk if the mark `is_recorded`.
     pub(super) fn sync(&mut self, is_recorded: bool) -> io::Result<()> {
+        self.detect_truncation()?;
         if self.history.synced.position != self.history.written {
             if is_recorded {
                 crate::output::sync(&self.file)?;
             }
             self.history.synced = self.mark(self.history.written)?;
+        }
+        Ok(())
+    }
+
+    fn detect_truncation(&mut self) -> io::Result<()> {
+        let (Some(old), Some(path)) = (self.witness, &self.history.path) else {
+            return Ok(());
+        };
+        // Take the next mark first, so that no truncation falls between the two.
+        self.witness = Some(self.mark(self.history.written)?);
+        let is_intact =
+            old.length <= self.file.metadata()?.len() && self.checksum(old.length) == old.checksum;
+        if !is_intact && !self.history.is_damaged {
+            // Truncating a file in append mode is how logs are rotated.
+            self.history.is_damaged = !self.is_appending;
+            crate::output::eprint_line(format_args!(
+                "warning: {path} was truncated or overwritten, and lacks earlier output of the job"
+            ));
         }
         Ok(())
     }

@@ -117,6 +117,10 @@ impl Delivery {
                     warn_of_rest(old, retained == 0);
                 }
             }
+            if let ([_], [stdout, stderr]) = (&record.histories[..], &mut self.destinations[..]) {
+                let split = stderr.split_from(&stdout.history);
+                split.map_err(AppError::file(NAMES[1]))?;
+            }
         }
         self.store(station, number, false)?;
         let start = self.destinations.iter().map(|it| it.history.written.entry);
@@ -149,6 +153,16 @@ impl Delivery {
     pub(super) fn close(&mut self, station: &mut Station) -> Result<(), AppError> {
         self.sync()?;
         Ok(self.store(station, self.reader.number(), true)?)
+    }
+
+    /// Fails if another process has destroyed a part of standard output.
+    pub(super) fn check_intact(&self) -> Result<(), AppError> {
+        let text = "the job has finished, but its output file was truncated or overwritten \
+                    meanwhile; repeat the command to write it again";
+        match self.destinations[0].history.is_damaged {
+            true => Err(AppError::Input(text.to_owned())),
+            false => Ok(()),
+        }
     }
 
     fn write_queue(&mut self) -> Result<(), AppError> {

@@ -142,6 +142,8 @@ pub(in crate::run) struct Connections {
     /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
     /// running.
     pub(in crate::run) is_owner: bool,
+    /// Whether another launcher has started the job.
+    pub(in crate::run) has_attached: bool,
     /// Set once this launcher is about to stop the job.
     is_holding: bool,
     /// Peak resident memory of any station and of any page server, in bytes.
@@ -180,6 +182,7 @@ impl Connections {
             identity,
             job: None,
             is_owner: false,
+            has_attached: false,
             is_holding: false,
             peak_bytes: (0, 0),
             backup_error: None,

@@ -181,6 +181,7 @@ impl Startup<'_> {
                 .all(|it| listed.contains(it) || job.is_drained(it)),
             "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
         );
+        self.remote.has_attached = true;
         let text = format_args!("attaching to the job that is running on {hosts}");
         self.run.view().announce(text);
         let is_same = |server: &Server| server.arguments == self.server_arguments(server.member);

@@ -194,11 +194,14 @@ impl Supervisor {
         let Some(exit) = slot.exited(member, at)? else {
             return Ok(());
         };
-        if member.is_server() && self.server.is_none() {
+        if member.is_server() && self.server.is_none() && !exit.is_signaled {
             bail!("{}", exit.reason);
         }
         self.recorder.failed(member, &exit, slot.is_killed, at);
         self.record_failure(member, at, &exit.cause);
+        if exit.is_signaled {
+            self.on_reported_signal(member);
+        }
         if let Some(injected_at) = self.faults.injected_at(exit.pid) {
             self.stats.on_detected(member, injected_at);
         }

@@ -15,7 +15,7 @@ mod teardown;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -29,6 +29,7 @@ use crate::client::join::observer_options;
 use crate::reporter::ready::ServerReady;
 use crate::resume_gate::Resumption;
 use crate::run::chaos::ChaosSchedule;
+use crate::run::claim::Claim;
 use crate::run::clock::ActiveClock;
 use crate::run::coordinator::Coordinator;
 use crate::run::emulation::Emulation;
@@ -159,6 +160,8 @@ impl Supervisor {
         let (events, inbox) = channel();
         let stop = events.clone();
         signals::on_signals(signals::stop_signals(), move |signal| {
+            // The supervisor may be blocked on standard error.
+            signals::IS_STOPPING.store(true, Ordering::Relaxed);
             let is_interrupt = signal == signal_hook::consts::SIGINT;
             // The supervisor may already have exited.
             drop(stop.send(Event::Stop { is_interrupt }));
@@ -372,12 +375,15 @@ impl Supervisor {
         address: Address,
         period: Duration,
     ) -> anyhow::Result<()> {
+        let attachable = self.persistent_dir().and(self.remote.as_ref());
+        let claim = attachable.map(|it| Claim::new(it.has_attached));
         let coordinator = Coordinator {
             app,
             address: Arc::clone(self.address.insert(Arc::new(Mutex::new(address.clone())))),
             options: observer_options(self.credentials.clone()),
             events: self.events.clone(),
             has_joined: false,
+            claim,
             resumption: self.resumption,
             should_stop: Arc::clone(&self.stop_coordinator),
         };
@@ -438,6 +444,9 @@ impl Supervisor {
             CoordinatorEvent::WorkDone => {
                 self.stages.work_done = Some(now);
                 self.recorder.begin_stage("finish", now);
+            }
+            CoordinatorEvent::Displaced => {
+                self.remote.iter_mut().for_each(|it| it.is_owner = false)
             }
             CoordinatorEvent::Finished(_) => {}
         }

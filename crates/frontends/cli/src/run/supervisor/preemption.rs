@@ -1,6 +1,7 @@
 //! The final checkpoint of a job that is stopped by a signal, or whose output cannot be written.
 
 use std::fmt::Display;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
@@ -76,6 +77,7 @@ impl Supervisor {
 
     /// Stops the run, after a final checkpoint if it needs one.
     pub(super) fn preempt(&mut self, detail: impl Display) {
+        crate::signals::IS_STOPPING.store(true, Ordering::Relaxed);
         if self.preemption.since.is_some() {
             return;
         }

@@ -28,12 +28,13 @@ pub(in crate::run::hosts) struct Findings {
     pub(super) checkpoint: Option<Vec<u8>>,
     /// The round-trip time to each endpoint that it has reached.
     pub(super) round_trips: Vec<Option<Duration>>,
-    /// The host's time at the end of the examination.
-    pub(super) time: SystemTime,
+    /// The host's time at the start and the end of the examination.
+    pub(super) times: [SystemTime; 2],
 }
 
 /// Examines this host and its connections to the `endpoints`.
 pub(in crate::run::hosts) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
+    let start = SystemTime::now();
     // The probe enters namespaces and installs filters, so it needs a process of its own.
     let mut command = Command::new(OWN_EXECUTABLE);
     command.arg0("plurix").args(["doctor", "--probe"]);
@@ -62,7 +63,7 @@ pub(in crate::run::hosts) fn examine(endpoints: &[Endpoint]) -> std::io::Result<
         platform: platform(),
         checkpoint,
         round_trips: round_trips(endpoints)?,
-        time: SystemTime::now(),
+        times: [start, SystemTime::now()],
     })
 }
 

@@ -24,7 +24,7 @@ const JOBS_TIMEOUT: Duration = trial::TIMEOUT.saturating_mul(5);
 /// Time allowed for any other step on a host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
-/// Larger clock offsets are reported. The measurement includes the latency of the remote shell.
+/// Larger clock offsets are reported.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
@@ -191,6 +191,7 @@ fn ask_hosts(remote: &mut Connections) -> anyhow::Result<Vec<HostReport>> {
     });
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
     let own_round_trips = super::network::round_trips(&endpoints)?;
+    let asked_at = SystemTime::now();
     let times = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
     let all = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
         Some(Reply::Examined(findings)) => Some(findings),
@@ -207,7 +208,7 @@ fn ask_hosts(remote: &mut Connections) -> anyhow::Result<Vec<HostReport>> {
         checks.extend(resumed[index].clone());
         checks.extend([
             check_cpu(&findings.cpu, cpus[first], &cpus),
-            check_clock(findings.time, time),
+            check_clock(findings.times, [asked_at, time]),
         ]);
         for (index, peer) in peers.iter().enumerate() {
             checks.push(match *peer == host.name {
@@ -284,10 +285,10 @@ fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
     Check::new("CPU", Status::Warning, text)
 }
 
-fn check_clock(remote: SystemTime, local: SystemTime) -> Check {
-    let offset = remote
-        .duration_since(local)
-        .unwrap_or_else(|it| it.duration());
+/// With equal clocks, the `remote` interval lies within the `local` one, whatever the latency.
+fn check_clock(remote: [SystemTime; 2], local: [SystemTime; 2]) -> Check {
+    let behind = local[0].duration_since(remote[0]).unwrap_or_default();
+    let offset = behind.max(remote[1].duration_since(local[1]).unwrap_or_default());
     if offset <= CLOCK_OFFSET_MAX {
         return Check::new("clock", Status::Ok, "");
     }
@@ -325,7 +326,8 @@ mod tests {
         let check = check_cpu(&own, &all, &[&all]);
         assert!(check.status == Status::Failed && check.detail.contains("(avx512f)"));
         let [early, late] = [0, 5].map(|it| SystemTime::UNIX_EPOCH + Duration::from_secs(it));
-        assert_eq!(check_clock(early, late).status, Status::Warning);
-        assert_eq!(check_clock(late, early).status, Status::Warning);
+        assert_eq!(check_clock([early; 2], [late; 2]).status, Status::Warning);
+        assert_eq!(check_clock([late; 2], [early; 2]).status, Status::Warning);
+        assert_eq!(check_clock([early; 2], [early, late]).status, Status::Ok);
     }
 }

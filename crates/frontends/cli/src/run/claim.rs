@@ -1,0 +1,79 @@
+//! Ensures that one launcher at a time passes on the input and output of a job on several hosts.
+//!
+//! A launcher that attaches writes a challenge to the heap. The current launcher clears it, which
+//! refuses the new one. If it fails to do so in time, it is replaced, and exits when it notices.
+
+use std::time::Duration;
+
+use plurix::{Station, Transaction, plain};
+
+const ROOT: &str = "run/launcher";
+const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[plain]
+struct Record {
+    /// The number of launchers that the job has had.
+    generation: u64,
+    /// A random number from a launcher that wants to attach, or zero.
+    challenge: u64,
+}
+
+/// The right of this launcher to coordinate the job.
+#[derive(Debug)]
+pub(super) struct Claim {
+    is_attaching: bool,
+    generation: Option<u64>,
+}
+
+impl Claim {
+    pub(super) fn new(is_attaching: bool) -> Self {
+        Self {
+            is_attaching,
+            generation: None,
+        }
+    }
+
+    /// Acquires or defends the claim. Returns `false` if another launcher has it.
+    pub(super) fn hold(&mut self, station: &mut Station) -> plurix::Result<bool> {
+        if let Some(generation) = self.generation {
+            return station.transaction(|tx| defend(tx, generation));
+        }
+        let challenge = super::random() | 1;
+        if self.is_attaching {
+            update(station, |it| it.challenge = challenge)?;
+            std::thread::sleep(CHALLENGE_TIMEOUT);
+        }
+        self.generation = update(station, |it| {
+            (!self.is_attaching || it.challenge == challenge).then(|| {
+                (it.generation, it.challenge) = (it.generation + 1, 0);
+                it.generation
+            })
+        })?;
+        Ok(self.generation.is_some())
+    }
+}
+
+fn defend(tx: &mut Transaction<'_>, generation: u64) -> plurix::Result<bool> {
+    let Some(record) = tx.find_root::<Record>(ROOT)? else {
+        return Ok(true);
+    };
+    let is_held = tx.get(record)?.generation <= generation;
+    if is_held && tx.get(record)?.challenge != 0 {
+        tx.get_mut(record)?.challenge = 0;
+    }
+    Ok(is_held)
+}
+
+fn update<T>(station: &mut Station, change: impl Fn(&mut Record) -> T) -> plurix::Result<T> {
+    station.transaction(|tx| {
+        if tx.find_root::<Record>(ROOT)?.is_none() {
+            let record = tx.alloc(Record {
+                generation: 0,
+                challenge: 0,
+            })?;
+            tx.set_root(ROOT, record)?;
+        }
+        let record = tx.root::<Record>(ROOT)?;
+        Ok(change(tx.get_mut(record)?))
+    })
+}
