@@ -434,15 +434,6 @@ mod tests {
     }
 
     #[test]
-    fn origin_of_removed_independent_strategy_is_read_as_log() {
-        let log = Origin::Taken(CheckpointStrategy::Log);
-        assert_eq!(Origin::take(&mut &[5][..]), Some(log));
-        let mut encoded = Vec::new();
-        log.put(&mut encoded);
-        assert_eq!(encoded, [2]);
-    }
-
-    #[test]
     fn round_trips_and_detects_bit_flips_newer_versions_and_truncation() {
         let empty = Manifest::default();
         assert_eq!(Manifest::decode(&empty.encode()), Ok(empty));

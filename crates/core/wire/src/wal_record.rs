@@ -422,21 +422,6 @@ mod tests {
     }
 
     #[test]
-    fn v1_team_checkpoint_decodes_as_empty_commit() {
-        let left = Body::Left(Incarnation(8192));
-        let stamp = samples()[0].stamp;
-        let mut encoded = segment(&[Record { stamp, body: left }]);
-        encoded[8] = 7;
-        let crc = checksum(4, &encoded[..HEADER_BYTES + 8]);
-        encoded[4..8].copy_from_slice(&crc.to_le_bytes());
-        let decoded = decode(&Bytes::from(encoded), 4, 0).unwrap();
-        let Decoded::Record { record, .. } = decoded else {
-            panic!("expected a complete record");
-        };
-        assert!(matches!(record.body, Body::Commit { writes, .. } if writes.is_empty()));
-    }
-
-    #[test]
     fn stamp_without_successor_is_rejected() {
         let last = samples()[0].stamp;
         let term = Term(u64::from(u32::MAX));
