@@ -287,6 +287,7 @@ fn run(
         Some(it) => Process::restore(namespaces, &launch, files, (&it.image, &it.pages), source)?,
     };
     *is_running = true;
+    host.set_waiting(false);
     home.into_iter().for_each(|it| process.set_home(it));
     connected.into_iter().for_each(|it| process.attach(it));
     debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "the program is running");
