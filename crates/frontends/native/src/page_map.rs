@@ -261,7 +261,7 @@ impl PageSource for Source<'_> {
 
 /// Version of the encoding of a checkpoint. Raise it when any type in a checkpoint or in the undo
 /// log changes.
-const VERSION: u64 = 3;
+const VERSION: u64 = 4;
 /// An encoded value starts with its padded length and the version.
 const HEADER_BYTES: usize = 16;
 

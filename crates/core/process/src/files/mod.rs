@@ -17,6 +17,7 @@ mod backups;
 mod contents;
 mod durability;
 mod former_paths;
+mod groups;
 mod inventory;
 mod listings;
 mod location;
@@ -220,9 +221,8 @@ pub struct Files {
     root: Root,
     /// The path of `root` that the [`Host`] knows.
     root_path: Option<PathBuf>,
-    /// The [former paths](former_paths) of `root`, and those that the program has not used yet.
+    /// The [former paths](former_paths) of `root`.
     former_paths: Vec<PathBuf>,
-    unused_paths: Vec<PathBuf>,
     /// The [anchor](scratch) of each inode that also has a name in scratch space.
     anchors: BTreeMap<u64, Location>,
     last_write: Instant,
@@ -273,6 +273,7 @@ pub struct Files {
     pub(crate) listings: listings::Listings,
     pub(crate) uses_direct_io: bool,
     has_warned_unlogged: bool,
+    has_warned_of_group: bool,
 }
 
 impl Files {
@@ -280,7 +281,6 @@ impl Files {
         Self {
             root_path: root.path(),
             former_paths: Vec::new(),
-            unused_paths: Vec::new(),
             anchors: BTreeMap::new(),
             last_write: Instant::now(),
             inventory: SharedInventory::new(root.clone()),
@@ -313,6 +313,7 @@ impl Files {
             listings: Default::default(),
             uses_direct_io: false,
             has_warned_unlogged: false,
+            has_warned_of_group: false,
         }
     }
 

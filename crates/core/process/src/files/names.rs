@@ -20,10 +20,10 @@ use crate::error::{Context as _, Result};
 use crate::tracer::{Host, Tracee};
 
 /// Maximum number of dangling symbolic links that are followed.
-const LINKS_MAX: usize = 40;
+pub(super) const LINKS_MAX: usize = 40;
 
 /// Converts a path argument of the program to one that has the same meaning in the companion.
-fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
+pub(super) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
     let (path, own) = (
         tracee.read_path(address).ok()?,
         PathBuf::from(format!("/proc/{}", tracee.tid)),

@@ -62,7 +62,9 @@ impl Files {
         files.adopt(snapshot, remaining);
         files.former_paths = snapshot.paths.iter().map(Into::into).collect();
         (files.former_paths).retain(|it| files.root_path.as_ref().is_some_and(|root| it != root));
-        files.unused_paths = files.former_paths.clone();
+        if image.is_none() {
+            files.inventory.lock().add_staged(host);
+        }
         if image.is_some_and(Image::has_locks) {
             let text = "the program's file locks were released by the failure, so other processes \
                         may have held them since";

@@ -199,6 +199,9 @@ impl Process {
         if !self.executable.xsave.contains(&xsave::HOST) {
             self.executable.xsave.push(xsave::HOST.clone());
         }
+        if launch.is_distributed {
+            self.files.numbers = Default::default();
+        }
         let filter = seccomp::filter(&self.executable, adjusts_cpu_time, &self.files, launch);
         install_filter(&mut self.events, self.pid, &filter)?;
         self.observed.credentials = observed::credentials(self.pid)?;

@@ -36,6 +36,10 @@ const TRACED: &[c_long] = &[
     SYS_chmod,
     SYS_fchmod,
     SYS_fchmodat,
+    SYS_chown,
+    SYS_fchown,
+    SYS_lchown,
+    SYS_fchownat,
     SYS_getdents,
     SYS_getdents64,
     SYS_readlink,
@@ -159,10 +163,10 @@ pub(super) fn filter(
     if executable.xsave.len() > 1 {
         program.trace(SYS_rt_sigreturn, &[]);
     }
-    if !launch.is_distributed {
-        (files.path_calls().iter()).for_each(|call| program.trace(*call, &[]));
-    }
-    if !files.numbers.is_empty() && !launch.is_distributed {
+    files
+        .path_calls()
+        .for_each(|call| program.trace(*call, &[]));
+    if !files.numbers.is_empty() {
         (InodeNumbers::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
     }
     if launch.is_profiling {

@@ -31,7 +31,7 @@ impl Process {
         self.observed.memory.has_flags |= is_program
             && call.number == libc::SYS_mmap
             && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
-        self.files.link_paths(host, tracee, &call);
+        self.files.link_paths(host, tracee, &call)?;
         let outcome = match call.number {
             _ if !call.is_64_bit() => {
                 self.files.warn_unlogged(host, "runs 32-bit code");
@@ -44,6 +44,11 @@ impl Process {
             }
             libc::SYS_readlink | libc::SYS_readlinkat if is_program => {
                 self.read_link(tracee, &call)
+            }
+            libc::SYS_chown..=libc::SYS_lchown | libc::SYS_fchownat
+                if self.namespaces.is_unprivileged =>
+            {
+                self.files.on_chown(host, tracee, &call)
             }
             libc::SYS_rt_sigreturn => return self.return_from_handler(tracee),
             libc::SYS_exit if is_program => self.exit_thread(tracee)?,

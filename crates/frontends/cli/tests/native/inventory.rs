@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rustix::process::{Signal, geteuid};
@@ -141,6 +142,69 @@ fn job_survives_being_copied_and_losing_files_that_it_has_moved_to_scratch_space
     let outcome = job.sandbox.start(&script).finish();
     outcome.assert_fails(0, RESTORED);
     assert!(!job.sandbox.0.join("job").exists());
+}
+
+#[test]
+fn old_path_is_only_used_if_it_safely_leads_to_the_job() {
+    for options in ["--", "--always-distribute --stations 2 --"] {
+        let Some(mut job) = Job::new("reader.c", "job", "reader $PWD/input") else {
+            return;
+        };
+        job.script = job.script.replace("-- ", &format!("{options} "));
+        job.change("echo mine >input");
+        let mut run = job.run("next");
+        run.wait_for_log("point 1");
+        run.wait_for_checkpoint();
+        job.kill(run);
+        let mut run = (job.sandbox).start(&format!("mv ../job ../new; {}", job.script));
+        run.wait_for_log(RESTORED);
+        job.kill(run);
+        job.change("cd ..; rmdir job; cp -a new job; touch 1 2");
+        job.script.insert_str(0, "cd ../new; ");
+        job.assert_refuses("its name is taken");
+        if is_root() {
+            fs::create_dir(job.sandbox.0.join("planted")).unwrap();
+            std::os::unix::fs::symlink("../new", job.sandbox.0.join("planted/link")).unwrap();
+            job.change("cd ..; rm -r job; ln -s planted/link job");
+            job.assert_refuses("planted is not yours");
+        }
+        job.script = job.script.replace("../new;", "../new; rm -r ../job;");
+        assert_eq!(job.finish().text(), "mine\n");
+    }
+}
+
+#[test]
+fn staged_files_move_with_the_job_but_others_may_change_them() {
+    for (change, text, missing) in [
+        ("rm -r ../tmp", "old\n", "tmp/huge;"),
+        ("rm -r other; echo new >in/a", "new\n", "tmp/other;"),
+    ] {
+        let Some(job) = Job::new("reader.c", "job", "reader $TMPDIR/link") else {
+            return;
+        };
+        job.change("cd ../node/tmp; mkdir in other; echo old >in/a; ln -s in/a link");
+        job.change("truncate -s 257M ../node/tmp/huge");
+        job.start_and_kill();
+        job.change(&format!("cd ../node/tmp; {change}"));
+        let outcome = job.finish();
+        outcome.assert_fails(0, missing);
+        assert_eq!(outcome.text(), text);
+    }
+}
+
+#[test]
+fn supplementary_group_is_kept_or_reported() {
+    if !is_root() {
+        return;
+    }
+    let script = "touch a b; chown 4242:5000 a; chown 4242:4242 b
+        setpriv --reuid 4242 --regid 4242 --groups 5000 $PLURIX run -- \
+        sh -c 'chgrp --reference a a && ! chgrp --reference a b'";
+    let sandbox = Sandbox::new();
+    let mut command = sandbox.shell("job", script);
+    command.uid(0);
+    let outcome = sandbox.spawn(command).finish();
+    outcome.assert_fails(0, "job/b: the program can only assign your primary group");
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl Inventory {
         self.catalog.entries.retain(|file, entry| {
             let is_output = entry.role > Role::Input
                 && (!places::is_cache(file) || self.catalog.places.is_temporary(file));
-            (entry.usage > Usage::Closed || is_output)
+            (entry.usage > Usage::Closed || is_output || entry.is_staged)
                 && !places::is_generated(file)
                 && !file.is_root()
         });
@@ -126,6 +126,7 @@ impl Inventory {
         if role == Role::Created {
             *entry = Entry::default();
         }
+        entry.is_staged = false;
         (entry.role, entry.is_touched) = (entry.role.max(role), true);
     }
 

@@ -14,6 +14,7 @@ mod marker;
 mod numbers;
 mod places;
 mod recreate;
+mod staged;
 mod stored;
 mod verify;
 
@@ -110,6 +111,8 @@ struct Entry {
     /// `S_IRUSR` and `S_IWUSR`, if a descriptor or mapping permits reading and writing.
     access: u32,
     is_scratch: bool,
+    /// Whether the file is [staged], and the program has not changed it.
+    is_staged: bool,
     /// Whether the user owns the file. It is only determined in scratch space.
     is_own: bool,
     /// The target of a symbolic link.
@@ -159,7 +162,8 @@ impl Entry {
         let is_name = metadata.is_dir() || metadata.is_symlink() || metadata.file_type().is_fifo();
         // The job's own subdirectories are needed for their inode numbers.
         let is_tracked = self.is_scratch || (metadata.is_dir() && location.path().is_relative());
-        let is_needed = metadata.is_file() || (is_name && is_tracked && self.role > Role::Input);
+        let is_used = self.role > Role::Input || self.is_staged;
+        let is_needed = metadata.is_file() || (is_name && is_tracked && is_used);
         (self.status, self.is_touched, self.is_suspect) = (now, false, false);
         is_needed
     }
@@ -177,7 +181,7 @@ fn open(path: &Path, id: FileId, is_for_writing: bool) -> io::Result<File> {
 }
 
 /// Returns whether the user owns the entry at `path`.
-fn is_own(path: &Path) -> bool {
+pub(super) fn is_own(path: &Path) -> bool {
     use rustix::fs::OFlags;
     // In a user namespace, all other users appear as `nobody`, who may be the user. The kernel
     // permits `O_NOATIME` only to the real owner.
@@ -199,6 +203,8 @@ pub(super) struct Catalog {
     abandoned: recreate::Abandoned,
     /// Whether scratch files have been re-created.
     has_moved: bool,
+    /// The first of the [staged] files for which `entries` had no room.
+    unlisted: Option<Location>,
     /// Number of addresses that have been assigned to the contents of files.
     allocated: u64,
     numbers: InodeNumbers,
@@ -269,6 +275,7 @@ impl Inventory {
             entries, places, ..
         } = &mut self.catalog;
         entries.retain(|file, entry| {
+            entry.is_suspect |= entry.is_staged && Status::at(file.path()) != Some(entry.status);
             let is_current = !entry.is_touched && !entry.is_suspect && entry.usage == Usage::Closed;
             is_current || entry.refresh(&self.root, places, file)
         });
@@ -319,7 +326,7 @@ impl Inventory {
     fn update_checksums(&mut self, mut budget: u64) {
         let entries = self.catalog.entries.iter_mut();
         let mut files: Vec<_> = entries
-            .filter(|it| it.1.status.kind() == libc::S_IFREG)
+            .filter(|it| it.1.status.kind() == libc::S_IFREG && !it.1.is_only_staged())
             .collect();
         files.sort_by_key(|it| it.1.status.size);
         for (file, entry) in files {

@@ -38,7 +38,7 @@ fn has_type(path: &Path, types: &[i64]) -> bool {
 pub(in crate::files) struct Places {
     /// The temporary directories that the program's environment names.
     pub(super) named: Vec<Location>,
-    standard: Vec<Location>,
+    pub(super) standard: Vec<Location>,
     /// Whether the job's directory is on a file server. Every local disk is then scratch space.
     is_root_remote: bool,
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, Inventory, Usage, open};
+use super::{Entry, Inventory, Usage, open, staged};
 use crate::files::{FileId, Location};
 use crate::memory::{NAMED_FILES, data_pages, whole_pages};
 use crate::tracer::Host;
@@ -153,15 +153,18 @@ impl Inventory {
     pub(super) fn update_pages(&mut self, is_paused: bool) {
         let (pages, mut room) = (&mut self.pages, TOTAL_BYTES_MAX);
         (pages.sources, pages.omitted.0, pages.is_paused) = (BTreeMap::new(), None, is_paused);
+        let mut staged_room = staged::BYTES_MAX;
         for (file, entry) in &mut self.catalog.entries {
             let (id, size) = (entry.status.id, entry.status.size);
             let old = entry
                 .stored
                 .take()
                 .filter(|it| size <= it.addresses.end - it.addresses.start);
-            if !entry.should_be_stored(file) {
+            let staged_size = if entry.is_only_staged() { size } else { 0 };
+            if !entry.should_be_stored(file) || staged_size > staged_room {
                 continue;
             }
+            staged_room -= staged_size;
             let mut stored =
                 old.unwrap_or_else(|| Stored::allocate(&mut self.catalog.allocated, size));
             let (path, dirty) = (self.root.resolve(file), std::mem::take(&mut stored.dirty));

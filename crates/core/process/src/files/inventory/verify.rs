@@ -189,6 +189,7 @@ impl Recovery {
         if Marker::read(root).0 > Some(root.history.log_end) && !self.accepts_changes {
             return Err(self.older_heap(root));
         }
+        self.forget_staged(root, host);
         self.prepare_directories(root)?;
         self.warn_of_foreign_directories(root, host);
         let is_known = |it| self.catalog.entries.contains_key(it) || self.is_moved(it);
@@ -262,6 +263,7 @@ impl Recovery {
                 continue;
             }
             let verdict = match now {
+                Some(_) if entry.is_only_staged() => continue,
                 Some(now) => self.judge(root, host, (file, entry), now)?,
                 None if separated.contains_key(&entry.status.id) => {
                     let name = root.describe(file);

@@ -1,8 +1,9 @@
-/* Copies its input to its output after the last step. */
+/* Copies its input, or the named file, to its output after the last step. */
 #include "steps.h"
 
-int main(void) {
+int main(int argc, char **argv) {
     for (int step = 0; step < STEPS; step++) begin_step(step);
+    CHECK(argc < 2 || freopen(argv[1], "r", stdin));
     for (int byte; (byte = getchar()) != EOF;) putchar(byte);
     return 0;
 }
