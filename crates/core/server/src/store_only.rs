@@ -81,7 +81,6 @@ impl StoreServer {
         peers.role = ServerRole {
             servers: voters.iter().map(ToString::to_string).collect(),
             redirect: Some(None),
-            ..ServerRole::default()
         };
         // With port 0, advertise the port that the operating system has assigned.
         let assigned = peers.addresses().pop();

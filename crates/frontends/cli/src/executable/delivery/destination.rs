@@ -85,7 +85,7 @@ pub(super) struct Destination {
     /// Whether this is the job's earlier file, and may have lost some of its data.
     may_be_damaged: bool,
     /// A mark after some of this run's output, which reveals a later truncation.
-    witness: Option<Mark>,
+    last_seen: Option<Mark>,
     pub(super) history: History,
 }
 
@@ -102,7 +102,7 @@ impl Destination {
             is_appending: fcntl_getfl(&file)?.contains(OFlags::APPEND),
             overlap: None,
             may_be_damaged: false,
-            witness: None,
+            last_seen: None,
             history: History {
                 path: path.map(|it| it.display().to_string()),
                 ..History::default()
@@ -229,8 +229,8 @@ impl Destination {
             };
             self.history.written.offset += count;
             self.history.has_output |= count > 0;
-            if self.witness.is_none() && count > 0 {
-                self.witness = Some(self.mark(self.history.written)?);
+            if self.last_seen.is_none() && count > 0 {
+                self.last_seen = Some(self.mark(self.history.written)?);
             }
         }
         Ok(true)
@@ -295,11 +295,11 @@ impl Destination {
     }
 
     fn detect_truncation(&mut self) -> io::Result<()> {
-        let (Some(old), Some(path)) = (self.witness, &self.history.path) else {
+        let (Some(old), Some(path)) = (self.last_seen, &self.history.path) else {
             return Ok(());
         };
         // Take the next mark first, so that no truncation falls between the two.
-        self.witness = Some(self.mark(self.history.written)?);
+        self.last_seen = Some(self.mark(self.history.written)?);
         let is_intact =
             old.length <= self.file.metadata()?.len() && self.checksum(old.length) == old.checksum;
         if !is_intact && !self.history.is_damaged {
