@@ -120,7 +120,8 @@ impl Native {
         is_running: bool,
     ) -> Result<(), AppError> {
         if !is_running {
-            return Ok(());
+            // The program may have ended while the end of its input was held back.
+            return Ok(self.input.close_after(station, number, Duration::ZERO)?);
         }
         for (index, flag) in self.signals.iter().enumerate() {
             if flag.swap(false, Ordering::Relaxed) {
