@@ -87,7 +87,7 @@ mod tests {
     fn file_maps_to_its_enclosing_package() {
         let metadata = metadata(&crate::root().unwrap()).unwrap();
         let changed = |file: &str| changed_packages(&[file.to_owned()], &metadata);
-        assert_eq!(changed("crates/core/wire/src/lib.rs"), ["plurix-wire"]);
+        assert_eq!(changed("crates/base/wire/src/lib.rs"), ["plurix-wire"]);
         assert_eq!(changed("xtask/Cargo.toml"), ["xtask"]);
         assert!(changed("README.md").is_empty());
     }

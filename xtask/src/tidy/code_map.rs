@@ -56,8 +56,8 @@ mod tests {
     fn found(map: &str) -> Vec<(usize, String)> {
         let repository = Repository::from_files([
             (MAP, map),
-            ("crates/core/wire/Cargo.toml", ""),
-            ("crates/core/wire/src/lib.rs", ""),
+            ("crates/base/wire/Cargo.toml", ""),
+            ("crates/base/wire/src/lib.rs", ""),
             ("xtask/Cargo.toml", ""),
         ]);
         let violations = check(&repository).into_iter();
@@ -66,21 +66,21 @@ mod tests {
 
     #[test]
     fn complete_map_passes() {
-        let map = "`crates/core/wire/` and [wire](crates/core/wire/src/lib.rs), `xtask`.";
+        let map = "`crates/base/wire/` and [wire](crates/base/wire/src/lib.rs), `xtask`.";
         assert_eq!(found(map), []);
     }
 
     #[test]
     fn missing_crate_is_reported() {
-        let message = "the code map does not name crates/core/wire".to_owned();
-        let map = "`crates/core/wire/src/lib.rs` and `xtask`";
+        let message = "the code map does not name crates/base/wire".to_owned();
+        let map = "`crates/base/wire/src/lib.rs` and `xtask`";
         assert_eq!(found(map), [(1, message)]);
     }
 
     #[test]
     fn stale_path_is_reported_with_its_line_number() {
         let message = "crates/gone does not exist".to_owned();
-        let map = "`crates/core/wire`, xtask\n\n`crates/gone`";
+        let map = "`crates/base/wire`, xtask\n\n`crates/gone`";
         assert_eq!(found(map), [(3, message)]);
     }
 

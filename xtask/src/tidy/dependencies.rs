@@ -86,7 +86,7 @@ pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violati
     for package in metadata.workspace_packages() {
         let member = Member::new(package, metadata);
         violations.extend(check_member(&member, repository));
-        if PURE_CRATES.contains(&short_name(&member.directory)) {
+        if PURE_CRATES.contains(&member.directory.as_str()) {
             violations.extend(check_transitive_purity(&member, &links));
         }
     }
@@ -251,10 +251,10 @@ mod tests {
     #[test]
     fn a_violation_points_at_the_line_of_the_manifest() {
         let text = "[package]\n\n[dependencies]\nplurix-memory.workspace = true\n";
-        let repository = Repository::from_files([("crates/core/protocol/Cargo.toml", text)]);
-        let uses = [("crates/core/memory", DependencyKind::Normal)];
-        let found = check_member(&member("crates/core/protocol", &uses), &repository);
-        assert_eq!(found[0].path, "crates/core/protocol/Cargo.toml");
+        let repository = Repository::from_files([("crates/dsm/protocol/Cargo.toml", text)]);
+        let uses = [("crates/dsm/memory", DependencyKind::Normal)];
+        let found = check_member(&member("crates/dsm/protocol", &uses), &repository);
+        assert_eq!(found[0].path, "crates/dsm/protocol/Cargo.toml");
         assert_eq!(found[0].line, 4);
     }
 
@@ -271,7 +271,7 @@ mod tests {
             ("plurix-protocol".into(), linked("plurix-wire rustc-hash")),
             ("plurix-wire".into(), linked("bytes")),
         ]);
-        let protocol = member("crates/core/protocol", &[]);
+        let protocol = member("crates/dsm/protocol", &[]);
         assert_eq!(check_transitive_purity(&protocol, &links), []);
         links.insert("bytes".to_owned(), linked("getrandom"));
         let found = check_transitive_purity(&protocol, &links);

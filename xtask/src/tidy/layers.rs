@@ -7,7 +7,7 @@ use super::tokens::{next_segments, walk};
 use crate::repository::Repository;
 use crate::violation::Violation;
 
-const LIBRARY: &str = "crates/frontends/plurix/src/";
+const LIBRARY: &str = "crates/dsm/plurix/src/";
 
 /// The top-level modules of the `plurix` crate, lowest layer first. The layers below `station` use
 /// only transactions, not the `Station` type.

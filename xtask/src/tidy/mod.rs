@@ -15,7 +15,11 @@ use crate::violation::report;
 use crate::{markdown, metadata};
 
 /// The pure (sans-I/O) crates, which must not depend on the operating system.
-const PURE_CRATES: [&str; 3] = ["wire", "protocol", "coherence"];
+const PURE_CRATES: [&str; 3] = [
+    "crates/base/wire",
+    "crates/dsm/protocol",
+    "crates/dsm/coherence",
+];
 
 /// Reports all violations in the repository at `root`, sorted by path and line.
 pub(crate) fn run(root: &Path) -> anyhow::Result<()> {

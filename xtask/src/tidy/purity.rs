@@ -39,14 +39,14 @@ const IMPURE_MACROS: [&str; 5] = ["dbg", "eprint", "eprintln", "print", "println
 
 /// Per-file exceptions. The active mutant is thread-local so that tests can run in parallel, and it
 /// exists only in test builds.
-const EXCEPTIONS: [(&str, &str); 1] = [("crates/core/wire/src/mutant.rs", "thread_local")];
+const EXCEPTIONS: [(&str, &str); 1] = [("crates/base/wire/src/mutant.rs", "thread_local")];
 
 /// Crates that must be deterministic, although some of them do file I/O. Each needs its own
 /// clippy.toml that bans clocks and randomness.
 const DETERMINISTIC_CRATES: [&str; 4] = [
-    "core/protocol",
-    "core/coherence",
-    "core/store",
+    "dsm/protocol",
+    "dsm/coherence",
+    "storage/store",
     "testing/sim",
 ];
 
@@ -58,7 +58,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
         .filter_map(|name| check_clippy_config(repository, name))
         .collect();
     for name in PURE_CRATES {
-        for (path, text) in repository.files_under(&format!("crates/core/{name}/"), ".rs") {
+        for (path, text) in repository.files_under(&format!("{name}/"), ".rs") {
             match text.parse::<TokenStream>() {
                 Ok(tokens) => violations.extend(check_file(path, tokens)),
                 Err(error) => {
@@ -78,7 +78,7 @@ fn check_clippy_config(repository: &Repository, name: &str) -> Option<Violation>
     let is_configured = text.contains("Instant::now") && text.contains("HashMap");
     (!is_configured).then(|| {
         let message = "clippy.toml does not ban clocks and randomly ordered maps in this crate";
-        let remedy = "link it to crates/core/protocol/clippy.toml";
+        let remedy = "link it to crates/dsm/protocol/clippy.toml";
         Violation::new(&path, 1, message, remedy)
     })
 }
@@ -127,14 +127,14 @@ fn impurity(name: &str, after: &[TokenTree]) -> Option<String> {
 mod tests {
     use super::*;
 
-    const LINTS: &str = include_str!("../../../crates/core/protocol/clippy.toml");
+    const LINTS: &str = include_str!("../../../crates/dsm/protocol/clippy.toml");
 
     fn lines(path: &str, source: &str) -> Vec<usize> {
         let repository = Repository::from_files([
             (path, source),
-            ("crates/core/protocol/clippy.toml", LINTS),
-            ("crates/core/coherence/clippy.toml", LINTS),
-            ("crates/core/store/clippy.toml", LINTS),
+            ("crates/dsm/protocol/clippy.toml", LINTS),
+            ("crates/dsm/coherence/clippy.toml", LINTS),
+            ("crates/storage/store/clippy.toml", LINTS),
             ("crates/testing/sim/clippy.toml", LINTS),
         ]);
         check(&repository).iter().map(|found| found.line).collect()
@@ -144,12 +144,13 @@ mod tests {
     fn missing_determinism_lints_are_reported() {
         let lax = "allow-unwrap-in-tests = true";
         let repository = Repository::from_files([
-            ("crates/core/protocol/clippy.toml", LINTS),
-            ("crates/core/coherence/clippy.toml", LINTS),
-            ("crates/core/store/clippy.toml", lax),
+            ("crates/dsm/protocol/clippy.toml", LINTS),
+            ("crates/dsm/coherence/clippy.toml", LINTS),
+            ("crates/storage/store/clippy.toml", lax),
         ]);
         let found: Vec<_> = check(&repository).into_iter().map(|v| v.path).collect();
-        let expected = ["core/store", "testing/sim"].map(|it| format!("crates/{it}/clippy.toml"));
+        let expected =
+            ["storage/store", "testing/sim"].map(|it| format!("crates/{it}/clippy.toml"));
         assert_eq!(found, expected);
     }
 
@@ -178,7 +179,7 @@ mod tests {
             "fn f() { println!() }",
         ] {
             let source = format!("//! Why.\n\n{bad}\n");
-            let found = lines("crates/core/protocol/src/a.rs", &source);
+            let found = lines("crates/dsm/protocol/src/a.rs", &source);
             assert!(!found.is_empty(), "{bad}");
             assert!(found.iter().all(|line| *line == 3), "{bad}: {found:?}");
         }
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn unparsable_file_is_reported() {
-        assert_eq!(lines("crates/core/wire/src/a.rs", "fn f() {").len(), 1);
+        assert_eq!(lines("crates/base/wire/src/a.rs", "fn f() {").len(), 1);
     }
 
     #[test]
@@ -197,26 +198,26 @@ mod tests {
             /// See std::net.
             fn f(time: u64, net: u8) -> &'static str { "std::fs println!" }
         "#;
-        assert!(lines("crates/core/protocol/src/a.rs", source).is_empty());
+        assert!(lines("crates/dsm/protocol/src/a.rs", source).is_empty());
     }
 
     #[test]
     fn other_crates_may_do_io() {
         let source = "use std::net::TcpStream;";
-        assert!(lines("crates/frontends/plurix/src/a.rs", source).is_empty());
+        assert!(lines("crates/dsm/plurix/src/a.rs", source).is_empty());
     }
 
     #[test]
     fn an_exception_holds_for_one_name_in_one_file() {
         let source = "thread_local! { static A: u8 = 0; }";
-        assert!(lines("crates/core/wire/src/mutant.rs", source).is_empty());
-        assert_eq!(lines("crates/core/wire/src/ids.rs", source), [1]);
-        assert_eq!(lines("crates/core/wire/src/mutant.rs", "use std::fs;"), [1]);
+        assert!(lines("crates/base/wire/src/mutant.rs", source).is_empty());
+        assert_eq!(lines("crates/base/wire/src/ids.rs", source), [1]);
+        assert_eq!(lines("crates/base/wire/src/mutant.rs", "use std::fs;"), [1]);
     }
 
     #[test]
     fn tests_of_a_pure_crate_are_pure_as_well() {
         let source = "use std::fs;";
-        assert_eq!(lines("crates/core/protocol/tests/a.rs", source), [1]);
+        assert_eq!(lines("crates/dsm/protocol/tests/a.rs", source), [1]);
     }
 }

@@ -15,10 +15,10 @@ const MAX_PROSE_WIDTH: usize = 100;
 
 /// The only crates that may contain unsafe code.
 const UNSAFE_CRATES: [&str; 4] = [
-    "crates/core/sys/",
-    "crates/core/process/src/sys/",
-    "crates/core/memory/",
-    "crates/frontends/capi/",
+    "crates/base/sys/",
+    "crates/process/process/src/sys/",
+    "crates/dsm/memory/",
+    "crates/dsm/capi/",
 ];
 
 /// To-do markers, split so that this file does not violate its own rule.
@@ -120,7 +120,7 @@ fn names_an_issue(line: &str) -> bool {
 mod tests {
     use super::*;
 
-    const SOURCE: &str = "crates/frontends/plurix/src/a.rs";
+    const SOURCE: &str = "crates/dsm/plurix/src/a.rs";
 
     /// Returns the line numbers of the violations in a file.
     fn lines(path: &str, text: &str) -> Vec<usize> {
@@ -148,7 +148,7 @@ mod tests {
         ] {
             assert_eq!(lines(SOURCE, bad), [1], "{bad:?}");
         }
-        assert!(lines("crates/frontends/plurix/tests/a.rs", "//! Why.\n").is_empty());
+        assert!(lines("crates/dsm/plurix/tests/a.rs", "//! Why.\n").is_empty());
     }
 
     #[test]
@@ -163,7 +163,7 @@ mod tests {
         let source =
             "//! No unsafe here.\n\nfn f() { unsafe { g(\"unsafe\") } }\nunsafe impl A {}\n";
         assert_eq!(lines(SOURCE, source), [3, 4]);
-        assert!(lines("crates/core/memory/src/a.rs", source).is_empty());
+        assert!(lines("crates/dsm/memory/src/a.rs", source).is_empty());
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //!    done
 //! ```
 //!
-//! The library's task queue (`crates/frontends/plurix/src/task`) consists of lists in the heap and
+//! The library's task queue (`crates/dsm/plurix/src/task`) consists of lists in the heap and
 //! is far too large to enumerate. This model reproduces its claim protocol for one task,
 //! transaction by transaction: a claim names an incarnation, the completing transaction checks the
 //! claim, and any station may free the claim of an incarnation that has failed as of the snapshot.
