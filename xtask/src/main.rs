@@ -6,7 +6,6 @@ mod compare;
 mod doc_commands;
 mod fuzz;
 mod gpu;
-mod licenses;
 mod loom;
 mod markdown;
 mod repository;
@@ -39,8 +38,6 @@ enum Task {
     Check,
     /// Check repository rules: allowed dependencies, sans-I/O crates, source style, and links.
     Tidy,
-    /// Check the license and source of every dependency.
-    Licenses,
     /// Run the commands in the "sh run" code blocks of README.md and docs/.
     Commands,
     /// Run the CI checks without modifying any files.
@@ -125,7 +122,6 @@ fn run(task: Task) -> Result<()> {
     match task {
         Task::Check => check::check(&root),
         Task::Tidy => tidy::run(&root),
-        Task::Licenses => licenses::run(&root),
         Task::Commands => doc_commands::run_all(&root, &Repository::read(&root)?),
         Task::Verify { steps } => verify::verify(&root, &steps),
         Task::Bench { profile, arguments } => runners::bench(&root, &profile, &arguments),

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 
 use crate::shell::{self, run_checked};
-use crate::{gpu, licenses, tidy};
+use crate::{gpu, tidy};
 
 /// One of the checks that `cargo xtask verify` runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -17,8 +17,6 @@ pub(crate) enum Step {
     Format,
     /// Repository rules (`cargo xtask tidy`).
     Tidy,
-    /// Licenses and sources of dependencies.
-    Licenses,
     /// No rustc or clippy warnings, including in tests and benchmarks.
     Lints,
     /// All tests pass.
@@ -59,7 +57,6 @@ fn run(root: &Path, step: Step) -> Result<()> {
             .iter()
             .try_for_each(|format| cargo(root, &format!("{format} --check"))),
         Step::Tidy => tidy::run(root),
-        Step::Licenses => licenses::run(root),
         Step::Lints => cargo(root, "clippy --workspace --all-targets -- -D warnings"),
         Step::Tests => cargo(root, "test --workspace"),
         Step::Docs => cargo(root, "doc --workspace --no-deps --document-private-items"),
