@@ -1,136 +1,148 @@
-//! Polls the leader's status. The supervisor learns from it which stations the cluster has declared
-//! failed, why a run stalls, and when commits resume after a kill. The probe is not a member: each
-//! request uses a new connection and changes nothing in the heap.
+//! Access to a running cluster, and a probe that polls its leader's status. The probe is not a
+//! member: each request uses a new connection and changes nothing in the heap.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::mpsc::Sender;
-use std::thread::{JoinHandle, park_timeout, sleep};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use plurix::Status;
 use plurix::net::{Address, Credentials};
+use plurix::{CheckpointTiming, Options, Station, Status};
 
-use super::event::Event;
 use crate::pacer::{Pacer, backoff};
+use crate::threads::{lock, spawn};
 
-/// Interval between status requests during a recovery, and therefore the resolution of the measured
-/// commit times. The leader needs about 0.1 ms for a request.
-pub(super) const FAST_PERIOD: Duration = Duration::from_millis(1);
-/// Interval between requests to a page server on this machine.
-pub(super) const LOCAL_PERIOD: Duration = Duration::from_millis(100);
+/// Interval between status requests while a recovery is measured, and therefore the resolution of
+/// the measured times. The leader needs about 0.1 ms for a request.
+pub const FAST_PERIOD: Duration = Duration::from_millis(1);
 /// Maximum interval between requests to a leader that responds slowly.
 const SLOW_PERIOD: Duration = Duration::from_secs(2);
 
-const NORMAL: u8 = 0;
-const FAST: u8 = 1;
-const STOPPED: u8 = 2;
-
-/// Handle to the thread that polls the leader's status.
-#[derive(Debug)]
-pub(super) struct Probe {
-    mode: Arc<AtomicU8>,
-    thread: JoinHandle<()>,
+/// The page servers of a cluster. All clones learn of a new leader or page server together.
+#[derive(Debug, Clone)]
+pub struct Cluster {
+    address: Arc<Mutex<Address>>,
+    /// The credentials for connecting to the page servers.
+    pub credentials: Credentials,
 }
+
+impl Cluster {
+    /// Creates a handle without connecting.
+    pub fn new(address: Address, credentials: Credentials) -> Self {
+        let address = Arc::new(Mutex::new(address));
+        Self { address, credentials }
+    }
+
+    /// Returns the page servers, with the last known leader first.
+    pub fn address(&self) -> Address {
+        lock(&self.address).clone()
+    }
+
+    /// Adds page servers to a replicated cluster, or replaces the address of a standalone one.
+    pub(crate) fn learn(&self, address: Address) {
+        match &mut *lock(&self.address) {
+            Address::Any(known) => {
+                let mut new = address.into_vec();
+                new.retain(|it| !known.contains(it));
+                known.extend(new);
+            }
+            known => *known = address,
+        }
+    }
+
+    /// Requests the leader's status. Also orders the page servers, so that a new connection does
+    /// not first time out on a failed one.
+    pub(crate) fn status(&self) -> plurix::Result<Status> {
+        let status = plurix::status(&self.address(), &self.credentials)?;
+        if let Address::Any(servers) = &mut *lock(&self.address) {
+            let listed = status.servers.iter().flat_map(|it| it.address.parse());
+            let new = Vec::from_iter(listed.filter(|it| !servers.contains(it)));
+            servers.extend(new);
+            servers.sort_by_cached_key(|server| match role(&status, &server.to_string()) {
+                Some("leader") => 0,
+                Some("unreachable") | None => 2,
+                _ => 1,
+            });
+        }
+        Ok(status)
+    }
+
+    /// Joins the cluster as an observer.
+    pub(crate) fn join(&self) -> plurix::Result<Station> {
+        Station::join(&self.address(), observer_options(self.credentials.clone()))
+    }
+
+    /// Asks the leader to add a page server to the Raft membership, or to remove it.
+    pub(crate) fn change_servers(&self, server: &Address, is_add: bool) -> plurix::Result<Status> {
+        plurix::change_servers(&self.address(), &self.credentials, server, is_add)
+    }
+}
+
+/// Returns the options for joining as an observer: a member that runs no tasks or jobs.
+pub fn observer_options(credentials: Credentials) -> Options {
+    let mut options = Options::default();
+    (options.observer, options.credentials) = (true, credentials);
+    options
+}
+
+/// Iterates over the stations that report the checkpoints of a running team.
+pub fn checkpoint_timings(status: &Status) -> impl Iterator<Item = (u32, CheckpointTiming)> {
+    let stations = status.stations.iter();
+    stations.filter_map(|it| Some((it.station, it.stats.as_ref()?.team.checkpoints?)))
+}
+
+/// Returns the Raft role of the page server at `address`, if it is a member.
+pub(crate) fn role<'a>(status: &'a Status, address: &str) -> Option<&'a str> {
+    Some(&status.servers.iter().find(|it| it.address == address)?.role)
+}
+
+pub(crate) fn is_listed(status: &Status, station: u32) -> bool {
+    status.stations.iter().any(|it| it.station == station)
+}
+
+pub(crate) fn is_connected(status: &Status, station: u32) -> bool {
+    let mut stations = status.stations.iter();
+    stations.any(|it| it.station == station && it.connected)
+}
+
+/// A thread that polls the leader's status until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Probe(Sender<Duration>);
 
 impl Probe {
-    /// Starts a thread that requests the status every `period`.
-    pub(super) fn spawn(
-        address: &Address,
-        credentials: &Credentials,
-        period: Duration,
-        events: &Sender<Event>,
+    /// Starts an idle probe that passes the time of each request and its result to `report`.
+    pub(crate) fn spawn(
+        cluster: Cluster,
+        report: impl Fn(Instant, plurix::Result<Box<Status>>) + Send + 'static,
     ) -> io::Result<Self> {
-        let (address, credentials, events) = (address.clone(), credentials.clone(), events.clone());
-        let mode = Arc::new(AtomicU8::new(NORMAL));
-        let thread_mode = Arc::clone(&mode);
-        let thread = std::thread::Builder::new()
-            .name("plurix-probe".to_owned())
-            .spawn(move || poll_loop(address, &credentials, period, &events, &thread_mode))?;
-        Ok(Self { mode, thread })
-    }
-
-    /// Switches fast polling on or off. It is on while the cluster recovers from a fault.
-    pub(super) fn set_fast(&self, is_fast: bool) {
-        let mode = if is_fast { FAST } else { NORMAL };
-        if self.mode.swap(mode, Ordering::Relaxed) != mode && is_fast {
-            self.thread.thread().unpark();
-        }
-    }
-
-    /// Requests the status now instead of at the end of the period.
-    pub(super) fn poll_now(&self) {
-        self.thread.thread().unpark();
-    }
-
-    /// Stops polling, without waiting for a request in flight.
-    pub(super) fn stop(&self) {
-        self.mode.store(STOPPED, Ordering::Relaxed);
-        self.thread.thread().unpark();
-    }
-}
-
-fn poll_loop(
-    mut address: Address,
-    credentials: &Credentials,
-    period: Duration,
-    events: &Sender<Event>,
-    mode: &AtomicU8,
-) {
-    let (mut pacer, mut outage_start) = (Pacer::new(Duration::ZERO, SLOW_PERIOD), None);
-    loop {
-        let requested_at = Instant::now();
-        let status = plurix::status(&address, credentials);
-        outage_start = outage_start.or(Some(requested_at));
-        outage_start.take_if(|_| status.is_ok());
-        // Each request costs the page servers a handshake, so `poll_now` cannot skip this pause.
-        let pause = outage_start.map_or_else(|| pacer.pause_after(requested_at.elapsed()), backoff);
-        let event = match status {
-            Ok(status) => {
-                address = leader_first(address, &status);
-                let (at, status) = (Instant::now(), Box::new(status));
-                Event::Probe {
-                    requested_at,
-                    at,
-                    status,
+        let (sender, periods) = channel();
+        spawn("plurix-probe", move || {
+            let (mut pacer, mut outage_start) = (Pacer::new(Duration::ZERO, SLOW_PERIOD), None);
+            let (mut period, mut pause) = (Duration::MAX, Duration::ZERO);
+            loop {
+                match periods.recv_timeout(period.saturating_sub(pause)) {
+                    Ok(new) => period = periods.try_iter().last().unwrap_or(new),
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => return,
                 }
+                let (requested_at, status) = (Instant::now(), cluster.status());
+                outage_start = status.is_err().then(|| outage_start.unwrap_or(requested_at));
+                pause = match outage_start {
+                    _ if period == FAST_PERIOD => Duration::ZERO,
+                    Some(since) => backoff(since),
+                    None => pacer.pause_after(requested_at.elapsed()),
+                };
+                report(requested_at, status.map(Box::new));
+                // Each request costs the page servers a handshake, so nothing skips this pause.
+                std::thread::sleep(pause);
             }
-            Err(error) => Event::ProbeFailed(error.to_string()),
-        };
-        if events.send(event).is_err() {
-            return;
-        }
-        match mode.load(Ordering::Relaxed) {
-            STOPPED => return,
-            FAST => sleep(FAST_PERIOD),
-            _ => {
-                sleep(pause);
-                park_timeout(period.saturating_sub(pause));
-            }
-        }
+        })?;
+        Ok(Self(sender))
     }
-}
 
-/// Orders the page servers so that a new connection does not first time out on a failed one, and
-/// adds those that have joined the cluster since.
-pub(crate) fn leader_first(address: Address, status: &Status) -> Address {
-    let Address::Any(mut servers) = address else {
-        return address;
-    };
-    for listed in status.servers.iter().flat_map(|it| it.address.parse()) {
-        if !servers.contains(&listed) {
-            servers.push(listed);
-        }
+    /// Requests the status now, and then every `period`.
+    pub(crate) fn poll_every(&self, period: Duration) {
+        // The thread ends only after the sender has been dropped.
+        let _ = self.0.send(period);
     }
-    servers.sort_by_cached_key(|server| {
-        let address = server.to_string();
-        let known = status.servers.iter().find(|it| it.address == address);
-        match known.map(|it| it.role.as_str()) {
-            Some("leader") => 0,
-            Some("unreachable") | None => 2,
-            _ => 1,
-        }
-    });
-    Address::Any(servers)
 }

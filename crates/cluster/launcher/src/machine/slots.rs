@@ -1,5 +1,5 @@
-//! One member of a run and its successive processes: when a process is restarted, and when a
-//! process that is still alive must be killed. The local supervisor and host agents share this.
+//! The members on one host and their successive processes: when a process is restarted, and when a
+//! process that is still alive must be killed.
 //!
 //! ```text
 //!            start             reports that it is ready
@@ -8,276 +8,225 @@
 //!      └── back-off ────┴────────────────────────────────────┘
 //! ```
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
-use std::sync::mpsc::Sender;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use anyhow::{anyhow, bail};
 use plurix::Status;
-use plurix_jobs::OomWatch;
-use rustix::process::Signal;
+use plurix_jobs::restart::{Cause, Restarts};
 
-use super::event::Event;
-use super::kill_spec::MemberId;
-use super::process::{Process, describe_exit};
-use super::recovery_times::MemberState;
-use crate::units::format_duration;
+use super::{Command, Context, Mutant};
+use crate::clock::format_duration;
+use crate::cluster::is_listed;
+use crate::member::{EXIT_FATAL, ExitCause, Failure, MemberId};
+use crate::protocol::Reply;
 
-/// Time to shut down for a station, which may be in the middle of a task.
-pub(super) const STATION_GRACE: Duration = Duration::from_secs(1);
-/// Time to shut down for a page server, which may have to wait for its disk.
-pub(super) const SERVER_GRACE: Duration = Duration::from_secs(10);
-/// A process that exits within this time of its start counts toward a crash loop.
-const QUICK_EXIT_WINDOW: Duration = Duration::from_secs(2);
-/// Maximum number of consecutive quick exits of a process that reports an error or is never ready.
-const QUICK_FAILURES_MAX: u32 = 5;
-/// Maximum number of consecutive quick exits of a process that becomes ready and reports no error.
-/// The limit is high because the cause may be a task that crashes its station, and such a task is
-/// abandoned after a few attempts.
-const QUICK_EXITS_MAX: u32 = 50;
-/// Number of OOM kills of one member at which the run stops. A process that runs for
-/// [`OOM_COUNT_RESET_AFTER`] starts a new count.
-const OOM_KILLS_MAX: u32 = 3;
-const OOM_COUNT_RESET_AFTER: Duration = Duration::from_secs(3600);
-/// Delay before the restart after the second quick exit. It doubles up to [`BACKOFF_MAX`].
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(320);
+/// For the restart policy, a member has made progress if its process has run for this long.
+const PROGRESS_AFTER: Duration = Duration::from_secs(2);
+/// Replaces [`PROGRESS_AFTER`] for a process that ran out of memory, which takes time to fill.
+const OOM_PROGRESS_AFTER: Duration = Duration::from_secs(3600);
 /// Time that a live station has to rejoin after the cluster has dropped it.
 const REJOIN_GRACE: Duration = Duration::from_millis(200);
+/// Interval between checks for suspended processes.
+const TICK: Duration = Duration::from_millis(200);
+
+/// Why the supervisor ends a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StopReason {
+    Unresponsive,
+    /// A page server restarts with other arguments.
+    NewRole,
+    Handover,
+    Shutdown,
+}
+
+/// A process whose exit has not been reported yet.
+#[derive(Debug, Default)]
+pub(super) struct Process {
+    started_at: Duration,
+    pub(super) ready_at: Option<Duration>,
+    /// The addresses of the page servers that the process was given.
+    pub(super) seeds: Vec<String>,
+    /// Since when the cluster has not listed this station.
+    dropped_at: Option<Duration>,
+    suspended_at: Option<Duration>,
+    pub(super) stop: Option<StopReason>,
+    /// The end of the grace period, until the process is killed.
+    kill_at: Option<Duration>,
+}
 
 /// The state of one member across restarts.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
-    pub(super) process: Option<Process>,
-    /// Number of processes started so far.
-    pub(super) start_count: u32,
-    /// Set if the current process was killed by fault injection.
-    pub(super) is_killed: bool,
-    /// Fault injection kills the next process this long after its start.
-    pub(super) kill_next_after: Option<Duration>,
-    /// When the current process reported that it was ready.
-    pub(super) ready_at: Option<Instant>,
-    /// The last message of the current process, which usually explains its exit.
-    pub(super) last_line: String,
-    /// Time of the failure that the member has not yet recovered from, and its index in the run's
-    /// statistics.
-    pub(super) failure: Option<(Instant, usize)>,
-    /// Earliest time for the next start, while there is no process.
-    pub(super) restart_at: Option<Instant>,
-    quick_exits: u32,
-    oom: OomWatch,
-    oom_kills: u32,
-    /// Since when the cluster has not listed this station.
-    dropped_at: Option<Instant>,
-    /// Since when, on an [`ActiveClock`](super::clock::ActiveClock), the process has been stopped.
-    stopped_at: Option<Duration>,
-    /// Set once the current process has been killed as unresponsive.
-    is_declared_failed: bool,
+struct Slot {
+    start_at: Duration,
+    restarts: Restarts,
 }
 
-/// A process that has exited.
-#[derive(Debug)]
-pub(super) struct Exited {
-    pub(super) pid: i32,
-    pub(super) cause: String,
-    /// The process's own error message, or else `cause`.
-    pub(super) reason: String,
-    /// Whether a stop signal arrived before the process had installed its handler.
-    pub(super) is_signaled: bool,
+/// The members that this host is responsible for.
+#[derive(Debug, Default)]
+pub(super) struct Slots {
+    slots: BTreeMap<MemberId, Slot>,
+    pub(super) processes: BTreeMap<MemberId, Process>,
+    tick_at: Duration,
 }
 
-impl Slot {
-    pub(super) fn is_ready(&self) -> bool {
-        self.ready_at.is_some()
+impl Slots {
+    pub(super) fn running(&self) -> impl Iterator<Item = MemberId> {
+        self.processes.keys().copied()
     }
 
-    /// Returns the state of the current process of `member`.
-    pub(super) fn state(&self, member: MemberId, is_leader: bool) -> MemberState {
-        match (self.is_ready(), member) {
-            (true, MemberId::Server(_)) if is_leader => MemberState::Leading,
-            (true, MemberId::Server(_)) => MemberState::Following,
-            (true, MemberId::Station(_)) => MemberState::Working,
-            (false, _) if self.start_count > 1 => MemberState::Recovering,
-            (false, _) => MemberState::Starting,
+    /// Returns the stations that run or wait for their restart.
+    pub(super) fn stations(&self) -> Vec<MemberId> {
+        Vec::from_iter(self.slots.keys().copied().filter(|it| !it.is_server()))
+    }
+
+    pub(super) fn is_ready(&self, member: MemberId) -> bool {
+        let process = self.processes.get(&member);
+        process.is_some_and(|it| it.ready_at.is_some())
+    }
+
+    /// Whether `member` has no process, and its back-off has expired by the time `at`.
+    pub(super) fn is_due(&self, member: MemberId, at: Duration) -> bool {
+        let slot = self.slots.get(&member);
+        !self.processes.contains_key(&member) && slot.is_none_or(|it| it.start_at <= at)
+    }
+
+    pub(super) fn deadline(&self, now: Duration) -> Duration {
+        let starts = self.slots.values().map(|it| it.start_at);
+        let kills = self.processes.values().filter_map(|it| it.kill_at);
+        let pending = starts.filter(|at| *at > now).chain(kills);
+        pending.fold(self.tick_at, Duration::min)
+    }
+
+    pub(super) fn start_if_due(&mut self, member: MemberId, cx: &mut Context) {
+        if self.is_due(member, cx.now) {
+            let process = self.processes.entry(member).or_default();
+            process.started_at = cx.now;
+            process.seeds = cx.job.servers.iter().map(|it| it.address.clone()).collect();
+            self.slots.entry(member).or_default();
+            cx.commands.push(Command::Start(member));
         }
     }
 
-    /// Starts the next process. Must be called on the main thread, see [`Process::start`].
-    pub(super) fn start(
+    /// Asks the process of `member` to exit, and kills it after `grace`. Another call can only
+    /// shorten the grace period.
+    pub(super) fn stop(&mut self, member: MemberId, reason: StopReason, grace: Duration, cx: &mut Context) {
+        let Some(process) = self.processes.get_mut(&member) else {
+            return;
+        };
+        let (is_first, kill_at) = (process.stop.replace(reason).is_none(), cx.now + grace);
+        if grace.is_zero() {
+            cx.commands.push(Command::Kill(member));
+        } else if is_first {
+            cx.commands.push(Command::ShutDown(member));
+            process.kill_at = (!cx.has(Mutant::WaitForever)).then_some(kill_at);
+        } else {
+            process.kill_at = process.kill_at.min(Some(kill_at));
+        }
+        if cx.has(Mutant::StartBeforeExit) && reason == StopReason::NewRole {
+            self.processes.remove(&member);
+        }
+    }
+
+    /// Gives up the responsibility for `member`.
+    pub(super) fn remove(&mut self, member: MemberId) {
+        self.slots.remove(&member);
+    }
+
+    pub(super) fn on_ready(&mut self, member: MemberId, now: Duration) {
+        if let Some(process) = self.processes.get_mut(&member) {
+            process.ready_at = Some(now);
+        }
+    }
+
+    pub(super) fn on_exit(&mut self, member: MemberId) -> Process {
+        let process = self.processes.remove(&member);
+        process.expect("each process exits once")
+    }
+
+    /// Applies the restart policy to a `process` that has failed. Fails if a restart cannot help.
+    pub(super) fn schedule_restart(
         &mut self,
         member: MemberId,
-        program: &Path,
-        arguments: &[OsString],
-        events: &Sender<Event>,
-    ) -> anyhow::Result<&Process> {
-        self.start_count += 1;
-        (self.is_killed, self.is_declared_failed) = (false, false);
-        (self.ready_at, self.restart_at) = (None, None);
-        (self.dropped_at, self.stopped_at) = (None, None);
-        self.last_line.clear();
-        self.oom = OomWatch::start();
-        let process = Process::start(member, self.start_count, program, arguments, events.clone());
-        let program = program.display();
-        let process =
-            process.map_err(|error| anyhow!("cannot start {program} for {member}: {error}"))?;
-        Ok(self.process.insert(process))
-    }
-
-    /// Reaps the process, which closed its output at `at`, and schedules its restart.
-    ///
-    /// # Errors
-    /// If a restart cannot help: the process exited with a fatal error, or it is in a crash loop.
-    pub(super) fn exited(
-        &mut self,
-        member: MemberId,
-        at: Instant,
-    ) -> anyhow::Result<Option<Exited>> {
-        let Some(process) = self.process.take() else {
-            return Ok(None);
-        };
-        let (uptime, pid) = (at.duration_since(process.started), process.pid());
-        let status = process.wait()?;
-        let cause = if self.is_declared_failed {
-            "declared failed".to_owned()
-        } else if status.signal() == Some(Signal::KILL.as_raw())
-            && !self.is_killed
-            && let Some(cause) = self.oom.cause()
-        {
-            let is_recent = uptime < OOM_COUNT_RESET_AFTER;
-            self.oom_kills = if is_recent { self.oom_kills + 1 } else { 1 };
-            if self.oom_kills >= OOM_KILLS_MAX {
-                bail!(
-                    "{member} was killed {OOM_KILLS_MAX} times ({cause}); provide more memory, or \
-                     use a smaller problem or more hosts"
-                );
+        process: &Process,
+        exit: &ExitCause,
+        message: String,
+        cx: &Context,
+    ) -> Result<(), Failure> {
+        let reason = if message.is_empty() { exit.to_string() } else { message };
+        let (cause, progress_after) = match exit {
+            ExitCause::Injected => (Cause::Interrupted, Duration::ZERO),
+            ExitCause::StopSignal(_) => (Cause::Interrupted, PROGRESS_AFTER),
+            // The error is about the user's options or data directory.
+            _ if cx.job.is_local && !cx.job.is_committed => return Err(Failure::Error(reason)),
+            ExitCause::Code(code) if *code == i32::from(EXIT_FATAL) => {
+                return Err(Failure::Fatal(member, reason));
             }
-            cause
-        } else {
-            describe_exit(status)
+            ExitCause::OutOfMemory(_) => (Cause::OutOfMemory, OOM_PROGRESS_AFTER),
+            ExitCause::Killed | ExitCause::Unresponsive => (Cause::Interrupted, PROGRESS_AFTER),
+            ExitCause::Code(1) => (Cause::Error, PROGRESS_AFTER),
+            _ if process.ready_at.is_none() => (Cause::Error, PROGRESS_AFTER),
+            // A task may have crashed its station. Such a task is abandoned after a few attempts.
+            _ => (Cause::Interrupted, PROGRESS_AFTER),
         };
-        let is_quick = uptime < QUICK_EXIT_WINDOW && !self.is_killed;
-        self.quick_exits = if is_quick { self.quick_exits + 1 } else { 0 };
-        let error = self.last_line.strip_prefix("error: ");
-        let last = error.unwrap_or(&self.last_line);
-        let reason = if last.is_empty() { &cause } else { last }.to_owned();
-        if status.code() == Some(crate::EXIT_FATAL.into()) {
-            bail!("{member}: {reason}");
+        let slot = self.slots.entry(member).or_default();
+        let lifetime = cx.now - process.started_at;
+        if lifetime >= progress_after || cx.has(Mutant::ForgetFailures) {
+            slot.restarts = Restarts::default();
         }
-        let limit = if !self.is_ready() || error.is_some() {
-            QUICK_FAILURES_MAX
-        } else {
-            QUICK_EXITS_MAX
-        };
-        let exits = self.quick_exits;
-        if exits >= limit {
-            bail!("{member} failed {exits} times right after starting; last error: {reason}");
-        }
-        self.restart_at = Some(at + backoff(exits));
-        let is_signaled = crate::signals::stop_signals().any(|it| status.signal() == Some(it));
-        Ok(Some(Exited {
-            pid,
-            cause,
-            reason,
-            is_signaled,
-        }))
+        let (delay, count) = (slot.restarts.fail(cause, lifetime), slot.restarts.count());
+        let delay = delay.ok_or_else(|| match cause {
+            Cause::OutOfMemory => Failure::OutOfMemory(member, count, exit.clone()),
+            _ => Failure::CrashLoop(member, count, reason),
+        })?;
+        slot.start_at = cx.now + delay;
+        Ok(())
     }
 
-    /// Whether the slot is empty and its back-off has expired.
-    pub(super) fn is_restart_due(&self, now: Instant) -> bool {
-        self.restart_at.is_some_and(|at| at <= now)
-    }
-
-    /// Kills the process. Returns `false` if there is none, or if it was killed before.
-    fn declare_failed(&mut self) -> bool {
-        let Some(process) = &self.process else {
-            return false;
-        };
-        process.signal(Signal::KILL);
-        !std::mem::replace(&mut self.is_declared_failed, true)
-    }
-}
-
-/// Delay before the restart that follows this many consecutive quick exits.
-fn backoff(quick_exits: u32) -> Duration {
-    match quick_exits.checked_sub(2) {
-        Some(doublings) => BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings.min(16))),
-        None => Duration::ZERO,
-    }
-}
-
-/// The largest peak resident memory, in bytes, of any running page server or of any station.
-pub(super) fn peak_bytes(slots: &BTreeMap<MemberId, Slot>, of_servers: bool) -> u64 {
-    let slots = slots.iter().filter(|(id, _)| id.is_server() == of_servers);
-    let peaks = slots.filter_map(|(_, slot)| slot.process.as_ref()?.peak_bytes());
-    peaks.max().unwrap_or(0)
-}
-
-/// Kills the stations that are missing from `status`, which was requested at `requested_at`: the
-/// cluster has declared them failed, and they have not rejoined. Returns a message for each.
-pub(super) fn kill_dropped(
-    slots: &mut BTreeMap<MemberId, Slot>,
-    requested_at: Instant,
-    status: &Status,
-) -> Vec<String> {
-    let mut messages = Vec::new();
-    for (member, slot) in slots {
-        let MemberId::Station(number) = *member else {
-            continue;
-        };
-        let is_listed = status.stations.iter().any(|it| it.station == number);
-        if is_listed || slot.ready_at.is_none_or(|ready| ready > requested_at) {
-            slot.dropped_at = None;
-        } else if requested_at >= *slot.dropped_at.get_or_insert(requested_at) + REJOIN_GRACE
-            && slot.declare_failed()
-        {
-            messages.push(format!(
-                "{member} was declared failed by the cluster; killing and replacing its process"
-            ));
-        }
-    }
-    messages
-}
-
-/// Kills the processes that a signal has stopped for longer than `timeout`, and returns a message
-/// for each. This covers processes that the cluster's failure detector does not monitor: page
-/// servers, and stations that have not joined yet. `now` is the time on an
-/// [`ActiveClock`](super::clock::ActiveClock).
-pub(super) fn kill_stopped(
-    slots: &mut BTreeMap<MemberId, Slot>,
-    now: Duration,
-    timeout: Duration,
-) -> Vec<String> {
-    let (mut stopped, mut running) = (0, 0);
-    for slot in slots.values_mut() {
-        match slot.process.as_ref().map(Process::is_stopped) {
-            Some(true) => {
-                slot.stopped_at.get_or_insert(now);
-                stopped += 1;
+    /// Kills the stations that the cluster has declared failed, and that have not rejoined. Returns
+    /// whether any station is missing from `status`.
+    pub(super) fn kill_dropped(&mut self, requested_at: Duration, status: &Status, cx: &mut Context) -> bool {
+        for (member, process) in &mut self.processes {
+            // A status that was requested before a station joined cannot list it.
+            let has_joined = process.ready_at.is_some_and(|it| it <= requested_at)
+                || cx.has(Mutant::TrustStaleStatus);
+            if member.is_server() || !has_joined || is_listed(status, member.number()) {
+                process.dropped_at = None;
+            } else if requested_at >= *process.dropped_at.get_or_insert(requested_at) + REJOIN_GRACE {
+                process.declare_failed(*member, "was declared failed by the cluster", cx);
             }
-            Some(false) => {
-                slot.stopped_at = None;
-                running += 1;
+        }
+        self.processes.values().any(|it| it.dropped_at.is_some())
+    }
+
+    /// Kills the processes that have exceeded their grace period. Also kills those that stay
+    /// `suspended` and that the cluster's failure detector does not monitor: page servers, and
+    /// stations that have not joined yet.
+    pub(super) fn on_tick(&mut self, suspended: &BTreeSet<MemberId>, cx: &mut Context) {
+        self.tick_at = cx.now + TICK;
+        let is_job_suspended = suspended.len() > 1 && suspended.len() == self.processes.len();
+        let timeout = cx.job.settings.failure_timeout;
+        for (member, process) in &mut self.processes {
+            if process.kill_at.take_if(|at| *at <= cx.now).is_some() {
+                cx.commands.push(Command::Kill(*member));
             }
-            None => slot.stopped_at = None,
+            let is_monitored = !member.is_server() && process.ready_at.is_some();
+            if is_job_suspended || is_monitored || !suspended.contains(member) {
+                process.suspended_at = None;
+            } else if cx.now - *process.suspended_at.get_or_insert(cx.now) >= timeout {
+                let problem = format!("has been stopped for more than {}", format_duration(timeout));
+                process.declare_failed(*member, &problem, cx);
+            }
         }
     }
-    if stopped > 1 && running == 0 {
-        // All processes are stopped, so the job was suspended and has not failed. Reset the timers.
-        slots.values_mut().for_each(|slot| slot.stopped_at = None);
-    }
-    let mut messages = Vec::new();
-    for (member, slot) in slots {
-        let is_overdue = slot.stopped_at.is_some_and(|since| now - since > timeout);
-        if is_overdue && (member.is_server() || !slot.is_ready()) && slot.declare_failed() {
-            let timeout = format_duration(timeout);
-            messages.push(format!(
-                "{member} has been stopped for more than {timeout}; killing and replacing its \
-                 process"
-            ));
+}
+
+impl Process {
+    fn declare_failed(&mut self, member: MemberId, problem: &str, cx: &mut Context) {
+        if self.stop.is_none() {
+            self.stop = Some(StopReason::Unresponsive);
+            cx.commands.push(Command::Kill(member));
+            let text = format!("{member} {problem}; killing and replacing its process");
+            cx.reply(Reply::Notice(text));
         }
     }
-    messages
 }

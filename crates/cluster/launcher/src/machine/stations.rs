@@ -1,121 +1,208 @@
-//! Moves running stations to the host that their placement names, because this host is being
-//! drained or another one has joined.
+//! Decides, from the cluster's membership, which stations run on this host. It takes over the
+//! stations of failed hosts, and hands stations over if it is drained or another host has joined.
 //!
 //! ```text
 //!   misplaced ──► request a checkpoint ──► it has committed ──► stop the station
 //!   the other host's agent finds the station missing, and starts it as after a failure
 //! ```
 
-use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::Duration;
 
 use plurix::Status;
-use plurix::net::Address;
-use rustix::process::Signal;
 
-use super::members::Members;
-use super::presence::Saved;
-use crate::run::hosts::protocol::{Recovery, Reply, agent_number};
-use crate::run::kill_spec::MemberId;
-use crate::run::slot::STATION_GRACE;
-use crate::signals::SHUT_DOWN;
-use crate::status::checkpoint_timings;
+use super::slots::{Process, Slots, StopReason};
+use super::{Command, Context, Mutant, STATION_GRACE, Task};
+use crate::cluster::{is_connected, is_listed};
+use crate::config::Recovery;
+use crate::job::placement::place;
+use crate::job::{HostState, Job, agent_number};
+use crate::member::{ExitCause, MemberId, Report};
+use crate::protocol::{Reply, StationList};
 
-/// The state of the stations that leave this host.
+/// Interval between status requests while a station is missing or moving.
+const BUSY_PERIOD: Duration = Duration::from_millis(50);
+/// Interval between status requests of a local agent, which has no session to report changes.
+const LOCAL_PERIOD: Duration = Duration::from_millis(200);
+const IDLE_PERIOD: Duration = Duration::from_secs(1);
+
+/// The checkpoint that precedes a handover.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Checkpoint {
+    #[default]
+    None,
+    Requested,
+    Committed,
+}
+
+/// One host's part in the placement of stations.
 #[derive(Debug, Default)]
-pub(super) struct Handover {
-    /// The stations that have been asked to exit, and when.
-    stopping: BTreeMap<MemberId, Instant>,
-    /// When a station last exited, until all stations have joined again.
-    exited_at: Option<Instant>,
-    /// The page servers that each station was given when it started.
-    pub(super) seeds: BTreeMap<MemberId, Address>,
+pub(super) struct Stations {
+    /// When the agent's session began, and the number of stations that it sees.
+    session: Option<(Duration, usize)>,
+    /// Number of stations in the last status, unless a station was missing or had to move.
+    settled: Option<usize>,
+    /// The interval of the latest [`Command::PollStatus`].
+    period: Option<Duration>,
+    is_retired: bool,
+    checkpoint: Checkpoint,
+    /// When a station was last handed over, until all stations have joined again.
+    moved_at: Option<Duration>,
+    is_rebalancing: bool,
+    reported: Option<StationList>,
 }
 
-impl Handover {
-    /// Returns whether `member`, whose process has exited, was stopped for a handover.
-    pub(super) fn on_exit(&mut self, member: MemberId, at: Instant) -> bool {
-        let is_expected = self.stopping.remove(&member).is_some();
-        self.exited_at = is_expected.then_some(at).or(self.exited_at);
-        is_expected
+impl Stations {
+    /// Requests a new status, because the last one is outdated.
+    pub(super) fn unsettle(&mut self) {
+        (self.settled, self.period) = (None, None);
     }
 
-    /// Whether a station has been stopped and has not yet joined again.
-    pub(super) fn is_in_progress(&self) -> bool {
-        !self.stopping.is_empty() || self.exited_at.is_some()
+    pub(super) fn on_session(&mut self, stations: Option<usize>, now: Duration) {
+        let joined_at = self.session.map_or(now, |(at, _)| at);
+        self.session = stations.map(|count| (joined_at, count));
     }
-}
 
-impl Members {
-    /// Advances the handover of the stations that `placed` assigns to other hosts, according to a
-    /// status that was requested at `requested_at`. Returns whether work remains.
-    pub(super) fn hand_over(
-        &mut self,
-        placed: &[usize],
-        (requested_at, status): (Instant, &Status),
-        replies: &mut Vec<Reply>,
-    ) -> bool {
-        let stations = &status.stations;
-        let is_connected = |number| {
-            stations
-                .iter()
-                .any(|it| it.station == number && it.connected)
-        };
-        let is_due = |&(number, host): &(u32, &usize)| {
-            let member = MemberId::Station(number);
-            let is_moving = *host != self.host && is_connected(agent_number(*host));
-            self.slots.get(&member).is_some_and(|slot| slot.is_ready())
-                && !self.handover.stopping.contains_key(&member)
-                && (is_moving || self.has_outdated_seeds(member))
-        };
-        let mut due: Vec<_> = (1..).zip(placed).filter(is_due).collect();
-        // While this agent is not a member, `placed` treats its host as failed.
-        if self.job.recovery == Recovery::Restart || !is_connected(agent_number(self.host)) {
-            due.clear();
+    pub(super) fn on_exit(&mut self, reason: Option<StopReason>, now: Duration) {
+        self.unsettle();
+        if reason == Some(StopReason::Handover) {
+            self.moved_at = Some(now);
         }
-        let is_wanted = !due.is_empty() && self.job.recovery == Recovery::Checkpoint;
-        let is_saved = match self.presence.checkpoint(is_wanted) {
-            None => !is_wanted,
-            Some(Saved::Already) => true,
-            Some(Saved::ByRequest(number)) => {
-                checkpoint_timings(status).any(|(_, it)| it.served_request >= number)
-            }
-        };
-        for &(number, host) in due.iter().filter(|_| is_saved) {
-            let member = MemberId::Station(number);
-            let text = format!("moving {member} to host {}", self.job.hosts[*host]);
-            replies.extend((*host != self.host).then_some(Reply::Notice(text)));
-            self.signal(member, SHUT_DOWN);
-            self.handover.stopping.insert(member, Instant::now());
+    }
+
+    pub(super) fn on_checkpoint(&mut self, is_ok: bool) {
+        self.checkpoint = if is_ok { Checkpoint::Committed } else { Checkpoint::None };
+    }
+
+    pub(super) fn on_rebalanced(&mut self, is_ok: bool, now: Duration) {
+        self.is_rebalancing = false;
+        self.moved_at = self.moved_at.or((!is_ok).then_some(now));
+    }
+
+    /// Kills this host's stations, and starts no others.
+    pub(super) fn retire(&mut self, slots: &mut Slots, cx: &mut Context) {
+        (self.is_retired, self.moved_at) = (true, None);
+        for member in slots.stations() {
+            slots.stop(member, StopReason::Shutdown, Duration::ZERO, cx);
+            slots.remove(member);
         }
-        let is_complete = (1..=placed.len() as u32).all(is_connected);
-        let has_rejoined = |at: &mut Instant| is_complete && requested_at > *at;
-        if self.handover.stopping.is_empty()
-            && self.handover.exited_at.take_if(has_rejoined).is_some()
-        {
+    }
+
+    /// Reports changes to the launchers, and adapts the interval between status requests.
+    pub(super) fn publish(&mut self, slots: &Slots, cx: &mut Context) {
+        let list = StationList {
+            revision: cx.job.revision,
+            numbers: slots.stations().into_iter().map(MemberId::number).collect(),
+            is_handing_over: self.moved_at.is_some() || self.is_rebalancing,
+        };
+        if self.reported.as_ref() != Some(&list) {
+            cx.reply(Reply::Stations(self.reported.insert(list).clone()));
+        }
+        let period = match (self.settled, self.session) {
+            _ if cx.job.is_local && !cx.job.is_committed => return,
+            _ if self.is_retired => IDLE_PERIOD,
+            (Some(_), _) if cx.job.is_local => LOCAL_PERIOD,
+            (Some(listed), Some((_, seen))) if listed == seen => IDLE_PERIOD,
+            _ => BUSY_PERIOD,
+        };
+        if self.period.replace(period) != Some(period) {
+            cx.commands.push(Command::PollStatus(period));
+        }
+    }
+
+    /// Starts and stops stations according to a status that was requested at `requested_at`.
+    pub(super) fn on_status(&mut self, requested_at: Duration, status: &Status, slots: &mut Slots, cx: &mut Context) {
+        let mut is_settled = !slots.kill_dropped(requested_at, status, cx);
+        if !cx.job.is_local && !self.is_retired {
+            let placed = self.place(requested_at, status, cx);
+            is_settled &= !self.hand_over(&placed, status, slots, cx);
+            start_missing(&placed, requested_at, status, slots, cx);
+            is_settled &= cx.job.stations().all(|it| is_connected(status, it))
+                && slots.stations().into_iter().all(|it| slots.is_ready(it));
+        }
+        let has_rejoined = |at: &mut Duration| is_settled && requested_at > *at;
+        if !self.is_rebalancing && self.moved_at.take_if(has_rejoined).is_some() {
             // Other stations may have claimed the worker processes of the moved ones meanwhile.
-            self.presence.rebalance();
+            self.is_rebalancing = true;
+            cx.commands.push(Command::Run(Task::Rebalance));
         }
-        !due.is_empty() || self.handover.is_in_progress()
+        let count = status.stations.iter().filter(|it| !it.observer).count();
+        self.settled = (is_settled && self.moved_at.is_none()).then_some(count);
     }
 
-    /// Kills the stations that have not exited within their grace period.
-    pub(super) fn kill_overdue(&self) {
-        for (member, since) in &self.handover.stopping {
-            if since.elapsed() > STATION_GRACE {
-                self.signal(*member, Signal::KILL);
-            }
-        }
+    /// Returns the host of each station.
+    fn place(&self, requested_at: Duration, status: &Status, cx: &Context) -> Vec<usize> {
+        // After a restart of the whole cluster, the other agents need a failure timeout to rejoin.
+        let timeout = cx.job.settings.failure_timeout;
+        let may_take_over = cx.job.is_committed
+            && self.session.is_some_and(|it| requested_at > it.0 + timeout)
+            && !cx.has(Mutant::NoTakeover);
+        let is_alive = |host| !may_take_over || is_listed(status, agent_number(host));
+        place(&cx.job.homes, &cx.job.usable_hosts(is_alive))
     }
 
-    /// Whether fewer than two of the page servers that the station was given still vote. It must
-    /// then restart, because its worker processes could not find the leader after one failure.
-    fn has_outdated_seeds(&self, member: MemberId) -> bool {
-        let Some(seeds) = self.handover.seeds.get(&member) else {
-            return false;
+    /// Advances the handover of the stations that are `placed` on other hosts. Returns whether
+    /// there are any.
+    fn hand_over(&mut self, placed: &[usize], status: &Status, slots: &mut Slots, cx: &mut Context) -> bool {
+        let recovery = cx.job.settings.recovery;
+        let has_agent = |host| is_connected(status, agent_number(host));
+        // While this agent is not a member, `placed` treats its host as failed.
+        let may_move = recovery != Recovery::Restart && has_agent(cx.host);
+        let is_due = |&(member, &host): &(MemberId, &usize)| {
+            let is_misplaced = host != cx.host && has_agent(host);
+            let process = slots.processes.get(&member).filter(|it| it.ready_at.is_some());
+            may_move && process.is_some_and(|it| is_misplaced || has_outdated_seeds(it, &cx.job))
         };
-        let seeds = seeds.clone().into_vec();
-        let voters: Vec<Address> = self.job.voters().map(|it| it.address.into()).collect();
-        voters.iter().filter(|it| seeds.contains(it)).count() < voters.len().min(2)
+        let mut due = Vec::from_iter((1..).map(MemberId::Station).zip(placed).filter(is_due));
+        let is_moving = !due.is_empty();
+        due.retain(|(member, _)| slots.processes[member].stop.is_none());
+        if self.checkpoint == Checkpoint::Committed
+            || recovery == Recovery::Heap
+            || cx.has(Mutant::MoveWithoutCheckpoint)
+        {
+            self.checkpoint = Checkpoint::None;
+            for (member, &host) in due {
+                if host != cx.host {
+                    let text = format!("moving {member} to host {}", cx.job.hosts[host]);
+                    cx.reply(Reply::Notice(text));
+                }
+                slots.stop(member, StopReason::Handover, STATION_GRACE, cx);
+            }
+        } else if self.checkpoint == Checkpoint::None && !due.is_empty() {
+            self.checkpoint = Checkpoint::Requested;
+            cx.commands.push(Command::Run(Task::Checkpoint));
+        }
+        is_moving
     }
+}
+
+/// Restarts this host's failed stations, and starts the missing ones that are `placed` on it.
+fn start_missing(placed: &[usize], requested_at: Duration, status: &Status, slots: &mut Slots, cx: &mut Context) {
+    let own = slots.stations();
+    for (number, host) in (1..).zip(placed) {
+        let (member, home) = (MemberId::Station(number), cx.job.homes[number as usize - 1]);
+        if !slots.is_due(member, requested_at) {
+            continue;
+        }
+        // A disconnected station may reconnect, unless its entry is left over from an earlier run.
+        let may_return = cx.job.is_committed && is_listed(status, number);
+        if is_connected(status, number) {
+            // Another host runs the station.
+            slots.remove(member);
+        } else if own.contains(&member) {
+            slots.start_if_due(member, cx);
+        } else if *host == cx.host && !may_return {
+            if home != cx.host && cx.job.states[home] == HostState::Active {
+                let cause = ExitCause::HostLost(cx.job.hosts[home].clone());
+                cx.reply(Reply::Member(member, Report::Failed(cause)));
+            }
+            slots.start_if_due(member, cx);
+        }
+    }
+}
+
+/// Whether fewer than two of the page servers that a station was given still vote. It must then
+/// restart, because its worker processes could not find the leader after one failure.
+fn has_outdated_seeds(station: &Process, job: &Job) -> bool {
+    let known = job.voters().filter(|it| station.seeds.contains(&it.address));
+    known.count() < job.voters().count().min(2)
 }

@@ -4,69 +4,52 @@
 //! the final checkpoint. Otherwise the agent takes a checkpoint. If the agent itself was signaled,
 //! its host is probably shutting down, so it then exits and the other hosts continue the job.
 
-use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::Duration;
 
-use super::members::Members;
-use crate::final_checkpoint::{self, START_TIMEOUT};
-use crate::run::hosts::protocol::Reply;
-use crate::threads::spawn;
+use crate::checkpoint::START_TIMEOUT;
 
 /// Time for a signal to reach all processes of the host.
 const REPORT_AFTER: Duration = Duration::from_millis(500);
 /// Time after the signal until which the agent waits for a launcher's answer.
 const CHECKPOINT_AFTER: Duration = Duration::from_millis(1000);
 
+/// What the agent does next about a stop signal.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Reaction {
+    Report { is_leaving: bool },
+    Checkpoint,
+    Continue,
+    Exit,
+}
+
 /// A stop signal that the agent is handling.
 #[derive(Debug, Default)]
-pub(super) struct StopSignal {
+pub(crate) struct StopSignal {
     /// Whether the agent itself has received the signal.
-    pub(super) is_leaving: bool,
-    /// The time of the first poll, on the daemon's clock.
+    pub(crate) is_leaving: bool,
+    /// Set once [`Reaction::Checkpoint`] has succeeded or failed.
+    pub(crate) is_finished: bool,
     since: Option<Duration>,
     /// The value of `is_leaving` in the latest report.
     reported: Option<bool>,
-    checkpoint: Option<Receiver<anyhow::Result<()>>>,
+    is_requested: bool,
 }
 
 impl StopSignal {
-    /// Appends the messages for the launchers to `replies`. Returns whether the signal has been
-    /// handled, which is never the case while a launcher `is_holding` the agent.
-    pub(super) fn poll(
-        &mut self,
-        now: Duration,
-        members: Option<&Members>,
-        is_holding: bool,
-        replies: &mut Vec<Reply>,
-    ) -> bool {
+    /// Returns the reaction that is due. An agent that `is_held` by a launcher only reports.
+    pub(crate) fn poll(&mut self, now: Duration, has_job: bool, is_held: bool) -> Option<Reaction> {
         let (elapsed, is_leaving) = (now - *self.since.get_or_insert(now), self.is_leaving);
         if (is_leaving || elapsed >= REPORT_AFTER)
             && self.reported.replace(is_leaving) != Some(is_leaving)
         {
-            replies.push(Reply::Signaled { is_leaving });
+            Some(Reaction::Report { is_leaving })
+        } else if is_held || elapsed < CHECKPOINT_AFTER {
+            None
+        } else if self.is_finished || (!has_job && elapsed > START_TIMEOUT) {
+            Some(if is_leaving { Reaction::Exit } else { Reaction::Continue })
+        } else {
+            let is_due = has_job && !std::mem::replace(&mut self.is_requested, true);
+            is_due.then_some(Reaction::Checkpoint)
         }
-        if is_holding || elapsed < CHECKPOINT_AFTER {
-            return false;
-        }
-        let Some(members) = members.filter(|it| it.job.is_committed) else {
-            return elapsed > START_TIMEOUT;
-        };
-        let checkpoint = self.checkpoint.get_or_insert_with(|| {
-            let (address, credentials) = (members.address.clone(), members.credentials.clone());
-            let (sender, result) = channel();
-            // If the thread does not start, the channel is disconnected.
-            let _ = spawn("plurix-preempt", move || {
-                drop(sender.send(final_checkpoint::take_if_running(&address, &credentials)));
-            });
-            result
-        });
-        match checkpoint.try_recv() {
-            Err(TryRecvError::Empty) => return false,
-            Ok(Err(error)) => replies.push(Reply::Notice(format!(
-                "warning: there is no checkpoint after the stop signal: {error}"
-            ))),
-            _ => {}
-        }
-        true
     }
 }

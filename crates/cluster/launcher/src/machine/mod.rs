@@ -1,0 +1,337 @@
+//! The launcher's decisions, as state machines without I/O, clocks, threads or randomness.
+//!
+//! A [`Supervisor`] decides for one host. [`preemption`] and [`obstacles`] decide when the whole
+//! run ends, and [`stop_signal`] when an agent leaves it.
+//!
+//! ```text
+//!   Running ── Stop, or the host is drained ──► Stopping ── no process is left ──► Exit
+//!      └── a member cannot be restarted ──► Failed ── Stop ──┘
+//! ```
+//!
+//! # Invariants
+//!
+//! The `simulation` module checks these under random faults, and has a mutant for each.
+//!
+//! 1. **One process.** A host has at most one process for each member.
+//! 2. **Bounded restarts.** A member that keeps failing is given up, and its stations move.
+//! 3. **No false kills.** A station that the cluster lists is not killed as unresponsive.
+//! 4. **Convergence.** Once faults cease, each station runs on exactly one active host.
+//! 5. **Lossless handover.** A working station is moved only after a checkpoint.
+//! 6. **Stable voters.** A voter is replaced only after its host has been absent for three failure
+//!    timeouts. The Raft membership then converges to the layout.
+//! 7. **Ordered shutdown.** Nothing starts during a shutdown, and page servers outlive stations.
+//! 8. **Bounded shutdown.** A shutdown ends even if no process responds, and leaves no process.
+
+pub(crate) mod obstacles;
+pub(crate) mod preemption;
+#[cfg(test)]
+mod simulation;
+mod slots;
+mod stations;
+pub(crate) mod stop_signal;
+pub(crate) mod voters;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use plurix::Status;
+
+use crate::job::{HostState, Job, Layout};
+use crate::member::{ExitCause, Failure, MemberId, Report};
+use crate::protocol::Reply;
+use slots::{Slots, StopReason};
+use stations::Stations;
+use voters::{Action, VoterRepair};
+
+/// Time to shut down for a station, which may be in the middle of a task.
+const STATION_GRACE: Duration = Duration::from_secs(1);
+/// Time to shut down for a page server, which may have to wait for its disk.
+const SERVER_GRACE: Duration = Duration::from_secs(10);
+/// Time to shut down for a page server that writes a final backup.
+pub(crate) const BACKUP_GRACE: Duration = Duration::from_secs(600);
+
+/// An input of the [`Supervisor`].
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// The deadline has passed. The set holds the members whose processes a signal has suspended.
+    Tick(BTreeSet<MemberId>),
+    Ready(MemberId),
+    /// A process has exited. The text is its last message, which is only displayed.
+    Exited(MemberId, ExitCause, String),
+    /// The leader's status, and when it was requested.
+    Status(Duration, Box<Status>),
+    /// The number of stations that the agent's session sees, or `None` without a session.
+    Session(Option<usize>),
+    Layout(Box<Layout>),
+    /// A task has ended, and whether it has succeeded.
+    Finished(Task, bool),
+    /// See [`Job::is_committed`].
+    Committed,
+    Stop,
+    /// Stop without grace periods.
+    Kill,
+}
+
+/// An output of the [`Supervisor`].
+#[derive(Debug)]
+pub(crate) enum Command {
+    Start(MemberId),
+    ShutDown(MemberId),
+    Kill(MemberId),
+    /// Request the leader's status now, and then at this interval.
+    PollStatus(Duration),
+    Run(Task),
+    Reply(Reply),
+    Exit,
+}
+
+/// An operation on the cluster that runs in the background, and ends with [`Event::Finished`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Task {
+    Checkpoint,
+    /// Spread the worker processes of jobs evenly over the stations.
+    Rebalance,
+    Voters(Action),
+}
+
+/// A deliberate bug that the simulation must detect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mutant {
+    StartBeforeExit,
+    ForgetFailures,
+    TrustStaleStatus,
+    NoTakeover,
+    MoveWithoutCheckpoint,
+    ReplaceVoterEarly,
+    StopServersFirst,
+    WaitForever,
+}
+
+/// What the parts of a [`Supervisor`] share.
+#[derive(Debug)]
+struct Context {
+    job: Job,
+    host: usize,
+    now: Duration,
+    commands: Vec<Command>,
+    mutant: Option<Mutant>,
+}
+
+impl Context {
+    fn reply(&mut self, reply: Reply) {
+        self.commands.push(Command::Reply(reply));
+    }
+
+    fn has(&self, mutant: Mutant) -> bool {
+        cfg!(test) && self.mutant == Some(mutant)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The page server runs standalone once, so that a resumed replica forgets its earlier peers.
+    Seeding,
+    Running,
+    /// The remaining processes keep running, so that the launcher can collect the job's output.
+    Failed,
+    Stopping { is_graceful: bool },
+}
+
+/// Decides which members of a job run on one host.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    cx: Context,
+    phase: Phase,
+    slots: Slots,
+    stations: Stations,
+    voters: VoterRepair,
+}
+
+impl Supervisor {
+    pub(crate) fn new(job: Job, host: usize) -> Self {
+        let is_seed = job.server_on(host).is_some_and(|it| it.is_seed);
+        let is_seeding = is_seed && !job.is_committed && job.servers.len() > 1;
+        Self {
+            cx: Context { job, host, now: Duration::ZERO, commands: Vec::new(), mutant: None },
+            phase: if is_seeding { Phase::Seeding } else { Phase::Running },
+            slots: Slots::default(),
+            stations: Stations::default(),
+            voters: VoterRepair::default(),
+        }
+    }
+
+    pub(crate) fn job(&self) -> &Job {
+        &self.cx.job
+    }
+
+    pub(crate) fn is_seeding(&self) -> bool {
+        self.phase == Phase::Seeding
+    }
+
+    /// Returns when the next [`Event::Tick`] is due.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.slots.deadline(self.cx.now)
+    }
+
+    /// Handles an event at the time `now` of an [`ActiveClock`](crate::clock::ActiveClock).
+    pub(crate) fn handle(&mut self, now: Duration, event: Event) -> Vec<Command> {
+        let (cx, slots) = (&mut self.cx, &mut self.slots);
+        cx.now = now;
+        match event {
+            Event::Tick(suspended) => slots.on_tick(&suspended, cx),
+            Event::Ready(member) if self.phase == Phase::Seeding => {
+                self.phase = Phase::Running;
+                slots.stop(member, StopReason::NewRole, BACKUP_GRACE, cx);
+            }
+            Event::Ready(member) => slots.on_ready(member, now),
+            Event::Exited(member, cause, message) => self.on_exit(member, cause, message),
+            Event::Status(requested_at, status) if self.phase == Phase::Running => {
+                self.voters.on_status(&status, cx);
+                self.stations.on_status(requested_at, &status, slots, cx);
+            }
+            Event::Status(..) => {}
+            Event::Session(stations) => self.stations.on_session(stations, now),
+            Event::Layout(layout) => self.adopt(*layout),
+            Event::Finished(Task::Checkpoint, is_ok) => self.stations.on_checkpoint(is_ok),
+            Event::Finished(Task::Rebalance, is_ok) => self.stations.on_rebalanced(is_ok, now),
+            Event::Finished(Task::Voters(action), is_ok) => self.voters.on_finished(action, is_ok, cx),
+            Event::Committed => cx.job.is_committed = true,
+            Event::Stop => {
+                // A temporary heap needs a final checkpoint only for its backup.
+                let is_graceful = cx.job.dir.is_some() || cx.job.settings.backup.is_some();
+                self.phase = Phase::Stopping { is_graceful };
+            }
+            Event::Kill => self.phase = Phase::Stopping { is_graceful: false },
+        }
+        match self.phase {
+            Phase::Seeding | Phase::Running => self.start_due(),
+            Phase::Failed => {}
+            Phase::Stopping { is_graceful } => self.stop_next(is_graceful),
+        }
+        std::mem::take(&mut self.cx.commands)
+    }
+
+    /// Starts the members that need no status of the cluster.
+    fn start_due(&mut self) {
+        let (cx, slots) = (&mut self.cx, &mut self.slots);
+        let is_forming = cx.job.is_local && !cx.job.is_committed;
+        let has_formed = is_forming && cx.job.servers.iter().all(|it| slots.is_ready(it.member));
+        let stores = cx.job.stores.iter().filter(|_| !is_forming || has_formed);
+        let own = cx.job.servers.iter().chain(stores).filter(|it| it.host == cx.host);
+        let mut members = Vec::from_iter(own.map(|it| it.member));
+        if has_formed {
+            members.extend(cx.job.stations().map(MemberId::Station));
+        } else if cx.job.is_local {
+            // No other host can have taken a failed station over.
+            members.extend(slots.stations());
+        }
+        for member in members {
+            slots.start_if_due(member, cx);
+        }
+        if has_formed {
+            cx.job.is_committed = true;
+            cx.reply(Reply::Committed);
+        }
+        self.stations.publish(slots, cx);
+    }
+
+    /// Stops the stations, and then the page servers, which mark their logs clean.
+    fn stop_next(&mut self, is_graceful: bool) {
+        let cx = &mut self.cx;
+        let (servers, stations): (Vec<_>, _) = self.slots.running().partition(|it| it.is_server());
+        let (members, grace) = if !stations.is_empty() && !cx.has(Mutant::StopServersFirst) {
+            (stations, STATION_GRACE)
+        } else if cx.job.settings.backup.is_some() {
+            (servers, BACKUP_GRACE)
+        } else {
+            (servers, SERVER_GRACE)
+        };
+        if members.is_empty() {
+            cx.commands.push(Command::Exit);
+        }
+        for member in members {
+            let grace = grace * u32::from(is_graceful);
+            self.slots.stop(member, StopReason::Shutdown, grace, cx);
+        }
+    }
+
+    fn on_exit(&mut self, member: MemberId, mut cause: ExitCause, message: String) {
+        let (cx, slots) = (&mut self.cx, &mut self.slots);
+        let process = slots.on_exit(member);
+        let is_stopping = matches!(self.phase, Phase::Stopping { .. });
+        self.stations.on_exit(process.stop, cx.now);
+        match process.stop {
+            reason if is_stopping || reason == Some(StopReason::Shutdown) => {
+                slots.remove(member);
+                cx.reply(Reply::Member(member, Report::Stopped));
+                if member.is_server() && process.ready_at.is_some() {
+                    check_final_exit(&cause, message, cx);
+                }
+                return;
+            }
+            Some(StopReason::Unresponsive) => cause = ExitCause::Unresponsive,
+            Some(_) => return slots.remove(member),
+            None => {}
+        }
+        match slots.schedule_restart(member, &process, &cause, message, cx) {
+            Ok(()) => {
+                cx.reply(Reply::Member(member, Report::Failed(cause)));
+                let has_survivor = slots.running().any(|it| !it.is_server());
+                if cx.job.settings.shrinks_on_failure && !member.is_server() && has_survivor {
+                    slots.remove(member);
+                }
+            }
+            Err(failure) => self.give_up(member, failure),
+        }
+    }
+
+    /// Excludes this host from running stations or, if no other host can help, fails.
+    fn give_up(&mut self, member: MemberId, failure: Failure) {
+        let cx = &mut self.cx;
+        if !member.is_server() && cx.job.is_committed && !cx.job.is_local {
+            self.stations.retire(&mut self.slots, cx);
+            cx.reply(Reply::Retired(failure));
+        } else {
+            self.phase = Phase::Failed;
+            cx.reply(Reply::Failed(failure));
+        }
+    }
+
+    /// Applies a new layout. Restarts the page server if its role has changed, or if its store has
+    /// to accept shards again.
+    fn adopt(&mut self, layout: Layout) {
+        let cx = &mut self.cx;
+        let (old, old_state) = (cx.job.server_on(cx.host).cloned(), cx.job.states[cx.host]);
+        if !cx.job.adopt(layout) {
+            return;
+        }
+        let state = cx.job.states[cx.host];
+        let is_resumed = old_state == HostState::Draining && state == HostState::Active;
+        if state == HostState::Drained {
+            self.phase = Phase::Stopping { is_graceful: false };
+        } else if let Some(old) = old
+            && (is_resumed || cx.job.server_on(cx.host) != Some(&old))
+        {
+            self.slots.stop(old.member, StopReason::NewRole, Duration::ZERO, cx);
+        }
+        self.stations.unsettle();
+        cx.reply(Reply::Layout(Box::new(cx.job.layout())));
+    }
+}
+
+/// Reports a page server that has not shut down cleanly, if its data is still needed.
+fn check_final_exit(cause: &ExitCause, message: String, cx: &mut Context) {
+    if *cause == ExitCause::Code(0) || cx.job.states[cx.host] == HostState::Drained {
+        return;
+    }
+    if cx.job.settings.backup.is_some() {
+        cx.reply(Reply::BackupFailed(match cause {
+            ExitCause::Code(_) if !message.is_empty() => Failure::Error(message),
+            _ => Failure::BackupUnconfirmed,
+        }));
+    } else if cx.job.dir.is_some() {
+        cx.reply(Reply::Warning(format!(
+            "a page server has not stopped cleanly ({cause}); its final checkpoint may be missing"
+        )));
+    }
+}

@@ -1,0 +1,61 @@
+//! Decides when the obstacles that stations report leave no way to run the job.
+
+use std::collections::BTreeSet;
+
+use plurix_jobs::Obstacle;
+
+use crate::member::MemberId;
+
+/// The stations whose hosts have been unsuitable since the job last made progress.
+#[derive(Debug, Default)]
+pub(crate) struct Obstacles {
+    unsuitable: BTreeSet<MemberId>,
+    progress: u64,
+}
+
+impl Obstacles {
+    /// Records a report of one of the job's `stations`. Returns an obstacle that ends the run.
+    pub(crate) fn on_report(&mut self, station: MemberId, obstacle: Obstacle, stations: usize) -> Option<Obstacle> {
+        match obstacle {
+            Obstacle::Excluded => None,
+            Obstacle::UnsuitableHost => {
+                self.unsuitable.insert(station);
+                (self.unsuitable.len() >= stations).then_some(Obstacle::NoHost)
+            }
+            Obstacle::NoHost | Obstacle::CheckpointUnavailable => Some(obstacle),
+        }
+    }
+
+    /// Forgets the report of a station that has restarted, possibly on another host.
+    pub(crate) fn on_start(&mut self, station: MemberId) {
+        self.unsuitable.remove(&station);
+    }
+
+    /// Forgets all reports if the job has advanced. A host may have been repaired meanwhile.
+    pub(crate) fn on_progress(&mut self, progress: u64) {
+        if progress > self.progress {
+            self.progress = progress;
+            self.unsuitable.clear();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_ends_only_if_all_hosts_are_unsuitable_at_the_same_time() {
+        let report = |all: &mut Obstacles, number| {
+            all.on_report(MemberId::Station(number), Obstacle::UnsuitableHost, 2)
+        };
+        let all = &mut Obstacles::default();
+        assert_eq!(report(all, 1), None);
+        all.on_progress(1);
+        assert_eq!(report(all, 2), None);
+        all.on_start(MemberId::Station(2));
+        assert_eq!(report(all, 1), None);
+        all.on_progress(1);
+        assert_eq!(report(all, 2), Some(Obstacle::NoHost));
+    }
+}
