@@ -33,7 +33,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
     ("capi", "plurix"),
     ("native", "process plurix jobs"),
     ("trace", "plurix"),
-    ("apps", "plurix trace"),
+    ("apps", "plurix jobs trace"),
     // `estimate` replays recorded traces directly on the protocol state machines.
     ("estimate", "plurix protocol wire"),
     // `compare` plans runs and evaluates their results, but starts no processes.

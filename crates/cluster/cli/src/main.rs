@@ -50,7 +50,7 @@ mod units;
 
 use std::process::ExitCode;
 
-use plurix_apps::AppError;
+use plurix_jobs::app::AppError;
 
 use arguments::{Command, man_and_completions};
 

@@ -15,6 +15,7 @@
 //! A job runs as one process per *worker slot*. A Rust program forms its team by calling
 //! [`plurix::team::launch`]. Any other executable runs as a [`native`] job.
 
+pub mod app;
 mod catalog;
 mod collector;
 mod error;

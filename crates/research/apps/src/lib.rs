@@ -71,4 +71,3 @@ pub mod wordcount;
 pub use app::{App, AppError, InvalidOption, Progress, Report};
 pub use command::{AppCommand, register_all};
 pub use local::run_local;
-pub use run_record::fingerprint;

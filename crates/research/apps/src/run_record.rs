@@ -82,7 +82,7 @@ pub(crate) fn check_failures(station: &mut Station) -> plurix::Result<()> {
 
 /// Hashes a sequence of byte strings. Each is prefixed with its length, so that moving bytes
 /// between them changes the result.
-pub fn fingerprint<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Fingerprint {
+pub(crate) fn fingerprint<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Fingerprint {
     let mut digest = Sha256::new();
     for chunk in chunks {
         digest.update((chunk.len() as u64).to_le_bytes());

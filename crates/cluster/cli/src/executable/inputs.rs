@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use flate2::CrcReader;
-use plurix_apps::fingerprint;
 use plurix_jobs::Submission;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 /// Larger files are compared by size and modification time instead of by contents.
 const CHECKSUM_BYTES_MAX: u64 = 256 << 20;
@@ -145,7 +145,12 @@ impl Inputs {
 }
 
 fn digest<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> String {
-    format!("{:02x?}", &fingerprint(chunks)[..8])
+    let mut digest = Sha256::new();
+    for chunk in chunks {
+        digest.update((chunk.len() as u64).to_le_bytes());
+        digest.update(chunk);
+    }
+    format!("{:02x?}", &digest.finalize()[..8])
 }
 
 /// The checksum and modification time of a regular file.

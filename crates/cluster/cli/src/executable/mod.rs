@@ -13,8 +13,7 @@ mod stdin;
 use std::io::{self, Write};
 
 use plurix::{Ptr, Station, Transaction, plain};
-use plurix_apps::team::Placement;
-use plurix_apps::{App, AppError, Progress, Report};
+use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
 use plurix_jobs::native::{make_resumable, suspension};
 use plurix_jobs::{
     JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use plurix::team::Consistency;
 use plurix::{Station, Transaction};
-use plurix_apps::AppError;
 use plurix_jobs::Submission;
+use plurix_jobs::app::AppError;
 use plurix_jobs::native::NativeState;
 use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input, Invalidation};
 pub(crate) use plurix_native::{TEST_PROGRAM, redirect_stop_signals, run_worker};

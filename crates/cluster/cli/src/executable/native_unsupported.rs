@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use plurix::{Station, Transaction};
-use plurix_apps::AppError;
 use plurix_jobs::Submission;
+use plurix_jobs::app::AppError;
 
 use super::StartOptions;
 

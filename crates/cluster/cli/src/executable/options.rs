@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use plurix::team::{CheckpointPolicy, Consistency};
-use plurix_apps::AppError;
+use plurix_jobs::app::AppError;
 use plurix_jobs::{Language, Submission, check_executable};
 use rustix::fs::{Access, access};
 

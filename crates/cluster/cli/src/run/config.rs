@@ -11,8 +11,7 @@ use clap::parser::ValueSource;
 use plurix::ServerOptions;
 use plurix::net::Address;
 use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamError, TeamOptions};
-use plurix_apps::App;
-use plurix_apps::team::{Placement, TeamArguments};
+use plurix_jobs::app::{App, Placement};
 
 use super::chaos::{ChaosSchedule, RECOVERY_TAIL};
 use super::hosts::Hosts;
@@ -32,12 +31,12 @@ pub(super) struct Config {
 
 /// Fills in the defaults that depend on other options, and rejects unsupported combinations.
 pub(super) fn resolve(
-    mut app: Workload,
+    mut app: impl Workload,
     options: &mut Options,
     matches: &ArgMatches,
 ) -> anyhow::Result<Config> {
     let has_dir = options.dir.is_some();
-    let is_native = matches!(&app, Workload::Program(program) if program.is_native(has_dir));
+    let is_native = app.executable().is_some_and(|it| it.is_native(has_dir));
     options.is_native = is_native;
     if is_native && !options.forwarded.has_stations {
         options.stations = 1;
@@ -50,7 +49,7 @@ pub(super) fn resolve(
     let hosts = Hosts::resolve(options)?;
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
-    if let (Some(time), Workload::BuiltIn(app)) = (options.chaos.duration(), &mut app) {
+    if let Some(time) = options.chaos.duration() {
         app.set_default_duration(time + RECOVERY_TAIL);
     }
 
@@ -68,9 +67,10 @@ pub(super) fn resolve(
     let mut placement = Placement::new(options.stations);
     placement.shrink_on_failure = options.shrinks_on_failure();
     let (team, snoops) = (app.team(), options.settings.is_snooping());
-    let is_executable = matches!(app, Workload::Program(_));
+    let model = team.as_ref().map(|it| it.consistency.unwrap_or_default());
+    let is_executable = app.executable().is_some();
     let mut team_size = options.stations as u16;
-    if let Workload::Program(program) = &mut app {
+    if let Some(program) = app.executable() {
         program.keeps_output = options.json;
         program.is_quiet = options.quiet;
         program.start.stations = options.forwarded.has_stations.then_some(team_size);
@@ -85,14 +85,14 @@ pub(super) fn resolve(
             team_size = program.start.workers.unwrap_or(1);
         }
     }
-    if let Some(team) = team {
-        placement.checkpoints = team_checkpoints(options, &server, team.model)?;
+    if let Some((team, model)) = team.zip(model) {
+        placement.checkpoints = team_checkpoints(options, &server, model)?;
         check_team(team, team_size, placement)?;
     }
     placement.checkpoints = options.team_checkpoints.apply(placement.checkpoints)?;
     options.has_team_checkpoints = placement.checkpoints.is_some();
 
-    let exchanges_pages = team.is_some_and(|team| team.model != Consistency::Transactional);
+    let exchanges_pages = model.is_some_and(|it| it != Consistency::Transactional);
     options.exchanges_pages = exchanges_pages;
     let message = if options.page_servers > 1 && options.listen.is_some() {
         "--listen requires --page-servers 1; use --hosts, or start the servers manually"
@@ -148,11 +148,8 @@ fn team_checkpoints(
 }
 
 /// Applies the library's rules to the team that the stations will form.
-fn check_team(arguments: TeamArguments, size: u16, placement: Placement) -> Result<(), UsageError> {
-    let mut team = TeamOptions::new("").stations(size);
-    team.consistency = Some(arguments.model);
-    team.block_size = arguments.block_size_kib.map(|kib| usize::from(kib) << 10);
-    team.message_logging = arguments.message_logging.then_some(u64::MAX);
+fn check_team(team: TeamOptions, size: u16, placement: Placement) -> Result<(), UsageError> {
+    let mut team = team.stations(size);
     team.checkpoints = placement.checkpoints;
     team.shrink_on_failure = placement.shrink_on_failure;
     team.validate().map_err(|error| match error {

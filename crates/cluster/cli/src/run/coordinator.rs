@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use plurix::net::Address;
 use plurix::{ErrorKind, Station};
-use plurix_apps::{App, AppError, Report};
+use plurix_jobs::app::{App, AppError, Report};
 
 use super::claim::Claim;
 use super::event::{CoordinatorEvent, Event};
@@ -69,7 +69,6 @@ impl Coordinator {
     fn run_session(&mut self) -> Result<Report, AppError> {
         let mut station = join(&self.address(), &self.options, |_| {})?;
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
-        plurix_apps::register_all(&mut station);
         station.latest()?;
         self.hold_claim(&mut station)?;
         let root = self.app.root();

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use plurix::{Interrupt, Status};
-use plurix_apps::{AppError, Progress, Report};
+use plurix_jobs::app::{AppError, Progress, Report};
 
 use super::kill_spec::MemberId;
 

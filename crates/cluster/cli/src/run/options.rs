@@ -26,9 +26,9 @@ use crate::units::{parse_bytes, parse_duration};
 #[command(next_help_heading = "Run")]
 #[group(skip)]
 pub(crate) struct Options {
-    /// Name of the app.
+    /// Name of the program.
     #[arg(skip)]
-    pub(super) app_name: &'static str,
+    pub(super) app_name: String,
     /// Whether the app runs a team that takes its own checkpoints.
     #[arg(skip)]
     pub(super) has_team_checkpoints: bool,
@@ -101,8 +101,8 @@ pub(crate) struct Options {
     /// Print neither progress nor recoveries, only warnings and the result.
     #[arg(long, short, global = true)]
     pub(super) quiet: bool,
-    /// Print progress and a summary also for an executable. Without this option, Plurix adds to an
-    /// executable's output only when something fails.
+    /// Print progress and a summary. Without this option, Plurix adds to an executable's
+    /// output only when something fails.
     #[arg(long, short, global = true, conflicts_with = "quiet")]
     pub(super) verbose: bool,
     #[command(flatten)]

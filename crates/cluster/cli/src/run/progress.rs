@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use plurix_apps::Progress;
+use plurix_jobs::app::Progress;
 use serde_json::{Map, Value};
 
 use super::kill_spec::MemberId;

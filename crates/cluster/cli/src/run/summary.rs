@@ -14,7 +14,7 @@ use crate::units::{format_count, format_seconds};
 /// The result of a run. Field names end in their unit: `_s` for seconds, `_ms` for milliseconds.
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
-    pub(super) app: &'static str,
+    pub(super) program: String,
     /// Named results reported by the program, with keys in snake case.
     pub(super) facts: BTreeMap<String, Value>,
     /// The keys of `facts`, in display order.
@@ -72,7 +72,7 @@ pub(super) struct Restarts {
 impl Summary {
     /// Returns a one-line summary, used as the timeline's title.
     pub(super) fn title(&self) -> String {
-        let (app, stations, commits) = (self.app, self.stations, self.commits);
+        let (program, stations, commits) = (&self.program, self.stations, self.commits);
         let verified = match self.verified {
             Some(true) => "verified, ",
             Some(false) => "NOT VERIFIED, ",
@@ -83,15 +83,13 @@ impl Summary {
             None => String::new(),
         };
         let wall = format_seconds(self.wall_s);
-        format!(
-            "plurix run {app}, {stations} stations: {verified}{faults}{commits} commits, {wall}"
-        )
+        format!("{program}, {stations} stations: {verified}{faults}{commits} commits, {wall}")
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut rows = vec![("app", self.app.to_owned())];
+        let mut rows = vec![("program", self.program.clone())];
         rows.extend(self.order.iter().map(|name| match &self.facts[name] {
             Value::String(text) => (name.as_str(), text.clone()),
             other => (name.as_str(), other.to_string()),

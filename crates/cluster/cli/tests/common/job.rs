@@ -37,7 +37,13 @@ pub(crate) fn compile_c_team(source: &str, dir: &Path, libraries: &[&str]) -> Op
     let library = build(&["--test", "c_clients"]) + "/deps/libplurix_capi.a";
     let program = format!("{}/team", dir.display());
     let mut cc = Command::new("cc");
-    cc.args(["-Wall", "-Wextra", "-Werror", "-I../../dsm/capi/include", source]);
+    cc.args([
+        "-Wall",
+        "-Wextra",
+        "-Werror",
+        "-I../../dsm/capi/include",
+        source,
+    ]);
     cc.args([&library, "-lm", "-Wl,--gc-sections", "-s", "-o", &program]);
     assert_succeeds(cc.args(libraries).current_dir(env!("CARGO_MANIFEST_DIR")));
     Some(program)

@@ -22,7 +22,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::particles::Outcome;
 use crate::team::SyntheticProgram;
 
@@ -83,7 +83,7 @@ impl SyntheticProgram for Barnes {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        Report::with_checksum(outcome.checksum)
+        checksum_report(outcome.checksum)
             .with("kinetic_energy", outcome.energy as f64 / ENERGY_SCALE)
     }
 }

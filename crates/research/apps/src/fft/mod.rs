@@ -17,7 +17,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 use kernel::Complex;
@@ -119,7 +119,7 @@ impl SyntheticProgram for Fft {
 
     fn report(&self, outcome: &Outcome) -> Report {
         let points = (self.side() * self.side()) as f64;
-        Report::with_checksum(outcome.checksum)
+        checksum_report(outcome.checksum)
             .with("mean_square", outcome.power as f64 / POWER_SCALE / points)
     }
 }

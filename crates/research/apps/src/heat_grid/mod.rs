@@ -7,7 +7,7 @@ use plurix::plain;
 
 pub(crate) use placement::{alloc_grids, initialize_grids};
 
-use crate::app::Report;
+use crate::app::{Report, checksum_report};
 
 /// The temperature of the top edge.
 pub const EDGE_TEMPERATURE: f64 = 1.0;
@@ -37,7 +37,7 @@ impl Outcome {
     }
 
     pub(crate) fn report(&self) -> Report {
-        Report::with_checksum(self.checksum)
+        checksum_report(self.checksum)
             .with("residual", self.residual)
             .with("center", self.center)
     }

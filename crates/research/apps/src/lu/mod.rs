@@ -23,7 +23,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -151,7 +151,7 @@ impl SyntheticProgram for Lu {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        Report::with_checksum(outcome.checksum).with("largest_pivot", outcome.max_pivot)
+        checksum_report(outcome.checksum).with("largest_pivot", outcome.max_pivot)
     }
 }
 

@@ -23,7 +23,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -179,7 +179,7 @@ impl SyntheticProgram for Matmul {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        let mut report = Report::with_checksum(outcome.checksum).with("trace", outcome.trace);
+        let mut report = checksum_report(outcome.checksum).with("trace", outcome.trace);
         report.verified = Some(outcome.is_verified == 1);
         report
     }

@@ -17,7 +17,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -138,7 +138,7 @@ impl SyntheticProgram for Radix {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        let mut report = Report::with_checksum(outcome.checksum).with("keys", self.count);
+        let mut report = checksum_report(outcome.checksum).with("keys", self.count);
         report.verified = Some(outcome.inversions == 0);
         report
     }

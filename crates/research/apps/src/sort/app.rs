@@ -8,7 +8,7 @@ use plurix::{ErrorKind, Ptr, Result, Transaction, plain};
 
 use super::output::Output;
 use super::{Outcome, Sort, generate};
-use crate::app::{AppError, Report};
+use crate::app::{AppError, Report, checksum_report};
 use crate::team::app::{TeamApp, TeamProgram};
 use crate::team::{Placement, TeamArguments};
 
@@ -173,8 +173,7 @@ impl TeamProgram for TeamSort {
     }
 
     fn verify_and_report(&self, outcome: &Outcome, verify: bool) -> Result<Report, AppError> {
-        let mut report =
-            Report::with_checksum(outcome.checksum()).with("keys", outcome.output.keys);
+        let mut report = checksum_report(outcome.checksum()).with("keys", outcome.output.keys);
         let mut is_correct = outcome.is_correct();
         if is_correct && let Some(output) = &self.output {
             is_correct = output.finish(&outcome.input, verify)?;

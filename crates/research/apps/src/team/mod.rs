@@ -15,7 +15,8 @@ use std::ops::Range;
 use plurix::team::Worker;
 
 pub use app::SyntheticProgram;
-pub use options::{Placement, TeamAppArgs, TeamArguments};
+pub use options::{TeamAppArgs, TeamArguments};
+pub use plurix_jobs::app::Placement;
 
 /// Returns this worker's rows of a grid with `side` rows, excluding the two boundary rows.
 pub(crate) fn inner_rows(worker: &Worker<'_>, side: usize) -> Range<usize> {

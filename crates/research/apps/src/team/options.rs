@@ -1,6 +1,6 @@
-//! Command-line options and placement settings common to all team applications.
+//! Command-line options common to all team applications.
 
-use plurix::team::{CheckpointPolicy, Consistency};
+use plurix::team::Consistency;
 
 use crate::app::cli_defaults;
 
@@ -62,30 +62,4 @@ pub struct TeamAppArgs<O: clap::Args> {
     /// The team's configuration.
     #[command(flatten)]
     pub team: TeamArguments,
-}
-
-/// The stations that an application runs on, and its fault tolerance settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Placement {
-    /// Number of worker stations. A team needs all of them concurrently; task-based applications
-    /// use any that are available.
-    pub stations: u32,
-    /// The team's checkpoint policy, or `None` to disable team checkpoints.
-    pub checkpoints: Option<CheckpointPolicy>,
-    /// Whether the surviving stations take over a failed station's workers instead of waiting for a
-    /// replacement.
-    pub shrink_on_failure: bool,
-}
-
-impl Placement {
-    /// Creates a placement on `stations` stations, with failed stations replaced and team
-    /// checkpoints disabled.
-    #[must_use]
-    pub fn new(stations: u32) -> Self {
-        Self {
-            stations,
-            checkpoints: None,
-            shrink_on_failure: false,
-        }
-    }
 }

@@ -22,7 +22,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::team::{SyntheticProgram, checksum};
 use city_map::CityMap;
 use kernel::{BestTour, Tour};
@@ -93,7 +93,7 @@ impl SyntheticProgram for Tsp {
         let mut sorted = tour.to_vec();
         sorted.sort_unstable();
         let is_complete = sorted.into_iter().eq(0..map.cities() as u8);
-        let mut report = Report::with_checksum(checksum::of_words(words.enumerate()))
+        let mut report = checksum_report(checksum::of_words(words.enumerate()))
             .with("length", best.length)
             .with("tour", names.join(" "));
         report.verified = Some(is_complete && map.length(tour) == best.length);

@@ -21,7 +21,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::particles::Outcome;
 use crate::team::SyntheticProgram;
 
@@ -83,7 +83,7 @@ impl SyntheticProgram for Water {
         let energy_per_kelvin = 9.0 * self.molecules() as f64 * 0.008_314_46 / 2.0;
         let energy = outcome.energy as f64 / ENERGY_SCALE;
         let kelvin = (energy / energy_per_kelvin * 10.0).round() / 10.0;
-        Report::with_checksum(outcome.checksum).with("temperature", kelvin)
+        checksum_report(outcome.checksum).with("temperature", kelvin)
     }
 }
 

@@ -12,7 +12,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use plurix::{ErrorKind, Station, Transaction};
-use plurix_apps::AppError;
+use plurix_jobs::app::AppError;
 use plurix_jobs::native::NativeState;
 use plurix_jobs::{Entry, OutputReader, Stream};
 use serde::{Deserialize, Serialize};

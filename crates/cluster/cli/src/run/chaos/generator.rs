@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use plurix_apps::bank::SplitMix64;
+use plurix_jobs::app::bank::SplitMix64;
 use serde::Serialize;
 
 use crate::run::kill_spec::MemberId;
@@ -102,7 +102,7 @@ impl FaultGenerator {
         (stations, servers): (u32, u32),
     ) -> Self {
         Self {
-            rng: SplitMix64::new(seed),
+            rng: SplitMix64(seed),
             interval,
             next_start: Duration::ZERO,
             end: duration,
@@ -190,6 +190,19 @@ impl Iterator for FaultGenerator {
             victims,
             repeat_after: (kind == FaultKind::Repeated).then_some(repeat_after),
         })
+    }
+}
+
+/// The SplitMix64 generator. A fixed algorithm keeps the schedule of a seed the same in all builds.
+#[derive(Debug, Clone)]
+struct SplitMix64(u64);
+
+impl SplitMix64 {
+    fn next_below(&mut self, bound: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((u128::from(z ^ (z >> 31)) * u128::from(bound)) >> 64) as u64
     }
 }
 

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use plurix::net::{Address, Credentials};
 use plurix::{ErrorKind, Interrupt};
-use plurix_apps::{App, AppError, Progress, Report};
+use plurix_jobs::app::{App, AppError, Progress, Report};
 
 use crate::client::join::observer_options;
 use crate::reporter::ready::ServerReady;
@@ -268,9 +268,9 @@ impl Supervisor {
     fn report_aborted(&mut self) {
         let report = self.chaos_report().map(|report| report.to_string());
         report.iter().for_each(output::eprint_line);
-        let app = self.options.app_name;
+        let app = &self.options.app_name;
         let stations = self.options.stations;
-        let title = format!("plurix run {app}, {stations} stations: aborted");
+        let title = format!("{app}, {stations} stations: aborted");
         self.recorder.write(title, report);
     }
 

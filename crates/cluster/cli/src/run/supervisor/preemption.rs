@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use plurix_apps::{AppError, Report};
+use plurix_jobs::app::{AppError, Report};
 
 use super::Supervisor;
 use crate::final_checkpoint::{self, START_TIMEOUT};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plurix_apps::Report;
+use plurix_jobs::app::Report;
 
 use super::Supervisor;
 use crate::run::kill_spec::MemberId;
@@ -32,7 +32,7 @@ impl Supervisor {
         let stations = (1..=self.options.stations).map(MemberId::Station);
         let servers = self.slots.keys().copied().filter(|it| it.is_server());
         Summary {
-            app: self.options.app_name,
+            program: self.options.app_name.clone(),
             order: report.facts.iter().map(|(name, _)| name.clone()).collect(),
             facts: report.facts.into_iter().collect(),
             verified: report.verified,

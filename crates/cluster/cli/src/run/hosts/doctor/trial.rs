@@ -93,10 +93,7 @@ impl Workspace {
 
 /// Runs a team whose stations exchange pages, and which verifies its result.
 pub(super) fn team() -> Result<()> {
-    Workspace::new()?.run(
-        &format!("{RUN} jacobi --stations 2 --side 64 --iterations 10"),
-        0,
-    )
+    Workspace::new()?.run("test-team", 0)
 }
 
 /// Runs the test program with its threads on two stations, and checkpoints and restores it.
@@ -114,7 +111,8 @@ type Objects = Vec<(PathBuf, Vec<u8>)>;
 /// Starts and preempts the test program. Returns a compressed backup of its checkpoint.
 pub(super) fn checkpoint() -> Result<Vec<u8>> {
     let workspace = Workspace::new()?;
-    let line = format!("{RUN} --dir ../heap --backup-to ../backup --backup-keep 1 ./test-program");
+    let backup = "--backup-to ../backup --server-option backup-keep=1";
+    let line = format!("{RUN} --dir ../heap {backup} ./test-program");
     workspace.run(&line, EXIT_PREEMPTED)?;
     let (backup, mut objects) = (workspace.path("../backup"), Objects::new());
     let mut pending = vec![backup.clone()];
