@@ -4,7 +4,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use plurix_jobs::app::bank::SplitMix64;
 use serde::Serialize;
 
 use crate::run::kill_spec::MemberId;
