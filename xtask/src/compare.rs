@@ -99,7 +99,7 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
         let is_supported = |model: &&str| !program.starts_with("raytrace") || !model.contains(' ');
         for model in MODELS.into_iter().filter(is_supported) {
             let command_line =
-                format!("run {program} {size} --model {model} --stations 2 --timeout 2min --json");
+                format!("demo {program} {size} --model {model} --stations 2 --timeout 2min --json");
             let command_line = command_line.replace("KEYS", &path("keys"));
             let command_line = command_line.replace("IMAGE", &path("image.png"));
             let rounds = if options.short { 1 } else { options.rounds };

@@ -86,6 +86,7 @@ pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violati
     for package in metadata.workspace_packages() {
         let member = Member::new(package, metadata);
         violations.extend(check_member(&member, repository));
+        violations.extend(check_research_is_optional(&member));
         if PURE_CRATES.contains(&member.directory.as_str()) {
             violations.extend(check_transitive_purity(&member, &links));
         }
@@ -100,6 +101,8 @@ struct Member {
     directory: String,
     /// Dependencies on other members: directory and kind.
     uses: Vec<(String, DependencyKind)>,
+    /// The directories of the members that it needs even without any feature.
+    requires: Vec<String>,
 }
 
 impl Member {
@@ -108,11 +111,15 @@ impl Member {
         let relative = |path: &Utf8Path| path.strip_prefix(root).unwrap_or(path).to_string();
         let uses = package.dependencies.iter();
         let uses = uses.filter_map(|used| Some((relative(used.path.as_ref()?), used.kind)));
+        let required = package.dependencies.iter();
+        let required = required.filter(|it| !it.optional && it.kind != DependencyKind::Development);
+        let required = required.filter_map(|it| it.path.as_deref());
         let directory = package.manifest_path.parent();
         Self {
             name: package.name.to_string(),
             directory: directory.map(relative).unwrap_or_default(),
             uses: uses.collect(),
+            requires: required.map(relative).collect(),
         }
     }
 }
@@ -146,6 +153,15 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
             Violation::new(&manifest, line, message, remedy)
         })
         .collect()
+}
+
+fn check_research_is_optional(member: &Member) -> Option<Violation> {
+    let is_research = |directory: &&String| directory.starts_with("crates/research/");
+    let is_product = member.directory.starts_with("crates/") && !is_research(&&member.directory);
+    let used = member.requires.iter().find(is_research)?;
+    let manifest = format!("{}/Cargo.toml", member.directory);
+    let message = format!("the product requires {used}");
+    is_product.then(|| Violation::new(&manifest, 1, message, "make the dependency optional"))
 }
 
 /// Maps each crate name to its normal dependencies, excluding procedural macros.
@@ -206,6 +222,7 @@ mod tests {
             name: format!("plurix-{}", short_name(directory)),
             directory: directory.to_owned(),
             uses: uses.iter().map(|used| (used.0.into(), used.1)).collect(),
+            requires: uses.iter().map(|used| used.0.into()).collect(),
         }
     }
 
@@ -256,6 +273,13 @@ mod tests {
         let found = check_member(&member("crates/dsm/protocol", &uses), &repository);
         assert_eq!(found[0].path, "crates/dsm/protocol/Cargo.toml");
         assert_eq!(found[0].line, 4);
+    }
+
+    #[test]
+    fn the_product_must_not_require_a_research_crate() {
+        let uses = [("crates/research/apps", DependencyKind::Normal)];
+        assert!(check_research_is_optional(&member("crates/cluster/cli", &uses)).is_some());
+        assert!(check_research_is_optional(&member("crates/research/bench", &uses)).is_none());
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod code_map;
 mod dependencies;
 mod layers;
 mod purity;
+mod research;
 mod sources;
 mod tokens;
 
@@ -25,6 +26,7 @@ const PURE_CRATES: [&str; 3] = [
 pub(crate) fn run(root: &Path) -> anyhow::Result<()> {
     let repository = &Repository::read(root)?;
     let mut violations = dependencies::check(repository, &metadata(root)?);
+    violations.extend(research::check(repository));
     violations.extend(purity::check(repository));
     violations.extend(sources::check(repository));
     violations.extend(layers::check(repository));

@@ -189,7 +189,7 @@ fn share(server: &Guest, clients: &[&Guest], version: &str) -> Result<()> {
 }
 
 fn jacobi(guest: &Guest, options: &str) -> Result<()> {
-    let run = guest.plurix_run();
+    let run = guest.plurix_run().replace(" run", " demo");
     let run = format!("{run} jacobi {options} --side 128 --iterations 40 --json");
     guest
         .run(&format!(

@@ -2,7 +2,7 @@
 //! supervisor that starts a whole cluster.
 //!
 //! ```text
-//!  plurix run APP ──starts──► plurix page-server      if any of them is killed, the supervisor
+//!  plurix run ──────starts──► plurix page-server      if any of them is killed, the supervisor
 //!      │          ──starts──► plurix station  × N     restarts it and the program continues
 //!      └── observes: setup, progress, result
 //! ```
@@ -13,8 +13,6 @@ mod arguments;
 mod backup;
 mod checkpoint;
 mod client;
-#[cfg(feature = "research")]
-mod compare;
 mod drain;
 mod executable;
 mod final_checkpoint;
@@ -28,6 +26,8 @@ mod output;
 mod pacer;
 mod page_server;
 mod reporter;
+#[cfg(feature = "demo")]
+mod research;
 mod restore;
 mod restore_point;
 mod resume_gate;
@@ -40,12 +40,11 @@ mod status;
 mod table;
 mod tasks;
 mod team_checkpoints;
+mod test_team;
 mod threads;
 mod timeline;
 mod timestamp;
 mod top;
-#[cfg(feature = "research")]
-mod trace;
 mod units;
 
 use std::process::ExitCode;
@@ -53,9 +52,6 @@ use std::process::ExitCode;
 use plurix_jobs::app::AppError;
 
 use arguments::{Command, man_and_completions};
-
-// The built-in sort reads its input file directly into a region.
-plurix::interpose_libc_io!();
 
 /// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,7 +116,7 @@ fn main() -> ExitCode {
         return Exit::Failed.into();
     }
     let exit = match command {
-        Command::Run { app, options } => run::run(app, *options, &matches),
+        Command::Run(job) => run::run(job.program, job.cluster, &job.matches),
         Command::Agent(options) => run::hosts::agent::run(&options),
         Command::Doctor(options) => run::hosts::doctor::run(&options),
         Command::PageServer(options) => page_server::run(&options, &matches),
@@ -137,14 +133,9 @@ fn main() -> ExitCode {
         Command::Members(options) => members::run(&options),
         Command::Drain(options) => drain::drain(&options),
         Command::AddHost(options) => drain::add_host(&options),
-        #[cfg(feature = "research")]
-        Command::Trace(command) => trace::run(command, &matches),
-        #[cfg(feature = "research")]
-        Command::Compare(options) => compare::run(&options),
-        #[cfg(not(feature = "research"))]
-        Command::Omitted { .. } => Err(anyhow::anyhow!(
-            "this build omits the research commands; rebuild with --features research"
-        )),
+        #[cfg(feature = "demo")]
+        Command::Research(command) => research::run(*command, &matches),
+        Command::TestTeam(options) => test_team::run(&options),
         Command::Shutdown(options) => shutdown::run(&options),
         Command::Submit(options) => jobs::submit(&options),
         Command::Jobs(options) => jobs::list_jobs(&options),

@@ -24,10 +24,10 @@ Examples:
   plurix restore --from /mnt/backup --list
   plurix restore --from /mnt/backup --verify
       Read every backup and check its checksums; exits with 1 if one cannot be restored
-  plurix restore --from /mnt/backup --timeline 1 --checkpoint 17 --dir heap
+  plurix restore --from /mnt/backup --timeline-id 1 --checkpoint-id 17 --dir heap
 
 The backups of a restored directory start a new timeline. The default is the newest checkpoint of
-the latest timeline. If an older timeline was written to after that one started, --timeline is
+the latest timeline. If an older timeline was written to after that one started, --timeline-id is
 required.
 
 Commits made after the backup are lost, and existing stations get a `RolledBack` error. Stop the
@@ -43,10 +43,10 @@ pub(crate) struct Options {
     #[arg(long, required_unless_present_any = ["list", "verify"])]
     dir: Option<PathBuf>,
     /// Checkpoint to restore [default: the newest].
-    #[arg(long, value_name = "N", value_parser = parse_id)]
+    #[arg(long = "checkpoint-id", value_name = "N", value_parser = parse_id)]
     checkpoint: Option<CheckpointId>,
     /// Number or id of the timeline, as shown by --list [default: the latest].
-    #[arg(long, value_name = "N")]
+    #[arg(long = "timeline-id", value_name = "N")]
     timeline: Option<TimelineChoice>,
     /// List the backups, and show which of them have missing objects.
     #[arg(long, conflicts_with_all = ["dir", "checkpoint", "timeline"])]

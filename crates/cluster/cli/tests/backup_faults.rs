@@ -87,7 +87,7 @@ fn restore_skips_abandoned_timeline() {
     text(&site.restore_command("abandoned", ""));
     site.run_until("abandoned", 5);
     site.run_until("abandoned", 5);
-    text(&site.restore_command("current", &format!("--checkpoint {older}")));
+    text(&site.restore_command("current", &format!("--checkpoint-id {older}")));
     site.run_until("current", 10);
     assert_eq!(site.restore("first", ""), 10);
     for changes in [20, 25, 30, 40] {
@@ -96,16 +96,16 @@ fn restore_skips_abandoned_timeline() {
     assert_eq!(site.restore("newest", ""), 40);
     // Deleting old backups of the current timeline must not have damaged the other timelines.
     text(&site.command("--verify"));
-    assert_eq!(site.restore("second", "--timeline 2"), 5);
+    assert_eq!(site.restore("second", "--timeline-id 2"), 5);
 
     site.run_until("original", 6);
     let refused = output(&site.restore_command("chosen", ""));
-    assert_fails(&refused, 1, &["ambiguous", "--timeline"]);
+    assert_fails(&refused, 1, &["ambiguous", "--timeline-id"]);
     let reused = site.list().into_iter().rfind(|it| it["timeline"] == 1);
-    let reused = format!("--checkpoint {}", reused.unwrap()["id"]);
+    let reused = format!("--checkpoint-id {}", reused.unwrap()["id"]);
     let refused = output(&site.restore_command("chosen", &reused));
-    assert_fails(&refused, 1, &["differs", "--timeline"]);
-    assert_eq!(site.restore("chosen", "--timeline 1"), 6);
+    assert_fails(&refused, 1, &["differs", "--timeline-id"]);
+    assert_eq!(site.restore("chosen", "--timeline-id 1"), 6);
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
 
 #[test]
 fn run_reports_failed_backup() {
-    let run = output("run bank --transfers 50 --backup-to /dev/null/backup");
+    let run = output("demo bank --transfers 50 --backup-to /dev/null/backup");
     let errors = stderr_text(&run);
     assert_eq!(run.status.code(), Some(1), "{errors}");
     assert_contains(&errors, "backups are failing");

@@ -73,7 +73,7 @@ fn heap_is_restored_after_its_directory_is_lost() {
 fn run_backs_up_its_checkpoints() {
     let dir = Scratch::new();
     let backup_url = location(&dir);
-    let run = format!("run bank --backup-to {backup_url} --json");
+    let run = format!("demo bank --backup-to {backup_url} --json");
     json(&format!("{run} --transfers 500"));
     assert!(backup_commits(&backup_url).last() > Some(&500));
     // Each replicated page server writes its own backup.
@@ -116,7 +116,7 @@ fn failed_restore_reports_cause_and_creates_no_heap() {
     let (server, address) = Member::server(&heap, &options);
     Ledger::join(&address).unwrap().change_until(5);
     server.stop_with(Signal::TERM);
-    let refused = output(&format!("{restore} --checkpoint 999"));
+    let refused = output(&format!("{restore} --checkpoint-id 999"));
     assert_fails(&refused, 1, &["no backup of checkpoint 999"]);
     let refused = output(&format!("restore --from http://a --dir {restored}"));
     assert_fails(&refused, 2, &["s3://"]);

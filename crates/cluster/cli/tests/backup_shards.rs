@@ -17,7 +17,7 @@ use crate::common::{
 fn preempt(dir: &TestPath, options: &str, address: &str) -> String {
     let mut iterations = 400;
     loop {
-        let job = format!("run jacobi --side 64 --stations 3 --json --iterations {iterations}");
+        let job = format!("demo jacobi --side 64 --stations 3 --json --iterations {iterations}");
         let mut run = Member::start(&format!("{job} --dir {dir}/heap {options}"));
         wait_until("the team", || run.has_exited() || has_started(address));
         if !run.has_exited() {

@@ -12,7 +12,7 @@ use crate::common::{
 fn run(program: &str, fault: &str) -> (Output, String) {
     let dir = Scratch::new();
     let options = "--workers 2 --checkpoint blocking --checkpoint-interval 10ms";
-    let output = output(&format!("run {options} {program} {fault} {dir}"));
+    let output = output(&format!("demo run {options} {program} {fault} {dir}"));
     let starts = fs::read_to_string(dir.join("starts")).unwrap_or_default();
     (output, starts)
 }

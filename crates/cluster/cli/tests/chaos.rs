@@ -1,4 +1,4 @@
-//! Tests of `plurix run --chaos`: the job produces the correct result despite random kills, and the
+//! Tests of `plurix demo --chaos`: the job produces the correct result despite random kills, and the
 //! report lists each kill and its recovery.
 use serde_json::Value;
 
@@ -43,7 +43,7 @@ fn bank_preserves_total_under_chaos() {
     let mut servers = 0;
     for seed in [3, 4] {
         let summary = verified(&format!(
-            "run bank --stations 2 --chaos 2s --chaos-interval 100ms --chaos-seed {seed} --json \
+            "demo bank --stations 2 --chaos 2s --chaos-interval 100ms --chaos-seed {seed} --json \
              --timeout 60s"
         ));
         assert_eq!(summary["facts"]["sum"], 1_000_000);
@@ -80,7 +80,7 @@ fn stopped_process_is_resumed_or_replaced() {
     ];
     concurrently(cases, |(seed, kind, is_server)| {
         let summary = verified(&format!(
-            "run bank --stations 2 --chaos 100ms --chaos-interval 100ms --chaos-seed {seed} --json \
+            "demo bank --stations 2 --chaos 100ms --chaos-interval 100ms --chaos-seed {seed} --json \
              --timeout 60s"
         ));
         let stop = &kills(&summary)[0];
@@ -98,7 +98,7 @@ fn stopped_process_is_resumed_or_replaced() {
 #[test]
 fn planned_kills_combine_with_chaos() {
     let summary = verified(
-        "run bank --stations 2 --chaos 400ms --chaos-interval 200ms --kill 1@0s --kill server@1ms \
+        "demo bank --stations 2 --chaos 400ms --chaos-interval 200ms --kill 1@0s --kill server@1ms \
          --json --timeout 60s",
     );
     let planned = kills(&summary).iter().filter(|k| k["kind"] == "planned");
@@ -108,7 +108,7 @@ fn planned_kills_combine_with_chaos() {
 
 #[test]
 fn chaos_ends_early_when_job_finishes() {
-    let summary = verified("run bank --transfers 10 --chaos 59min --json --timeout 60s");
+    let summary = verified("demo bank --transfers 10 --chaos 59min --json --timeout 60s");
     assert_eq!(summary["chaos"]["ended_early"], true);
 }
 
@@ -124,6 +124,6 @@ fn invalid_chaos_options_are_rejected() {
         ("--chaos-seed 3", ["--chaos-seed", "--chaos TIME"]),
         ("--chaos 5", ["--chaos", "invalid"]),
     ] {
-        fails(&format!("run bank {options}"), 2, &parts);
+        fails(&format!("demo bank {options}"), 2, &parts);
     }
 }

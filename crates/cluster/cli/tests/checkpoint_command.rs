@@ -175,7 +175,7 @@ fn restore_rolls_back_heap_and_notifies_stations() {
 #[test]
 fn run_resumes_from_checkpoint() {
     let heap = Heap::new();
-    let run = format!("run bank --transfers 300 --json --dir {}", heap.dir());
+    let run = format!("demo bank --transfers 300 --json --dir {}", heap.dir());
     verified(&run);
     let listed = json(&format!("checkpoint list --json --dir {}", heap.dir()));
     let newest = ids(&listed).pop().unwrap();
@@ -194,7 +194,7 @@ fn run_with_invalid_restore_starts_nothing() {
         (format!("--restore --dir {missing}"), no_store),
         ("--restore 1".to_owned(), ["--restore", "--dir"]),
     ] {
-        fails(&format!("run bank {line}"), 2, &expected);
+        fails(&format!("demo bank {line}"), 2, &expected);
     }
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), files);
     assert!(!heap.path("nowhere").exists());

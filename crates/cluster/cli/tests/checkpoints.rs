@@ -75,7 +75,7 @@ fn results_are_correct_despite_kills_during_checkpoints() {
         ("nonblocking", "--cache-bytes 64KiB"),
     ] {
         let summary = verified(&format!(
-            "run bank --stations 2 --chaos 1s --chaos-interval 50ms --chaos-seed 5 --json \
+            "demo bank --stations 2 --chaos 1s --chaos-interval 50ms --chaos-seed 5 --json \
              --timeout 60s {FREQUENT_CHECKPOINTS} --checkpoint {strategy} {extra_args}"
         ));
         assert_eq!(summary["facts"]["sum"], 1_000_000, "{strategy}");
@@ -89,7 +89,7 @@ fn cluster_recovers_from_disk_after_all_processes_are_killed() {
     let dir = Scratch::new();
     let heap = dir.join("heap");
     let line = format!(
-        "run bank --stations 2 --transfers 8000 --dir {heap} --json {FREQUENT_CHECKPOINTS}"
+        "demo bank --stations 2 --transfers 8000 --dir {heap} --json {FREQUENT_CHECKPOINTS}"
     );
     let mut kills = 0;
     for round in 0..10 {
@@ -199,7 +199,7 @@ fn results_are_correct_with_small_page_cache() {
     ] {
         let options = format!("{FREQUENT_CHECKPOINTS} --cache-bytes {cache}KiB");
         let summary = json(&format!(
-            "run {app} --stations 2 --json --timeout 60s {options}"
+            "demo {app} --stations 2 --json --timeout 60s {options}"
         ));
         assert_eq!(summary["verified"].as_bool(), verified, "{app}");
     }

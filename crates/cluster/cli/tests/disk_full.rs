@@ -303,7 +303,7 @@ fn run_waits_for_disk_space() {
     // fill the WAL.
     let (heap, address) = (disk.heap(), disk.address());
     let run = Member::spawn(disk.namespace.plurix(&format!(
-        "run bank --transfers 5000 --dir {heap} --listen {address} {NO_CHECKPOINTS} --json"
+        "demo bank --transfers 5000 --dir {heap} --listen {address} {NO_CHECKPOINTS} --json"
     )));
     wait_for("a commit to be refused", || {
         let status = plurix::status(&address.parse().unwrap(), None).ok()?;
@@ -326,11 +326,11 @@ fn startup_reports_disk_too_small_for_segment() {
     let refused = disk.namespace.output(&disk.server_line(""));
     assert_fails(&refused, 1, &["not enough space", &disk.heap(), "67108864"]);
     let heap = disk.heap();
-    let refused = disk.namespace.output(&format!("run bank --dir {heap}"));
+    let refused = disk.namespace.output(&format!("demo bank --dir {heap}"));
     assert_fails(&refused, 1, &["not enough space", &heap]);
     // The failed starts left nothing that blocks a retry.
     disk.remove_ballast();
-    let run = format!("run bank --transfers 10 --json --dir {heap}");
+    let run = format!("demo bank --transfers 10 --json --dir {heap}");
     assert_eq!(json_of(disk.namespace.plurix(&run))["verified"], true);
 }
 

@@ -79,7 +79,7 @@ fn worker_startup_failure_fails_job_with_cause() {
     let program = program();
     // The `ulimit -v` below lets the station map the 16 GiB heap once. A worker needs three more
     // mappings of it, so the worker fails to start.
-    let line = format!("run --stations 1 --heap-bytes 16GiB {program} fill 4 x");
+    let line = format!("run --stations 1 --server-option heap-bytes=16GiB {program} fill 4 x");
     let run = after_shell_setup("ulimit -v 20000000", &line).output();
     let run = run.unwrap();
     assert_eq!(run.status.code(), Some(1));
@@ -233,7 +233,7 @@ fn crashed_job_is_not_reported_as_verified() {
     assert_eq!(run.status.code(), Some(134));
     let errors = stderr_text(&run);
     assert!(!errors.contains("verified"), "{errors}");
-    let summary = json("run jacobi --side 20 --iterations 2 --no-verify --json");
+    let summary = json("demo jacobi --side 20 --iterations 2 --no-verify --json");
     assert_eq!(summary.get("verified"), None);
 }
 
@@ -325,9 +325,9 @@ fn run_over_memory_limit_stops_and_reports_limit() {
         return;
     };
     let enter = format!("echo $$ >{}/cgroup.procs", cgroup.0.display());
-    let job = format!("--stations 1 {} fill 400000 x", program());
+    let job = format!("run --stations 1 {} fill 400000 x", program());
     for line in ["jacobi --side 4000", &job] {
-        let run = after_shell_setup(&enter, &format!("run --quiet --timeout 120s {line}"));
+        let run = after_shell_setup(&enter, &format!("demo --quiet --timeout 120s {line}"));
         let run = { run }.output().unwrap();
         assert!(!run.status.success());
         assert_contains(&stderr_text(&run), "limit is 200 MiB");

@@ -13,7 +13,7 @@ fn with_address_limit(arguments: &str) -> Command {
 
 #[test]
 fn team_runs_with_limited_address_space() {
-    let line = "run jacobi --side 100 --iterations 50 --stations 2 --json --timeout 60s";
+    let line = "demo jacobi --side 100 --iterations 50 --stations 2 --json --timeout 60s";
     let run = json_of(with_address_limit(line));
     assert_eq!(run["verified"], true, "{run}");
     assert_eq!(run["failures"].as_array().map(Vec::len), Some(0), "{run}");
@@ -26,7 +26,7 @@ fn station_out_of_address_space_fails_without_restart() {
     let station = with_address_limit(&format!("station --join {address}"));
     assert_fails(&{ station }.output().unwrap(), 3, &parts);
 
-    let run = with_address_limit("run bank --heap-bytes 1TiB --timeout 60s");
+    let run = with_address_limit("demo bank --heap-bytes 1TiB --timeout 60s");
     let run = { run }.output().unwrap();
     assert_fails(&run, 1, &parts);
     let errors = stderr_text(&run);

@@ -1,4 +1,4 @@
-//! Tests how `plurix run raytrace` reports missing and malformed scene files.
+//! Tests how `plurix demo raytrace` reports missing and malformed scene files.
 use crate::common::{Scratch, assert_fails, fails, output, write_file};
 
 const VIEW: &str = "v\nfrom 0 0 9\nat 0 0 0\nup 0 1 0\nangle 40\nhither 1\nresolution 8 6\n";
@@ -13,7 +13,7 @@ fn assert_rejected(name: &str, text: &str, line: Option<u32>, message: &str) {
     let location = format!("{scene}{at}");
     let picture = dir.join("picture.png");
     let (scene, out) = (scene.display(), picture.display());
-    let refused = output(&format!("run raytrace --scene {scene} --out {out}"));
+    let refused = output(&format!("demo raytrace --scene {scene} --out {out}"));
     assert_fails(&refused, 1, &[&location, message]);
     assert!(!picture.exists());
 }
@@ -52,13 +52,13 @@ fn malformed_obj_file_is_reported_with_line_number() {
 #[test]
 fn missing_or_unsupported_scene_is_reported() {
     for name in ["/nonexistent/a.nff", "/nonexistent/a.obj"] {
-        let missing = output(&format!("run raytrace --out picture.png --scene {name}"));
+        let missing = output(&format!("demo raytrace --out picture.png --scene {name}"));
         assert_fails(&missing, 1, &[name, "No such file"]);
     }
     let dir = Scratch::new();
     let directory = dir.join("a.obj");
     std::fs::create_dir(&directory).unwrap();
-    let line = format!("run raytrace --out picture.png --scene {directory}");
+    let line = format!("demo raytrace --out picture.png --scene {directory}");
     fails(&line, 1, &[&directory.to_string(), "directory"]);
     assert_rejected("a.txt", "", None, ".nff or .obj");
 }
@@ -68,7 +68,7 @@ fn unwritable_output_is_rejected_before_rendering() {
     let dir = Scratch::new();
     let out = dir.join("missing/picture.png");
     let heap = dir.join("heap");
-    let refused = output(&format!("run raytrace --size 1 --dir {heap} --out {out}"));
+    let refused = output(&format!("demo raytrace --size 1 --dir {heap} --out {out}"));
     assert_fails(&refused, 1, &["missing/picture.png", "No such file"]);
     assert!(!heap.exists(), "the run was started");
 }

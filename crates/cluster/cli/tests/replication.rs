@@ -310,10 +310,10 @@ fn last_replica_can_be_forced_to_run_standalone() {
 #[test]
 fn run_with_three_page_servers_survives_leader_kills() {
     verified(
-        "run bank --stations 3 --page-servers 3 --transfers 3000 --json --timeout 60s \
+        "demo bank --stations 3 --page-servers 3 --transfers 3000 --json --timeout 60s \
          --kill leader@20ms --kill 1@50ms --kill leader@400ms",
     );
-    let line = "run jacobi --stations 2 --side 130 --iterations 400 --timeout 60s --json";
+    let line = "demo jacobi --stations 2 --side 130 --iterations 400 --timeout 60s --json";
     let reference = json(line);
     let with_failure = json(&format!("{line} --page-servers 3 --kill leader@100ms"));
     let result = |run: &Value| run["facts"]["checksum"].clone();
@@ -398,7 +398,7 @@ fn invalid_replication_options_are_reported() {
     ] {
         fails(&format!("{server} {peers} {options}"), 2, &parts);
     }
-    let line = "run bank --page-servers 3 --kill server4@1s";
+    let line = "demo bank --page-servers 3 --kill server4@1s";
     fails(line, 2, &["page server 4", "server3"]);
     let (_server, address) = Member::server(&dir.join("alone"), "");
     let standalone = output(&format!("members list --join {address}"));

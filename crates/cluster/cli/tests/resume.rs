@@ -15,7 +15,7 @@ use crate::common::{
 };
 use crate::team_checkpoints::wait_for_timing;
 
-const JACOBI: &str = "run jacobi --side 100 --no-verify --json --timeout 3min --iterations";
+const JACOBI: &str = "demo jacobi --side 100 --no-verify --json --timeout 3min --iterations";
 
 /// Returns the number of phases that the team at `address` has completed, or 0 if it is not running
 /// on exactly `size` stations.
@@ -60,7 +60,7 @@ fn run_in_stages(line: &str) -> Option<Value> {
         return None;
     }
     assert_contains(&errors, "with 3 workers on 3 stations");
-    fails(&format!("{line} --workers 2"), 1, &["--workers", "has 3"]);
+    fails(&format!("{line} --threads 2"), 1, &["--threads", "has 3"]);
     Some(serde_json::from_slice(&last.stdout).unwrap())
 }
 
@@ -140,7 +140,8 @@ fn a_preempted_executable_resumes_on_other_stations_and_prints_each_line_once() 
     write_file(&dir, "checkpointed", b"");
     fails(&line("--workers 2"), 1, &["workers"]);
     let address = format!("unix:{}", dir.join("socket"));
-    let options = format!("--stations 4 --checkpoint-interval 7min --listen {address}");
+    let options =
+        format!("--stations 4 --checkpoint-interval 7min --server-option listen={address}");
     preempt(&options, &|| {
         let timing = wait_for_timing(&address, |_| true);
         assert_eq!(timing["interval_ms"], 420_000);

@@ -15,7 +15,7 @@ use crate::common::{
 /// Renders an image with enough tiles that a kill always occurs mid-run.
 fn raytrace(out: &TestPath, extra_args: &str) -> Value {
     json(&format!(
-        "run raytrace --size 2 --width 160 --height 160 --samples 2 --tile 8 --out {out} --json \
+        "demo raytrace --size 2 --width 160 --height 160 --samples 2 --tile 8 --out {out} --json \
          --timeout 60s {extra_args}"
     ))
 }
@@ -27,7 +27,7 @@ fn failure_count(summary: &Value) -> usize {
 #[test]
 fn bank_preserves_total_despite_kills() {
     let summary = verified(
-        "run bank --stations 3 --transfers 1500 --json --timeout 60s \
+        "demo bank --stations 3 --transfers 1500 --json --timeout 60s \
          --kill 1@0s --kill server@20ms --kill 3@40ms --kill 2@60ms",
     );
     assert!(failure_count(&summary) >= 1, "{summary}");
@@ -37,7 +37,7 @@ fn bank_preserves_total_despite_kills() {
 fn message_logging_spares_survivors_from_recomputing() {
     for model in ["weak", "sequential"] {
         let summary = verified(&format!(
-            "run jacobi --side 300 --iterations 4000 --stations 3 --model {model} --message-logging \
+            "demo jacobi --side 300 --iterations 4000 --stations 3 --model {model} --message-logging \
              --checkpoint-interval 300ms --json --timeout 60s --kill 2@600ms"
         ));
         let kept = summary["facts"]["phases_not_repeated"].as_u64();
@@ -51,7 +51,7 @@ fn invalidate_mode_rolls_back_and_finishes_correctly() {
     let heap = dir.join("heap");
     let run = |extra_args: &str| {
         json(&format!(
-            "run bank --stations 2 --transfers 1000 --coherence invalidate --checkpoint-interval 50ms \
+            "demo bank --stations 2 --transfers 1000 --coherence invalidate --checkpoint-interval 50ms \
              --json --timeout 60s {extra_args}"
         ))
     };
@@ -64,7 +64,7 @@ fn invalidate_mode_rolls_back_and_finishes_correctly() {
     let checkpoints = json(&format!("checkpoint list --json --dir {heap}"));
     let mut snooped = items(&checkpoints).filter_map(|it| it["snooped_percent"].as_u64());
     assert!(snooped.all(|share| share <= 100), "{checkpoints}");
-    let line = format!("run bank --stations 2 --transfers 1000 --json --dir {heap}");
+    let line = format!("demo bank --stations 2 --transfers 1000 --json --dir {heap}");
     let again = json(&line);
     assert_eq!(again["facts"]["transfers"], summary["facts"]["transfers"]);
 }
@@ -99,7 +99,7 @@ fn wordcount_matches_shell_pipeline() {
     let text = write_file(&dir, "text", words.join(" ").as_bytes());
     let out = dir.join("counts");
     verified(&format!(
-        "run wordcount {text} --chunk-bytes 4096 --out {out} --stations 2 --kill 1@0s --json"
+        "demo wordcount {text} --chunk-bytes 4096 --out {out} --stations 2 --kill 1@0s --json"
     ));
     let shell = format!("LC_ALL=C; tr -s '[:space:]' '\\n' <{text} | sed '/^$/d' | sort | uniq -c");
     let expected = assert_succeeds(std::process::Command::new("sh").args(["-c", &shell]));
@@ -108,7 +108,7 @@ fn wordcount_matches_shell_pipeline() {
 
 #[test]
 fn killed_station_restarts_with_same_number() {
-    let summary = json("run bank --stations 2 --transfers 3000 --json --kill 2@0s --timeout 60s");
+    let summary = json("demo bank --stations 2 --transfers 3000 --json --kill 2@0s --timeout 60s");
     let failure = &summary["failures"][0];
     assert_eq!(failure["member"], "station 2");
     assert_eq!(summary["restarts"]["stations"], serde_json::json!([0, 1]));
@@ -118,25 +118,26 @@ fn killed_station_restarts_with_same_number() {
 
 #[test]
 fn kill_scheduled_after_end_is_reported_as_skipped() {
-    let summary = json("run bank --stations 1 --transfers 10 --json --kill 1@59min");
+    let summary = json("demo bank --stations 1 --transfers 10 --json --kill 1@59min");
     assert_eq!(failure_count(&summary), 0);
     assert_eq!(items(&summary["kills_skipped"]).count(), 1);
 }
 
 #[test]
 fn usage_errors_are_reported() {
-    fails("run fly", 2, &["fly", "raytrace", "wordcount", "bank"]);
-    fails("run bank --wings 2", 2, &["--wings"]);
-    fails("run bank --stations 0", 2, &["stations"]);
-    let refused = output("run bank --kill 3@1s --stations 2");
+    fails("demo fly", 2, &["fly"]);
+    fails("run jacobi", 1, &["jacobi"]);
+    fails("demo bank --wings 2", 2, &["--wings"]);
+    fails("demo bank --stations 0", 2, &["stations"]);
+    let refused = output("demo bank --kill 3@1s --stations 2");
     assert_fails(&refused, 2, &["station 3", "1 to 2"]);
-    fails("run bank --kill soon", 2, &["soon", "2@1s"]);
-    fails("run wordcount /nonexistent", 1, &["/nonexistent"]);
+    fails("demo bank --kill soon", 2, &["soon", "2@1s"]);
+    fails("demo wordcount /nonexistent", 1, &["/nonexistent"]);
 }
 
 #[test]
 fn run_fails_after_timeout() {
-    let timed_out = output("run bank --transfers 1000000000 --timeout 300ms");
+    let timed_out = output("demo bank --transfers 1000000000 --timeout 300ms");
     assert_fails(&timed_out, 1, &["300.0 ms"]);
 }
 
@@ -144,7 +145,7 @@ fn run_fails_after_timeout() {
 fn page_server_startup_failure_ends_run() {
     let dir = Scratch::new();
     let dir = write_file(&dir, "file", b"no directory");
-    fails(&format!("run bank --dir {dir}"), 1, &["not a directory"]);
+    fails(&format!("demo bank --dir {dir}"), 1, &["not a directory"]);
 }
 
 #[test]
@@ -153,7 +154,7 @@ fn repeatedly_failing_station_ends_run() {
     fs::write(secret.path(), "0123456789abcdef0123456789abcdef").unwrap();
     let path = secret.path().display();
     let run = Member::start(&format!(
-        "run bank --transfers 1000000000 --timeout 60s --secret-file {path}"
+        "demo bank --transfers 1000000000 --timeout 60s --secret-file {path}"
     ));
     wait_for_members(run.pid(), 3);
     let station = find_member(run.pid(), "--station=1").unwrap();
@@ -172,7 +173,7 @@ fn repeatedly_failing_station_ends_run() {
 fn interrupted_run_leaves_no_processes_and_can_resume() {
     let temporary = Scratch::new();
     let heap = temporary.join("heap");
-    let line = format!("run bank --transfers 3000 --dir {heap}");
+    let line = format!("demo bank --transfers 3000 --dir {heap}");
     let run = Member::start(&line);
     wait_for_members(run.pid(), 3);
     let pid = run.pid();
@@ -187,7 +188,7 @@ fn interrupted_run_leaves_no_processes_and_can_resume() {
 #[test]
 fn interrupted_run_removes_temporary_directory() {
     let temporary = Scratch::new();
-    let mut command = plurix("run bank --transfers 1000000000 --quiet");
+    let mut command = plurix("demo bank --transfers 1000000000 --quiet");
     let mut run = command.env("TMPDIR", &*temporary).spawn().unwrap();
     let pid = rustix::process::Pid::from_child(&run);
     wait_for_members(pid, 3);
@@ -201,7 +202,7 @@ fn next_run_removes_only_stale_temporary_directories() {
     let temporary = Scratch::new();
     let count_dirs = || fs::read_dir(&*temporary).unwrap().count();
     let command = |transfers: u64| {
-        let mut command = plurix(&format!("run bank --stations 1 --transfers {transfers}"));
+        let mut command = plurix(&format!("demo bank --stations 1 --transfers {transfers}"));
         command.env("TMPDIR", &*temporary);
         command
     };
@@ -228,18 +229,18 @@ fn next_run_removes_only_stale_temporary_directories() {
 fn members_exit_when_supervisor_is_killed() {
     let temporary = Scratch::new();
     let heap = temporary.join("heap");
-    let run = Member::start(&format!("run bank --transfers 3000 --dir {heap}"));
+    let run = Member::start(&format!("demo bank --transfers 3000 --dir {heap}"));
     wait_for_members(run.pid(), 3);
     let pid = run.pid();
     run.stop_with(Signal::KILL);
     wait_for_members(pid, 0);
-    let line = format!("run bank --transfers 3000 --dir {heap} --json");
+    let line = format!("demo bank --transfers 3000 --dir {heap} --json");
     verified(&line);
 }
 
 #[test]
 fn closed_output_pipes_do_not_fail_run() {
-    let mut command = plurix("run bank --transfers 10 --json");
+    let mut command = plurix("demo bank --transfers 10 --json");
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut run = command.spawn().unwrap();
     drop((run.stdout.take(), run.stderr.take()));

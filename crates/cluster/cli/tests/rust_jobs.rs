@@ -124,7 +124,9 @@ struct Run {
 fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
     let output = Command::new("sh")
         .args(["-c", "printf $$ > launcher; exec \"$@\"", "sh"])
-        .args([env!("CARGO_BIN_EXE_plurix"), "run", "--timeout", "120s"])
+        .arg(env!("CARGO_BIN_EXE_plurix"))
+        .args(options.contains("--model").then_some("demo"))
+        .args(["run", "--timeout", "120s"])
         .args((!options.contains("--stations")).then(|| format!("--stations={WORKERS}")))
         .args(options.split_whitespace())
         .arg(std::env::current_exe().unwrap())

@@ -222,8 +222,8 @@ fn run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
         write_file(&dir, "slow", b"");
         let (heap, address) = (dir.join("heap"), format!("unix:{}", dir.join("socket")));
         let line = format!(
-            "run --dir {heap} --listen {address} --checkpoint-interval 60min --timeout 60s \
-             {program}"
+            "run --dir {heap} --server-option listen={address} --checkpoint-interval 60min \
+             --timeout 60s {program}"
         );
         let preempt = || {
             let run = Member::start(&line);

@@ -52,7 +52,7 @@ fn page_server_does_not_block_on_full_stdout() {
 #[test]
 fn stopped_station_does_not_block_others() {
     let run = Member::start(
-        "run bank --stations 3 --transfers 5000 --failure-timeout 300ms --timeout 60s",
+        "demo bank --stations 3 --transfers 5000 --failure-timeout 300ms --timeout 60s",
     );
     wait_for_members(run.pid(), 4);
     let stopped = find_member(run.pid(), "--station=1").unwrap();
@@ -103,7 +103,7 @@ fn station_works_again_after_30_second_stop() {
 
 #[test]
 fn run_replaces_stopped_station_and_page_server() {
-    let mut command = plurix("run bank --stations 2 --seconds 60 --failure-timeout 500ms");
+    let mut command = plurix("demo bank --stations 2 --seconds 60 --failure-timeout 500ms");
     let log = tempfile::NamedTempFile::new().unwrap();
     let mut run = command.stderr(log.reopen().unwrap()).spawn().unwrap();
     let supervisor = rustix::process::Pid::from_child(&run);

@@ -10,7 +10,7 @@ use crate::common::{
     wait_until, write_file,
 };
 
-const JACOBI: &str = "run jacobi --side 64 --iterations 100000000 --checkpoint-interval 100ms \
+const JACOBI: &str = "demo jacobi --side 64 --iterations 100000000 --checkpoint-interval 100ms \
                       --failure-timeout 1s";
 
 #[test]
@@ -58,7 +58,7 @@ fn an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
     let slow = write_file(&dir, "slow", b"");
     let leader = socket_address(&heap);
     let line = format!(
-        "run --dir {heap} --listen {leader} --checkpoint-interval 100ms --failure-timeout 1s \
+        "demo run --dir {heap} --listen {leader} --checkpoint-interval 100ms --failure-timeout 1s \
          --timeout 3min {program}"
     );
     let run = Member::start(&line);
@@ -81,7 +81,7 @@ fn a_run_whose_page_servers_cannot_elect_a_leader_is_refused() {
     let dir = Scratch::new();
     let (heap, moved) = (dir.join("heap"), dir.join("moved"));
     let run = |heap: &dyn std::fmt::Display, servers: u32| {
-        format!("run jacobi --side 64 --iterations 5 --dir {heap} --page-servers {servers}")
+        format!("demo jacobi --side 64 --iterations 5 --dir {heap} --page-servers {servers}")
     };
     text(&run(&heap, 3));
     for servers in [2, 5] {

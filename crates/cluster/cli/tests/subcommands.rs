@@ -38,14 +38,6 @@ fn every_command_has_examples_and_supports_json() {
 }
 
 #[test]
-fn short_help_of_run_fits_on_one_screen() {
-    let (short, long) = (text("run -h"), text("run --help"));
-    assert!(short.lines().count() <= 40, "{short}");
-    assert!(short.contains("--hosts") && !short.contains("--snoop"));
-    assert!(long.contains("--snoop"));
-}
-
-#[test]
 fn completions_cover_every_command() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = text(&format!("completions {shell}"));

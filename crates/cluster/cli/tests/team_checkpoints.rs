@@ -18,7 +18,7 @@ pub(crate) fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool)
 #[test]
 fn full_buffer_does_not_change_the_result() {
     // Each station modifies 8 MB between two checkpoints.
-    let line = "run jacobi --side 1000 --iterations 300 --json --timeout 3min \
+    let line = "demo jacobi --side 1000 --iterations 300 --json --timeout 3min \
                 --checkpoint-interval 10ms --checkpoint-buffer 1MiB --kill 2@300ms";
     for options in ["", "--model sequential", "--message-logging"] {
         verified(&format!("{line} {options}"));
@@ -29,7 +29,7 @@ fn full_buffer_does_not_change_the_result() {
 fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
     let dir = Scratch::new();
     let address = format!("unix:{}", dir.join("socket"));
-    let line = "run jacobi --side 400 --iterations 60000 --no-verify --json";
+    let line = "demo jacobi --side 400 --iterations 60000 --no-verify --json";
     let heap = dir.join("heap");
     // With a 60-minute interval, only the checkpoint that SIGTERM triggers can save any work.
     let persistent = format!("{line} --dir {heap} --listen {address} --checkpoint-interval 60min");
@@ -50,7 +50,7 @@ fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
 fn preempted_run_fails_if_its_final_backup_fails() {
     let dir = Scratch::new();
     let run = Member::start(&format!(
-        "run jacobi --side 64 --iterations 100000000 --dir {dir}/heap --backup-to /dev/null/backup"
+        "demo jacobi --side 64 --iterations 100000000 --dir {dir}/heap --backup-to /dev/null/backup"
     ));
     wait_for_timing(&format!("unix:{dir}/heap/socket"), |_| true);
     run.signal(Signal::TERM);
@@ -62,7 +62,7 @@ fn automatic_interval_follows_the_cost_and_is_shown() {
     let dir = Scratch::new();
     let address = format!("unix:{}", dir.join("socket"));
     let run = Member::start(&format!(
-        "run jacobi --side 2000 --iterations 100000000 --listen {address} --checkpoint-overhead 1%"
+        "demo jacobi --side 2000 --iterations 100000000 --listen {address} --checkpoint-overhead 1%"
     ));
     let timing = wait_for_timing(&address, |it| it["cost_ms"].as_u64() > Some(10));
     assert_eq!(

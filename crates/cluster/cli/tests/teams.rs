@@ -6,7 +6,7 @@ use crate::common::{Scratch, assert_fails, fails, json, output, verified};
 
 #[test]
 fn jacobi_result_is_unchanged_by_station_failures() {
-    let line = "run jacobi --side 400 --iterations 3000 --json --timeout 60s";
+    let line = "demo jacobi --side 400 --iterations 3000 --json --timeout 60s";
     let reference = json(&format!("{line} --stations 1"));
     let expected = (&reference["verified"], &reference["facts"]["checksum"]);
     assert_eq!(expected.0, true);
@@ -14,7 +14,7 @@ fn jacobi_result_is_unchanged_by_station_failures() {
     for extra_args in [
         "--stations 2 --kill 1@100ms",
         "--stations 2 --kill 2@100ms --kill server@50ms",
-        "--stations 2 --workers 2 --kill 1@80ms --kill 2@160ms",
+        "--stations 2 --threads 2 --kill 1@80ms --kill 2@160ms",
         "--stations 3 --kill 2@50ms --kill 3@100ms",
     ] {
         let run = json(&format!("{line} {extra_args}"));
@@ -29,13 +29,13 @@ fn jacobi_result_is_unchanged_by_station_failures() {
 
 #[test]
 fn a_station_runs_more_than_64_workers() {
-    let run = verified("run jacobi --side 200 --iterations 3 --stations 2 --workers 70 --json");
+    let run = verified("demo jacobi --side 200 --iterations 3 --stations 2 --threads 70 --json");
     assert_eq!(run["facts"]["workers"], 140);
 }
 
 #[test]
 fn jacobi_resumes_from_last_checkpoint() {
-    let line = "run jacobi --side 400 --iterations 1500 --json --timeout 3min";
+    let line = "demo jacobi --side 400 --iterations 1500 --json --timeout 3min";
     let expected = json(&format!("{line} --stations 1 --checkpoint none"));
     assert_eq!(expected["facts"]["checkpoints"], 0);
     let resumes = |extra_args: &str| {
@@ -55,7 +55,7 @@ fn jacobi_resumes_from_last_checkpoint() {
         "--stations 2 --kill 1@200ms",
         "--stations 2 --kill 2@200ms --kill server@100ms --checkpoint-interval 20ms",
         "--stations 3 --kill 1@150ms --kill 3@250ms --on-failure shrink",
-        "--stations 2 --workers 2 --kill 2@200ms --on-failure shrink",
+        "--stations 2 --threads 2 --kill 2@200ms --on-failure shrink",
     ] {
         resumes(extra_args);
     }
@@ -81,7 +81,7 @@ fn timed_out_run_resumes_from_last_checkpoint() {
         (48_000, 4_000),
         (200_000, 12_000),
     ] {
-        let line = format!("run jacobi --side 400 --iterations {iterations} --no-verify --json");
+        let line = format!("demo jacobi --side 400 --iterations {iterations} --no-verify --json");
         let heap = dir.join(iterations.to_string());
         let persistent = format!("{line} --checkpoint-interval 20ms --dir {heap}");
         let first = output(&format!("{persistent} --timeout {ms}ms"));
@@ -108,7 +108,7 @@ fn app_results_are_unchanged_by_station_failures() {
         "tsp --cities 14".to_owned(),
         format!("sort {keys} --generate 1000000 --out {sorted}"),
     ] {
-        let line = format!("run {app} --json --timeout 60s");
+        let line = format!("demo {app} --json --timeout 60s");
         let reference = json(&format!("{line} --stations 1"));
         let found =
             |run: &serde_json::Value| (run["verified"].clone(), run["facts"]["checksum"].clone());
@@ -116,7 +116,7 @@ fn app_results_are_unchanged_by_station_failures() {
         for extra_args in [
             "--stations 2",
             "--stations 2 --kill 1@20ms --kill 2@60ms",
-            "--stations 2 --workers 2 --kill 2@40ms",
+            "--stations 2 --threads 2 --kill 2@40ms",
         ] {
             let run = json(&format!("{line} {extra_args}"));
             assert_eq!(found(&run), found(&reference), "{app} {extra_args}: {run}");
@@ -130,8 +130,9 @@ fn rerun_of_finished_job_reports_stored_result() {
     let dir = Scratch::new();
     let path = |name: &str| dir.join(name).to_string();
     let (keys, sorted, heap) = (path("keys"), path("sorted"), path("heap"));
-    let line =
-        format!("run sort {keys} --generate 10000 --out {sorted} --dir {heap} --stations 2 --json");
+    let line = format!(
+        "demo sort {keys} --generate 10000 --out {sorted} --dir {heap} --stations 2 --json"
+    );
     let (first, again) = (json(&line), json(&line));
     assert_eq!(first["verified"], true);
     assert_eq!(first["facts"], again["facts"]);
@@ -143,6 +144,6 @@ fn rerun_of_finished_job_reports_stored_result() {
 
 #[test]
 fn invalid_team_options_are_rejected_up_front() {
-    fails("run jacobi --side 2", 1, &["2 for --side", "3 to"]);
-    fails("run jacobi --workers 0", 2, &["workers"]);
+    fails("demo jacobi --side 2", 1, &["2 for --side", "3 to"]);
+    fails("demo jacobi --threads 0", 2, &["--threads"]);
 }

@@ -37,7 +37,7 @@ fn trace_shows_incarnations_failures_terms_and_replays() {
     let dir = Scratch::new();
     let file = dir.join("run.json");
     verified(&format!(
-        "run bank --stations 2 --seconds 1 --kill 1@200ms --kill server@400ms --json \
+        "demo bank --stations 2 --seconds 1 --kill 1@200ms --kill server@400ms --json \
          --timeout 60s --timeline {file}"
     ));
     let events = events(&file);
@@ -64,7 +64,7 @@ fn svg_and_html_timelines_are_complete() {
     for (name, end) in [("run.svg", "</svg>\n"), ("run.html", "</html>\n")] {
         let file = dir.join(name);
         text(&format!(
-            "run bank --seconds 0.3 --kill 1@100ms --timeline {file}"
+            "demo bank --seconds 0.3 --kill 1@100ms --timeline {file}"
         ));
         let chart = fs::read_to_string(&file).unwrap();
         assert!(chart.ends_with(end), "{chart}");
@@ -77,13 +77,13 @@ fn svg_and_html_timelines_are_complete() {
 fn failed_or_interrupted_run_writes_timeline() {
     let dir = Scratch::new();
     let file = dir.join("failed.json");
-    let line = format!("run bank --transfers 1000000000 --timeout 700ms --timeline {file}");
+    let line = format!("demo bank --transfers 1000000000 --timeout 700ms --timeline {file}");
     fails(&line, 1, &["700.0 ms"]);
     assert_eq!(count(&events(&file), "X", "term 1"), 1);
 
     let file = dir.join("interrupted.json");
     let run = Member::start(&format!(
-        "run bank --chaos 59min --chaos-interval 100ms --timeline {file}"
+        "demo bank --chaos 59min --chaos-interval 100ms --timeline {file}"
     ));
     wait_for_members(run.pid(), 3);
     std::thread::sleep(std::time::Duration::from_millis(500));
@@ -112,13 +112,13 @@ fn page_server_and_station_write_own_timelines() {
 #[test]
 fn invalid_timeline_path_is_rejected_up_front() {
     for command in [
-        "run bank",
+        "demo bank",
         "page-server --dir heap",
         "station --join unix:/x",
     ] {
         let refused = output(&format!("{command} --timeline run.png"));
         assert_fails(&refused, 2, &["run.png", ".html", ".svg", ".json"]);
     }
-    let refused = output("run bank --timeline /nonexistent/run.json");
+    let refused = output("demo bank --timeline /nonexistent/run.json");
     assert_fails(&refused, 1, &["/nonexistent/run.json"]);
 }

@@ -22,7 +22,7 @@ fn running_team_counters_increase() {
     let heap = dir.join("heap");
     // This job runs until the test ends.
     let line = format!(
-        "run jacobi --side 300 --iterations 100000000 --stations 2 --workers 2 --no-verify --dir {heap}"
+        "demo jacobi --side 300 --iterations 100000000 --stations 2 --threads 2 --no-verify --dir {heap}"
     );
     let run = Member::start(&line);
     let poll = || {
@@ -91,7 +91,7 @@ fn station_local_statistics_are_shown() {
 fn finished_team_is_shown_as_finished() {
     let dir = Scratch::new();
     let heap = dir.join("heap");
-    let line = format!("run jacobi --side 100 --iterations 20 --stations 2 --json --dir {heap}");
+    let line = format!("demo jacobi --side 100 --iterations 20 --stations 2 --json --dir {heap}");
     verified(&line);
     let (_server, address) = Member::server(&heap, "");
     let overview = json(&format!("top {address} --once --json"));

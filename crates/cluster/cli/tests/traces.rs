@@ -28,7 +28,7 @@ fn trace_replays_on_every_model_and_survives_kill() {
         for team in [
             "--stations 1 --model weak",
             "--stations 2 --model sequential",
-            "--stations 2 --workers 2 --model transactional --kill 1@20ms",
+            "--stations 2 --threads 2 --model transactional --kill 1@20ms",
             "--stations 3 --model transactional",
             "--stations 5 --model sequential",
             "--stations 4 --model weak --checkpoint-interval 20ms --kill 2@60ms",
@@ -77,7 +77,7 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     // In each of six iterations, each of the four threads reads a page of its neighbor.
     let weak = &found["speeds"][0];
     assert!(weak["pages"].as_u64() >= Some(24), "{found}");
-    for team in ["--workers 2 --model weak", "--model transactional"] {
+    for team in ["--threads 2 --model weak", "--model transactional"] {
         verified(&format!("trace replay {trace} --stations 2 {team} --json"));
     }
 

@@ -9,7 +9,7 @@ use crate::common::{Member, PLURIX, Scratch, assert_fails, assert_succeeds, port
 
 const OWNER: u32 = 4711;
 const OTHER: u32 = 4712;
-const BANK: &str = "./plurix run bank --stations 1 --transfers 10";
+const BANK: &str = "./plurix demo bank --stations 1 --transfers 10";
 
 /// A working directory that both users can write to.
 struct Node(Scratch);

@@ -46,24 +46,6 @@ pub enum AppCommand {
 }
 
 impl AppCommand {
-    /// The names of all applications.
-    pub const NAMES: [&'static str; 14] = [
-        "raytrace",
-        "wordcount",
-        "bank",
-        "jacobi",
-        "sor",
-        "matmul",
-        "tsp",
-        "sort",
-        "lu",
-        "fft",
-        "radix",
-        "barnes",
-        "water",
-        "replay",
-    ];
-
     /// Returns the application's name.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -183,14 +165,12 @@ mod tests {
     }
 
     #[test]
-    fn subcommands_are_valid_and_match_names() {
+    fn subcommands_are_valid_and_have_examples() {
         let command = TestCli::command();
         command.clone().debug_assert();
         let about = command.get_about().unwrap().to_string();
         assert_eq!(about, "A parser that embeds the applications");
         let apps = || command.get_subcommands();
-        let names: Vec<_> = apps().map(|app| app.get_name()).collect();
-        assert_eq!(names, AppCommand::NAMES);
         assert!(apps().all(|app| app.get_after_help().is_some()));
     }
 

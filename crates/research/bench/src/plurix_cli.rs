@@ -40,7 +40,7 @@ pub(crate) fn compare_strategies(
 /// startup.
 pub(crate) fn run(plurix: &Path, arguments: &[String], stations: u32) -> Result<f64> {
     let output = Command::new(plurix)
-        .args(["run", "--json", "--stations"])
+        .args(["demo", "--json", "--stations"])
         .arg(stations.to_string())
         .args(arguments)
         .output()

@@ -9,6 +9,8 @@ pub const LOCAL: &str = "local";
 pub const HOSTS: &str = "hosts";
 /// The model of an executable for which Plurix chooses the protocol of each page.
 const ADAPTIVE: &str = "adaptive";
+/// The other models of an executable, which are values of `--invalidation`.
+const INVALIDATION_POLICIES: [&str; 2] = ["delayed", "immediate"];
 /// The strategy of non-blocking checkpoints with a page server on each station's host.
 const DISTRIBUTED: &str = "distributed";
 /// The variants of the transactional model that run with `--coherence invalidate`, as pairs of the
@@ -95,7 +97,7 @@ pub struct Context<'c> {
     pub executable: Option<&'c str>,
     /// The real hosts.
     pub hosts: &'c [String],
-    /// Further options of `plurix run`.
+    /// Further options of `plurix demo`.
     pub options: &'c [String],
 }
 
@@ -116,10 +118,9 @@ impl Configuration {
     pub(crate) fn is_supported(&self) -> bool {
         let has_pages = PAGE_MODELS.contains(&self.model.as_str());
         let is_executable = self.program.path.is_some();
-        let has_model = match self.model.as_str() {
-            "weak" | "sequential" => true,
-            model => (model == ADAPTIVE) == is_executable,
-        };
+        let is_for_executable =
+            self.model == ADAPTIVE || INVALIDATION_POLICIES.contains(&self.model.as_str());
+        let has_model = is_for_executable == is_executable;
         let has_checkpoints = match self.strategy() {
             None => self.faults == Faults::None,
             Some(DISTRIBUTED) => self.network != LOCAL && (has_pages || is_executable),
@@ -209,7 +210,8 @@ impl Configuration {
         }
         options.extend_from_slice(context.options);
         options.push("--json".to_owned());
-        let mut arguments = vec!["run".to_owned()];
+        let mut arguments = vec!["demo".to_owned()];
+        arguments.extend(context.executable.map(|_| "run".to_owned()));
         match context.executable {
             Some(path) => arguments.extend(options.into_iter().chain([path.into()]).chain(own)),
             None => arguments.extend([program.name.clone()].into_iter().chain(own).chain(options)),
@@ -242,6 +244,8 @@ impl Configuration {
             arguments.push("--model=transactional".to_owned());
             arguments.push("--coherence=invalidate".to_owned());
             arguments.push(format!("--station-checkpoints={policy}"));
+        } else if INVALIDATION_POLICIES.contains(&self.model.as_str()) {
+            arguments.push(format!("--invalidation={}", self.model));
         } else if self.model != ADAPTIVE {
             arguments.push(format!("--model={}", self.model));
         }

@@ -85,7 +85,8 @@ pub struct Study {
     pub programs: Vec<Program>,
     /// Consistency models, as for `--model`. `invalidate` is the transactional model with
     /// `--coherence invalidate`, and `invalidate-independent` adds
-    /// `--station-checkpoints independent`. For an executable, `adaptive` omits `--model`.
+    /// `--station-checkpoints independent`. An executable takes `adaptive` or a value of
+    /// `--invalidation`.
     pub models: Vec<String>,
     /// The team sizes to run with, in stations.
     pub stations: Vec<u32>,
@@ -140,7 +141,7 @@ fn default_precision() -> f64 {
 /// The placeholder for a program's size in its arguments.
 pub(crate) const SIZE: &str = "{n}";
 
-/// A program and its arguments for `plurix run`.
+/// A program and its arguments for `plurix demo`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
@@ -186,7 +187,7 @@ impl Plan {
     }
 
     /// Replaces the studies' networks by `count` real hosts, and drops the larger teams. Studies
-    /// with failures or snooping stay emulated, because `plurix run --hosts` supports neither.
+    /// with failures or snooping stay emulated, because `plurix demo --hosts` supports neither.
     ///
     /// # Errors
     /// [`PlanError::TooFewHosts`] if a study would have no team left, and

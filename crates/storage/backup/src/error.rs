@@ -49,13 +49,13 @@ pub enum BackupError {
     /// An older timeline was still written to after the latest one started.
     #[error(
         "the newest backup is ambiguous: timelines {} have diverged and were written concurrently; \
-         compare them with --list and choose one with --timeline",
+         compare them with --list and choose one with --timeline-id",
         list(.0)
     )]
     Diverged(Vec<Timeline>),
     /// Several timelines have different checkpoints with the requested number.
     #[error(
-        "checkpoint {checkpoint} differs between timelines {}; choose one with --timeline",
+        "checkpoint {checkpoint} differs between timelines {}; choose one with --timeline-id",
         list(timelines)
     )]
     AmbiguousCheckpoint {
@@ -67,7 +67,7 @@ pub enum BackupError {
     /// The selected backup is incomplete or corrupt.
     #[error(
         "cannot restore checkpoint {checkpoint} of timeline {timeline}: {problems}; \
-         find a complete backup with --list and choose it with --checkpoint"
+         find a complete backup with --list and choose it with --checkpoint-id"
     )]
     Unusable {
         /// The checkpoint's number.

@@ -1,14 +1,13 @@
 //! Top-level command-line definition and parsing.
 
-mod executable;
 mod help;
+mod job;
 pub(crate) mod man_and_completions;
-#[cfg(test)]
+#[cfg(all(test, feature = "research"))]
 mod reference;
 
 use std::any::TypeId;
 use std::ffi::OsString;
-use std::path::Path;
 use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -20,15 +19,13 @@ use crate::client::args::QueryArgs;
 use crate::logging::LogArgs;
 use crate::{
     EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore, run,
-    shutdown, station, status, tasks, top,
+    shutdown, station, status, tasks, test_team, top,
 };
 
 const EXAMPLES: &str = "\
 Examples:
   plurix run --dir job ./solver input.dat
       Run any program with checkpoints; after a crash or a reboot, the same command resumes it
-  plurix run raytrace --stations 3 --kill 2@1s --out balls.png
-      Start a local cluster, and kill station 2 after one second to demonstrate recovery
   plurix run --hosts a,b,c ./program
       Run a program on three hosts over SSH, tolerating the failure of any one of them
   plurix page-server --dir heap --listen 0.0.0.0:7700 --keys keys
@@ -51,19 +48,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Start a cluster on this machine or on several hosts, and run a program on it.
-    #[command(
-        after_help = run::EXAMPLES,
-        override_usage = "plurix run [OPTIONS] <PROGRAM> [ARGUMENTS]...\n       \
-                          plurix run [OPTIONS] <APP> [APP OPTIONS]",
-        subcommand_value_name = "APP",
-        subcommand_help_heading = "Apps"
-    )]
-    Run {
-        #[command(subcommand)]
-        app: run::Workload,
-        #[command(flatten)]
-        options: Box<run::Options>,
-    },
+    Run(Box<job::Job>),
     /// Run a page server, which orders commits, serves pages and stores the heap.
     PageServer(Box<page_server::Options>),
     /// Run a station, a compute process that executes tasks and jobs.
@@ -90,20 +75,9 @@ pub(crate) enum Command {
     Drain(drain::DrainOptions),
     /// Add a host to a running job, and move stations to it.
     AddHost(drain::AddOptions),
-    /// Benchmark consistency models and checkpoint strategies, and write a report.
-    #[cfg(feature = "research")]
-    Compare(crate::compare::Options),
-    /// Record memory accesses, and replay them on a real or simulated cluster.
-    #[command(subcommand)]
-    #[cfg(feature = "research")]
-    Trace(crate::trace::Command),
-    /// Omitted from this build; rebuild with --features research.
-    #[cfg(not(feature = "research"))]
-    #[command(name = "trace", alias = "compare")]
-    Omitted {
-        #[arg(allow_hyphen_values = true, hide = true)]
-        _arguments: Vec<OsString>,
-    },
+    #[cfg(feature = "demo")]
+    #[command(flatten)]
+    Research(Box<crate::research::Command>),
     /// Shut down a page server and its stations gracefully.
     Shutdown(shutdown::Options),
     /// Submit an executable as a job and print the job number.
@@ -124,6 +98,9 @@ pub(crate) enum Command {
     /// Supervise one host of `plurix run --hosts`.
     #[command(hide = true)]
     Agent(run::hosts::agent::Options),
+    /// Run the test team of `plurix doctor`.
+    #[command(hide = true)]
+    TestTeam(test_team::Options),
 }
 
 /// Returns the clap definition of the `plurix` command.
@@ -155,19 +132,15 @@ fn accept_any_socket_path(command: clap::Command) -> clap::Command {
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<(Command, LogArgs, ArgMatches), ExitCode> {
-    let mut cli = definition();
-    let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    executable::insert_program_subcommand(&cli, &mut arguments);
-    if arguments.ends_with(&["run".into(), "-h".into()]) {
-        cli = help::shorten_run(cli);
-    }
-    let parsed = cli.try_get_matches_from(arguments).and_then(|mut matches| {
-        let parsed = Arguments::from_arg_matches(&matches)?;
-        while let Some((_, inner)) = matches.remove_subcommand() {
-            matches = inner;
-        }
-        Ok((parsed.command, parsed.logging, matches))
-    });
+    let parsed = definition()
+        .try_get_matches_from(arguments)
+        .and_then(|mut matches| {
+            let parsed = Arguments::from_arg_matches(&matches)?;
+            while let Some((_, inner)) = matches.remove_subcommand() {
+                matches = inner;
+            }
+            Ok((parsed.command, parsed.logging, matches))
+        });
     parsed.map_err(|error| {
         if let Some(message) = explain_run_error(&error) {
             output::eprint_line(format_args!("error: {message}"));
@@ -181,27 +154,21 @@ pub(crate) fn parse(
     })
 }
 
-/// Returns a better message than clap's for an unknown app or a misplaced team option.
+/// Returns a better message than clap's for an option that belongs to another command.
 fn explain_run_error(error: &clap::Error) -> Option<String> {
     let context = |kind| error.get(kind).map(ContextValue::to_string);
-    context(ContextKind::Usage).filter(|usage| usage.contains("plurix run"))?;
-    if error.kind() == ErrorKind::UnknownArgument {
-        let option = context(ContextKind::InvalidArg)?;
-        return matches!(&*option, "--message-logging" | "--block-size").then(|| {
-            format!("{option} requires a built-in team such as jacobi, and must follow its name")
-        });
+    let is_unknown = error.kind() == ErrorKind::UnknownArgument;
+    let option = context(ContextKind::InvalidArg).filter(|_| is_unknown)?;
+    let usage = context(ContextKind::Usage)?;
+    let is_run = usage.contains("plurix run");
+    if (is_run || usage.contains("plurix demo"))
+        && matches!(&*option, "--message-logging" | "--block-size")
+    {
+        return Some(format!(
+            "{option} must follow the name of a built-in team, as in 'plurix demo jacobi {option}'"
+        ));
     }
-    let is_unknown_app = error.kind() == ErrorKind::InvalidSubcommand;
-    let app = context(ContextKind::InvalidSubcommand).filter(|_| is_unknown_app)?;
-    let apps = run::Workload::names().join(", ");
-    Some(if Path::new(&app).is_file() {
-        format!("unknown app '{app}'; to run the file of that name, use './{app}'")
-    } else {
-        format!(
-            "unknown app '{app}', and no such program in PATH; available apps: {apps} (see 'plurix \
-             run --help')"
-        )
-    })
+    job::explain_rejected(&option).filter(|_| is_run)
 }
 
 #[cfg(test)]
@@ -216,12 +183,9 @@ mod tests {
     fn everything_after_an_executable_belongs_to_it() {
         for start in [
             "run",
-            "run program",
             "run --",
-            "--log info run --dir a/b --model=weak -q --workers 2",
-            "run --restore",
-            "run --restore 3",
-            "run --restore --dir a/b",
+            "--log info run --dir a/b -q --workers 2",
+            "run --server-option restore",
             "submit --join a:1",
         ] {
             let program = ["./a", "--json", "-q", "--", "--stations", "x", "--help"];
@@ -242,28 +206,45 @@ mod tests {
         cli.debug_assert();
     }
 
-    #[test]
-    fn run_options_are_accepted_before_and_after_the_app() {
-        for line in [
-            "plurix run --stations 3 --kill 2@1s bank",
-            "plurix run bank --stations 3 --kill 2@1s",
-        ] {
-            let (Command::Run { app, options }, ..) = parse_line(line) else {
-                panic!("{line}")
-            };
-            let found = (app.name(), options.stations, options.kill.len());
-            assert_eq!(found, ("bank", 3, 1));
+    fn parse_job(line: &str) -> job::Job {
+        match parse_line(line).0 {
+            Command::Run(job) => *job,
+            other => panic!("{other:?}"),
         }
     }
 
     #[test]
+    fn run_has_at_most_25_options_and_hides_none() {
+        let mut cli = definition();
+        cli.build();
+        let run = cli.find_subcommand_mut("run").unwrap();
+        let help = run.render_long_help().to_string();
+        let names = Vec::from_iter(run.get_arguments().filter_map(clap::Arg::get_long));
+        assert!(names.len() <= 25, "{names:?}");
+        for name in names {
+            assert!(help.contains(&format!(" --{name}")), "{name}");
+        }
+        let short = run.render_help().to_string();
+        assert!(short.lines().count() <= 40, "{short}");
+    }
+
+    #[test]
+    fn run_keeps_lists_flags_and_the_programs_arguments() {
+        let job = parse_job("plurix run --kill 1@1s --kill 2@2s --hosts a,b -q sort -- --json");
+        assert_eq!(job.program.command, ["sort", "--", "--json"]);
+        assert!(job.matches.get_raw("kill").unwrap().eq(["1@1s", "2@2s"]));
+        assert!(job.matches.get_raw("hosts").unwrap().eq(["a", "b"]));
+        assert!(job.matches.get_flag("quiet") && !job.matches.get_flag("json"));
+    }
+
+    #[test]
     fn run_forwards_member_options() {
-        let line =
-            "plurix run --log info --checkpoint-interval 64MiB bank --preload --keys k --restore";
-        let forwarded = run::options::ForwardedArgs::from_matches(&parse_line(line).2);
+        let line = "plurix --log info run --checkpoint-interval 1s --server-option preload \
+                    --server-option keys=k --server-option restore ./a";
+        let forwarded = run::options::ForwardedArgs::from_matches(&parse_job(line).matches);
         assert_eq!(
             forwarded.settings,
-            ["--keys=k", "--checkpoint-interval=64MiB", "--preload"]
+            ["--keys=k", "--checkpoint-interval=1s", "--preload"]
         );
         assert_eq!(forwarded.security, ["--keys=k"]);
         assert_eq!(forwarded.restore, ["--restore=newest"]);
@@ -276,7 +257,10 @@ mod tests {
             "plurix",
             "plurix fly",
             "plurix run",
-            "plurix run fly",
+            "plurix demo fly",
+            "plurix run --chaos 1s ./program",
+            "plurix run --server-option chaos=1s ./program",
+            "plurix run --server-option heap-bytes=many ./program",
             "plurix run --fly ./program",
             "plurix status",
             "plurix top",

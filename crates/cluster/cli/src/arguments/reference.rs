@@ -1,13 +1,13 @@
 //! Generates the guide's command reference from the clap definition, and checks that it is current.
 
 use clap::{Arg, Args, Command};
-use plurix_apps::team::TeamArguments;
 
 use super::help::GROUPS;
 use crate::backup::BackupArgs;
 use crate::client::args::SecurityArgs;
 use crate::executable::StartOptions;
 use crate::logging::LogArgs;
+use crate::research::TeamArguments;
 use crate::run;
 use crate::server_settings::ServerSettings;
 
@@ -107,7 +107,7 @@ fn section(command: &Command, parent: &Command, shared: &[Shared]) -> String {
         let apps = inner.map(Command::get_name).collect::<Vec<_>>().join(", ");
         let note = wrap(&format!(
             "The apps that can be recorded are {apps}. Each takes its own options, as under \
-             `plurix run`, and `--workers <N>` for the number of threads."
+             `plurix demo`, and `--workers <N>` for the number of threads."
         ));
         return format!("{text}\n{note}");
     }
@@ -119,7 +119,7 @@ fn generate() -> String {
     cli.build();
     // List each group before the groups that it contains, so that the larger group is linked.
     let shared = [
-        shared::<run::Options>("Run options"),
+        shared::<run::Options>("Demo options"),
         shared::<StartOptions>("Job options"),
         shared::<TeamArguments>("Team options"),
         shared::<ServerSettings>("Page server options"),

@@ -23,9 +23,10 @@ use plurix_jobs::{
 use delivery::Delivery;
 use inputs::Inputs;
 use native::Native;
-pub(crate) use options::{Options, StartOptions, search_path};
+pub(crate) use options::{Options, StartOptions};
 
-pub(crate) const NAME: &str = "program";
+/// The heap root of the [`JobRecord`].
+const NAME: &str = "program";
 
 /// The heap record that identifies the job of this run.
 #[plain]

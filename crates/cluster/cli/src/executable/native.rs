@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use plurix::team::Consistency;
 use plurix::{Station, Transaction};
 use plurix_jobs::Submission;
 use plurix_jobs::app::AppError;
@@ -14,7 +13,7 @@ use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input, Invalidation
 pub(crate) use plurix_native::{TEST_PROGRAM, redirect_stop_signals, run_worker};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
-use super::StartOptions;
+use super::options::{InvalidationPolicy, StartOptions};
 use crate::output;
 use crate::signals::IS_STOPPING;
 
@@ -60,10 +59,12 @@ impl Native {
             holds_output: start.hold_output,
             is_temporary: start.is_temporary,
             is_profiling: start.profile,
-            always_distributes: start.always_distribute || start.profile || start.model.is_some(),
-            invalidation: match start.model {
-                Some(Consistency::Weak) => Invalidation::Delayed,
-                Some(_) => Invalidation::Immediate,
+            always_distributes: start.always_distribute
+                || start.profile
+                || start.invalidation.is_some(),
+            invalidation: match start.invalidation {
+                Some(InvalidationPolicy::Delayed) => Invalidation::Delayed,
+                Some(InvalidationPolicy::Immediate) => Invalidation::Immediate,
                 None => Invalidation::Adaptive,
             },
         };

@@ -11,21 +11,8 @@ use rustix::fs::{Access, access};
 use super::native::Native;
 use super::{stdin, to_app_error};
 
-const EXAMPLES: &str = "\
-Examples:
-  plurix run --dir job pigz -k data.tar
-      (any executable runs unmodified, on one station)
-  OMP_NUM_THREADS=8 plurix run --hosts a,b,c,d --stations 4 ./solver
-      (its threads are distributed over four stations)
-  plurix run --stations 2 --kill 2@1s ./barnes < input
-  plurix run --stations 3 target/release/life 1024 2000
-      (a Rust program that calls plurix::team::launch)
-
-Plurix's options come before the program. All arguments after the program are passed to it.";
-
 /// Options for running an executable.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
-#[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     /// The job's configuration.
     #[command(flatten)]
@@ -45,10 +32,13 @@ pub(crate) struct Options {
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct StartOptions {
     /// Consistency model: weak, sequential or transactional. It applies to all regions of a
-    /// Rust program [default: as the program chooses]. For an unmodified executable, weak delays
-    /// every invalidation and sequential none [default: chosen for each page]
+    /// Rust program [default: as the program chooses]
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<Consistency>,
+    /// Unmodified executables only: when a station stops reading a page that another one writes.
+    /// Implies --always-distribute [default: chosen for each page]
+    #[arg(long, value_name = "POLICY")]
+    pub(crate) invalidation: Option<InvalidationPolicy>,
     /// Number of worker processes [default: one per station]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) workers: Option<u16>,
@@ -61,7 +51,7 @@ pub(crate) struct StartOptions {
     #[arg(long)]
     pub(crate) profile: bool,
     /// Unmodified executables only: leave the threads on all stations, even while they communicate
-    /// so much that one station would be faster. Implied by --model and --profile
+    /// so much that one station would be faster. Implied by --profile
     #[arg(long)]
     pub(crate) always_distribute: bool,
     /// The value of `--stations`, if it was given.
@@ -75,18 +65,22 @@ pub(crate) struct StartOptions {
     pub(crate) may_resume: bool,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum InvalidationPolicy {
+    Delayed,
+    Immediate,
+}
+
 impl StartOptions {
     /// Rejects options that are not supported for programs in `language`.
     fn check(&self, language: Language) -> Result<(), AppError> {
         let text = match language {
-            Language::Native
-                if !matches!(
-                    self.model,
-                    None | Some(Consistency::Weak | Consistency::Sequential)
-                ) =>
-            {
-                "--model of an unmodified executable must be weak or sequential; omit it to let Plurix \
-                 choose for each page"
+            Language::Native if self.model.is_some() => {
+                "--model applies only to programs that are linked with Plurix; for an unmodified \
+                 executable, see --invalidation"
+            }
+            Language::Rust if self.invalidation.is_some() => {
+                "--invalidation applies only to executables that are not linked with Plurix"
             }
             Language::Rust if self.profile => {
                 "--profile applies only to executables that are not linked with Plurix; use \
@@ -150,7 +144,7 @@ impl StartOptions {
 }
 
 /// Looks for the program `name` in `PATH`, as a shell does.
-pub(crate) fn search_path(name: &OsStr) -> Option<PathBuf> {
+fn search_path(name: &OsStr) -> Option<PathBuf> {
     let directories =
         std::env::var_os("PATH").filter(|_| !name.as_encoded_bytes().contains(&b'/'))?;
     let mut candidates = std::env::split_paths(&directories).map(|it| it.join(name));

@@ -101,7 +101,7 @@ fn assert_survives(victims: [usize; 2]) {
         };
         let run = || lose_hosts(&cluster, victims, iterations);
         if let Some(summary) = std::thread::scope(|scope| scope.spawn(run).join().unwrap()) {
-            let expected = json(&format!("run {JACOBI} {iterations} --stations 1"));
+            let expected = json(&format!("demo {JACOBI} {iterations} --stations 1"));
             assert_eq!(summary["facts"]["checksum"], expected["facts"]["checksum"]);
             assert!(summary["facts"]["first_phase"].as_u64() > Some(0));
             return;

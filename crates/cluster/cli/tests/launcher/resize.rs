@@ -31,7 +31,7 @@ impl Stencil {
         let starting = write_file(dir, "starting", b"");
         let options = "--dir job --team-checkpoint-interval 1h";
         let run = run(&format!(
-            "{options} --workers 4 {}",
+            "{options} run --workers 4 {}",
             stencil(dir, STEPS, 500)
         ));
         wait_until("the program to start", || !starting.exists());
@@ -129,7 +129,7 @@ fn a_host_with_a_new_address_joins_over_ssh() {
     let command = |line: &str| cluster.command(cluster.network.switch(), line);
     let start = |line: &str| {
         let hosts = "--hosts node0,node1,node2 --stations 4";
-        Launcher::spawn(command(&format!("run {hosts} {line}")))
+        Launcher::spawn(command(&format!("demo {hosts} {line}")))
     };
     let job = Stencil::start(cluster.network.dir(), start);
     let report = json_of(command("add-host node3 --via node1 --dir job --json"));

@@ -41,7 +41,7 @@ impl Hosts {
     }
 
     pub(super) fn run(&self, arguments: &str) -> Launcher {
-        Launcher::spawn(self.command(&format!("run {arguments}")))
+        Launcher::spawn(self.command(&format!("demo {arguments}")))
     }
 
     /// Returns a `plurix` command that uses the fake remote shell.
@@ -78,7 +78,7 @@ fn options_that_cannot_work_on_several_hosts_are_refused() {
         ("--hostfile /no/such/file", "/no/such/file"),
         ("--ssh rsh", "--hosts"),
     ] {
-        fails(&format!("run jacobi {options}"), 2, &[named]);
+        fails(&format!("demo jacobi {options}"), 2, &[named]);
     }
 }
 
@@ -227,7 +227,7 @@ fn final_backup_includes_the_shards_of_store_only_servers() {
     let dir = dir_of(&line);
     fs::remove_dir_all(&dir).unwrap();
     text(&format!("restore --from {dir}.backup --dir {dir}"));
-    let mut resumed = plurix(&format!("run {line} --stations 3"));
+    let mut resumed = plurix(&format!("demo {line} --stations 3"));
     resumed.current_dir(&*hosts.dir);
     let summary = Launcher::spawn(resumed).summary();
     assert!(summary["facts"]["first_phase"].as_u64() > Some(0));

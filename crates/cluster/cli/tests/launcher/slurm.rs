@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
+use crate::common::job;
 use crate::common::network::{Host, Network};
 use crate::common::signals::{process_tree, signal_all};
 use crate::common::{
@@ -107,7 +108,8 @@ fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     };
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/slurm/plurix.sbatch");
     let mut sbatch = slurm.client("sbatch", "--output=batch.out --error=batch.err");
-    sbatch.arg(script).args(JACOBI.split(' ')).arg("20");
+    let job = format!("--json {} fill 4 x", job::program());
+    sbatch.arg(script).args(job.split(' '));
     assert!(sbatch.output().unwrap().status.success());
     wait_until("the end of the batch job", || {
         let jobs = slurm.client("squeue", "--noheader").output().unwrap();
@@ -117,14 +119,14 @@ fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let read = |name| fs::read_to_string(slurm.network.dir().join(name)).unwrap();
     let sample = serde_json::from_str::<Value>(&read("batch.out"));
     let sample = sample.unwrap_or_else(|_| panic!("{}", read("batch.err")));
-    assert_eq!(sample["verified"], true);
+    assert_eq!(sample["facts"]["output"], "filled\nx\n");
     assert_eq!(sample["stations"], NODES);
     assert_clean(&slurm.tmp());
 
     let allocate = format!("--nodes={NODES} --no-kill --no-shell");
     assert_succeeds(&mut slurm.client("salloc", &allocate));
     let launch = |line: &str| {
-        let mut command = slurm.client(PLURIX, &format!("run {line}"));
+        let mut command = slurm.client(PLURIX, &format!("demo {line}"));
         command.env("SLURM_JOB_ID", "2");
         command.env("SLURM_JOB_NODELIST", "node[0-3]");
         Launcher::spawn(command)

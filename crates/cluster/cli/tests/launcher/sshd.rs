@@ -79,7 +79,7 @@ impl Cluster {
     /// Starts `plurix run` for all hosts on the machine `from`.
     pub(super) fn run(&self, from: &Host, arguments: &str) -> Launcher {
         let hosts = "node0,root@node1,node2,node3";
-        Launcher::spawn(self.command(from, &format!("run --hosts {hosts} {arguments}")))
+        Launcher::spawn(self.command(from, &format!("demo --hosts {hosts} {arguments}")))
     }
 
     /// Returns a `plurix` command for the machine `from` that can reach the hosts with `ssh`.

@@ -182,8 +182,13 @@ fn atomics_have_no_forbidden_outcomes() {
     };
     let native = sandbox.native("../litmus");
     assert_eq!(native.text().matches(": 0 forbidden").count(), 6);
-    for options in ["2", "4", "2 --model weak", "2 --model sequential"] {
-        let outcome = sandbox.native(&format!("$PLURIX run {ON} {options} ../litmus"));
+    for options in [
+        "2",
+        "4",
+        "2 --invalidation delayed",
+        "2 --invalidation immediate",
+    ] {
+        let outcome = sandbox.native(&format!("$PLURIX demo run {ON} {options} ../litmus"));
         outcome.assert_equals(&native);
         assert!(!outcome.log.contains("one station"), "{}", outcome.log);
     }
@@ -194,7 +199,9 @@ fn interrupted_writes_and_cpu_timers_behave_as_in_a_native_run() {
     let Some(sandbox) = Sandbox::with_program("deputies.c", "") else {
         return;
     };
-    let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 --checkpoint none ../deputies"));
+    let outcome = sandbox.native(&format!(
+        "$PLURIX run {ON} 2 --server-option checkpoint=none ../deputies"
+    ));
     outcome.assert_equals(&sandbox.native("../deputies"));
     assert_contains(&outcome.log, "has a timer for CPU time");
 }

@@ -33,7 +33,9 @@ fn all_changes_are_undone_without_a_checkpoint() {
     };
     let setup = "echo 5 >total; echo old >log; echo old >out.txt;";
     sandbox.release(1);
-    let mut run = sandbox.start(&format!("{setup} $PLURIX run --checkpoint none ../files"));
+    let mut run = sandbox.start(&format!(
+        "{setup} $PLURIX run --server-option checkpoint=none ../files"
+    ));
     run.wait_for_log("point 2");
     assert!(run.kill_program());
     sandbox.release(2);
@@ -149,7 +151,8 @@ fn interrupted_job_without_a_directory_leaves_no_backups() {
     let Some(sandbox) = Sandbox::with_program("files.c", "") else {
         return;
     };
-    let mut run = sandbox.start("exec $PLURIX run --checkpoint none ../files directories");
+    let mut run =
+        sandbox.start("exec $PLURIX run --server-option checkpoint=none ../files directories");
     run.wait_for_log("point 1");
     run.signal(Signal::INT);
     let outcome = run.finish();

@@ -122,7 +122,11 @@ impl Sandbox {
 
     fn command_on(&self, cluster: &Cluster, hosts: &str, program: &str) -> Command {
         let (local, heap) = (self.shell("job", ""), self.0.join("heap"));
-        let line = format!("run --hosts {hosts} --dir {heap} --checkpoint-interval 50ms {program}");
+        let mut line = format!("run --hosts {hosts} --dir {heap} ");
+        if !program.contains("--checkpoint-interval") {
+            line += "--checkpoint-interval 50ms ";
+        }
+        line += program;
         let mut command = cluster.command(cluster.network.switch(), &line);
         command
             .current_dir(local.get_current_dir().unwrap())

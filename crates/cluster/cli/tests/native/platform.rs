@@ -24,7 +24,7 @@ fn teams_run_without_optional_kernel_features() {
         &format!("UFFDIO_COPY,UFFDIO_ZEROPAGE,{OPTIMIZATIONS}"),
     ] {
         let outcome = sandbox.native(&format!(
-            "../without {features} $PLURIX run jacobi --side 100 --iterations 20 --stations 2 \
+            "../without {features} $PLURIX demo jacobi --side 100 --iterations 20 --stations 2 \
              --json"
         ));
         assert_eq!(outcome.code, Some(0), "{features}: {}", outcome.log);

@@ -144,11 +144,7 @@ fn unsupported_commands_are_refused_with_a_remedy() {
         ("cp /bin/true a; chmod u+s a; $PLURIX run ./a", 1, "setuid"),
         ("echo '#!/bin/sh' >b; $PLURIX run ./b", 1, "interpreter"),
         ("$PLURIX run cat /dev/fd/63", 1, "process substitution"),
-        (
-            "$PLURIX run --model transactional true",
-            2,
-            "weak or sequential",
-        ),
+        ("$PLURIX demo run --model weak true", 2, "--invalidation"),
         ("$PLURIX run --dir heap ./missing", 1, "missing"),
         (
             "unshare --map-root-user sh -c 'echo 0 >/proc/sys/user/max_pid_namespaces; $PLURIX run \

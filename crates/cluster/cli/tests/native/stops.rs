@@ -76,7 +76,7 @@ fn the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
     else {
         return;
     };
-    let start = || sandbox.start_on(&cluster, "--team-checkpoint-interval 1h ../stops handler");
+    let start = || sandbox.start_on(&cluster, "--checkpoint-interval 1h ../stops handler");
     let shut_down = |run: &Run<'_>, is_all: bool| {
         let program = run.program().unwrap();
         for host in cluster.network.hosts() {

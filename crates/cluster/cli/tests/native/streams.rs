@@ -113,3 +113,11 @@ fn paused_checkpoints_are_reported_and_signals_are_forwarded() {
     run.signal(Signal::USR1);
     assert_contains(run.finish().text(), "0 items");
 }
+
+#[test]
+fn a_program_with_the_name_of_a_demo_runs_and_is_reported_by_name() {
+    let outcome = Sandbox::new().native("seq 3 >lines; $PLURIX run --json sort -r lines");
+    let summary: serde_json::Value = serde_json::from_str(outcome.text()).expect(&outcome.log);
+    assert_eq!(summary["program"], "sort");
+    assert_eq!(summary["facts"]["output"], "3\n2\n1\n");
+}

@@ -188,7 +188,7 @@ fn backups_do_not_exhaust_space_or_inodes() {
     };
     let native = sandbox.native(&format!("{FILL} ../undo convert"));
     for limit in ["size=23000k", "nr_inodes=23"] {
-        for (option, is_protected) in [("", true), ("--checkpoint none", false)] {
+        for (option, is_protected) in [("", true), ("--server-option checkpoint=none", false)] {
             let script = format!("mount -t tmpfs -o {limit} tmpfs $0");
             let Some(_disk) = Mount::new(&sandbox, "job", &script) else {
                 return;

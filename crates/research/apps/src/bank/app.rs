@@ -31,10 +31,10 @@ const AUDIT_INTERVAL: u64 = 1000;
 /// Options of the `bank` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run bank --stations 3 --kill 2@1s
-  plurix run bank --stations 4 --accounts 10 --clients 16       (nearly every transfer conflicts)
-  plurix run bank --stations 2 --accounts 100000 --transfers 10000
-  plurix run bank --stations 3 --seconds 30")]
+  plurix demo bank --stations 3 --kill 2@1s
+  plurix demo bank --stations 4 --accounts 10 --clients 16       (nearly every transfer conflicts)
+  plurix demo bank --stations 2 --accounts 100000 --transfers 10000
+  plurix demo bank --stations 3 --seconds 30")]
 pub struct Options {
     /// Number of accounts, at least 2; fewer accounts cause more conflicts
     #[arg(long, value_name = "N", default_value_t = 1000,

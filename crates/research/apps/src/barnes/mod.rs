@@ -33,8 +33,8 @@ type Vector = [f64; 3];
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run barnes --stations 2
-  plurix run barnes --stations 2 --workers 2 --bodies 100000 --steps 20 --kill 1@1s
+  plurix demo barnes --stations 2
+  plurix demo barnes --stations 2 --threads 2 --bodies 100000 --steps 20 --kill 1@1s
 
 The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct BarnesOptions {

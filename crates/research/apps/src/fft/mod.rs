@@ -26,8 +26,8 @@ use kernel::Complex;
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run fft --stations 2
-  plurix run fft --stations 2 --workers 2 --log-points 22 --kill 1@300ms
+  plurix demo fft --stations 2
+  plurix demo fft --stations 2 --threads 2 --log-points 22 --kill 1@300ms
 
 The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct FftOptions {

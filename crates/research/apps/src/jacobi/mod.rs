@@ -31,9 +31,9 @@ pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run jacobi --stations 2
-  plurix run jacobi --stations 2 --workers 2 --kill 1@1s --iterations 2000
-  plurix run jacobi --stations 3 --side 4096 --no-verify
+  plurix demo jacobi --stations 2
+  plurix demo jacobi --stations 2 --threads 2 --kill 1@1s --iterations 2000
+  plurix demo jacobi --stations 3 --side 4096 --no-verify
 
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct JacobiOptions {

@@ -31,8 +31,8 @@ use crate::team::{SyntheticProgram, checksum};
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run lu --stations 2
-  plurix run lu --stations 2 --workers 2 --side 4096 --block 32 --kill 1@1s
+  plurix demo lu --stations 2
+  plurix demo lu --stations 2 --threads 2 --side 4096 --block 32 --kill 1@1s
 
 The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct LuOptions {

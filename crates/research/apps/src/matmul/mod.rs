@@ -31,8 +31,8 @@ use crate::team::{SyntheticProgram, checksum};
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run matmul --stations 2
-  plurix run matmul --stations 2 --workers 2 --side 4096 --kill 1@1s
+  plurix demo matmul --stations 2
+  plurix demo matmul --stations 2 --threads 2 --side 4096 --kill 1@1s
 
 The workers verify the product with Freivalds' algorithm, which misses an error with a probability
 of at most 1 in 65536. The check is cheap and runs even with --no-verify.

@@ -25,8 +25,8 @@ use crate::team::{SyntheticProgram, checksum};
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run radix --stations 2
-  plurix run radix --stations 2 --workers 2 --count 20000000 --kill 1@300ms
+  plurix demo radix --stations 2
+  plurix demo radix --stations 2 --threads 2 --count 20000000 --kill 1@300ms
 
 The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct RadixOptions {

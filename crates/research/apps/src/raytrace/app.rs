@@ -39,11 +39,11 @@ const BALLS_SIDE: u32 = 960;
 /// Options of the `raytrace` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run raytrace --stations 3 --kill 2@1s --out balls.png
-  plurix run raytrace --stations 2 --size 5 --width 640 --height 480 --samples 1 --out small.png
-  plurix run raytrace --stations 2 --model sequential --out balls.png
-  plurix run raytrace --stations 4 --scene teapot.nff --out teapot.png
-  plurix run raytrace --stations 4 --scene bunny.obj --width 1200 --height 1200 --out bunny.png")]
+  plurix demo raytrace --stations 3 --kill 2@1s --out balls.png
+  plurix demo raytrace --stations 2 --size 5 --width 640 --height 480 --samples 1 --out small.png
+  plurix demo raytrace --stations 2 --model sequential --out balls.png
+  plurix demo raytrace --stations 4 --scene teapot.nff --out teapot.png
+  plurix demo raytrace --stations 4 --scene bunny.obj --width 1200 --height 1200 --out bunny.png")]
 pub struct Options {
     /// Scene file in Neutral File Format (.nff) or Wavefront OBJ (.obj) [default: the built-in
     /// sphereflake "balls"]

@@ -23,7 +23,7 @@ pub use command::RecordCommand;
 Examples:
   plurix trace record jacobi --workers 4 --out trace
   plurix trace replay trace --stations 4 --model sequential
-  plurix trace replay trace --stations 2 --workers 2 --checkpoint blocking \\
+  plurix trace replay trace --stations 2 --threads 2 --checkpoint blocking \\
       --checkpoint-interval 100ms --kill 1@300ms"
 )]
 pub struct Options {

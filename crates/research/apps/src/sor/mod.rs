@@ -34,9 +34,9 @@ use kernel::Color;
 #[plain]
 #[derive(Debug, PartialEq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run sor --stations 2
-  plurix run sor --stations 2 --workers 2 --kill 2@500ms --iterations 1000
-  plurix run sor --stations 3 --side 4096 --omega 1.95 --no-verify
+  plurix demo sor --stations 2
+  plurix demo sor --stations 2 --threads 2 --kill 2@500ms --iterations 1000
+  plurix demo sor --stations 3 --side 4096 --omega 1.95 --no-verify
 
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct SorOptions {

@@ -19,8 +19,8 @@ use crate::team::{Placement, TeamArguments};
 a run on several machines needs a shared file system.
 
 Examples:
-  plurix run sort keys --generate 10000000 --out sorted --stations 2
-  plurix run sort keys --stations 2 --workers 2 --kill 1@300ms
+  plurix demo sort keys --generate 10000000 --out sorted --stations 2
+  plurix demo sort keys --stations 2 --threads 2 --kill 1@300ms
 
 The result is verified by checking the order of the keys and their digest. With --out, the output
 file is also read back, unless --no-verify is given. If a station fails, the team rolls back to its

@@ -182,8 +182,8 @@ impl<P: TeamProgram> TeamApp<P> {
         let (workers, total) = (u64::from(self.arguments.workers), record.total_workers());
         if workers != record.workers && workers * u64::from(self.stations) != total {
             return Err(AppError::Input(format!(
-                "--workers {workers} contradicts the run in the heap, which has {total} workers; \
-                 resume it with --workers {}, or use a new directory",
+                "--threads {workers} contradicts the run in the heap, which has {total} workers; \
+                 resume it with --threads {}, or use a new directory",
                 record.workers
             )));
         }

@@ -8,7 +8,7 @@ use crate::app::cli_defaults;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
 pub struct TeamArguments {
     /// Number of worker threads per station
-    #[arg(long, value_name = "N", default_value_t = 1,
+    #[arg(long = "threads", value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..))]
     pub workers: u16,
     /// Consistency model: weak (writes become visible at synchronization), sequential, or

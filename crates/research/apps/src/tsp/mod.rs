@@ -34,8 +34,8 @@ const CITIES_MAX: usize = 20;
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run tsp --stations 2
-  plurix run tsp --stations 3 --workers 2 --cities 18 --kill 1@500ms
+  plurix demo tsp --stations 2
+  plurix demo tsp --stations 3 --threads 2 --cities 18 --kill 1@500ms
 
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct TspOptions {

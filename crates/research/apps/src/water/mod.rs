@@ -29,8 +29,8 @@ use crate::team::SyntheticProgram;
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run water --stations 2
-  plurix run water --stations 2 --workers 2 --molecules 4096 --steps 10 --kill 1@1s
+  plurix demo water --stations 2
+  plurix demo water --stations 2 --threads 2 --molecules 4096 --steps 10 --kill 1@1s
 
 The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct WaterOptions {

@@ -42,8 +42,8 @@ type Map = HeapMap<HeapStr, u64>;
   cat FILE... | LC_ALL=C tr -s '[:space:]' '\\n' | sed '/^$/d' | LC_ALL=C sort | uniq -c
 
 Examples:
-  plurix run wordcount --stations 3 README.md
-  plurix run wordcount --stations 4 --kill 1@500ms --out counts.txt corpus/*.txt"
+  plurix demo wordcount --stations 3 README.md
+  plurix demo wordcount --stations 4 --kill 1@500ms --out counts.txt corpus/*.txt"
 )]
 pub struct Options {
     /// Input text files

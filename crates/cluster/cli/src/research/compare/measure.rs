@@ -135,7 +135,7 @@ impl<'m> Measurer<'m> {
         Some(&self.executables[program.path.as_deref()?])
     }
 
-    /// Runs `plurix run`. Returns its command line and its result.
+    /// Runs `plurix demo`. Returns its command line and its result.
     fn execute(
         &self,
         (configuration, program): (&Configuration, &Program),

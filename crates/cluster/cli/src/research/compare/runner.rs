@@ -44,7 +44,7 @@ impl Runner {
     /// Returns a command that runs `plurix`.
     pub(super) fn plurix(&self) -> Command {
         let mut command = Command::new(&self.plurix);
-        // Hide any Slurm allocation, so that `plurix run` uses only the hosts that it is given.
+        // Hide any Slurm allocation, so that `plurix demo` uses only the hosts that it is given.
         command.env_remove("SLURM_JOB_ID");
         command
     }

@@ -31,8 +31,7 @@ pub(crate) fn run(command: Command, matches: &ArgMatches) -> anyhow::Result<Exit
     match command {
         Command::Record(options) => record::run(options),
         Command::Replay { replay, cluster } => {
-            let replay = run::Workload::BuiltIn(AppCommand::Replay(replay));
-            run::run(replay, *cluster, matches)
+            run::run(AppCommand::Replay(replay), *cluster, matches)
         }
         Command::Simulate(options) => simulate::run(&options),
         Command::Estimate(options) => estimate::run(&options),

@@ -1,0 +1,178 @@
+//! The command line of `plurix run`.
+//!
+//! The launcher has many settings that only experiments need. `plurix run` offers those in
+//! [`OPTIONS`], and the page server's through `--server-option`. Its command line is expanded to
+//! the [`Complete`] form, so that each option is defined and validated in one place.
+
+use std::ffi::OsString;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser};
+
+use crate::backup::BackupArgs;
+use crate::logging::LogArgs;
+use crate::restore_point::RestoreArgs;
+use crate::server_settings::ServerSettings;
+use crate::{executable, run};
+
+/// The options of `plurix run` by heading. `-h` shows only the first group.
+const OPTIONS: [(&str, &str); 5] = [
+    ("Common options", "dir hosts stations checkpoint-interval"),
+    ("Cluster", "hostfile ssh page-servers failure-timeout"),
+    ("Checkpoints", "checkpoint-overhead mtbf replicas backup-to"),
+    ("Job", "workers always-distribute timeout kill"),
+    ("Output", "hold-output profile json quiet verbose"),
+];
+const SERVER_OPTION: &str = "server-option";
+/// The id of the program and its arguments.
+const COMMAND: &str = "command";
+
+const SHORT_EXAMPLE: &str = "\
+Example: plurix run --dir job ./solver input.dat
+See 'plurix run --help' for all options.";
+
+const EXAMPLES: &str = "\
+Plurix's options come before the program. All arguments after the program are passed to it.
+
+Examples:
+  plurix run --dir job pigz -k data.tar
+      Run an unmodified executable; after Ctrl-C, kill -9 or a reboot, the same command resumes
+  plurix run --kill 1@2s fasttreeMP -nt alignment.fa > tree
+      Kill the program's station after two seconds, to test its recovery
+  plurix run --hosts a,b,c --dir job ./solver
+      Run on three hosts over SSH; if this machine fails, the same command attaches again
+  OMP_NUM_THREADS=8 plurix run --hosts a,b,c,d --stations 4 ./solver
+      Distribute the program's threads over four stations
+  plurix run --stations 3 target/release/life 1024 2000
+      Run a Rust program that calls plurix::team::launch
+
+Exit codes: that of the program, 1 failure, 2 usage error, 130 interrupted,
+85 stopped by a signal after a final checkpoint (requires --dir).";
+
+/// An executable with all settings of the launcher.
+#[derive(Debug, Parser)]
+#[command(name = "plurix run", no_binary_name = true)]
+struct Complete {
+    #[command(flatten)]
+    program: executable::Options,
+    #[command(flatten)]
+    cluster: run::Options,
+    #[command(flatten)]
+    _logging: LogArgs,
+}
+
+/// A parsed `plurix run` command.
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub(crate) program: executable::Options,
+    pub(crate) cluster: run::Options,
+    /// The matches that `cluster` was parsed from.
+    pub(crate) matches: ArgMatches,
+}
+
+impl Args for Job {
+    fn augment_args(mut command: Command) -> Command {
+        let complete = Complete::command();
+        for (index, (heading, names)) in OPTIONS.into_iter().enumerate() {
+            for name in names.split(' ') {
+                let option = find_option(&complete, name).expect("the launcher has this option");
+                let option = option.clone().help_heading(heading).display_order(None);
+                command = command.arg(option.hide_short_help(index > 0));
+            }
+        }
+        let server_option = Arg::new(SERVER_OPTION)
+            .long(SERVER_OPTION)
+            .value_name("NAME[=VALUE]")
+            .value_parser(expand_server_option)
+            .action(ArgAction::Append)
+            .help_heading("Cluster")
+            .hide_short_help(true)
+            .help(
+                "Pass an option of 'plurix page-server' to the job's page servers, such as \
+                 heap-bytes=4TiB, backup-keep=2 or restore=3. May be repeated",
+            );
+        command
+            .arg(server_option)
+            .args(complete.get_positionals())
+            .mut_arg("checkpoint_interval", |it| {
+                let help = "Time between checkpoints, or `auto` to adapt it to their cost";
+                it.value_name("TIME").help(help)
+            })
+            .after_help(SHORT_EXAMPLE)
+            .after_long_help(EXAMPLES)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Job {
+    fn from_arg_matches(given: &ArgMatches) -> Result<Self, clap::Error> {
+        let complete = super::accept_any_socket_path(Complete::command());
+        let line = expand(&complete, given);
+        let matches = complete.try_get_matches_from(line)?;
+        let parsed = Complete::from_arg_matches(&matches)?;
+        Ok(Self {
+            program: parsed.program,
+            cluster: parsed.cluster,
+            matches,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, given: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(given).map(|job| *self = job)
+    }
+}
+
+/// Returns the command line for `complete` that is equivalent to the `given` one.
+fn expand(complete: &Command, given: &ArgMatches) -> Vec<OsString> {
+    let server_options = given.get_many::<String>(SERVER_OPTION);
+    let mut line = Vec::from_iter(server_options.unwrap_or_default().map(OsString::from));
+    for id in given.ids().map(clap::Id::as_str) {
+        if given.value_source(id) == Some(ValueSource::CommandLine)
+            && let Some(option) = complete.get_arguments().find(|it| it.get_id() == id)
+            && let Some(name) = option.get_long()
+        {
+            for value in given.get_raw(id).unwrap_or_default() {
+                let mut argument = OsString::from(format!("--{name}"));
+                if option.get_action().takes_values() {
+                    argument.extend(["=".as_ref(), value]);
+                }
+                line.push(argument);
+            }
+        }
+    }
+    line.push("--".into());
+    line.extend(given.get_raw(COMMAND).unwrap_or_default().map(Into::into));
+    line
+}
+
+fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
+    let mut options = command.get_arguments();
+    options.find(|it| it.get_long() == Some(name))
+}
+
+/// Converts a value of `--server-option` to the option that it names.
+fn expand_server_option(text: &str) -> Result<String, String> {
+    let server = Command::new("").arg(Arg::new("listen").long("listen"));
+    let server = RestoreArgs::augment_args(server);
+    let server = BackupArgs::augment_args(ServerSettings::augment_args(server));
+    if find_option(&server, text.split('=').next().unwrap_or_default()).is_none() {
+        let names = Vec::from_iter(server.get_arguments().filter_map(Arg::get_long));
+        return Err(format!("expected one of {}", names.join(", ")));
+    }
+    Ok(format!("--{text}"))
+}
+
+/// Explains how to set the launcher's `option`, which `plurix run` has rejected.
+pub(super) fn explain_rejected(option: &str) -> Option<String> {
+    let name = option.strip_prefix("--")?;
+    let complete = Complete::command();
+    let has_value = find_option(&complete, name)?.get_action().takes_values();
+    let value = if has_value { "=VALUE" } else { "" };
+    Some(match expand_server_option(name) {
+        Ok(_) => format!("{option} is a page server's option; use --{SERVER_OPTION} {name}{value}"),
+        Err(_) => format!("{option} is an option for experiments; use 'plurix demo run {option}'"),
+    })
+}
