@@ -16,7 +16,7 @@ use crate::threads::lock;
 use crate::units::parse_duration;
 
 /// State of the backups, for metrics and operator warnings.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct BackupStatus {
     /// The newest backup of this heap's current timeline (its history since the last restore) that
     /// had all its objects when the backup location was last listed.

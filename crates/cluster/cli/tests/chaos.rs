@@ -1,5 +1,5 @@
-//! Tests of `plurix demo --chaos`: the job produces the correct result despite random kills, and the
-//! report lists each kill and its recovery.
+//! Tests of `plurix demo --chaos`: the job produces the correct result despite random kills, and
+//! the report lists each kill and its recovery.
 use serde_json::Value;
 
 use crate::common::{concurrently, fails, verified};

@@ -80,7 +80,7 @@ fn handle_request(path: &str, server: Option<&Monitor>, backups: &Mutex<BackupSt
     let (code, text) = match server.status(STATUS_TIMEOUT) {
         None => (UNAVAILABLE, "the page server is not responding\n"),
         Some(status) if path == "/metrics" => {
-            return (OK, prometheus::encode(&status, &lock(backups)));
+            return (OK, prometheus::encode(status, lock(backups).clone()));
         }
         Some(status) if path == "/readyz" && !has_leader(&status) => {
             let text = "alive, not ready: no quorum of page servers to elect a leader\n";

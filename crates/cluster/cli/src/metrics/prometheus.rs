@@ -1,11 +1,15 @@
 //! Encodes a page server's status in the Prometheus text exposition format 0.0.4.
 
-use std::fmt::Write;
+use std::fmt;
 
 use plurix::{
     CheckpointStatus, LatencyHistogram, ServerStatus, ShardStatus, StationStats, StationStatus,
     Status, StoreStatus,
 };
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 
 use crate::backup::BackupStatus;
 
@@ -15,247 +19,205 @@ const BUCKETS_US: [u64; 19] = [
     200_000, 500_000, 1_000_000,
 ];
 
-/// Metric definitions for a `T`. Each is a string with the name, type and help text, and a function
-/// that extracts the value.
-type Metrics<T> = &'static [(&'static str, fn(&T) -> f64)];
-
-/// Builds [`Metrics`] from one line per metric: name, type, source field, optional scale factor,
-/// and help text.
-macro_rules! metrics {
-    ($type:ty: $($name:ident $kind:ident $field:ident $(* $by:literal)? $(/ $parts:literal)? $help:literal)+) => {
-        &[$((
-            concat!(stringify!($name), " ", stringify!($kind), " ", $help),
-            |it: &$type| u64::from(it.$field) as f64 $(* $by)? $(/ $parts)?,
-        )),+]
-    };
+/// The definition of a metric whose value is read from a `T`.
+struct Metric<T> {
+    name: &'static str,
+    kind: MetricType,
+    help: &'static str,
+    sample: fn(&T, MetricEncoder<'_>) -> fmt::Result,
 }
 
-const SERVER: Metrics<Status> = metrics! { Status:
-    plurix_uptime_seconds gauge uptime_ms / 1e3 "Time since this term began."
-    plurix_term gauge term "Current leader term."
-    plurix_generation gauge generation "Number of rollbacks of the heap."
-    plurix_commit_number gauge commit "Newest commit number."
-    plurix_durable_commit_number gauge durable "Newest commit number that is synced to disk."
-    plurix_commits_total counter commits "Commits ordered in this term."
-    plurix_conflicts_total counter conflicts "Transactions rejected for a conflict in this term."
-    plurix_log_full_total counter log_full "Transactions rejected for a full log in this term."
-    plurix_pages_served_total counter fetches "Pages served in this term."
-    plurix_heap_bytes gauge heap_bytes "Size of the heap."
-    plurix_heap_written_bytes gauge pages * 4096.0 "Size of all pages ever written."
-    plurix_cache_bytes gauge cached_pages * 4096.0 "Size of the pages in the server's memory."
-    plurix_log_bytes gauge log_bytes "Size of the write-ahead log on disk."
-    plurix_lost_commits gauge lost_commits "Commits known to be lost in the last rollback."
+type Metrics<T> = &'static [Metric<T>];
+type Labels = Vec<(&'static str, String)>;
+
+/// Builds [`Metrics`] from one line per metric: name, type, value and help text. The value is an
+/// expression of the source, and may be followed by a divisor.
+macro_rules! metrics {
+    (|$it:ident| $($name:ident $kind:ident($value:expr) $(/ $parts:literal)? $help:literal)+) => {
+        &[$(Metric {
+            name: stringify!($name),
+            kind: MetricType::$kind,
+            help: $help,
+            sample: |$it, mut out| metrics!($kind, out, $value $(as f64 / $parts)?),
+        }),+]
+    };
+    (Gauge, $out:ident, $value:expr) => { $out.encode_gauge(&$value) };
+    (Counter, $out:ident, $value:expr) => { $out.encode_counter::<NoLabelSet, _, u64>(&$value, None) };
+    (Histogram, $out:ident, $value:expr) => { encode_latencies(&$value, &mut $out) };
+}
+
+const SERVER: Metrics<Status> = metrics! { |it|
+    plurix_uptime_seconds Gauge(it.uptime_ms) / 1e3 "Time since this term began."
+    plurix_term Gauge(it.term) "Current leader term."
+    plurix_generation Gauge(it.generation) "Number of rollbacks of the heap."
+    plurix_commit_number Gauge(it.commit) "Newest commit number."
+    plurix_durable_commit_number Gauge(it.durable) "Newest commit number that is synced to disk."
+    plurix_commits_total Counter(it.commits) "Commits ordered in this term."
+    plurix_conflicts_total Counter(it.conflicts) "Transactions rejected for a conflict in this term."
+    plurix_log_full_total Counter(it.log_full) "Transactions rejected for a full log in this term."
+    plurix_pages_served_total Counter(it.fetches) "Pages served in this term."
+    plurix_heap_bytes Gauge(it.heap_bytes) "Size of the heap."
+    plurix_heap_written_bytes Gauge(it.pages * 4096) "Size of all pages ever written."
+    plurix_cache_bytes Gauge(it.cached_pages * 4096) "Size of the pages in the server's memory."
+    plurix_log_bytes Gauge(it.log_bytes) "Size of the write-ahead log on disk."
+    plurix_lost_commits Gauge(it.lost_commits) "Commits known to be lost in the last rollback."
 };
 
-const CHECKPOINT: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
-    plurix_checkpoint_id gauge id "Id of the newest checkpoint."
-    plurix_checkpoint_commit_number gauge commit "Last commit in the newest checkpoint."
-    plurix_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "Completion time of the newest checkpoint."
-    plurix_checkpoint_duration_seconds gauge duration_us / 1e6 "Duration of the newest checkpoint."
-    plurix_checkpoint_bytes gauge bytes "Size of the newest checkpoint's file."
+const CHECKPOINT: Metrics<CheckpointStatus> = metrics! { |it|
+    plurix_checkpoint_id Gauge(it.id) "Id of the newest checkpoint."
+    plurix_checkpoint_commit_number Gauge(it.commit) "Last commit in the newest checkpoint."
+    plurix_checkpoint_timestamp_seconds Gauge(it.taken_at_ms) / 1e3 "Completion time of the newest checkpoint."
+    plurix_checkpoint_duration_seconds Gauge(it.duration_us) / 1e6 "Duration of the newest checkpoint."
+    plurix_checkpoint_bytes Gauge(it.bytes) "Size of the newest checkpoint's file."
 };
 
 /// Metrics of the latest checkpoint that has been backed up.
-const NEWEST_BACKUP: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
-    plurix_backup_checkpoint_commit_number gauge commit "Last commit in the newest backup."
-    plurix_backup_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "Completion time of the newest backed-up checkpoint."
+const NEWEST_BACKUP: Metrics<CheckpointStatus> = metrics! { |it|
+    plurix_backup_checkpoint_commit_number Gauge(it.commit) "Last commit in the newest backup."
+    plurix_backup_checkpoint_timestamp_seconds Gauge(it.taken_at_ms) / 1e3 "Completion time of the newest backed-up checkpoint."
 };
 
-const BACKUPS: Metrics<BackupStatus> = metrics! { BackupStatus:
-    plurix_backups_failing gauge is_failing "Whether backups are failing."
-    plurix_backup_objects_repaired_total counter repaired "Backup objects that disappeared and were uploaded again."
-    plurix_backups_incomplete gauge incomplete "Retained backups that lack objects and cannot be repaired."
+const BACKUPS: Metrics<BackupStatus> = metrics! { |it|
+    plurix_backups_failing Gauge(u32::from(it.is_failing)) "Whether backups are failing."
+    plurix_backup_objects_repaired_total Counter(it.repaired) "Backup objects that disappeared and were uploaded again."
+    plurix_backups_incomplete Gauge(it.incomplete) "Retained backups that lack objects and cannot be repaired."
 };
 
-const SHARDS: Metrics<ShardStatus> = metrics! { ShardStatus:
-    plurix_shards gauge count "Shards of the latest team checkpoints."
-    plurix_shard_replicas gauge replicas "Configured number of copies of each shard."
-    plurix_shards_copying gauge copying "Shards that are being re-replicated."
-    plurix_shards_unavailable gauge unavailable "Shards without a reachable copy."
+const SHARDS: Metrics<ShardStatus> = metrics! { |it|
+    plurix_shards Gauge(it.count) "Shards of the latest team checkpoints."
+    plurix_shard_replicas Gauge(u32::from(it.replicas)) "Configured number of copies of each shard."
+    plurix_shards_copying Gauge(it.copying) "Shards that are being re-replicated."
+    plurix_shards_unavailable Gauge(it.unavailable) "Shards without a reachable copy."
 };
 
-const STORE: Metrics<StoreStatus> = metrics! { StoreStatus:
-    plurix_store_shards gauge shards "Shard files in the store."
-    plurix_store_bytes gauge bytes "Size of the shard files in the store."
-    plurix_store_unwritable gauge is_unwritable "Whether the store has a full or failing disk."
-    plurix_store_draining gauge is_draining "Whether the store is being drained."
+const STORE: Metrics<StoreStatus> = metrics! { |it|
+    plurix_store_shards Gauge(it.shards) "Shard files in the store."
+    plurix_store_bytes Gauge(it.bytes) "Size of the shard files in the store."
+    plurix_store_unwritable Gauge(u32::from(it.is_unwritable)) "Whether the store has a full or failing disk."
+    plurix_store_draining Gauge(u32::from(it.is_draining)) "Whether the store is being drained."
 };
 
-const STATION: Metrics<StationStatus> = metrics! { StationStatus:
-    plurix_station_connected gauge connected "Whether the station is connected."
-    plurix_station_commits_total counter commits "Commits of the station in this term."
-    plurix_station_conflicts_total counter conflicts "Transactions of the station rejected for a conflict."
-    plurix_station_pages_served_total counter fetches "Pages served to the station."
-    plurix_station_received_bytes_total counter bytes_in "Bytes received from the station on its current connection."
-    plurix_station_sent_bytes_total counter bytes_out "Bytes sent to the station on its current connection."
-    plurix_station_backlog_bytes gauge backlog_bytes "Bytes queued for the station."
-    plurix_station_held_pages gauge pages "Pages cached by the station."
+const STATION: Metrics<StationStatus> = metrics! { |it|
+    plurix_station_connected Gauge(u32::from(it.connected)) "Whether the station is connected."
+    plurix_station_commits_total Counter(it.commits) "Commits of the station in this term."
+    plurix_station_conflicts_total Counter(it.conflicts) "Transactions of the station rejected for a conflict."
+    plurix_station_pages_served_total Counter(it.fetches) "Pages served to the station."
+    plurix_station_received_bytes_total Counter(it.bytes_in) "Bytes received from the station on its current connection."
+    plurix_station_sent_bytes_total Counter(it.bytes_out) "Bytes sent to the station on its current connection."
+    plurix_station_backlog_bytes Gauge(it.backlog_bytes) "Bytes queued for the station."
+    plurix_station_held_pages Gauge(it.pages) "Pages cached by the station."
 };
 
 /// Metrics that each station measures locally and reports to the page server.
-const STATION_STATS: Metrics<StationStats> = metrics! { StationStats:
-    plurix_station_attempts_total counter attempts "Transaction attempts, including retries."
-    plurix_station_restarts_total counter restarts "Transaction attempts that were retried."
-    plurix_station_reads_total counter reads "Read-only transactions."
-    plurix_station_misses_total counter misses "Page cache misses."
-    plurix_station_reconnects_total counter reconnects "Reconnections to the page server."
-    plurix_station_waited_seconds_total counter waited_us / 1e6 "Time spent waiting."
-    plurix_station_cache_bytes gauge cache_bytes "Size of the station's page cache."
+const STATION_STATS: Metrics<StationStats> = metrics! { |it|
+    plurix_station_attempts_total Counter(it.attempts) "Transaction attempts, including retries."
+    plurix_station_restarts_total Counter(it.restarts) "Transaction attempts that were retried."
+    plurix_station_reads_total Counter(it.reads) "Read-only transactions."
+    plurix_station_misses_total Counter(it.misses) "Page cache misses."
+    plurix_station_reconnects_total Counter(it.reconnects) "Reconnections to the page server."
+    plurix_station_waited_seconds_total Counter(it.waited_us) / 1e6 "Time spent waiting."
+    plurix_station_cache_bytes Gauge(it.cache_bytes) "Size of the station's page cache."
+    plurix_station_commit_seconds Histogram(it.commit_latency) "Time from a commit's request to its reply."
+    plurix_station_miss_seconds Histogram(it.miss_latency) "Time to fetch a page after a cache miss."
+    plurix_team_checkpoint_overdue_seconds Gauge(it.team.checkpoint_overdue_ms) / 1e3 "Time since the team's last checkpoint if the next one is overdue, otherwise 0."
+    plurix_team_warning Gauge(u32::from(it.team.warning.is_some())) "Whether the station reports a problem of its team; plurix status shows which."
 };
 
-const TEAM: Metrics<StationStats> = &[
-    (
-        "plurix_team_checkpoint_overdue_seconds gauge Time since the team's last checkpoint if the next one is overdue, otherwise 0.",
-        |stats| stats.team.checkpoint_overdue_ms as f64 / 1e3,
-    ),
-    (
-        "plurix_team_warning gauge Whether the station reports a problem of its team; plurix status shows which.",
-        |stats| f64::from(stats.team.warning.is_some()),
-    ),
-];
+const REPLICA: Metrics<ServerStatus> = metrics! { |it|
+    plurix_server_is_leader Gauge(u32::from(it.role == "leader")) "Whether the page server is the leader."
+    plurix_server_reachable Gauge(u32::from(it.role != "unreachable")) "Whether the page server is reachable."
+};
 
-const REPLICA: Metrics<ServerStatus> = &[
-    (
-        "plurix_server_is_leader gauge Whether the page server is the leader.",
-        |server| f64::from(server.role == "leader"),
-    ),
-    (
-        "plurix_server_reachable gauge Whether the page server is reachable.",
-        |server| f64::from(server.role != "unreachable"),
-    ),
-];
+const LAG: Metrics<u64> = metrics! { |it|
+    plurix_server_behind_records Gauge(*it) "Replication lag in log records."
+};
 
-type HistogramGetter = fn(&StationStats) -> &LatencyHistogram;
-
-const LATENCIES: [(&str, HistogramGetter); 2] = [
-    (
-        "plurix_station_commit_seconds histogram Time from a commit's request to its reply.",
-        |stats| &stats.commit_latency,
-    ),
-    (
-        "plurix_station_miss_seconds histogram Time to fetch a page after a cache miss.",
-        |stats| &stats.miss_latency,
-    ),
-];
+const COPIES: Metrics<u64> = metrics! { |it|
+    plurix_shard_copies_min Gauge(*it) "Fewest reachable copies of any shard."
+};
 
 /// Encodes the metrics of a page server and its stations.
-pub(super) fn encode(status: &Status, backups: &BackupStatus) -> String {
-    let mut text = Encoder(String::new());
-    let labels = format!(
-        "cluster=\"{}\",durability=\"{}\"",
-        status.cluster, status.durability
-    );
-    let name = text.family("plurix_info gauge Cluster id and durability level.");
-    text.sample(name, &labels, 1.0);
-    text.metrics(SERVER, &[("", status)]);
-    if let Some(newest) = &status.checkpoint {
-        text.metrics(CHECKPOINT, &[("", newest)]);
-    }
-    text.metrics(BACKUPS, &[("", backups)]);
-    if let Some(newest) = &backups.newest {
-        text.metrics(NEWEST_BACKUP, &[("", newest)]);
-    }
-    text.servers(&status.servers);
-    text.shards(&status.shards);
-    let stations = status.stations.iter();
-    let stations: Vec<_> = stations.map(|it| (labels_of(it), it)).collect();
-    text.metrics(STATION, &stations);
-    let stats = stations.iter();
-    let stats = stats.filter_map(|(labels, it)| Some((labels, it.stats.as_deref()?)));
-    let stats: Vec<_> = stats.collect();
-    text.metrics(STATION_STATS, &stats);
-    text.metrics(TEAM, &stats);
-    for (family, get) in LATENCIES {
-        let name = text.family(family);
-        for (labels, stats) in &stats {
-            text.histogram(name, labels, get(stats));
-        }
-    }
-    text.0
+pub(super) fn encode(status: Status, backups: BackupStatus) -> String {
+    let (mut registry, mut text) = (Registry::default(), String::new());
+    registry.register_collector(Box::new(Snapshot(status, backups)));
+    prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
+    text
 }
 
-fn labels_of(station: &StationStatus) -> String {
-    let (number, incarnation) = (station.station, station.incarnation);
-    format!("station=\"{number}\",incarnation=\"{incarnation}\"")
+#[derive(Debug)]
+struct Snapshot(Status, BackupStatus);
+
+impl Collector for Snapshot {
+    fn encode(&self, mut out: DescriptorEncoder<'_>) -> fmt::Result {
+        let (Self(status, backups), out) = (self, &mut out);
+        let (cluster, durability) = (&status.cluster, &status.durability);
+        let help = "Cluster id and durability level.";
+        out.encode_descriptor("plurix", help, None, MetricType::Info)?
+            .encode_info(&[("cluster", cluster), ("durability", durability)])?;
+        unlabeled(out, SERVER, Some(status))?;
+        unlabeled(out, CHECKPOINT, status.checkpoint.as_ref())?;
+        unlabeled(out, BACKUPS, Some(backups))?;
+        unlabeled(out, NEWEST_BACKUP, backups.newest.as_ref())?;
+
+        let servers = status.servers.iter();
+        let servers = servers.map(|it| (vec![("server", it.address.clone())], it));
+        labeled(out, REPLICA, servers.clone())?;
+        let lags = servers.filter_map(|(labels, it)| Some((labels, it.lag.as_ref()?)));
+        labeled(out, LAG, lags)?;
+
+        // The stores report only to the leader.
+        let shards = Some(&status.shards).filter(|it| !it.stores.is_empty());
+        unlabeled(out, SHARDS, shards)?;
+        unlabeled(out, COPIES, shards.and_then(|it| it.min_copies.as_ref()))?;
+        let stores = status.shards.stores.iter();
+        let stores = stores.map(|it| (vec![("store", it.address.clone())], it));
+        labeled(out, STORE, stores)?;
+
+        let stations = status.stations.iter().map(|it| {
+            let (number, incarnation) = (it.station.to_string(), it.incarnation.to_string());
+            (vec![("station", number), ("incarnation", incarnation)], it)
+        });
+        labeled(out, STATION, stations.clone())?;
+        let stats = stations.filter_map(|(labels, it)| Some((labels, it.stats.as_deref()?)));
+        labeled(out, STATION_STATS, stats)
+    }
 }
 
-struct Encoder(String);
+fn unlabeled<T>(
+    out: &mut DescriptorEncoder<'_>,
+    metrics: Metrics<T>,
+    of: Option<&T>,
+) -> fmt::Result {
+    labeled(out, metrics, of.map(|it| (Labels::new(), it)))
+}
 
-impl Encoder {
-    /// Writes the leadership, reachability and replication lag of each page server, as far as this
-    /// server knows them.
-    fn servers(&mut self, servers: &[ServerStatus]) {
-        let labels = |server: &ServerStatus| format!("server=\"{}\"", server.address);
-        if !servers.is_empty() {
-            let all: Vec<_> = servers.iter().map(|it| (labels(it), it)).collect();
-            self.metrics(REPLICA, &all);
-        }
-        let lags = servers.iter().filter_map(|it| Some((it, it.lag?)));
-        let lags: Vec<_> = lags.collect();
-        if !lags.is_empty() {
-            let name =
-                self.family("plurix_server_behind_records gauge Replication lag in log records.");
-            for (server, records) in lags {
-                self.sample(name, &labels(server), records as f64);
-            }
-        }
-    }
-
-    /// Writes the state of the shards and their stores. Writes nothing on a follower, because the
-    /// stores report only to the leader.
-    fn shards(&mut self, shards: &ShardStatus) {
-        if shards.stores.is_empty() {
-            return;
-        }
-        self.metrics(SHARDS, &[("", shards)]);
-        if let Some(copies) = shards.min_copies {
-            let name =
-                self.family("plurix_shard_copies_min gauge Fewest reachable copies of any shard.");
-            self.sample(name, "", copies as f64);
-        }
-        let stores = shards.stores.iter();
-        let stores = stores.map(|it| (format!("store=\"{}\"", it.address), it));
-        self.metrics(STORE, &stores.collect::<Vec<_>>());
-    }
-
-    /// Writes the `HELP` and `TYPE` lines for `family`, given as "name type help". Returns the
-    /// name.
-    fn family<'a>(&mut self, family: &'a str) -> &'a str {
-        let mut words = family.splitn(3, ' ');
-        let [name, kind, help] = [(); 3].map(|()| words.next().unwrap_or_default());
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        name
-    }
-
-    fn sample(&mut self, name: &str, labels: &str, value: f64) {
-        let _ = match labels {
-            "" => writeln!(self.0, "{name} {value}"),
-            _ => writeln!(self.0, "{name}{{{labels}}} {value}"),
-        };
-    }
-
-    /// Writes each metric with one sample per source. `sources` pairs labels with values.
-    fn metrics<T>(&mut self, metrics: Metrics<T>, sources: &[(impl AsRef<str>, &T)]) {
-        for (family, value) in metrics {
-            let name = self.family(family);
-            for (labels, source) in sources {
-                self.sample(name, labels.as_ref(), value(source));
-            }
+/// Encodes each metric with one sample per source, or nothing if there is no source.
+fn labeled<'s, T>(
+    out: &mut DescriptorEncoder<'_>,
+    metrics: Metrics<T>,
+    sources: impl IntoIterator<Item = (Labels, &'s T)>,
+) -> fmt::Result {
+    let sources = Vec::from_iter(sources);
+    for metric in metrics.iter().filter(|_| !sources.is_empty()) {
+        // The encoder adds the suffix of a counter.
+        let name = metric.name.trim_end_matches("_total");
+        let mut family = out.encode_descriptor(name, metric.help, None, metric.kind)?;
+        for (labels, source) in &sources {
+            (metric.sample)(source, family.encode_family(labels)?)?;
         }
     }
+    Ok(())
+}
 
-    fn histogram(&mut self, name: &str, labels: &str, latencies: &LatencyHistogram) {
-        let bucket = format!("{name}_bucket");
-        for end in BUCKETS_US {
-            let labels = format!("{labels},le=\"{}\"", end as f64 / 1e6);
-            self.sample(&bucket, &labels, latencies.count_within(end * 1000) as f64);
-        }
-        let count = latencies.count() as f64;
-        self.sample(&bucket, &format!("{labels},le=\"+Inf\""), count);
-        let seconds = latencies.sum_ns() as f64 / 1e9;
-        self.sample(&format!("{name}_sum"), labels, seconds);
-        self.sample(&format!("{name}_count"), labels, count);
-    }
+fn encode_latencies(latencies: &LatencyHistogram, out: &mut MetricEncoder<'_>) -> fmt::Result {
+    let mut below = 0;
+    let buckets = BUCKETS_US.map(|end| {
+        let count = latencies.count_within(end * 1000) - below;
+        below += count;
+        (end as f64 / 1e6, count)
+    });
+    let seconds = latencies.sum_ns() as f64 / 1e9;
+    out.encode_histogram::<NoLabelSet>(seconds, latencies.count(), &buckets, None)
 }
 
 #[cfg(test)]
@@ -288,7 +250,7 @@ mod tests {
             newest: Some(Default::default()),
             ..BackupStatus::default()
         };
-        let text = encode(&status, &backups);
+        let text = encode(status, backups);
         let (mut family, mut buckets) = (String::new(), Vec::new());
         for line in text.lines() {
             if let Some(help) = line.strip_prefix("# HELP ") {

@@ -101,8 +101,8 @@ fn a_suspended_team_continues_without_recovery() {
     assert_eq!(report.as_ref().map_or(0, restarts), 0, "{report:?}");
 }
 
-/// Runs `plurix demo jacobi` and stops one station permanently. Returns whether the run was still in
-/// progress at that time.
+/// Runs `plurix demo jacobi` and stops one station permanently. Returns whether the run was still
+/// in progress at that time.
 fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
     let dir = Scratch::new();
     let mut run = Member::start(&format!(

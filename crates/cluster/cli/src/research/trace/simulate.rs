@@ -52,8 +52,8 @@ pub(crate) struct Options {
     /// Network bandwidth of each machine, per second and direction.
     #[arg(long, value_name = "SIZE", default_value = "1200MiB", value_parser = parse_bandwidth)]
     bandwidth: u64,
-    /// Number of CPUs that all machines share, as with 'plurix demo --emulate-network' [default: one
-    /// CPU per machine].
+    /// Number of CPUs that all machines share, as with 'plurix demo --emulate-network' [default:
+    /// one CPU per machine].
     #[arg(long, value_name = "N")]
     shared_cpus: Option<NonZeroUsize>,
     /// Print JSON.
