@@ -123,33 +123,25 @@ fn restore(
             backup.timeline().number
         ));
     }
-    let restored = Restored {
-        dir: dir.display().to_string(),
-        cluster: restored.cluster.to_string(),
-        heap_bytes: restored.heap_bytes,
-        source_id: restored.source_id.0,
-        checkpoint: CheckpointRow::new(restored.checkpoint.status()),
-    };
-    output::print_result(options.json, &restored, |restored| {
-        let (dir, status) = (&restored.dir, &restored.checkpoint.status);
+    let (dir, cluster, status) = (
+        dir.display(),
+        restored.cluster,
+        restored.checkpoint.status(),
+    );
+    let (position, pages) = (format_position(&status), status.pages);
+    let json = serde_json::json!({
+        "dir": dir.to_string(),
+        "cluster": cluster.to_string(),
+        "heap_bytes": restored.heap_bytes,
+        "source_id": restored.source_id.0,
+        "checkpoint": CheckpointRow::new(status),
+    });
+    output::print_result(options.json, &json, |_| {
         output::print_line(format_args!(
-            "{dir} holds cluster {} at {}, {} pages; start it with: plurix page-server --dir {dir}",
-            restored.cluster,
-            format_position(status),
-            status.pages
+            "{dir} holds cluster {cluster} at {position}, {pages} pages; start it with: plurix \
+             page-server --dir {dir}"
         ));
     })
-}
-
-/// JSON output of a restore.
-#[derive(Debug, Serialize)]
-struct Restored {
-    dir: String,
-    cluster: String,
-    heap_bytes: u64,
-    /// The id that the checkpoint has in the backup.
-    source_id: u32,
-    checkpoint: CheckpointRow,
 }
 
 /// One backup in the output of `--list` and `--verify`.

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use clap::Args;
+use plurix::RestorePoint;
 use plurix::checkpoints::{InspectError, inspect};
-use plurix::{CheckpointId, RestorePoint};
 
 use crate::UsageError;
 
@@ -46,13 +46,9 @@ impl RestoreArgs {
 }
 
 fn parse(text: &str) -> Result<RestorePoint, String> {
-    match text.parse() {
-        Ok(id @ 1..) => Ok(RestorePoint::Checkpoint(CheckpointId(id))),
-        _ if text == NEWEST => Ok(RestorePoint::Latest),
-        _ => Err(format!(
-            "invalid checkpoint id '{text}': use an id from 'plurix checkpoint list', or omit it \
-             to restore the newest checkpoint"
-        )),
+    match text {
+        NEWEST => Ok(RestorePoint::Latest),
+        _ => crate::checkpoint::parse_id(text).map(RestorePoint::Checkpoint),
     }
 }
 
@@ -63,7 +59,7 @@ mod tests {
     #[test]
     fn restore_point_is_a_checkpoint_id_or_newest() {
         let newest = Ok(RestorePoint::Latest);
-        let seventh = Ok(RestorePoint::Checkpoint(CheckpointId(7)));
+        let seventh = Ok(RestorePoint::Checkpoint(plurix::CheckpointId(7)));
         assert_eq!((parse("newest"), parse("7")), (newest, seventh));
         for text in ["", "0", "-1", "bank", "4294967296"] {
             assert!(parse(text).is_err(), "{text}");

@@ -1,7 +1,7 @@
 //! `plurix tasks`: lists pending, running and failed tasks.
 
 use clap::Args;
-use plurix::task::{TaskInfo, TaskState};
+use plurix::task::{TaskCounts, TaskInfo, TaskState};
 use serde::Serialize;
 
 use crate::client::observer::InspectArgs;
@@ -29,10 +29,8 @@ pub(crate) struct Options {
 
 #[derive(Debug, Serialize)]
 struct Output {
-    pending: u64,
-    claimed: u64,
-    completed: u64,
-    failed: u64,
+    #[serde(flatten)]
+    counts: TaskCounts,
     /// Commit number of the snapshot that was read.
     commit: u64,
     list: Vec<TaskInfo>,
@@ -40,12 +38,8 @@ struct Output {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let mut station = options.state.join_observer()?;
-    let counts = station.task_counts()?;
     let output = Output {
-        pending: counts.pending,
-        claimed: counts.claimed,
-        completed: counts.completed,
-        failed: counts.failed,
+        counts: station.task_counts()?,
         list: station.list_tasks(options.limit)?,
         commit: station.snapshot().0,
     };
@@ -55,7 +49,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 fn print_text(output: &Output) {
     output::print_line(format_args!(
         "{} pending, {} running, {} completed, {} failed",
-        output.pending, output.claimed, output.completed, output.failed
+        output.counts.pending, output.counts.claimed, output.counts.completed, output.counts.failed
     ));
     if output.list.is_empty() {
         return;

@@ -65,7 +65,7 @@ fn station_local_statistics_are_shown() {
     let _station = Member::station(&address);
     let overview = wait_for("station statistics", || {
         let overview = json(&format!("top {address} --once --json"));
-        let has_reported = |station: &Value| station["attempts"].as_u64() > Some(0);
+        let has_reported = |station: &Value| station["stats"]["attempts"].as_u64() > Some(0);
         let is_ready = overview["stations"].as_array()?.iter().any(has_reported);
         is_ready.then_some(overview)
     });
@@ -73,7 +73,7 @@ fn station_local_statistics_are_shown() {
     let station = stations.iter().find(|s| s["observer"] == false).unwrap();
     assert_eq!(station["transport"], "ring", "{overview}");
     for field in ["cache_bytes", "restarts", "misses", "waited_us"] {
-        assert!(station[field].is_u64(), "{field} in {overview}");
+        assert!(station["stats"][field].is_u64(), "{field} in {overview}");
     }
     let latency = station["miss_latency"]["p99_us"].as_f64();
     assert!(latency > Some(0.0), "{overview}");

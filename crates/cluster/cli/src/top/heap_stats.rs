@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use plurix::{
-    CheckpointTiming, LatencyHistogram, Percentiles, ServerStatus, StationStats, StationStatus,
-    Status,
-};
+use plurix::{LatencyHistogram, Percentiles, StationStats, StationStatus, Status};
 use serde::Serialize;
 
 use crate::checkpoint::age_ms;
@@ -20,23 +17,9 @@ pub(crate) struct HeapView {
 /// Page server state, and totals over all stations.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct HeapSummary {
-    pub(crate) cluster: String,
-    pub(crate) term: u64,
-    pub(crate) generation: u32,
-    pub(crate) commit: u64,
-    pub(crate) durable: u64,
-    pub(crate) uptime_ms: u64,
-    pub(crate) log_bytes: u64,
-    pub(crate) pages: u64,
-    pub(crate) cached_pages: u64,
-    pub(crate) checkpoint: Option<u32>,
-    pub(crate) checkpoint_commit: Option<u64>,
+    #[serde(flatten)]
+    pub(crate) status: Status,
     pub(crate) checkpoint_age_ms: Option<u64>,
-    /// The replicated page servers. Empty for a standalone server.
-    pub(crate) servers: Vec<ServerStatus>,
-    pub(crate) shards: plurix::ShardStatus,
-    /// For each running team, the number of its rank-0 station and its checkpoint timing.
-    pub(crate) team_checkpoints: Vec<(u32, CheckpointTiming)>,
     pub(crate) recent: Rates,
     pub(crate) commit_latency: Percentiles,
     pub(crate) miss_latency: Percentiles,
@@ -45,23 +28,8 @@ pub(crate) struct HeapSummary {
 /// Statistics of one station.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct StationRow {
-    pub(crate) station: u32,
-    pub(crate) incarnation: u64,
-    pub(crate) observer: bool,
-    pub(crate) connected: bool,
-    pub(crate) transport: String,
-    pub(crate) commits: u64,
-    pub(crate) conflicts: u64,
-    pub(crate) pages: u64,
-    pub(crate) backlog_bytes: u64,
-    /// This and the other optional counters are reported by the station. They are `None` until its
-    /// first report, after one second.
-    pub(crate) cache_bytes: Option<u64>,
-    pub(crate) attempts: Option<u64>,
-    pub(crate) restarts: Option<u64>,
-    pub(crate) reads: Option<u64>,
-    pub(crate) misses: Option<u64>,
-    pub(crate) waited_us: Option<u64>,
+    #[serde(flatten)]
+    pub(crate) status: StationStatus,
     pub(crate) recent: Rates,
     pub(crate) commit_latency: Percentiles,
     pub(crate) miss_latency: Percentiles,
@@ -96,13 +64,13 @@ pub(crate) struct SortColumn(usize);
 type SortKey = fn(&StationRow) -> f64;
 
 const SORT_COLUMNS: [(&str, SortKey); 7] = [
-    ("number", |row| -f64::from(row.station)),
+    ("number", |row| -f64::from(row.status.station)),
     ("commits", |row| row.recent.commits),
     ("conflicts", |row| row.recent.conflicts),
     ("restarts", |row| row.recent.restarts),
     ("misses", |row| row.recent.misses),
     ("bytes", |row| row.recent.bytes),
-    ("cache", |row| row.cache_bytes.unwrap_or(0) as f64),
+    ("cache", |row| row.cache_bytes().unwrap_or(0) as f64),
 ];
 
 impl SortColumn {
@@ -138,23 +106,9 @@ impl HeapView {
             }
             sum.percentiles()
         };
-        let latest = now.checkpoint.as_ref();
         let heap = HeapSummary {
-            cluster: now.cluster.clone(),
-            term: now.term,
-            generation: now.generation,
-            commit: now.commit,
-            durable: now.durable,
-            uptime_ms: now.uptime_ms,
-            log_bytes: now.log_bytes,
-            pages: now.pages,
-            cached_pages: now.cached_pages,
-            checkpoint: latest.map(|checkpoint| checkpoint.id),
-            checkpoint_commit: latest.map(|checkpoint| checkpoint.commit),
-            checkpoint_age_ms: latest.map(age_ms),
-            servers: now.servers.clone(),
-            shards: now.shards.clone(),
-            team_checkpoints: crate::status::checkpoint_timings(now).collect(),
+            status: now.clone(),
+            checkpoint_age_ms: now.checkpoint.as_ref().map(age_ms),
             recent: Rates::total(before, now, &stations, seconds),
             commit_latency: all(|n| &n.commit_latency),
             miss_latency: all(|n| &n.miss_latency),
@@ -171,29 +125,19 @@ impl HeapView {
 }
 
 impl StationRow {
+    /// Returns `None` until the station's first report.
+    pub(crate) fn cache_bytes(&self) -> Option<u64> {
+        self.status.stats.as_ref().map(|it| it.cache_bytes)
+    }
+
     fn new(before: Option<&StationStatus>, now: &StationStatus, seconds: f64) -> Self {
         let reported = now.stats.as_deref();
-        let stat = |of: fn(&StationStats) -> u64| reported.map(of);
         let latency = |of: fn(&StationStats) -> &LatencyHistogram| {
             let recent = reported.map(|stats| recent_latencies(before, stats, of).percentiles());
             recent.unwrap_or_default()
         };
         Self {
-            station: now.station,
-            incarnation: now.incarnation,
-            observer: now.observer,
-            connected: now.connected,
-            transport: now.transport.clone(),
-            commits: now.commits,
-            conflicts: now.conflicts,
-            pages: now.pages,
-            backlog_bytes: now.backlog_bytes,
-            cache_bytes: stat(|n| n.cache_bytes),
-            attempts: stat(|n| n.attempts),
-            restarts: stat(|n| n.restarts),
-            reads: stat(|n| n.reads),
-            misses: stat(|n| n.misses),
-            waited_us: stat(|n| n.waited_us),
+            status: now.clone(),
             recent: Rates::of(before, now, seconds),
             commit_latency: latency(|n| &n.commit_latency),
             miss_latency: latency(|n| &n.miss_latency),
@@ -239,7 +183,7 @@ impl Rates {
         let before = before.unwrap_or(&zero);
         let rate = |of: fn(&Status) -> u64| of(now).saturating_sub(of(before)) as f64 / seconds;
         let sum = |of: fn(&Self) -> f64| rows.iter().map(|row| of(&row.recent)).sum::<f64>();
-        let workers = rows.iter().filter(|row| !row.observer);
+        let workers = rows.iter().filter(|row| !row.status.observer);
         let wait_fraction: Vec<f64> = workers.map(|row| row.recent.wait_fraction).collect();
         Self {
             // The server's counters include stations that have since left.
@@ -316,7 +260,7 @@ pub(crate) mod tests {
     #[test]
     fn stations_are_sorted_by_selected_column() {
         let mut view = HeapView::new(None, &status(1, [1, 5], 0));
-        let order = |view: &HeapView| view.stations.iter().map(|s| s.station).collect::<Vec<_>>();
+        let order = |it: &HeapView| Vec::from_iter(it.stations.iter().map(|s| s.status.station));
         view.sort(SortColumn::default().next());
         assert_eq!(order(&view), [2, 1]);
         view.sort(SortColumn::default());

@@ -3,7 +3,7 @@
 use super::heap_stats::{HeapView, StationRow};
 use super::team_table::{Line, LineKind, UNKNOWN, table_lines};
 use crate::status::station_state;
-use crate::units::{format_bytes, format_count, format_millis};
+use crate::units::{format_bytes, format_count, format_millis, or_dash};
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -14,7 +14,7 @@ const COLUMNS: &str = "station|state|link|commits/s|conflicts/s|restarts/s|reads
 /// samples, oldest first.
 pub(crate) fn lines(view: &HeapView, commits: &[f64]) -> Vec<Line> {
     let mut lines = header(view, commits);
-    let kinds = view.stations.iter().map(|station| match station.connected {
+    let kinds = view.stations.iter().map(|it| match it.status.connected {
         true => LineKind::Normal,
         false => LineKind::Missing,
     });
@@ -27,7 +27,7 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
     let line = |kind, text| Line { kind, text };
     let title = format!(
         "heap: {} stations; {} commits/s, {} conflicts/s, {} misses/s, {}/s  {}",
-        view.stations.iter().filter(|s| !s.observer).count(),
+        view.stations.iter().filter(|s| !s.status.observer).count(),
         format_count(rates.commits),
         format_count(rates.conflicts),
         format_count(rates.misses),
@@ -44,25 +44,25 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         format_us(heap.miss_latency.p50_us),
         format_us(heap.miss_latency.p99_us)
     );
-    let checkpoint = match (heap.checkpoint, heap.checkpoint_age_ms) {
-        (Some(id), Some(ms)) => format!("checkpoint {id}, {} ago", format_millis(ms)),
+    let checkpoint = match (&heap.status.checkpoint, heap.checkpoint_age_ms) {
+        (Some(it), Some(ms)) => format!("checkpoint {}, {} ago", it.id, format_millis(ms)),
         _ => "no checkpoint".to_owned(),
     };
     let server = format!(
         "term {}, generation {}, up {}; commit {}, durable {}; log {}; {checkpoint}",
-        heap.term,
-        heap.generation,
-        format_millis(heap.uptime_ms),
-        heap.commit,
-        heap.durable,
-        format_bytes(heap.log_bytes)
+        heap.status.term,
+        heap.status.generation,
+        format_millis(heap.status.uptime_ms),
+        heap.status.commit,
+        heap.status.durable,
+        format_bytes(heap.status.log_bytes)
     );
     let mut lines = vec![
         line(LineKind::Title, title.trim_end().to_owned()),
         line(LineKind::Plain, latency),
         line(LineKind::Plain, server),
     ];
-    let servers = heap.servers.iter().map(|server| {
+    let servers = heap.status.servers.iter().map(|server| {
         let (address, role) = (&server.address, &server.role);
         let lag = server.lag.filter(|_| role != "leader");
         let lag = lag.map(|records| format!(", {records} records behind"));
@@ -70,25 +70,25 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         line(LineKind::Plain, text)
     });
     lines.extend(servers);
-    let shards = crate::status::describe_shards(&heap.shards);
+    let shards = crate::status::describe_shards(&heap.status.shards);
     lines.extend(shards.map(|it| line(LineKind::Plain, format!("shards: {it}"))));
-    let teams = heap.team_checkpoints.iter();
-    lines.extend(teams.map(|it| line(LineKind::Plain, crate::status::describe_timing(*it))));
+    let teams = crate::status::checkpoint_timings(&heap.status);
+    lines.extend(teams.map(|it| line(LineKind::Plain, crate::status::describe_timing(it))));
     lines
 }
 
 fn row(station: &StationRow) -> Vec<String> {
-    let link = match station.transport.as_str() {
+    let link = match station.status.transport.as_str() {
         "" => UNKNOWN,
         kind => kind,
     };
     let rates = station.recent;
-    let has_stats = station.attempts.is_some();
+    let has_stats = station.status.stats.is_some();
     let if_reported = |text: String| if has_stats { text } else { UNKNOWN.to_owned() };
     let latency = station.commit_latency;
     vec![
-        station.station.to_string(),
-        station_state(station.connected, station.observer).to_owned(),
+        station.status.station.to_string(),
+        station_state(station.status.connected, station.status.observer).to_owned(),
         link.to_owned(),
         format_count(rates.commits),
         format_count(rates.conflicts),
@@ -97,8 +97,8 @@ fn row(station: &StationRow) -> Vec<String> {
         format_count(rates.misses),
         format_bytes(rates.bytes as u64),
         if_reported(format!("{:.0} %", rates.wait_fraction * 100.0)),
-        station.cache_bytes.map_or(UNKNOWN.to_owned(), format_bytes),
-        format_bytes(station.backlog_bytes),
+        or_dash(station.cache_bytes().map(format_bytes)),
+        format_bytes(station.status.backlog_bytes),
         format_us(latency.p50_us),
         format_us(latency.p99_us),
         format_us(latency.max_us),

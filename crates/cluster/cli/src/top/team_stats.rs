@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use plurix::team::{RegionStatistics, StationSample, StationStatistics, TeamStatistics};
+use plurix::team::{RegionCounts, StationSample, StationStatistics, TeamStatistics};
 use serde::Serialize;
 
 /// Statistics of all teams in a heap.
@@ -39,15 +39,7 @@ pub(crate) struct Team {
 pub(crate) struct Region {
     pub(crate) model: String,
     pub(crate) bytes: u64,
-    /// Number of loads that had to wait. `stores` counts such stores, and `waited_ms` is the total
-    /// wait.
-    pub(crate) loads: u64,
-    pub(crate) stores: u64,
-    pub(crate) waited_ms: u64,
-    pub(crate) fetches: u64,
-    pub(crate) invalidations: u64,
-    pub(crate) diffs: u64,
-    pub(crate) sent_bytes: u64,
+    pub(crate) counts: RegionCounts,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -65,7 +57,7 @@ pub(crate) struct Station {
     pub(crate) rank: u16,
     pub(crate) incarnation: Option<u64>,
     pub(crate) state: StationState,
-    pub(crate) total: Option<Totals>,
+    pub(crate) total: Option<StationSample>,
     pub(crate) recent: Option<TeamRates>,
 }
 
@@ -81,32 +73,6 @@ pub(crate) enum StationState {
     Running,
     /// The team has finished.
     Done,
-}
-
-/// Cumulative counters of a station since it started.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Totals {
-    pub(crate) elapsed_ms: u64,
-    pub(crate) phases: u64,
-    pub(crate) workers: u16,
-    pub(crate) faults: u64,
-    pub(crate) fetches: u64,
-    pub(crate) pages: u64,
-    pub(crate) diffs: u64,
-    pub(crate) write_notices: u64,
-    /// Number of phases and atomic sections that a transactional team has retried.
-    pub(crate) restarts: u64,
-    pub(crate) messages: u64,
-    pub(crate) bytes: u64,
-    /// Total wait time of the station's workers. The next two fields are the minimum and maximum
-    /// per worker.
-    pub(crate) waited_ms: u64,
-    pub(crate) waited_min_ms: u64,
-    pub(crate) waited_max_ms: u64,
-    pub(crate) first_phase: u64,
-    pub(crate) checkpoints: u64,
-    pub(crate) checkpoint_pages: u64,
-    pub(crate) snooped_pages: u64,
 }
 
 /// Per-second rates between two samples. For the first sample, they cover the time since the start.
@@ -169,33 +135,21 @@ impl Team {
             .iter()
             .filter_map(|station| Some((station.total.as_ref()?.workers.into(), station.recent?)))
             .collect();
+        let regions = now.regions.iter().map(|region| Region {
+            model: region.consistency.to_string(),
+            bytes: region.bytes,
+            counts: region.counts,
+        });
         Self {
             name: now.name.clone(),
             state,
             phases: totals().map(|total| total.phases).min(),
             workers: totals().map(|total| u64::from(total.workers)).sum(),
-            elapsed_ms: totals().map(|total| total.elapsed_ms).max(),
-            imbalance: imbalance(&recent),
+            elapsed_ms: totals().map(|total| total.elapsed.as_millis() as u64).max(),
+            imbalance: combine(&recent).and_then(imbalance),
             recent: combine(&recent),
             stations,
-            regions: now.regions.iter().map(Region::of).collect(),
-        }
-    }
-}
-
-impl Region {
-    fn of(region: &RegionStatistics) -> Self {
-        let counts = region.counts;
-        Self {
-            model: region.consistency.to_string(),
-            bytes: region.bytes,
-            loads: counts.loads,
-            stores: counts.stores,
-            waited_ms: counts.waited_ns / 1_000_000,
-            fetches: counts.fetches,
-            invalidations: counts.invalidations,
-            diffs: counts.diffs,
-            sent_bytes: counts.bytes,
+            regions: regions.collect(),
         }
     }
 }
@@ -215,34 +169,8 @@ impl Station {
             rank: now.rank,
             incarnation: now.incarnation,
             state,
-            total: now.sample.as_ref().map(Totals::of),
+            total: now.sample,
             recent: now.sample.and_then(|it| TeamRates::between(before, &it)),
-        }
-    }
-}
-
-impl Totals {
-    fn of(stats: &StationSample) -> Self {
-        let counts = stats.counts;
-        Self {
-            elapsed_ms: ms(stats.elapsed),
-            phases: stats.phases,
-            workers: stats.workers,
-            faults: counts.faults,
-            fetches: counts.fetches,
-            pages: counts.pages,
-            diffs: counts.diffs,
-            write_notices: counts.write_notices,
-            restarts: counts.restarts,
-            messages: counts.messages,
-            bytes: counts.bytes,
-            waited_ms: ms(stats.waited),
-            waited_min_ms: ms(stats.waited_min),
-            waited_max_ms: ms(stats.waited_max),
-            first_phase: stats.first_phase,
-            checkpoints: stats.checkpoints,
-            checkpoint_pages: stats.checkpoint_pages,
-            snooped_pages: stats.snooped_pages,
         }
     }
 }
@@ -309,15 +237,8 @@ fn combine(stations: &[(u64, TeamRates)]) -> Option<TeamRates> {
 }
 
 /// Returns the fraction by which the mean worker computes less than the busiest one.
-fn imbalance(stations: &[(u64, TeamRates)]) -> Option<f64> {
-    let all = combine(stations)?;
-    let workers = stations.iter().map(|(workers, _)| workers).sum::<u64>();
-    let mean = all.computing / workers.max(1) as f64;
-    (all.busiest > 0.0).then(|| (1.0 - mean / all.busiest).max(0.0))
-}
-
-fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+fn imbalance(all: TeamRates) -> Option<f64> {
+    (all.busiest > 0.0).then(|| (1.0 - (1.0 - all.wait_fraction) / all.busiest).max(0.0))
 }
 
 #[cfg(test)]

@@ -76,13 +76,13 @@ fn regions(team: &Team) -> Vec<Line> {
             number.to_string(),
             region.model.clone(),
             format_bytes(region.bytes),
-            region.loads.to_string(),
-            region.stores.to_string(),
-            format_millis(region.waited_ms),
-            region.fetches.to_string(),
-            region.invalidations.to_string(),
-            region.diffs.to_string(),
-            format_bytes(region.sent_bytes),
+            region.counts.loads.to_string(),
+            region.counts.stores.to_string(),
+            format_millis(region.counts.waited_ns / 1_000_000),
+            region.counts.fetches.to_string(),
+            region.counts.invalidations.to_string(),
+            region.counts.diffs.to_string(),
+            format_bytes(region.counts.bytes),
         ]
     });
     table_lines(header, rows, std::iter::repeat(LineKind::Normal))
@@ -107,7 +107,8 @@ fn title(team: &Team) -> String {
 
 fn rows(team: &Team) -> Vec<Vec<String>> {
     let stations = team.stations.iter().map(|station| {
-        let prefix = [station.rank.to_string(), state(station.state).to_owned()];
+        let state = format!("{:?}", station.state).to_lowercase();
+        let prefix = [station.rank.to_string(), state];
         let phases = station.total.as_ref().map(|total| total.phases);
         row(prefix, phases, station.recent.as_ref())
     });
@@ -131,16 +132,6 @@ fn row(prefix: [String; 2], phases: Option<u64>, recent: Option<&TeamRates>) -> 
     ];
     cells.extend(show.map(|show| recent.map_or(UNKNOWN.to_owned(), show)));
     cells
-}
-
-fn state(state: StationState) -> &'static str {
-    match state {
-        StationState::Absent => "absent",
-        StationState::Failed => "failed",
-        StationState::Starting => "starting",
-        StationState::Running => "running",
-        StationState::Done => "done",
-    }
 }
 
 fn kind(station: &Station) -> LineKind {

@@ -95,7 +95,7 @@ pub struct TaskContext<'s, A> {
 pub struct Done<A>(PhantomData<fn() -> A>);
 
 /// Number of tasks in each state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 #[non_exhaustive]
 pub struct TaskCounts {
     /// Tasks waiting to be claimed.

@@ -7,7 +7,7 @@ use crate::team::statistics::region_counts::RegionCounts;
 
 /// The protocol counters of one station in a team.
 #[plain]
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct Counts {
     /// Page faults handled by the protocol.

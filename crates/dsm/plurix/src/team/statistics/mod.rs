@@ -88,12 +88,13 @@ pub struct RegionStatistics {
 ///
 /// All values except the phase numbers count from the start of the station's workers, and are reset
 /// when the workers restart after a failure.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct StationSample {
     /// The commit number at which the workers started. It changes when they restart.
     pub start_commit: u64,
     /// Time since the workers started.
+    #[serde(rename = "elapsed_ms", serialize_with = "as_millis")]
     pub elapsed: Duration,
     /// Number of completed phases, including those before the checkpoint that the team resumed
     /// from.
@@ -103,15 +104,20 @@ pub struct StationSample {
     /// Number of workers on the station.
     pub workers: u16,
     /// The protocol counters of the station.
+    #[serde(flatten)]
     pub counts: Counts,
     /// Time spent waiting for barriers, locks and flags, summed over the station's workers.
+    #[serde(rename = "waited_ms", serialize_with = "as_millis")]
     pub waited: Duration,
     /// The shortest total wait time of any of the station's workers.
+    #[serde(rename = "waited_min_ms", serialize_with = "as_millis")]
     pub waited_min: Duration,
     /// The longest total wait time of any of the station's workers.
+    #[serde(rename = "waited_max_ms", serialize_with = "as_millis")]
     pub waited_max: Duration,
     /// The compute time of the busiest worker in each 250 ms sampling period, summed over all
     /// periods.
+    #[serde(rename = "busiest_ms", serialize_with = "as_millis")]
     pub busiest: Duration,
     /// Number of committed checkpoints.
     pub checkpoints: u64,
@@ -119,6 +125,10 @@ pub struct StationSample {
     pub checkpoint_pages: u64,
     /// Number of checkpoint pages that were not uploaded, because the page server had snooped them.
     pub snooped_pages: u64,
+}
+
+fn as_millis<S: serde::Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(time.as_millis() as u64)
 }
 
 /// Returns the statistics of team `name`, if the team exists.

@@ -13,7 +13,7 @@ use crate::team::Counts;
 /// Protocol counters of one station for one region, since the station's workers started. The type
 /// occupies one cache line.
 #[plain]
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[repr(C, align(64))]
 #[non_exhaustive]
 pub struct RegionCounts {
@@ -31,6 +31,7 @@ pub struct RegionCounts {
     pub diffs: u64,
     /// Bytes of pages and diffs sent.
     pub bytes: u64,
+    #[serde(skip)]
     unused: u64,
 }
 
