@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use plurix::Status;
 use plurix::net::{Address, Credentials};
 
+use crate::checkpoint::describe_checkpoint;
 use crate::client::args::QueryArgs;
 use crate::units::or_dash;
 use crate::{Exit, output, table};
@@ -32,7 +33,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the page servers with their roles and replication lag.
+    /// List the page servers with their roles, replication lag and newest checkpoints.
     List(QueryArgs),
     /// Add a page server, which need not be running yet. Returns when a quorum has the change.
     Add(Change),
@@ -113,7 +114,9 @@ pub(crate) fn change_membership(
 
 /// Prints the page servers.
 pub(crate) fn print_servers(status: &Status) {
-    let rows = status.servers.iter();
-    let rows = rows.map(|it| vec![it.address.clone(), it.role.clone(), or_dash(it.lag)]);
-    table::print("page server|role|records behind", rows);
+    let rows = status.servers.iter().map(|it| {
+        let newest = or_dash(it.checkpoint.as_ref().map(describe_checkpoint));
+        vec![it.address.clone(), it.role.clone(), or_dash(it.lag), newest]
+    });
+    table::print("page server|role|records behind|newest checkpoint", rows);
 }

@@ -37,10 +37,12 @@ fn replicas_report_checkpoints_and_serve_evicted_pages() {
     drop(writer);
 
     let summary = wait_for("current checkpoints on all servers", || {
-        let summary = json(&format!("checkpoint servers --join {address} --json"));
+        let summary = json(&format!("status --join {address} --json"));
         let all = summary["servers"].as_array()?;
         let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "log";
-        let is_current = summary["commit"] == summary["newest"];
+        let is_current = all
+            .iter()
+            .any(|it| it["checkpoint"]["commit"] == summary["commit"]);
         (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(summary)
     });
     assert!(summary["commit"].as_u64() > Some(16), "{summary}");

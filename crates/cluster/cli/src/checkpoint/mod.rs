@@ -1,7 +1,7 @@
 //! `plurix checkpoint`: takes checkpoints, and inspects and removes those in a data directory.
 //!
 //! ```text
-//!   now, servers ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify
+//!            now ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify
 //!                                                  ▲
 //!                                                  └─prune, if no page server runs there
 //! ```
@@ -10,7 +10,6 @@ pub(crate) mod calendar;
 mod listing;
 mod progress;
 mod prune;
-mod servers;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use plurix::CheckpointId;
 
-use crate::client::args::{ConnectArgs, QueryArgs};
+use crate::client::args::ConnectArgs;
 use crate::units::parse_duration;
 use crate::{Exit, output};
 use listing::print_table;
@@ -29,7 +28,6 @@ use progress::with_spinner;
 const EXAMPLES: &str = "\
 Examples:
   plurix checkpoint now --join 127.0.0.1:7700
-  plurix checkpoint servers --join one:7700
   plurix checkpoint list --dir heap
   plurix page-server --dir heap --restore 16
       Roll the heap back to checkpoint 16
@@ -47,8 +45,6 @@ pub(crate) struct Options {
 enum Action {
     /// Take a checkpoint now, and wait until it is on disk.
     Now(NowOptions),
-    /// Show the newest checkpoint of each page server in a replicated cluster.
-    Servers(QueryArgs),
     /// List the checkpoints in a data directory.
     List(DirArgs),
     /// Show the details of one checkpoint.
@@ -124,7 +120,6 @@ struct VerifyOptions {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     match &options.what {
         Action::Now(options) => take_now(options),
-        Action::Servers(query) => servers::show(query),
         Action::List(args) => listing::list(args),
         Action::Show(options) => listing::show(options),
         Action::Verify(options) => listing::verify(options),
