@@ -22,7 +22,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::particles::Outcome;
 use crate::team::SyntheticProgram;
 
@@ -33,8 +33,8 @@ type Vector = [f64; 3];
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run barnes --stations 2
-  plurix run barnes --stations 2 --workers 2 --bodies 100000 --steps 20 --kill 1@1s
+  plurix demo barnes --stations 2
+  plurix demo barnes --stations 2 --threads 2 --bodies 100000 --steps 20 --kill 1@1s
 
 The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct BarnesOptions {
@@ -83,7 +83,7 @@ impl SyntheticProgram for Barnes {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        Report::with_checksum(outcome.checksum)
+        checksum_report(outcome.checksum)
             .with("kinetic_energy", outcome.energy as f64 / ENERGY_SCALE)
     }
 }

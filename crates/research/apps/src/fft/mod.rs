@@ -17,7 +17,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 use kernel::Complex;
@@ -26,8 +26,8 @@ use kernel::Complex;
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run fft --stations 2
-  plurix run fft --stations 2 --workers 2 --log-points 22 --kill 1@300ms
+  plurix demo fft --stations 2
+  plurix demo fft --stations 2 --threads 2 --log-points 22 --kill 1@300ms
 
 The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct FftOptions {
@@ -119,7 +119,7 @@ impl SyntheticProgram for Fft {
 
     fn report(&self, outcome: &Outcome) -> Report {
         let points = (self.side() * self.side()) as f64;
-        Report::with_checksum(outcome.checksum)
+        checksum_report(outcome.checksum)
             .with("mean_square", outcome.power as f64 / POWER_SCALE / points)
     }
 }

@@ -23,7 +23,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -31,8 +31,8 @@ use crate::team::{SyntheticProgram, checksum};
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run lu --stations 2
-  plurix run lu --stations 2 --workers 2 --side 4096 --block 32 --kill 1@1s
+  plurix demo lu --stations 2
+  plurix demo lu --stations 2 --threads 2 --side 4096 --block 32 --kill 1@1s
 
 The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct LuOptions {
@@ -151,7 +151,7 @@ impl SyntheticProgram for Lu {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        Report::with_checksum(outcome.checksum).with("largest_pivot", outcome.max_pivot)
+        checksum_report(outcome.checksum).with("largest_pivot", outcome.max_pivot)
     }
 }
 

@@ -23,7 +23,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -31,8 +31,8 @@ use crate::team::{SyntheticProgram, checksum};
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run matmul --stations 2
-  plurix run matmul --stations 2 --workers 2 --side 4096 --kill 1@1s
+  plurix demo matmul --stations 2
+  plurix demo matmul --stations 2 --threads 2 --side 4096 --kill 1@1s
 
 The workers verify the product with Freivalds' algorithm, which misses an error with a probability
 of at most 1 in 65536. The check is cheap and runs even with --no-verify.
@@ -179,7 +179,7 @@ impl SyntheticProgram for Matmul {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        let mut report = Report::with_checksum(outcome.checksum).with("trace", outcome.trace);
+        let mut report = checksum_report(outcome.checksum).with("trace", outcome.trace);
         report.verified = Some(outcome.is_verified == 1);
         report
     }

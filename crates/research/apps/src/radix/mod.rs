@@ -17,7 +17,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::bank::SplitMix64;
 use crate::team::{SyntheticProgram, checksum};
 
@@ -25,8 +25,8 @@ use crate::team::{SyntheticProgram, checksum};
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run radix --stations 2
-  plurix run radix --stations 2 --workers 2 --count 20000000 --kill 1@300ms
+  plurix demo radix --stations 2
+  plurix demo radix --stations 2 --threads 2 --count 20000000 --kill 1@300ms
 
 The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct RadixOptions {
@@ -138,7 +138,7 @@ impl SyntheticProgram for Radix {
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        let mut report = Report::with_checksum(outcome.checksum).with("keys", self.count);
+        let mut report = checksum_report(outcome.checksum).with("keys", self.count);
         report.verified = Some(outcome.inversions == 0);
         report
     }

@@ -8,7 +8,7 @@ use plurix::{ErrorKind, Ptr, Result, Transaction, plain};
 
 use super::output::Output;
 use super::{Outcome, Sort, generate};
-use crate::app::{AppError, Report};
+use crate::app::{AppError, Report, checksum_report};
 use crate::team::app::{TeamApp, TeamProgram};
 use crate::team::{Placement, TeamArguments};
 
@@ -19,8 +19,8 @@ use crate::team::{Placement, TeamArguments};
 a run on several machines needs a shared file system.
 
 Examples:
-  plurix run sort keys --generate 10000000 --out sorted --stations 2
-  plurix run sort keys --stations 2 --workers 2 --kill 1@300ms
+  plurix demo sort keys --generate 10000000 --out sorted --stations 2
+  plurix demo sort keys --stations 2 --threads 2 --kill 1@300ms
 
 The result is verified by checking the order of the keys and their digest. With --out, the output
 file is also read back, unless --no-verify is given. If a station fails, the team rolls back to its
@@ -173,8 +173,7 @@ impl TeamProgram for TeamSort {
     }
 
     fn verify_and_report(&self, outcome: &Outcome, verify: bool) -> Result<Report, AppError> {
-        let mut report =
-            Report::with_checksum(outcome.checksum()).with("keys", outcome.output.keys);
+        let mut report = checksum_report(outcome.checksum()).with("keys", outcome.output.keys);
         let mut is_correct = outcome.is_correct();
         if is_correct && let Some(output) = &self.output {
             is_correct = output.finish(&outcome.input, verify)?;

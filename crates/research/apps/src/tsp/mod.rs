@@ -22,7 +22,7 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{InvalidOption, Report, Validate, Validated, cli_defaults};
+use crate::app::{InvalidOption, Report, Validate, Validated, checksum_report, cli_defaults};
 use crate::team::{SyntheticProgram, checksum};
 use city_map::CityMap;
 use kernel::{BestTour, Tour};
@@ -34,8 +34,8 @@ const CITIES_MAX: usize = 20;
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
-  plurix run tsp --stations 2
-  plurix run tsp --stations 3 --workers 2 --cities 18 --kill 1@500ms
+  plurix demo tsp --stations 2
+  plurix demo tsp --stations 3 --threads 2 --cities 18 --kill 1@500ms
 
 If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct TspOptions {
@@ -93,7 +93,7 @@ impl SyntheticProgram for Tsp {
         let mut sorted = tour.to_vec();
         sorted.sort_unstable();
         let is_complete = sorted.into_iter().eq(0..map.cities() as u8);
-        let mut report = Report::with_checksum(checksum::of_words(words.enumerate()))
+        let mut report = checksum_report(checksum::of_words(words.enumerate()))
             .with("length", best.length)
             .with("tour", names.join(" "));
         report.verified = Some(is_complete && map.length(tour) == best.length);
