@@ -13,7 +13,7 @@ use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
+const ALLOWED_DEPENDENCIES: [(&str, &str); 29] = [
     ("sys", ""),
     ("netns", ""),
     ("wire", ""),
@@ -32,6 +32,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix"),
     ("native", "process plurix jobs"),
+    ("launcher", "plurix jobs native netns"),
     ("trace", "plurix"),
     ("apps", "plurix jobs trace"),
     // `estimate` replays recorded traces directly on the protocol state machines.
@@ -40,7 +41,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
     ("compare", "estimate netns"),
     (
         "cli",
-        "plurix jobs native netns apps backup compare estimate trace",
+        "plurix jobs launcher native netns apps backup compare estimate trace",
     ),
     // Examples may use only the public API.
     ("examples", "plurix"),

@@ -12,6 +12,7 @@ use plurix_backup::{BackupAgent, BackupEvent, BackupOptions, Location};
 
 use crate::checkpoint::describe_checkpoint;
 use crate::reporter::Reporter;
+use crate::reporter::events::MemberEvent;
 use crate::threads::lock;
 use crate::units::parse_duration;
 
@@ -62,24 +63,6 @@ impl BackupStatus {
     }
 }
 
-/// The start of a page server's error message if its final backup fails. `plurix run` searches the
-/// server's output for this text.
-pub(crate) const FINAL_BACKUP_FAILED: &str =
-    "the page server stopped cleanly, but its final backup failed";
-
-/// The error of a run that has killed a page server, or lost contact with it, during its shutdown.
-pub(crate) const FINAL_BACKUP_UNCONFIRMED: &str = "error: a page server did not confirm its final \
-    backup; check the latest backup with 'plurix restore --list'";
-
-/// Time between SIGTERM and SIGKILL for a page server that writes a final backup.
-pub(crate) const FINAL_BACKUP_GRACE: Duration = Duration::from_secs(600);
-
-/// Returns whether `line`, which a stopping page server has printed, reports that it has not
-/// completed its final backup.
-pub(crate) fn is_final_backup_error(line: &str) -> bool {
-    line.contains(FINAL_BACKUP_FAILED) || line.contains(FINAL_BACKUP_UNCONFIRMED)
-}
-
 /// Default for how long a backup location may make no progress.
 pub(crate) const DEFAULT_TIMEOUT: &str = "20s";
 
@@ -116,23 +99,15 @@ impl BackupArgs {
         self.backup_to.is_some()
     }
 
-    /// Returns these options as arguments for page server number `server` of a run. Each replica
-    /// backs up to its own subdirectory.
-    pub(crate) fn forwarded_args(&self, server: u32) -> Vec<OsString> {
-        let Some(location) = &self.backup_to else {
-            return Vec::new();
-        };
-        let destination = match server {
-            0 => location.to_string(),
-            server => format!("{location}/server-{server}"),
-        };
+    /// Returns the location, and the other options as arguments for a page server.
+    pub(crate) fn forwarded(&self) -> Option<(String, Vec<OsString>)> {
         let (interval, keep) = (self.backup_interval.as_millis(), self.backup_keep);
-        vec![
-            format!("--backup-to={destination}").into(),
+        let arguments = vec![
             format!("--backup-interval={interval}ms").into(),
             format!("--backup-keep={keep}").into(),
             format!("--backup-timeout={}ms", self.backup_timeout.as_millis()).into(),
-        ]
+        ];
+        Some((self.backup_to.as_ref()?.to_string(), arguments))
     }
 
     /// Starts backing up the checkpoints of `server` in `dir`, if a location is set. A failing
@@ -156,8 +131,9 @@ impl BackupArgs {
         };
         let (reporter, location) = (reporter.clone(), location.clone());
         let on_event = move |event| {
+            let is_warning = !matches!(event, BackupEvent::Newest(_) | BackupEvent::Succeeded);
             if let Some(message) = lock(&status).update(event, &location) {
-                reporter.notice(message);
+                reporter.report(MemberEvent::notice(message, is_warning));
             }
         };
         Ok(Some(BackupAgent::start(

@@ -1,25 +1,16 @@
 //! `plurix drain` and `plurix add-host`: remove a host from a running cluster, or add one.
-//!
-//! This module has the options and the steps that apply to any cluster. Those for a job of
-//! `plurix run --hosts` are in [`resize`].
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{bail, ensure};
 use clap::Args;
-use plurix::net::{Address, Credentials};
-use plurix::team::request_checkpoint;
-use plurix::{Station, Status};
-use serde::Serialize;
+use plurix::net::Address;
+use plurix_launcher::admin::drain_servers;
+use plurix_launcher::cluster::Cluster;
+use plurix_launcher::hosts::resize;
 
 use crate::client::args::SecurityArgs;
-use crate::client::join::{join_running, observer_options};
-use crate::members::change_membership;
-use crate::run::hosts::resize;
-use crate::run::leader_first;
-use crate::status::checkpoint_timings;
-use crate::units::{format_duration, parse_duration};
+use crate::units::parse_duration;
 use crate::{Exit, output};
 
 const DRAIN_EXAMPLES: &str = "\
@@ -36,10 +27,6 @@ const ADD_EXAMPLES: &str = "\
 Examples:
   plurix add-host e --via a --dir job
       Add host e to the job of 'plurix run --hosts a,b,c,d --dir job'";
-
-const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// Interval at which a checkpoint request is repeated, because a team that restarts loses it.
-pub(crate) const REQUEST_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(after_help = DRAIN_EXAMPLES)]
@@ -87,23 +74,27 @@ pub(crate) struct CommonArgs {
     json: bool,
 }
 
-/// The result of both commands.
-#[derive(Debug, Serialize)]
-pub(crate) struct Report {
-    pub(crate) host: String,
-    /// The stations that have left or reached the host. `None` if stations are not managed.
-    pub(crate) moved_stations: Option<Vec<u32>>,
-    /// Number of page servers that vote now.
-    pub(crate) voters: usize,
+impl CommonArgs {
+    fn resize(&self) -> resize::Options {
+        resize::Options {
+            ssh: self.ssh.clone(),
+            timeout: self.timeout,
+            print: output::eprint_line,
+        }
+    }
 }
 
 pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
     let (host, common) = (&options.host, &options.common);
     let report = match (&options.dir, &options.join) {
-        (Some(dir), _) => resize::drain(host, dir, common)?,
+        (Some(dir), _) => resize::drain(host, dir, &common.resize())?,
         (_, Some(address)) => {
             let credentials = options.security.load_credentials()?;
-            drain_servers(host, Admin::join(address, credentials, common.timeout)?)?
+            drain_servers(
+                host,
+                Cluster::new(address.clone(), credentials),
+                &common.resize(),
+            )?
         }
         _ => unreachable!("clap requires --dir or --join"),
     };
@@ -118,7 +109,7 @@ pub(crate) fn drain(options: &DrainOptions) -> anyhow::Result<Exit> {
 
 pub(crate) fn add_host(options: &AddOptions) -> anyhow::Result<Exit> {
     let (host, common) = (&options.host, &options.common);
-    let report = resize::add(host, &options.via, &options.dir, common)?;
+    let report = resize::add(host, &options.via, &options.dir, &common.resize())?;
     output::print_result(common.json, &report, |report| {
         let count = report.moved_stations.as_ref().map_or(0, Vec::len);
         let noun = if count == 1 { "station" } else { "stations" };
@@ -126,172 +117,4 @@ pub(crate) fn add_host(options: &AddOptions) -> anyhow::Result<Exit> {
             "host {host} has joined, and runs {count} {noun}"
         ));
     })
-}
-
-/// Drains the page servers on `host` in a manually started cluster.
-fn drain_servers(host: &str, mut admin: Admin) -> anyhow::Result<Report> {
-    let is_named = |address: &Address| address.to_string() == host || address.host() == host;
-    let status = admin.status()?;
-    ensure!(
-        !status.servers.is_empty() || !is_named(&admin.address),
-        "cannot drain {host}, which runs the only page server with the heap; replicate the heap \
-         with --peers first"
-    );
-    let stores = status.shards.stores.iter().map(|it| it.address.as_str());
-    let (own, others): (Vec<_>, Vec<_>) =
-        stores.partition(|it| it.parse().is_ok_and(|address| is_named(&address)));
-    ensure!(
-        !own.is_empty(),
-        "no page server on {host} reports to the leader; use an address that 'plurix status' shows"
-    );
-    ensure!(
-        !others.is_empty(),
-        "cannot drain {host}, which is the last host with a page server; add another one first"
-    );
-    for store in &own {
-        admin.close_store(store)?;
-    }
-    admin.await_checkpoint()?;
-    for store in &own {
-        admin.await_shards(store)?;
-        admin.remove_voter(&store.parse()?)?;
-    }
-    admin.report(host, None)
-}
-
-/// A connection to a cluster, for changes that take several stages.
-pub(crate) struct Admin {
-    pub(crate) address: Address,
-    pub(crate) credentials: Credentials,
-    pub(crate) station: Station,
-    timeout: Duration,
-}
-
-impl Admin {
-    /// Joins the cluster as an observer. Each later stage may take up to `timeout`.
-    pub(crate) fn join(
-        address: &Address,
-        credentials: Credentials,
-        timeout: Duration,
-    ) -> anyhow::Result<Self> {
-        Ok(Self {
-            station: join_running(address, &observer_options(credentials.clone()))?,
-            address: address.clone(),
-            credentials,
-            timeout,
-        })
-    }
-
-    /// Returns the leader's status. Retries during an election, for up to the connect timeout.
-    pub(crate) fn status(&mut self) -> anyhow::Result<Status> {
-        let (started_at, limit) = (Instant::now(), plurix::Options::default().connect_timeout);
-        loop {
-            match plurix::status(&self.address, &self.credentials) {
-                Ok(status) => {
-                    self.address = leader_first(self.address.clone(), &status);
-                    return Ok(status);
-                }
-                Err(error) if started_at.elapsed() > limit => return Err(error.into()),
-                Err(_) => std::thread::sleep(POLL_PERIOD),
-            }
-        }
-    }
-
-    /// Polls the status until `pending` returns `None`, and prints each new text that it returns.
-    pub(crate) fn wait(
-        &mut self,
-        mut pending: impl FnMut(&mut Self, &Status) -> anyhow::Result<Option<String>>,
-    ) -> anyhow::Result<()> {
-        let (started_at, mut printed) = (Instant::now(), String::new());
-        loop {
-            let status = self.status()?;
-            let Some(text) = pending(self, &status)? else {
-                return Ok(());
-            };
-            if started_at.elapsed() > self.timeout {
-                let timeout = format_duration(self.timeout);
-                bail!("still waiting for {text} after {timeout}; repeat the command to continue");
-            }
-            if text != printed {
-                output::eprint_line(format_args!("waiting for {text}"));
-                printed = text;
-            }
-            std::thread::sleep(POLL_PERIOD);
-        }
-    }
-
-    /// Waits until the leader places no new shards in `store`.
-    pub(crate) fn close_store(&mut self, store: &str) -> anyhow::Result<()> {
-        self.wait(|admin, status| Ok(admin.request_drain(store, status)))
-    }
-
-    /// Asks `store` to drain unless `status` shows that it does. Returns what is then pending.
-    fn request_drain(&self, store: &str, status: &Status) -> Option<String> {
-        let mut stores = status.shards.stores.iter();
-        if stores.any(|it| it.address == store && it.is_draining) {
-            return None;
-        }
-        let sent = plurix::drain_store(&self.address, &self.credentials, store);
-        let problem = sent.err().map(|it| format!(" ({it})")).unwrap_or_default();
-        Some(format!(
-            "the store at {store} to refuse new shards{problem}"
-        ))
-    }
-
-    /// Waits for a new checkpoint of each running team. After it, no checkpoint is in progress
-    /// whose shards were placed before this call.
-    pub(crate) fn await_checkpoint(&mut self) -> anyhow::Result<()> {
-        let request = self.station.transaction(request_checkpoint)?;
-        let mut requested_at = Instant::now();
-        self.wait(|admin, status| {
-            if requested_at.elapsed() >= REQUEST_PERIOD {
-                admin.station.transaction(request_checkpoint)?;
-                requested_at = Instant::now();
-            }
-            let is_pending = checkpoint_timings(status).any(|(_, it)| it.served_request < request);
-            Ok(is_pending.then(|| "a checkpoint".to_owned()))
-        })
-    }
-
-    /// Waits until the latest checkpoints are fully replicated without `store`.
-    pub(crate) fn await_shards(&mut self, store: &str) -> anyhow::Result<()> {
-        self.wait(|admin, status| {
-            let own = status.shards.stores.iter().filter(|it| it.address == store);
-            let count = own.fold(status.shards.copying, |count, it| count.max(it.needed));
-            let copying = (count > 0).then(|| format!("shards to be copied ({count} left)"));
-            // A store that has restarted has forgotten the request.
-            Ok(admin.request_drain(store, status).or(copying))
-        })
-    }
-
-    /// Removes the page server at `server` from the Raft membership, if it is a member.
-    pub(crate) fn remove_voter(&mut self, server: &Address) -> anyhow::Result<()> {
-        let name = server.to_string();
-        if self.status()?.servers.iter().any(|it| it.address == name) {
-            output::eprint_line(format_args!("removing the voting page server {name}"));
-            change_membership(&self.address, &self.credentials, server, false)?;
-        }
-        Ok(())
-    }
-
-    /// Returns the command's result, and warns if the cluster now depends on every voter.
-    pub(crate) fn report(
-        &mut self,
-        host: &str,
-        moved_stations: Option<Vec<u32>>,
-    ) -> anyhow::Result<Report> {
-        let servers = self.status()?.servers;
-        let voters = servers.iter().filter(|it| it.role != "invited").count();
-        if matches!(voters, 1 | 2) {
-            output::eprint_line(
-                "warning: fewer than three page servers vote, so the cluster does not survive the \
-                 loss of one; add a host",
-            );
-        }
-        Ok(Report {
-            host: host.to_owned(),
-            moved_stations,
-            voters: voters.max(1),
-        })
-    }
 }

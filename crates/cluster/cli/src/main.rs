@@ -9,13 +9,14 @@
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 fatal station error, 130 interrupted.
 
+mod agent;
 mod arguments;
 mod backup;
 mod checkpoint;
 mod client;
+mod doctor;
 mod drain;
 mod executable;
-mod final_checkpoint;
 mod inspect;
 mod jobs;
 mod keys;
@@ -23,25 +24,21 @@ mod logging;
 mod members;
 mod metrics;
 mod output;
-mod pacer;
 mod page_server;
 mod reporter;
 #[cfg(feature = "demo")]
 mod research;
 mod restore;
 mod restore_point;
-mod resume_gate;
 mod run;
 mod server_settings;
 mod shutdown;
-mod signals;
 mod station;
 mod status;
 mod table;
 mod tasks;
 mod team_checkpoints;
 mod test_team;
-mod threads;
 mod timeline;
 mod timestamp;
 mod top;
@@ -50,6 +47,7 @@ mod units;
 use std::process::ExitCode;
 
 use plurix_jobs::app::AppError;
+use plurix_launcher::{EXIT_FATAL, signals, threads};
 
 use arguments::{Command, man_and_completions};
 
@@ -91,8 +89,6 @@ const EXIT_INTERRUPTED: u8 = 130;
 const EXIT_BROKEN_PIPE: u8 = 141;
 /// Exit code for a usage error. Matches clap's.
 const EXIT_USAGE: u8 = 2;
-/// Exit code of a station that would fail again if it were restarted on the same host.
-const EXIT_FATAL: u8 = 3;
 
 fn main() -> ExitCode {
     // Building the parser would add several milliseconds to every start and recovery of a job.
@@ -117,8 +113,8 @@ fn main() -> ExitCode {
     }
     let exit = match command {
         Command::Run(job) => run::run(job.program, job.cluster, &job.matches),
-        Command::Agent(options) => run::hosts::agent::run(&options),
-        Command::Doctor(options) => run::hosts::doctor::run(&options),
+        Command::Agent(options) => agent::run(&options),
+        Command::Doctor(options) => doctor::run(&options),
         Command::PageServer(options) => page_server::run(&options, &matches),
         Command::Station(options) => station::run(&options),
         Command::Status(options) => status::run(&options),
@@ -152,7 +148,9 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
         Err(error) if is_broken_pipe(&error) => ExitCode::from(EXIT_BROKEN_PIPE),
         Err(error) => {
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
-            if error.is::<UsageError>() || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
+            if error.is::<UsageError>()
+                || matches!(error.downcast_ref(), Some(plurix_launcher::Error::Usage(_)))
+                || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
             {
                 ExitCode::from(EXIT_USAGE)
             } else if is_fatal(&error) {

@@ -12,10 +12,9 @@ use anyhow::Context;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix::{PageServer, ServerError, ServerOptions, StopHandle, StoreServer};
+use plurix_launcher::{Failure, lease};
 
-use crate::backup::{
-    BackupArgs, FINAL_BACKUP_FAILED, FINAL_BACKUP_UNCONFIRMED, SharedBackupStatus,
-};
+use crate::backup::{BackupArgs, SharedBackupStatus};
 use crate::metrics::MetricsOptions;
 use crate::reporter::Reporter;
 use crate::reporter::events::MemberEvent;
@@ -110,7 +109,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     options
         .supervised
         .exit_with_supervisor(signals::SHUT_DOWN)?;
-    crate::run::lease::renew_inherited()?;
+    lease::renew_inherited()?;
     let placeholder = Address::Unix(PathBuf::new());
     let mut config = ServerOptions::new(&options.dir, placeholder);
     let peers = options.peers.clone();
@@ -146,7 +145,7 @@ fn stop_on_signal(options: &Options) -> anyhow::Result<Arc<Mutex<Option<Arc<Stop
         .supervised
         .on_stop(move || match &*lock(&signal_stop) {
             _ if IS_BACKING_UP.load(Ordering::Acquire) => {
-                output::eprint_line(FINAL_BACKUP_UNCONFIRMED);
+                output::eprint_line(format_args!("error: {}", Failure::BackupUnconfirmed));
                 exit(1)
             }
             Some(stop) => stop.stop(),
@@ -197,14 +196,14 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     reporter.ready(&Ready::PageServer(ready), options.json);
     report_replay(reporter, &server);
     if let Some(damage) = &server.startup_info().repaired {
-        reporter.notice(format_args!(
-            "warning: the local heap was damaged and has been replaced by a snapshot from another \
+        reporter.warning(format_args!(
+            "the local heap was damaged and has been replaced by a snapshot from another \
              page server; no data was lost: {damage}"
         ));
     }
     for skipped in &server.startup_info().skipped_checkpoints {
-        reporter.notice(format_args!(
-            "warning: {skipped}; recovered from the previous version and the log, no data was lost"
+        reporter.warning(format_args!(
+            "{skipped}; recovered from the previous version and the log, no data was lost"
         ));
     }
     let (sender, result) = channel();
@@ -229,7 +228,7 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     finish_backup(Ok(()));
     ran?;
     let backed_up = result.try_recv().unwrap_or(Ok(()));
-    backed_up.context(FINAL_BACKUP_FAILED)
+    backed_up.context("the page server stopped cleanly, but its final backup failed")
 }
 
 /// Reports that the server is waiting for its peers, unless the returned guard is dropped within

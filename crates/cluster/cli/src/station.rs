@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
-use plurix::net::{Address, Credentials};
+use plurix::team::job::WorkerEnvironment;
 use plurix::{ErrorKind, Interrupt};
-use plurix_jobs::{Launcher, LauncherOptions};
+use plurix_jobs::{Launcher, LauncherOptions, Obstacle};
+use plurix_launcher::cluster::Cluster;
+use plurix_launcher::{Alert, checkpoint, resume_gate};
 use rustix::process::Signal;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -21,7 +23,7 @@ use crate::reporter::supervised::SupervisorArgs;
 use crate::threads::lock;
 use crate::timeline::{Lane, TimelineFile};
 use crate::units::{parse_bytes, parse_duration};
-use crate::{Exit, final_checkpoint, output, resume_gate, signals};
+use crate::{Exit, output, signals};
 
 /// Maximum time between two checks of the [`resume_gate`].
 const GATE_PERIOD: Duration = Duration::from_millis(20);
@@ -110,33 +112,38 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if options.supervised.report_signals {
         options.supervised.on_stop(move || handler.request())?;
     } else {
-        stop_after_checkpoint(
-            options.server.address.clone(),
-            config.credentials.clone(),
-            handler,
-        )?;
+        let cluster = Cluster::new(options.server.address.clone(), config.credentials.clone());
+        stop_after_checkpoint(cluster, handler)?;
     }
     let lane = Lane::Station(options.station.unwrap_or_default());
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(lane, timeline)?;
     let served = run_until_stopped(options, &config, &stop, &reporter);
+    if let Err(error) = &served
+        && options.supervised.report_signals
+        && let Some(obstacle @ Obstacle::CheckpointUnavailable) =
+            WorkerEnvironment::restart_code(error).and_then(Obstacle::of_exit)
+    {
+        alert(obstacle, error.to_string());
+    }
     let written = reporter.finish();
     served?;
     written.map(|()| Exit::Done)
 }
 
+/// Lets `plurix run` decide whether its job can continue.
+fn alert(obstacle: Obstacle, reason: String) {
+    output::print_line(serde_json::json!(Alert::Blocked(obstacle, reason)));
+}
+
 /// Handles the signals of a station in a permanent cluster. SIGINT stops it immediately, and
 /// SIGTERM after a checkpoint. A stop signal to a worker process causes only the checkpoint.
-fn stop_after_checkpoint(
-    address: Address,
-    credentials: Credentials,
-    stop: Arc<StopSignal>,
-) -> anyhow::Result<()> {
+fn stop_after_checkpoint(cluster: Cluster, stop: Arc<StopSignal>) -> plurix_launcher::Result<()> {
     let interrupt = Arc::clone(&stop);
     signals::on_signals([SIGINT], move |_| interrupt.request())?;
     signals::on_signals([SIGTERM, plurix::STOP_REPORT.as_raw()], move |signal| {
         if stop.has_workers.load(Ordering::Relaxed)
-            && let Err(error) = final_checkpoint::take_if_running(&address, &credentials)
+            && let Err(error) = checkpoint::take_if_running(&cluster)
         {
             output::eprint_line(format_args!(
                 "warning: there is no final checkpoint: {error}"
@@ -200,7 +207,14 @@ fn run_session(
     while !stop.is_requested() {
         let polled = station.snapshot();
         if let Some(warning) = launcher.poll(&mut station)? {
-            reporter.notice(warning);
+            reporter.warning(warning);
+        }
+        for (job, obstacle, reason) in launcher.take_obstacles() {
+            if options.supervised.report_signals {
+                alert(obstacle, reason);
+            } else {
+                reporter.warning(format_args!("job {job}: {}", obstacle.describe(&reason)));
+            }
         }
         stop.has_workers
             .store(launcher.has_workers(), Ordering::Relaxed);

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use plurix::{CheckpointTiming, ShardStatus, Status, StoreStatus};
+use plurix_launcher::cluster::checkpoint_timings;
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
@@ -155,12 +156,6 @@ fn store_row(store: &StoreStatus) -> Vec<String> {
     };
     let (shards, size) = (store.shards.to_string(), format_bytes(store.bytes));
     vec![address.to_owned(), state.to_owned(), shards, size]
-}
-
-/// Returns, for each running team, the number of its rank-0 station and its checkpoint timing.
-pub(crate) fn checkpoint_timings(status: &Status) -> impl Iterator<Item = (u32, CheckpointTiming)> {
-    let stations = status.stations.iter();
-    stations.filter_map(|it| Some((it.station, it.stats.as_ref()?.team.checkpoints?)))
 }
 
 /// Describes an item of [`checkpoint_timings`] in one line.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+pub(crate) use plurix_launcher::format_duration;
 
 const BINARY_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
@@ -69,15 +70,6 @@ pub(crate) fn format_bytes(bytes: u64) -> String {
             format!("{} {unit}", bytes >> shift)
         }
         Some((unit, shift)) => format!("{:.1} {unit}", bytes as f64 / (1u64 << shift) as f64),
-    }
-}
-
-/// Formats a duration, such as `7.3 ms` or `1.00 s`.
-pub(crate) fn format_duration(time: Duration) -> String {
-    if time < Duration::from_secs(1) {
-        format!("{:.1} ms", time.as_secs_f64() * 1e3)
-    } else {
-        format!("{:.2} s", time.as_secs_f64())
     }
 }
 

@@ -85,7 +85,7 @@ impl Collector {
         self.backoff = Some((Instant::now(), delay));
         station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
         Ok(Some(format!(
-            "warning: cannot free the memory of finished jobs, retrying in {} s: {error}",
+            "cannot free the memory of finished jobs, retrying in {} s: {error}",
             delay.as_secs()
         )))
     }

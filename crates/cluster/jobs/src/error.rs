@@ -39,6 +39,9 @@ pub enum JobError {
         /// The executable's interface version.
         found: String,
     },
+    /// The previous worker of a slot is still a member of the cluster after this time.
+    #[error("the job's previous worker is still running after {0:?}; kill it, or stop its host")]
+    PredecessorAlive(std::time::Duration),
     /// No job has this number.
     #[error("job {0} does not exist; run 'plurix jobs' to list the jobs")]
     Unknown(u64),

@@ -9,23 +9,22 @@
 //! Stations claim free slots without coordination. Each one raises its [quota] the longer a slot
 //! stays free, which spreads the workers evenly and moves a failed station's workers within 0.3 s.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
-use plurix::team::{TeamError, job};
+use plurix::team::job;
 use plurix::{ErrorKind, Incarnation, Result, Station};
-use tracing::warn;
 
 use crate::collector::Collector;
-use crate::native::{NO_HOST, NativeState, retry_submitted, suspension};
+use crate::native::{NativeState, retry_submitted, suspension};
 use crate::record::{Record, record, running_record};
 use crate::supervisor::{Exit, Supervisor};
 use crate::worker::Executable;
-use crate::{EXIT_EXCLUDED, JobExit, catalog, finish, slots};
+use crate::{EXIT_EXCLUDED, JobExit, Obstacle, catalog, finish, slots};
 
 /// Delays after a station failure at which each surviving station's quota of a job's worker slots
 /// rises: first to an even share rounded down, then rounded up, and finally to all slots. The first
@@ -66,8 +65,9 @@ pub struct Launcher {
     running: BTreeMap<(u64, usize), Arc<Supervisor>>,
     /// For each job with a free slot, the time at which this station first saw one.
     understaffed_since: BTreeMap<u64, Instant>,
-    /// Jobs from which this host was excluded because it cannot reach another of their hosts.
-    excluded: BTreeSet<u64>,
+    /// The jobs from which this host was excluded, each with its progress counter at that time.
+    excluded: BTreeMap<u64, u64>,
+    obstacles: Vec<(u64, Obstacle, String)>,
     files: BTreeMap<u64, Arc<Executable>>,
     events: Sender<WorkerExit>,
     exits: Receiver<WorkerExit>,
@@ -95,6 +95,11 @@ enum Preserved {
 }
 
 impl WorkerExit {
+    fn failure(&self) -> Option<String> {
+        let text = self.exit.failure.as_ref()?;
+        Some(format!("worker {}: {text}", self.slot_index))
+    }
+
     /// Keeps the checkpoints of a native job. Its worker records the program's end itself, so any
     /// other exit is a failure of Plurix or of the host.
     fn preserve_job(&self, tx: &mut plurix::Transaction<'_>) -> Result<Preserved> {
@@ -102,13 +107,13 @@ impl WorkerExit {
         let Some(at) = running_record(tx, number)? else {
             return Ok(Preserved::No);
         };
-        if exit.code == EXIT_EXCLUDED
+        if Obstacle::of_exit(exit.code).is_some()
             || !tx.is_alive(self.owner)
             || !NativeState::exists(tx, number)?
         {
             return Ok(Preserved::No);
         }
-        let reason = exit.failure.as_deref().unwrap_or_default();
+        let reason = &self.failure().unwrap_or_default();
         if NativeState::get(tx, number)?.is_resumable != 0 {
             NativeState::update(tx, number, |tx, it| it.suspend(tx, exit.code, reason))?;
             return Ok(Preserved::Suspended);
@@ -133,7 +138,8 @@ impl Launcher {
             options,
             running: BTreeMap::new(),
             understaffed_since: BTreeMap::new(),
-            excluded: BTreeSet::new(),
+            excluded: BTreeMap::new(),
+            obstacles: Vec::new(),
             files: BTreeMap::new(),
             events,
             exits,
@@ -187,48 +193,14 @@ impl Launcher {
             Preserved::Moved => event.exit.code = EXIT_EXCLUDED,
             Preserved::No => {}
         }
-        let WorkerExit {
-            owner,
-            number,
-            slot_index,
-            exit,
-        } = event;
-        if let (EXIT_EXCLUDED, Some(text)) = (exit.code, &exit.failure) {
-            let is_new = self.excluded.insert(number);
-            let mut note = text.clone();
-            let mut is_stuck = text.contains(TeamError::CHECKPOINT_UNAVAILABLE);
-            // A native job returns to an excluded host only if no other host has taken it.
-            if (!is_new || station.members() == 1)
-                && slot_index == 0
-                && station.transaction(|tx| NativeState::exists(tx, number))?
-            {
-                let reason = text.strip_prefix("worker 0: ").unwrap_or(text);
-                (note, is_stuck) = (format!("{NO_HOST}: {reason}"), true);
-            }
-            // Repeat the warning about a job that is stuck, because a supervisor may attach later.
-            if is_new || is_stuck {
-                warn!(target: "plurix::progress", "job {number}: {note}");
-            }
-            // Release all of this station's slots in the job. `stop_stale_workers` then kills their
-            // workers.
-            slots::truncate(&mut note);
-            return station.transaction(|tx| {
-                if is_stuck && let Some(slot) = slots::slot(tx, number, slot_index)? {
-                    slots::set_note(tx, slot, &note)?;
-                }
-                if let Some(at) = record(tx, number)? {
-                    let claims = tx.get_mut(at)?.claims.iter_mut();
-                    claims
-                        .filter(|claim| **claim == owner.0)
-                        .for_each(|claim| *claim = 0);
-                }
-                Ok(())
-            });
+        let (number, exit, failure) = (event.number, &event.exit, event.failure());
+        if let Some((obstacle, reason)) = Obstacle::of_exit(exit.code).zip(exit.failure.clone()) {
+            return self.exclude(station, &event, obstacle, reason);
         }
         let job_exit = JobExit {
-            observer: owner,
+            observer: event.owner,
             exit_code: exit.code,
-            failure: exit.failure.as_deref(),
+            failure: failure.as_deref(),
             output_tail: &exit.output_tail,
         };
         match finish(station, number, &job_exit) {
@@ -237,6 +209,56 @@ impl Launcher {
             Err(error) if matches!(error.kind(), ErrorKind::Team(_)) => Ok(()),
             finished => finished.map(drop),
         }
+    }
+
+    /// Releases all of this station's slots in a job. `stop_stale_workers` then kills their workers.
+    fn exclude(
+        &mut self,
+        station: &mut Station,
+        event: &WorkerExit,
+        mut obstacle: Obstacle,
+        mut reason: String,
+    ) -> Result<()> {
+        let number = event.number;
+        let (progress, is_native) =
+            station.transaction(|tx| match running_record(tx, number)? {
+                Some(at) => Ok((
+                    *tx.get(tx.get(at)?.progress)?,
+                    NativeState::exists(tx, number)?,
+                )),
+                None => Ok((0, false)),
+            })?;
+        // A native job returns to an excluded host without progress only if no other can run it.
+        let previous = self.excluded.insert(number, progress);
+        let is_repeated = previous >= Some(progress);
+        let is_last_host =
+            is_native && event.slot_index == 0 && (is_repeated || station.members() == 1);
+        if is_last_host && obstacle != Obstacle::CheckpointUnavailable {
+            obstacle = Obstacle::NoHost;
+        }
+        // Repeat the reports that can end a run, because its launcher may attach later.
+        if previous.is_none() || obstacle != Obstacle::Excluded {
+            self.obstacles.push((number, obstacle, reason.clone()));
+        }
+        let is_stuck = matches!(obstacle, Obstacle::NoHost | Obstacle::CheckpointUnavailable);
+        slots::truncate(&mut reason);
+        station.transaction(|tx| {
+            if is_stuck && let Some(slot) = slots::slot(tx, number, event.slot_index)? {
+                slots::set_note(tx, slot, Some(obstacle), &reason)?;
+            }
+            if let Some(at) = record(tx, number)? {
+                let claims = tx.get_mut(at)?.claims.iter_mut();
+                claims
+                    .filter(|it| **it == event.owner.0)
+                    .for_each(|it| *it = 0);
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the jobs that this station has given up since the last call, with the reasons.
+    pub fn take_obstacles(&mut self) -> Vec<(u64, Obstacle, String)> {
+        std::mem::take(&mut self.obstacles)
     }
 
     /// Returns the maximum time until the next call of [`poll`](Self::poll).
@@ -285,7 +307,7 @@ impl Launcher {
             slots::truncate(&mut note);
             if note != published {
                 station.transaction(|tx| match slots::slot(tx, number, slot_index)? {
-                    Some(slot) => slots::set_note(tx, slot, &note),
+                    Some(slot) => slots::set_note(tx, slot, None, &note),
                     None => Ok(()),
                 })?;
             }
@@ -306,7 +328,7 @@ impl Launcher {
         });
         let is_known = |number: &u64| running.iter().any(|record| record.number == *number);
         self.files.retain(|number, _| is_known(number));
-        self.excluded.retain(is_known);
+        self.excluded.retain(|number, _| is_known(number));
         self.understaffed_since.retain(|number, _| is_known(number));
     }
 
@@ -330,7 +352,7 @@ impl Launcher {
             .understaffed_since
             .entry(number)
             .or_insert_with(Instant::now);
-        if self.excluded.contains(&number) && since.elapsed() < EXCLUDED_DELAY {
+        if self.excluded.contains_key(&number) && since.elapsed() < EXCLUDED_DELAY {
             return Ok(());
         }
         if is_native && *first == 0 {
@@ -413,10 +435,7 @@ impl Launcher {
         let owner = station.incarnation();
         let supervise = move || {
             let start = || file.start(&options, (number, slot_index));
-            if let Some(mut exit) = supervisor.run(start) {
-                exit.failure = exit
-                    .failure
-                    .map(|text| format!("worker {slot_index}: {text}"));
+            if let Some(exit) = supervisor.run(start) {
                 // The send only fails if the launcher has been dropped.
                 let _ = events.send(WorkerExit {
                     owner,

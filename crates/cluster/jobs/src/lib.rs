@@ -22,10 +22,11 @@ mod error;
 mod executable;
 mod launcher;
 pub mod native;
+mod obstacle;
 mod oom;
 mod output;
 mod record;
-mod restart;
+pub mod restart;
 mod rust_job;
 mod slots;
 mod submit;
@@ -36,14 +37,16 @@ pub use collector::{RETAINED_BYTES, RETAINED_JOBS};
 pub use error::JobError;
 pub use executable::{INTERFACE, Language, check as check_executable};
 pub use launcher::{Launcher, LauncherOptions, rebalance};
+pub use obstacle::Obstacle;
 pub use oom::OomWatch;
 pub use output::{Entry, OutputReader, Stream};
 pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
 pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, set_checkpoint_policy,
 };
-pub use slots::{WaitReporter, is_registered, register_process};
+pub use slots::{WaitReporter, await_predecessor, is_registered, register_process};
 pub use submit::{Submission, submit, submit_with};
+pub use supervisor::is_suspended;
 
 /// The environment variable with the path of the file that reserves the `--dir` of a run. Once
 /// another run has removed that file, the processes of this run must not write anything.

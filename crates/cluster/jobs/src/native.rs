@@ -23,8 +23,6 @@ use crate::{Entry, JobError, Stream};
 
 /// The subcommand of the station's own executable that runs the worker process.
 pub const WORKER_COMMAND: &str = "native-worker";
-/// The start of the message with which a station reports that no host can run a job.
-pub const NO_HOST: &str = "no host can run the job";
 /// The message that reports a restore, without the checkpoint's number.
 pub const RESTORED: &str = "restored the program from checkpoint";
 /// What a suspended job of `plurix submit` waits for.

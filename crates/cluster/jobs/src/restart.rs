@@ -1,20 +1,20 @@
-//! The restart policy for a job's worker processes: back-off and limits.
+//! The restart policy for worker processes, stations and page servers: back-off and limits.
 //!
 //! Only failures since the job last made progress count, so a long job survives any number of
 //! them.
 
 use std::time::Duration;
 
-/// An interrupted worker process is restarted without delay, unless more than this many processes
+/// An interrupted process is restarted without delay, unless more than this many processes
 /// in a row have each ended within [`QUICK`] of starting.
 const IMMEDIATE_RESTARTS: u32 = 10;
 const QUICK: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Why a worker process ended, if another attempt may succeed.
+/// Why a process ended, if another attempt may succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub enum Cause {
     /// The process lost a peer or its session, or was killed.
     Interrupted,
     /// The process reported an error that no peer caused.
@@ -34,9 +34,9 @@ impl Cause {
     }
 }
 
-/// The failures of one worker slot since the job last made progress.
+/// The failures of one worker slot or member since the job last made progress.
 #[derive(Debug, Default)]
-pub(crate) struct Restarts {
+pub struct Restarts {
     /// The highest value of the job's progress counter so far. Repeating work after a rollback does
     /// not count as progress.
     progress: u64,
@@ -58,7 +58,7 @@ impl Restarts {
     }
 
     /// Number of failures since the job last made progress.
-    pub(crate) fn count(&self) -> u32 {
+    pub fn count(&self) -> u32 {
         self.failures.iter().sum()
     }
 
@@ -68,7 +68,7 @@ impl Restarts {
     }
 
     /// Records a failure. Returns the delay before the restart, or `None` if the job must fail.
-    pub(crate) fn fail(&mut self, cause: Cause, lifetime: Duration) -> Option<Duration> {
+    pub fn fail(&mut self, cause: Cause, lifetime: Duration) -> Option<Duration> {
         self.quick = if lifetime < QUICK { self.quick + 1 } else { 0 };
         let failures = &mut self.failures[cause as usize];
         *failures += 1;

@@ -6,11 +6,11 @@
 
 use std::time::{Duration, Instant};
 
-use plurix::team::{TeamError, job};
+use plurix::team::job;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
-use crate::SLOTS_MAX;
 use crate::record::{Record, record, root, running_record};
+use crate::{JobError, Obstacle, SLOTS_MAX};
 
 /// Maximum length, in bytes, of the note that explains why a slot's worker is not running.
 const NOTE_BYTES_MAX: usize = 1000;
@@ -28,6 +28,10 @@ pub(crate) struct Slot {
     pub(crate) pid: u64,
     /// Why the station cannot keep the worker running; null or empty if it can.
     pub(crate) note: Ptr<[u8]>,
+    /// The [`Obstacle`] that `note` explains, or zero.
+    obstacle: u64,
+    /// The session of the worker that the latest one has to wait for, or zero.
+    predecessor: u64,
 }
 
 /// The latest worker process that registered for a slot.
@@ -97,7 +101,13 @@ pub(crate) fn truncate(note: &mut String) {
 }
 
 /// Replaces the note that explains why a slot's worker is not running.
-pub(crate) fn set_note(tx: &mut Transaction<'_>, slot: Ptr<Slot>, note: &str) -> Result<()> {
+pub(crate) fn set_note(
+    tx: &mut Transaction<'_>,
+    slot: Ptr<Slot>,
+    obstacle: Option<Obstacle>,
+    note: &str,
+) -> Result<()> {
+    tx.get_mut(slot)?.obstacle = obstacle.map_or(0, |it| it as u64);
     let new = tx.alloc_slice_from(note.as_bytes())?;
     let old = std::mem::replace(&mut tx.get_mut(slot)?.note, new);
     tx.free(old)
@@ -121,11 +131,30 @@ pub fn register_process(
             return Ok(None);
         };
         let incarnation = tx.incarnation().0;
+        // The latest worker may have ended while it was still waiting for its own predecessor.
+        let is_awaited = tx.is_alive(Incarnation(tx.get(at)?.predecessor));
         let slot = tx.get_mut(at)?;
-        let previous = Incarnation(slot.incarnation);
+        if !is_awaited {
+            slot.predecessor = slot.incarnation;
+        }
         (slot.incarnation, slot.pid) = (incarnation, pid.into());
-        Ok(Some(previous))
+        Ok(Some(Incarnation(slot.predecessor)))
     })
+}
+
+/// Waits until the session that [`register_process`] has returned has ended, for up to `timeout`.
+/// That worker may change files until it has noticed its replacement.
+pub fn await_predecessor(
+    station: &mut Station,
+    previous: Incarnation,
+    timeout: Duration,
+) -> std::result::Result<(), JobError> {
+    let start = Instant::now();
+    while previous.0 != 0 && station.transaction(|tx| Ok(tx.is_alive(previous)))? {
+        let remaining = timeout.checked_sub(start.elapsed());
+        station.wait_for_update(remaining.ok_or(JobError::PredecessorAlive(timeout))?)?;
+    }
+    Ok(())
 }
 
 /// Returns whether job `number` is running and the transaction's session is the worker in slot
@@ -170,7 +199,7 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
     }
     for slot in slots(tx, record.number)? {
         let note = slot.note(tx)?;
-        if note.contains(TeamError::CHECKPOINT_UNAVAILABLE) {
+        if slot.obstacle == Obstacle::CheckpointUnavailable as u64 {
             return Ok(Some(format!(
                 "its checkpoint, and retries every few seconds; to give up, run 'plurix cancel \
                  {}' ({note})",
@@ -179,11 +208,11 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
         }
     }
     if let Some(slot) = slots(tx, record.number)?.first()
-        && let Some(reason) = slot.note(tx)?.strip_prefix(crate::native::NO_HOST)
+        && slot.obstacle == Obstacle::NoHost as u64
     {
-        let number = record.number;
+        let (number, reason) = (record.number, slot.note(tx)?);
         return Ok(Some(format!(
-            "a suitable host; to give up, run 'plurix cancel {number}'{reason}"
+            "a suitable host; to give up, run 'plurix cancel {number}': {reason}"
         )));
     }
     let mut free = record.free_slots(tx);

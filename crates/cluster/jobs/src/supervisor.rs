@@ -5,7 +5,7 @@
 //! | exits with code 0 | nothing: it has recorded the end of the job |
 //! | exits with [`EXIT_RESTART`], is killed, or is declared failed | it is restarted immediately |
 //! | exits with [`EXIT_RETRY`], or runs out of memory | it is restarted after a back-off |
-//! | exits with [`EXIT_EXCLUDED`] | the station gives up all its slots of the job |
+//! | reports an [`Obstacle`] | the station gives up all its slots of the job |
 //! | exits with another code, or crashes | the job fails |
 //!
 //! A Rust process does not record the end of its job. Unless it asks for a restart, its exit ends
@@ -28,7 +28,7 @@ use crate::oom::OomWatch;
 use crate::restart::{Cause, Restarts};
 use crate::rust_job::Capture;
 use crate::slots::Session;
-use crate::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY};
+use crate::{EXIT_RESTART, EXIT_RETRY, Obstacle};
 
 /// Maximum number of bytes of a worker process's diagnostic messages that are kept. The oldest
 /// bytes are dropped.
@@ -134,7 +134,7 @@ impl Supervisor {
             } else {
                 // The cluster's failure detector does not cover a process that has not joined, so
                 // check locally whether the process is suspended.
-                age >= SLOW_START && process.is_suspended()
+                age >= SLOW_START && is_suspended(process.pid)
             };
             if has_failed {
                 process.is_declared_failed = true;
@@ -261,17 +261,19 @@ impl Supervisor {
     }
 }
 
+/// Whether a signal such as SIGSTOP has stopped a process. A debugger's stop does not count.
+#[must_use]
+pub fn is_suspended(pid: Pid) -> bool {
+    let stat = std::fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero()));
+    let stat = stat.unwrap_or_default();
+    let mut fields = stat.rsplit(|byte| *byte == b')');
+    fields.next().is_some_and(|rest| rest.starts_with(b" T"))
+}
+
 impl Process {
     fn kill(&self) {
         // Ignore errors, because the process may have exited already.
         let _ = kill_process_group(self.pid, Signal::KILL);
-    }
-
-    fn is_suspended(&self) -> bool {
-        let stat = std::fs::read(format!("/proc/{}/stat", self.pid.as_raw_nonzero()));
-        let stat = stat.unwrap_or_default();
-        let mut fields = stat.rsplit(|byte| *byte == b')');
-        fields.next().is_some_and(|rest| rest.starts_with(b" T"))
     }
 
     fn messages(&self) -> String {
@@ -295,7 +297,9 @@ impl Process {
         let signal = match status.code() {
             Some(EXIT_RESTART) => return (interrupted, last("another worker was lost")),
             Some(EXIT_RETRY) => return (Some(Cause::Error), last("it reported no cause")),
-            Some(EXIT_EXCLUDED) => return (None, last("this host was excluded from the job")),
+            Some(code) if Obstacle::of_exit(code).is_some() => {
+                return (None, last("this host was excluded from the job"));
+            }
             Some(code) => return (None, all(format!("exit code {code}"))),
             None => status.signal().unwrap_or(0),
         };

@@ -4,15 +4,12 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure};
-use plurix::net::{Address, Credentials};
 use plurix::team::request_checkpoint;
 use plurix::{Station, Status};
+use plurix_jobs::{Job, State};
 
-use crate::client::join::observer_options;
-use crate::drain::REQUEST_PERIOD;
-use crate::status::checkpoint_timings;
-use crate::units::format_duration;
+use crate::clock::format_duration;
+use crate::cluster::{Cluster, checkpoint_timings, observer_options};
 
 /// Maximum wait until the job can take a checkpoint. It is below the 30 s after which Slurm and
 /// Kubernetes send SIGKILL by default.
@@ -24,29 +21,70 @@ const COST_MARGIN: u32 = 3;
 const EXTENSION: Duration = Duration::from_secs(5);
 const EXTENDED_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
+/// Interval at which a checkpoint request is repeated, because a team that restarts loses it.
+pub(crate) const REQUEST_PERIOD: Duration = Duration::from_secs(1);
 
-/// Like [`take`], but does nothing unless a job that takes checkpoints is computing.
-pub(crate) fn take_if_running(address: &Address, credentials: &Credentials) -> anyhow::Result<()> {
-    let status = plurix::status(address, credentials).unwrap_or_default();
-    match checkpoint_timings(&status).count() {
-        0 => Ok(()),
-        _ => take(address, credentials, Instant::now(), None),
-    }
+/// Why a requested checkpoint does not exist.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum CheckpointError {
+    #[error("the job takes no checkpoints")]
+    Disabled,
+    #[error("the job was still starting")]
+    NotStarted,
+    #[error("it was interrupted")]
+    Interrupted,
+    #[error("the program was killed first")]
+    Restarted,
+    #[error("the job has failed")]
+    JobFailed,
+    #[error("it did not complete within {}", format_duration(*.0))]
+    Timeout(Duration),
+    #[error(transparent)]
+    Cluster(#[from] plurix::Error),
 }
 
-/// Requests a checkpoint, and waits until it has committed. The timeout counts from `start`. Fails
-/// if the program has been restarted since then, or since the `earlier` status.
+/// Takes a checkpoint if a job that takes checkpoints is starting or computing.
+pub fn take_if_running(cluster: &Cluster) -> Result<(), CheckpointError> {
+    let is_computing = checkpoint_timings(&cluster.status()?).count() > 0;
+    if is_computing || started_jobs(&mut cluster.join()?)? > 0 {
+        take(cluster, START_TIMEOUT, None)?;
+    }
+    Ok(())
+}
+
+/// Counts the jobs that take checkpoints and have workers. The status shows them only later.
+fn started_jobs(station: &mut Station) -> plurix::Result<usize> {
+    let is_started = |job: &&Job| {
+        job.checkpoint_policy.is_some() && job.live_workers > 0 && job.waiting.is_none()
+    };
+    Ok(plurix_jobs::list(station)?
+        .iter()
+        .filter(is_started)
+        .count())
+}
+
+pub(crate) fn has_work(station: &mut Station) -> plurix::Result<bool> {
+    let jobs = plurix_jobs::list(station)?;
+    let is_running = jobs.iter().any(|it| it.state == State::Running);
+    Ok(is_running || station.task_counts()?.outstanding() > 0)
+}
+
+/// Requests a checkpoint, which must start within `start_timeout`, and waits until it has
+/// committed. Fails if the program is restarted meanwhile, or has been since the `earlier` status.
 pub(crate) fn take(
-    address: &Address,
-    credentials: &Credentials,
-    start: Instant,
+    cluster: &Cluster,
+    start_timeout: Duration,
     earlier: Option<&Status>,
-) -> anyhow::Result<()> {
-    let mut options = observer_options(credentials.clone());
+) -> Result<(), CheckpointError> {
+    let (start, mut options) = (
+        Instant::now(),
+        observer_options(cluster.credentials.clone()),
+    );
     options.connect_timeout = START_TIMEOUT;
-    let mut station = Station::join(address, options)?;
+    let mut station = Station::join(&cluster.address(), options)?;
     let request = station.transaction(request_checkpoint)?;
-    let (mut requested_at, mut timeout) = (Instant::now(), START_TIMEOUT);
+    let (mut requested_at, mut timeout) = (Instant::now(), start_timeout);
     let computing = |status: &Status| -> (BTreeSet<_>, Vec<_>) {
         let connected = status.stations.iter().filter(|it| it.connected);
         connected
@@ -57,32 +95,31 @@ pub(crate) fn take(
     let (mut original, _) = earlier.map(computing).unwrap_or_default();
     let mut has_warned = false;
     while start.elapsed() < timeout {
-        if start.elapsed() > START_TIMEOUT && !std::mem::replace(&mut has_warned, true) {
-            crate::output::eprint_line(
-                "warning: there is no final checkpoint yet; if the job is killed now, it will \
+        if start.elapsed() > start_timeout && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(
+                target: "plurix::progress",
+                "there is no final checkpoint yet; if the job is killed now, it will \
                  resume from its previous checkpoint, or start over if it has none",
             );
         }
         // The status is unavailable while the page servers elect a leader.
-        let status = plurix::status(address, credentials).unwrap_or_default();
+        let status = cluster.status().unwrap_or_default();
         let (sessions, timings) = computing(&status);
         if original.is_empty() {
             original.clone_from(&sessions);
         }
-        if timings.iter().map(|it| it.served_request).min() >= Some(request) {
-            ensure!(
-                !original.is_disjoint(&sessions),
-                "the program was killed first"
-            );
-            return Ok(());
+        let is_served = timings.iter().map(|it| it.served_request).min() >= Some(request);
+        // Give a second job that has just started the time to appear in the status.
+        if is_served && (has_warned || timings.len() >= started_jobs(&mut station)?) {
+            let has_survived = !original.is_disjoint(&sessions);
+            return has_survived.then_some(()).ok_or(CheckpointError::Restarted);
         }
         // The result of a job that has ended is in the heap.
-        if timings.is_empty()
-            && let [job] = &plurix_jobs::list(&mut station)?[..]
-            && job.state != plurix_jobs::State::Running
-        {
-            ensure!(job.failure.is_none(), "the job has failed");
-            return Ok(());
+        if timings.is_empty() && !has_work(&mut station)? {
+            return match &plurix_jobs::list(&mut station)?[..] {
+                [job] if job.failure.is_some() => Err(CheckpointError::JobFailed),
+                _ => Ok(()),
+            };
         }
         let mut stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
         if !timings.is_empty() && stats.all(|it| it.team.checkpoint_overdue_ms == 0) {
@@ -90,7 +127,7 @@ pub(crate) fn take(
         }
         for timing in timings {
             let cost = Duration::from_millis(timing.cost_ms);
-            timeout = timeout.max(START_TIMEOUT + cost * COST_MARGIN);
+            timeout = timeout.max(start_timeout + cost * COST_MARGIN);
         }
         if requested_at.elapsed() >= REQUEST_PERIOD {
             station.transaction(request_checkpoint)?;
@@ -98,5 +135,5 @@ pub(crate) fn take(
         }
         sleep(POLL_PERIOD);
     }
-    bail!("it did not complete within {}", format_duration(timeout))
+    Err(CheckpointError::Timeout(timeout))
 }

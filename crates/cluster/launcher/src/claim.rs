@@ -20,13 +20,13 @@ struct Record {
 
 /// The right of this launcher to coordinate the job.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(crate) struct Claim {
     is_attaching: bool,
     generation: Option<u64>,
 }
 
 impl Claim {
-    pub(super) fn new(is_attaching: bool) -> Self {
+    pub(crate) fn new(is_attaching: bool) -> Self {
         Self {
             is_attaching,
             generation: None,
@@ -34,11 +34,11 @@ impl Claim {
     }
 
     /// Acquires or defends the claim. Returns `false` if another launcher has it.
-    pub(super) fn hold(&mut self, station: &mut Station) -> plurix::Result<bool> {
+    pub(crate) fn hold(&mut self, station: &mut Station) -> plurix::Result<bool> {
         if let Some(generation) = self.generation {
             return station.transaction(|tx| defend(tx, generation));
         }
-        let challenge = super::random() | 1;
+        let challenge = crate::random() | 1;
         if self.is_attaching {
             update(station, |it| it.challenge = challenge)?;
             std::thread::sleep(CHALLENGE_TIMEOUT);

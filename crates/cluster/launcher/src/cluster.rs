@@ -30,7 +30,10 @@ impl Cluster {
     /// Creates a handle without connecting.
     pub fn new(address: Address, credentials: Credentials) -> Self {
         let address = Arc::new(Mutex::new(address));
-        Self { address, credentials }
+        Self {
+            address,
+            credentials,
+        }
     }
 
     /// Returns the page servers, with the last known leader first.
@@ -126,7 +129,9 @@ impl Probe {
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
                 let (requested_at, status) = (Instant::now(), cluster.status());
-                outage_start = status.is_err().then(|| outage_start.unwrap_or(requested_at));
+                outage_start = status
+                    .is_err()
+                    .then(|| outage_start.unwrap_or(requested_at));
                 pause = match outage_start {
                     _ if period == FAST_PERIOD => Duration::ZERO,
                     Some(since) => backoff(since),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hosts::Hosts;
 
-/// The cluster that a [`Launcher`](crate::Launcher) starts.
+/// The cluster that [`run`](crate::run()) starts.
 #[derive(Debug, Default)]
 pub struct Config {
     /// `None` for a run on this machine.

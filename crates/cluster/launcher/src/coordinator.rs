@@ -2,47 +2,62 @@
 //! collects its result.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-use plurix::net::Address;
-use plurix::{ErrorKind, Station};
-use plurix_jobs::app::{App, AppError, Report};
+use plurix::{ErrorKind, Interrupt, Station};
+use plurix_jobs::app::{App, AppError, Progress, Report};
 
-use super::claim::Claim;
-use super::event::{CoordinatorEvent, Event};
-use crate::client::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
-use crate::output;
+use crate::claim::Claim;
+use crate::cluster::{Cluster, observer_options};
+use crate::event::Input;
+use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::resume_gate::{self, Resumption};
-use crate::threads::{lock, spawn};
+use crate::threads::{Sink, spawn};
 
 /// Maximum interval between two polls of the program's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// After this long without a commit, the coordinator waits for one instead of polling.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// Maximum time for which an idle coordinator delays input and signals.
+const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
 const MAX_SESSIONS: u32 = 100;
 
+pub(crate) enum CoordinatorEvent {
+    /// The coordinator has joined the cluster, and this handle interrupts it.
+    Joined(Interrupt),
+    /// A line that must precede the program's output. Dropping the sender confirms it.
+    Message(String, Sender<()>),
+    /// The program's setup is complete as of this commit.
+    SetUp(u64),
+    /// The program's progress as of a commit.
+    Progress(Progress, u64),
+    /// Another launcher coordinates the job, so this one must leave it running.
+    Displaced,
+    Finished(Result<Report, AppError>),
+}
+
 /// State of the coordinator thread.
-pub(super) struct Coordinator {
-    pub(super) app: Box<dyn App>,
-    /// The page servers. The supervisor updates them, because draining a host replaces one.
-    pub(super) address: Arc<Mutex<Address>>,
-    pub(super) options: plurix::Options,
-    pub(super) events: Sender<Event>,
+pub(crate) struct Coordinator {
+    pub(crate) app: Box<dyn App>,
+    pub(crate) cluster: Cluster,
+    pub(crate) inputs: Sink<Input>,
     /// Whether an earlier session has reached the setup stage.
-    pub(super) has_joined: bool,
+    pub(crate) has_joined: bool,
     /// Set if other launchers can attach to the job.
-    pub(super) claim: Option<Claim>,
+    pub(crate) claim: Option<Claim>,
     /// Set if the stations were started on an existing heap.
-    pub(super) resumption: Option<Resumption>,
+    pub(crate) resumption: Option<Resumption>,
     /// Makes the coordinator poll the progress one last time, which prints the job's output.
-    pub(super) should_stop: Arc<AtomicBool>,
+    pub(crate) should_stop: Arc<AtomicBool>,
 }
 
 impl Coordinator {
     /// Runs the coordinator on a new thread. Its last event is [`CoordinatorEvent::Finished`].
-    pub(super) fn spawn(mut self) -> std::io::Result<()> {
+    pub(crate) fn spawn(mut self) -> std::io::Result<()> {
         spawn("plurix-coordinator", move || {
             let outcome = catch_unwind(AssertUnwindSafe(|| self.run_with_retries()));
             let panicked = AppError::Input("the program panicked; this is a bug".to_owned());
@@ -57,7 +72,7 @@ impl Coordinator {
             match self.run_session() {
                 Err(AppError::Heap(error)) if is_lost_session(&error) || is_shutdown(&error) => {}
                 // The cluster has a leader that only this machine cannot reach. Retry, because
-                // failing would stop a healthy job. The supervisor reports the wait.
+                // failing would stop a healthy job. The run reports the wait.
                 Err(AppError::Heap(error)) if is_leader_unreachable(&error) => {}
                 result => return result,
             }
@@ -67,7 +82,8 @@ impl Coordinator {
 
     /// Joins the cluster, drives the program to completion, and leaves.
     fn run_session(&mut self) -> Result<Report, AppError> {
-        let mut station = join(&self.address(), &self.options, |_| {})?;
+        let options = observer_options(self.cluster.credentials.clone());
+        let mut station = join(&self.cluster.address(), &options, |_| {})?;
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
         station.latest()?;
         self.hold_claim(&mut station)?;
@@ -80,13 +96,13 @@ impl Coordinator {
         self.app.setup(&mut station)?;
         let placement = self.release_stations(&mut station)?.unwrap_or_default();
         if is_resuming {
-            output::eprint_line(format_args!(
+            self.print(&format!(
                 "resuming the run that is stored in the heap{placement}; use a new --dir to start \
                  over"
             ));
         }
         self.send(CoordinatorEvent::SetUp(station.snapshot().0));
-        let start = Instant::now();
+        let (start, mut changed_at, mut reported) = (Instant::now(), Instant::now(), None);
         loop {
             let is_last = self.should_stop.load(Ordering::Acquire);
             if is_last {
@@ -99,19 +115,26 @@ impl Coordinator {
                 return Err(plurix::Error::from(ErrorKind::Interrupted).into());
             }
             let commit = station.snapshot().0;
-            self.send(CoordinatorEvent::Progress { progress, commit });
+            if reported.replace((progress, commit)) != reported {
+                changed_at = Instant::now();
+                self.send(CoordinatorEvent::Progress(progress, commit));
+            }
             if std::mem::take(&mut is_resuming) && progress.is_finished() {
-                output::eprint_line("that run had already finished: this is its stored result");
+                self.print("that run had already finished: this is its stored result");
             }
             if progress.is_finished() {
                 break;
             }
-            // Poll instead of subscribing: a wake-up for every commit would slow down the workers.
-            // A short run is polled more often, so that its end is noticed soon.
-            std::thread::sleep((start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL));
+            if changed_at.elapsed() < IDLE_AFTER || station.wait_for_update(IDLE_WAIT)? {
+                // A wake-up for every commit would slow down the workers. A short run is polled
+                // more often, so that its end is noticed soon.
+                std::thread::sleep((start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL));
+            }
         }
-        self.send(CoordinatorEvent::WorkDone);
-        self.report_status();
+        (self.inputs)(Input::Status(
+            Instant::now(),
+            self.cluster.status().map(Box::new),
+        ));
         station.latest()?;
         self.app.finish(&mut station)
     }
@@ -149,19 +172,13 @@ impl Coordinator {
         }))
     }
 
-    fn address(&self) -> Address {
-        lock(&self.address).clone()
-    }
-
-    fn report_status(&self) {
-        // Ignore errors: the status is requested again later.
-        if let Ok(status) = plurix::status(&self.address(), &self.options.credentials) {
-            self.send(CoordinatorEvent::Status(Box::new(status)));
-        }
+    fn print(&self, text: &str) {
+        let (sender, printed) = channel();
+        self.send(CoordinatorEvent::Message(text.to_owned(), sender));
+        let _ = printed.recv();
     }
 
     fn send(&self, event: CoordinatorEvent) {
-        // The supervisor may already have exited.
-        let _ = self.events.send(Event::Coordinator(event));
+        (self.inputs)(Input::Coordinator(event));
     }
 }

@@ -35,6 +35,9 @@ pub enum Error {
     /// No station can run the program.
     #[error("{}", .0.describe(.1))]
     Blocked(plurix_jobs::Obstacle, String),
+    /// The program has failed, or does not match the run in the heap.
+    #[error(transparent)]
+    App(#[from] plurix_jobs::app::AppError),
     /// The only agent has failed.
     #[error(transparent)]
     Agent(#[from] Failure),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use plurix::error::SessionRejection;
-use plurix::net::{Address, ConnectError, Credentials};
+use plurix::net::{Address, ConnectError};
 use plurix::{Error, ErrorKind, Options, Station};
 
 use crate::pacer::backoff;
@@ -11,16 +11,9 @@ use crate::pacer::backoff;
 /// Minimum delay between two join attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Returns the options for joining as an observer: a member that runs no tasks or jobs.
-pub(crate) fn observer_options(credentials: Credentials) -> Options {
-    let mut options = Options::default();
-    (options.observer, options.credentials) = (true, credentials);
-    options
-}
-
 /// Joins the cluster. Retries until the connect timeout in `options` while the page server is
 /// unavailable, and calls `on_wait` with the first such error.
-pub(crate) fn join(
+pub fn join(
     address: &Address,
     options: &Options,
     on_wait: impl FnMut(&Error),
@@ -30,17 +23,16 @@ pub(crate) fn join(
 
 /// Joins a cluster that is expected to be running. A wrong address fails immediately. During a
 /// leader election, retries until the connect timeout in `options`.
-pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Station, Error> {
+pub fn join_running(
+    address: &Address,
+    options: &Options,
+    on_wait: impl FnMut(&Error),
+) -> Result<Station, Error> {
     let is_electing = |error: &Error| match error.kind() {
         ErrorKind::Connect(cause) => matches!(cause, ConnectError::NotLeader { .. }),
         _ => false,
     };
-    join_retrying(address, options, is_electing, report_wait)
-}
-
-/// Prints why the client is waiting.
-pub(crate) fn report_wait(error: &Error) {
-    crate::output::eprint_line(format_args!("waiting for the page server: {error}"));
+    join_retrying(address, options, is_electing, on_wait)
 }
 
 fn join_retrying(
@@ -68,7 +60,7 @@ fn join_retrying(
 }
 
 /// Returns whether the page server is unavailable now but may be available later.
-pub(crate) fn is_unavailable(error: &Error) -> bool {
+pub fn is_unavailable(error: &Error) -> bool {
     match error.kind() {
         ErrorKind::Connect(error) => error.is_transient(),
         ErrorKind::Refused(rejection) => matches!(rejection, SessionRejection::ShuttingDown),
@@ -77,7 +69,7 @@ pub(crate) fn is_unavailable(error: &Error) -> bool {
 }
 
 /// Whether the cluster has a leader that this machine cannot reach.
-pub(crate) fn is_leader_unreachable(error: &Error) -> bool {
+pub fn is_leader_unreachable(error: &Error) -> bool {
     let cause = match error.kind() {
         ErrorKind::Connect(cause) => Some(cause),
         ErrorKind::ServerUnreachable { last_error, .. } => last_error.downcast_ref(),
@@ -88,7 +80,7 @@ pub(crate) fn is_leader_unreachable(error: &Error) -> bool {
 
 /// Returns whether `error` ended only the station's current session, so that the station can rejoin
 /// the cluster and continue.
-pub(crate) fn is_lost_session(error: &Error) -> bool {
+pub fn is_lost_session(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::OutcomeUnknown
@@ -99,7 +91,7 @@ pub(crate) fn is_lost_session(error: &Error) -> bool {
 }
 
 /// Returns whether the page server has shut down gracefully.
-pub(crate) fn is_shutdown(error: &Error) -> bool {
+pub fn is_shutdown(error: &Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::Refused(SessionRejection::ShuttingDown)

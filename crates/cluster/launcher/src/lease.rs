@@ -20,7 +20,6 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use plurix::checkpoints::{LEASE_PREFIX, LOCK_FILE};
 use plurix::private::{self, is_gone};
 use plurix_jobs::LEASE_VARIABLE;
@@ -28,8 +27,8 @@ use rustix::fs::{OFlags, major, minor};
 use rustix::process::{Pid, Signal, geteuid, getppid, kill_process};
 use signal_hook::consts::{SIGCONT, SIGTSTP};
 
-use super::random;
-use crate::output;
+use crate::error::{Context, Result, ensure};
+use crate::random;
 use crate::threads::{lock, spawn};
 
 const RENEW_PERIOD: Duration = Duration::from_secs(1);
@@ -41,7 +40,7 @@ const RENEWALS_MAX: u32 = 2;
 /// Time after which the wait for a holder on this host is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// Longest wait for other holders. NFS 4 releases the locks of a crashed host after 90 s.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(300);
 /// The start of a lease file whose holder is running its job.
 const ACTIVE: &str = "active";
 /// The offset of a byte in a lease file that is 1 while a scheduler has suspended its holder.
@@ -56,15 +55,15 @@ static ACQUIRED: Mutex<Option<PathBuf>> = Mutex::new(None);
     "{dir} is in use by another run ({holder}); stop that run, or choose another --dir. If it was \
      killed while it was suspended, delete its {LEASE_PREFIX}* files"
 )]
-pub(super) struct InUse {
+pub struct InUse {
     dir: PathBuf,
     holder: String,
 }
 
 /// This process's reservation of a data directory. It is released on drop.
 #[derive(Debug)]
-pub(super) struct Lease {
-    pub(super) run: u64,
+pub(crate) struct Lease {
+    pub(crate) run: u64,
     path: PathBuf,
     is_active: Arc<AtomicBool>,
     stop: Sender<()>,
@@ -75,9 +74,9 @@ impl Lease {
     /// Creates or checks the private directory `dir`, and reserves it for the run with the id
     /// `run`. Waits for holders that are stopping or may have crashed, and passes a message about
     /// each of them to `report`. Fails with [`InUse`] if a holder is active.
-    pub(super) fn acquire(dir: &Path, run: u64, report: impl Fn(String)) -> anyhow::Result<Self> {
+    pub(crate) fn acquire(dir: &Path, run: u64, report: impl Fn(String)) -> Result<Self> {
         let context = || format!("cannot use --dir {}", dir.display());
-        ensure!(!dir.is_file(), "{} is not a directory", dir.display());
+        ensure!(!dir.is_file(), Directory: "{} is not a directory", dir.display());
         prepare(dir).with_context(context)?;
         let acquired = Self::wait(dir, run, report).with_context(context)?;
         let dir = dir.to_owned();
@@ -144,9 +143,7 @@ impl Lease {
                     Err(error) if is_gone(&error) => abort_run(&dir),
                     Err(error) if !std::mem::replace(&mut has_warned, true) => {
                         let dir = dir.display();
-                        output::eprint_line(format_args!(
-                            "warning: cannot renew the lease on {dir}: {error}"
-                        ));
+                        tracing::warn!(target: "plurix::progress", "cannot renew the lease on {dir}: {error}");
                     }
                     _ => {}
                 }
@@ -164,7 +161,7 @@ impl Lease {
     }
 
     /// Sets whether other runs are refused. Otherwise they wait for this lease to be released.
-    pub(super) fn set_active(&self, is_active: bool) {
+    pub(crate) fn set_active(&self, is_active: bool) {
         self.is_active.store(is_active, Ordering::Relaxed);
     }
 }
@@ -179,12 +176,12 @@ impl Drop for Lease {
 }
 
 /// Returns the environment variable that passes this process's lease to a member.
-pub(super) fn environment() -> Option<(&'static str, PathBuf)> {
+pub(crate) fn environment() -> Option<(&'static str, PathBuf)> {
     lock(&ACQUIRED).clone().map(|it| (LEASE_VARIABLE, it))
 }
 
 /// Renews the lease of the parent process while that exists, and exits if the lease is lost.
-pub(crate) fn renew_inherited() -> anyhow::Result<()> {
+pub fn renew_inherited() -> Result<()> {
     let (Some(path), parent) = (std::env::var_os(LEASE_VARIABLE), getppid()) else {
         return Ok(());
     };
@@ -251,8 +248,12 @@ fn prepare(dir: &Path) -> io::Result<()> {
 /// Ends this process after the loss of its lease. Its members are killed, because a page server
 /// that shuts down gracefully would write to the directory.
 fn abort_run(dir: &Path) -> ! {
-    let children = format!("/proc/self/task/{}/children", std::process::id());
-    let children = fs::read_to_string(children).unwrap_or_default();
+    let threads = fs::read_dir("/proc/self/task")
+        .into_iter()
+        .flatten()
+        .flatten();
+    let children =
+        String::from_iter(threads.flat_map(|it| fs::read_to_string(it.path().join("children"))));
     for child in children
         .split(' ')
         .filter_map(|it| Pid::from_raw(it.parse().ok()?))

@@ -98,7 +98,9 @@ pub enum Failure {
     Fatal(MemberId, String),
     #[error("{0} failed {1} times right after starting; last error: {2}")]
     CrashLoop(MemberId, u32, String),
-    #[error("{0} was killed {1} times ({2}); provide more memory, or use a smaller problem or more hosts")]
+    #[error(
+        "{0} was killed {1} times ({2}); provide more memory, or use a smaller problem or more hosts"
+    )]
     OutOfMemory(MemberId, u32, ExitCause),
     #[error(
         "a page server did not confirm its final backup; check the latest backup with 'plurix \

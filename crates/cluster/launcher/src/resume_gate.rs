@@ -9,7 +9,7 @@ use plurix::{Result, Station};
 const ROOT: &str = "run/resumed";
 
 /// Returns whether the stations that were started with `id` may run tasks and jobs.
-pub(crate) fn is_open(station: &mut Station, id: u64) -> Result<bool> {
+pub fn is_open(station: &mut Station, id: u64) -> Result<bool> {
     station.transaction(|tx| match tx.find_root::<u64>(ROOT)? {
         Some(stored) => Ok(*tx.get(stored)? == id),
         None => Ok(false),
@@ -36,9 +36,4 @@ pub(crate) struct Resumption {
     pub(crate) id: u64,
     /// Number of stations.
     pub(crate) stations: u32,
-}
-
-/// Returns the argument of `plurix station` that makes it wait for `id`.
-pub(crate) fn station_argument(id: u64) -> std::ffi::OsString {
-    format!("--resume-id={id}").into()
 }

@@ -5,48 +5,48 @@
 //! the final checkpoint.
 //!
 //! ```text
-//!   program ──► companion ──► worker ──► station, page server ──► (agent) ──► launcher
+//!   program ──► companion ──► worker ──► station, page server ──► agent ──► launcher
 //! ```
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use anyhow::Context;
 use rustix::process::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
+use crate::error::{Context, Result};
 use crate::threads::spawn;
 
 /// The signal with which a launcher or an agent shuts down a member.
-pub(crate) const SHUT_DOWN: Signal = Signal::POWER;
+pub const SHUT_DOWN: Signal = Signal::POWER;
 
 /// Set once `plurix run` knows of a stop signal that ends the run.
-pub(crate) static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+pub static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
 /// Calls `handler` for every subsequent SIGINT or SIGTERM.
-pub(crate) fn on_stop(mut handler: impl FnMut() + Send + 'static) -> anyhow::Result<()> {
+pub fn on_stop(mut handler: impl FnMut() + Send + 'static) -> Result<()> {
     on_signals([SIGINT, SIGTERM], move |_| handler())
 }
 
 /// Returns the stop signals. They exclude SIGHUP if this process was started with `nohup`.
-pub(crate) fn stop_signals() -> impl Iterator<Item = i32> {
+pub fn stop_signals() -> impl Iterator<Item = i32> {
     let hangup = (!is_ignored(SIGHUP)).then_some(SIGHUP);
     [SIGINT, SIGTERM].into_iter().chain(hangup)
 }
 
 /// Calls `handler` whenever this process receives one of `signals`.
-pub(crate) fn on_signals(
+pub fn on_signals(
     signals: impl IntoIterator<Item = i32>,
     handler: impl FnMut(i32) + Send + 'static,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let mut signals = Signals::new(signals).context("cannot install signal handlers")?;
     let forward = move || signals.forever().for_each(handler);
     spawn("plurix-signals", forward).context("cannot start a thread")
 }
 
 /// Keeps this process alive when a scheduler sends SIGUSR1 or SIGUSR2 to the whole job.
-pub(crate) fn survive_user_signals() {
+pub fn survive_user_signals() {
     for signal in [SIGUSR1, SIGUSR2] {
         // Registration fails only for signals that cannot be caught.
         let _ = signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false)));

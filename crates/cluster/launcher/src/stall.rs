@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use plurix::Status;
 
-use crate::units::format_duration;
+use crate::clock::format_duration;
+use crate::cluster::is_connected;
 
 /// Time without progress before the first report. The interval doubles after each report.
 const REPORT_AFTER: Duration = Duration::from_secs(7);
@@ -14,7 +15,7 @@ const STATUS_AGE_MAX: Duration = Duration::from_secs(4);
 /// Tracks progress and the cluster's status. Times are those of an
 /// [`ActiveClock`](super::clock::ActiveClock).
 #[derive(Debug)]
-pub(super) struct StallDetector {
+pub(crate) struct StallDetector {
     /// Number of stations that the run needs.
     stations: u32,
     /// Number of finished units of work when progress was last seen, at time `since`. Commits do
@@ -24,21 +25,21 @@ pub(super) struct StallDetector {
     /// Length of the stall at which the next report is due.
     report_after: Duration,
     /// The latest status, and when it arrived.
-    status: Option<(Duration, Status)>,
+    pub(crate) status: Option<(Duration, Status)>,
     /// Why the latest status request failed.
     error: Option<String>,
 }
 
 /// What a stalled run is waiting for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct StallReport {
-    pub(super) text: String,
+pub(crate) struct StallReport {
+    pub(crate) text: String,
     /// `false` if the cluster is healthy, so the program may just be computing.
-    pub(super) is_fault: bool,
+    pub(crate) is_fault: bool,
 }
 
 impl StallDetector {
-    pub(super) fn new(stations: u32) -> Self {
+    pub(crate) fn new(stations: u32) -> Self {
         Self {
             stations,
             progress: 0,
@@ -49,16 +50,22 @@ impl StallDetector {
         }
     }
 
-    pub(super) fn on_status(&mut self, now: Duration, status: Status) {
+    /// Forgets the cluster's status, and measures the next stall from `now`.
+    pub(crate) fn reset(&mut self, now: Duration) {
+        *self = Self::new(self.stations);
+        self.since = now;
+    }
+
+    pub(crate) fn on_status(&mut self, now: Duration, status: Status) {
         (self.status, self.error) = (Some((now, status)), None);
     }
 
-    pub(super) fn on_error(&mut self, error: String) {
+    pub(crate) fn on_error(&mut self, error: String) {
         self.error = Some(error);
     }
 
     /// Returns a report if one is due. `progress` is the number of finished units.
-    pub(super) fn check(&mut self, now: Duration, progress: u64) -> Option<StallReport> {
+    pub(crate) fn check(&mut self, now: Duration, progress: u64) -> Option<StallReport> {
         if progress != self.progress {
             (self.progress, self.since, self.report_after) = (progress, now, REPORT_AFTER);
         }
@@ -78,17 +85,13 @@ impl StallDetector {
     }
 
     /// What is wrong with the cluster, if anything.
-    pub(super) fn fault(&self, now: Duration) -> Option<String> {
+    pub(crate) fn fault(&self, now: Duration) -> Option<String> {
         let status = self.status.as_ref();
         let Some((_, status)) = status.filter(|(at, _)| now - *at <= STATUS_AGE_MAX) else {
             let error = self.error.as_deref().unwrap_or("no response");
             return Some(format!("waiting for a page server leader ({error})"));
         };
-        let is_connected = |number: &u32| {
-            let mut stations = status.stations.iter();
-            stations.any(|it| it.station == *number && it.connected)
-        };
-        let missing = (1..=self.stations).filter(|number| !is_connected(number));
+        let missing = (1..=self.stations).filter(|number| !is_connected(status, *number));
         let missing: Vec<_> = missing.map(|number| format!("station {number}")).collect();
         (!missing.is_empty()).then(|| format!("waiting for {} to join", missing.join(", ")))
     }

@@ -37,6 +37,8 @@ use crate::{fallback, host_error, launch, lock, peers, profile};
 
 /// Maximum delay of output, input and signals.
 const STREAM_PERIOD: Duration = Duration::from_millis(20);
+/// Time, beyond the failure timeout, for the previous worker to notice its replacement and exit.
+const PREDECESSOR_GRACE: Duration = Duration::from_secs(30);
 /// The program's writes wait while this many bytes are not published, or not printed.
 const BACKLOG_BYTES: u64 = 16 << 20;
 /// Size of the worker's cache of heap pages.
@@ -173,27 +175,17 @@ fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Optio
     options.credentials = environment.credentials;
     // A full log must not cost the work since the checkpoint.
     options.log_full_timeout = Duration::MAX;
-    let register = || {
-        let mut station = Station::join(&environment.address, options)?;
-        let Some(previous) = plurix_jobs::register_process(
-            &mut station,
-            environment.job,
-            environment.slot,
-            namespaces.outer_pid,
-        )?
-        else {
-            return Ok(None);
-        };
-        // The previous worker may change files until it has noticed its replacement.
-        while environment.slot == 0
-            && previous.0 != 0
-            && station.transaction(|tx| Ok(tx.is_alive(previous)))?
-        {
-            station.wait_for_update(STREAM_PERIOD)?;
-        }
-        Ok::<_, plurix::Error>(Some((station, environment.job)))
+    let (job, slot) = (environment.job, environment.slot);
+    let mut station = Station::join(&environment.address, options).map_err(host_error)?;
+    let registered = plurix_jobs::register_process(&mut station, job, slot, namespaces.outer_pid);
+    let Some(previous) = registered.map_err(host_error)? else {
+        return Ok(None);
     };
-    register().map_err(host_error)
+    if slot == 0 {
+        let timeout = station.failure_timeout() + PREDECESSOR_GRACE;
+        plurix_jobs::await_predecessor(&mut station, previous, timeout).map_err(host_error)?;
+    }
+    Ok(Some((station, job)))
 }
 
 fn run(

@@ -109,6 +109,20 @@ impl ServerEvent {
                 | Self::CheckpointFailed { repeated: true, .. }
         )
     }
+
+    /// Returns whether the event reports a problem that an operator should act on.
+    #[must_use]
+    pub fn is_warning(&self) -> bool {
+        matches!(
+            self,
+            Self::LogSpaceLow { .. }
+                | Self::DiskNearlyFull { .. }
+                | Self::CommitsLost { .. }
+                | Self::CheckpointFailed { .. }
+                | Self::TeamWarning(_)
+                | Self::ShardWarning(_)
+        )
+    }
 }
 
 impl fmt::Display for ServerEvent {

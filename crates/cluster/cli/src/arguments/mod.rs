@@ -90,14 +90,14 @@ pub(crate) enum Command {
     /// Cancel a running job.
     Cancel(jobs::CancelOptions),
     /// Check the kernel features, limits and connectivity of hosts.
-    Doctor(run::hosts::doctor::Options),
+    Doctor(crate::doctor::Options),
     /// Print a shell completion script.
     Completions(man_and_completions::CompletionsOptions),
     /// Generate manual pages for all commands.
     Man(man_and_completions::ManOptions),
     /// Supervise one host of `plurix run --hosts`.
     #[command(hide = true)]
-    Agent(run::hosts::agent::Options),
+    Agent(crate::agent::Options),
     /// Run the test team of `plurix doctor`.
     #[command(hide = true)]
     TestTeam(test_team::Options),

@@ -4,14 +4,16 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use plurix::net::{Address, Credentials, Secret};
 
 use crate::output;
 
-/// The warning about `--insecure-plain`. `plurix run` does not repeat it for each member.
-pub(crate) const PLAIN_WARNING: &str =
+/// Set in the members of `plurix run`, which has already warned about `--insecure-plain`.
+pub(crate) static IS_LAUNCHED: AtomicBool = AtomicBool::new(false);
+const PLAIN_WARNING: &str =
     "warning: --insecure-plain: traffic between machines can be read and modified";
 
 #[derive(Debug, Args)]
@@ -105,7 +107,9 @@ impl SecurityArgs {
         credentials.insecure_plain = self.insecure_plain;
         CHECK.call_once(|| self.warn_if_exposed());
         WARN.call_once(|| match &credentials.keys {
-            None if self.insecure_plain => output::eprint_line(PLAIN_WARNING),
+            None if self.insecure_plain && !IS_LAUNCHED.load(Ordering::Relaxed) => {
+                output::eprint_line(PLAIN_WARNING)
+            }
             None => {}
             Some(keys) => {
                 if let Some(days) = keys.expires_in_days() {

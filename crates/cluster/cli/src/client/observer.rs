@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use plurix::Station;
 use plurix::net::{Address, Credentials};
+use plurix_launcher::hosts::resize;
 
 use crate::client::args::SecurityArgs;
 use crate::client::join::{join_running, observer_options};
-use crate::run::hosts::resize;
 
 #[derive(Debug, Args)]
 pub(crate) struct ObserverArgs {
@@ -36,7 +36,8 @@ impl ObserverArgs {
     /// Returns the address of the page server, and the credentials for authenticating to it.
     pub(crate) fn resolve(&self) -> anyhow::Result<(Address, Credentials)> {
         if let (Some(via), Some(dir)) = (&self.via, &self.dir) {
-            return resize::locate(via, dir, self.ssh.clone());
+            let cluster = resize::locate(via, dir, self.ssh.clone())?;
+            return Ok((cluster.address(), cluster.credentials));
         }
         let address = self.address.as_ref().or(self.join.as_ref());
         let address = address.expect("clap requires ADDRESS, --join or --via");

@@ -9,8 +9,8 @@ use plurix::{Station, Transaction};
 use plurix_jobs::Submission;
 use plurix_jobs::app::AppError;
 use plurix_jobs::native::NativeState;
-use plurix_native::{BundleOptions, ClientError, CpuFeatures, Input, Invalidation};
-pub(crate) use plurix_native::{TEST_PROGRAM, redirect_stop_signals, run_worker};
+pub(crate) use plurix_native::run_worker;
+use plurix_native::{BundleOptions, ClientError, Input, Invalidation};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
 
 use super::options::{InvalidationPolicy, StartOptions};
@@ -170,21 +170,6 @@ impl Native {
 /// Deletes the hidden backups of the files of a job that will not be resumed.
 pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppError> {
     plurix_native::clean_up(station, number).map_err(to_app_error)
-}
-
-/// The name of a kernel feature, whether it is required, and the problem if it is missing.
-type Probe = (&'static str, bool, Option<String>);
-
-/// Tries the kernel's features. The process must exit afterwards.
-pub(crate) fn probe_host() -> Vec<Probe> {
-    let probes = plurix_native::probe_host().into_iter();
-    let probes = probes.map(|it| (it.name, it.is_required, it.problem));
-    probes.collect()
-}
-
-/// Returns the instruction set extensions of this host.
-pub(crate) fn cpu() -> crate::run::hosts::cpus::Cpu {
-    CpuFeatures::of_host().into_names()
 }
 
 fn to_app_error(error: ClientError) -> AppError {

@@ -45,24 +45,6 @@ pub(crate) fn run_worker() -> ! {
     std::process::exit(plurix_jobs::EXIT_EXCLUDED)
 }
 
-/// The name of a kernel feature, whether it is required, and the problem if it is missing.
-type Probe = (&'static str, bool, Option<String>);
-
-pub(crate) fn probe_host() -> Vec<Probe> {
-    let problem = format!("{UNSUPPORTED}; only Rust jobs can use this host");
-    vec![("architecture", false, Some(problem))]
-}
-
-pub(crate) const TEST_PROGRAM: &[u8] = &[];
-
-pub(crate) fn cpu() -> crate::run::hosts::cpus::Cpu {
-    Default::default()
-}
-
 pub(crate) fn clean_up(_: &mut Station, _: u64) -> Result<(), AppError> {
     Ok(())
-}
-
-pub(crate) fn redirect_stop_signals(_: u32) -> std::io::Result<()> {
-    Err(std::io::ErrorKind::Unsupported.into())
 }

@@ -27,10 +27,6 @@ use crate::timestamp::Timestamp;
 pub(crate) enum MemberLine {
     Ready(Ready),
     Event(MemberEvent),
-    /// The member or one of its worker processes has received a stop signal.
-    Signaled {
-        signal: i32,
-    },
 }
 
 /// An event in a member process.
@@ -42,6 +38,8 @@ pub(crate) enum MemberEvent {
         #[serde(rename = "at_ns")]
         at: Timestamp,
         text: String,
+        /// Whether the message is shown even with `--quiet`.
+        is_warning: bool,
     },
     /// Start of a long-running operation. Start and end are separate events, so that the operation
     /// is recorded even if the process crashes during it.
@@ -86,9 +84,13 @@ const LEADERSHIP: &str = "leader";
 const CHECKPOINT: &str = "checkpoint";
 
 impl MemberEvent {
-    pub(crate) fn notice(text: impl Display) -> Self {
+    pub(crate) fn notice(text: impl Display, is_warning: bool) -> Self {
         let (at, text) = (Timestamp::now(), text.to_string());
-        Self::Notice { at, text }
+        Self::Notice {
+            at,
+            text,
+            is_warning,
+        }
     }
 
     /// Describes a recovery that has just ended.
@@ -163,7 +165,7 @@ impl MemberEvent {
     /// Adds this event to `lane` of `timeline`.
     pub(crate) fn record(&self, timeline: &mut Timeline, lane: Lane) {
         match self.clone() {
-            Self::Notice { at, text } => {
+            Self::Notice { at, text, .. } => {
                 timeline.mark(lane, MarkKind::Notice, text, at, Details::new());
             }
             Self::Begin { name, at, details } => {
@@ -188,7 +190,7 @@ mod tests {
             incarnation: 2,
         };
         for sent in [
-            MemberLine::Event(MemberEvent::notice("disk full")),
+            MemberLine::Event(MemberEvent::notice("disk full", true)),
             MemberLine::Event(MemberEvent::begin("checkpoint", now, [("pages", 7.into())])),
             MemberLine::Event(MemberEvent::end("checkpoint", now, [])),
             MemberLine::Ready(Ready::Station(ready)),

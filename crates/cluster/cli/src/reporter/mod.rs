@@ -64,7 +64,11 @@ impl Reporter {
 
     /// Reports a message for the user.
     pub(crate) fn notice(&self, text: impl Display) {
-        self.report(MemberEvent::notice(text));
+        self.report(MemberEvent::notice(text, false));
+    }
+
+    pub(crate) fn warning(&self, text: impl Display) {
+        self.report(MemberEvent::notice(format_args!("warning: {text}"), true));
     }
 
     /// Reports a page server event that has just occurred.
@@ -73,7 +77,7 @@ impl Reporter {
             self.report(span);
         }
         if event.is_notable() {
-            self.notice(event);
+            self.report(MemberEvent::notice(event, event.is_warning()));
         }
     }
 

@@ -1,13 +1,15 @@
 //! Makes a member process exit when its supervisor exits or is killed.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use clap::Args;
+use plurix_launcher::Alert;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
+use crate::client::args::IS_LAUNCHED;
 use crate::output;
 use crate::reporter::Reporter;
-use crate::reporter::events::MemberLine;
 use crate::signals::{self, SHUT_DOWN};
 use crate::timeline::{Lane, SpanKind, Timeline, TimelineFile};
 use crate::timestamp::Timestamp;
@@ -42,7 +44,10 @@ impl SupervisorArgs {
     }
 
     /// Calls `handler` whenever this process should shut down.
-    pub(crate) fn on_stop(&self, mut handler: impl FnMut() + Send + 'static) -> anyhow::Result<()> {
+    pub(crate) fn on_stop(
+        &self,
+        mut handler: impl FnMut() + Send + 'static,
+    ) -> plurix_launcher::Result<()> {
         let reports = self.report_signals;
         signals::survive_user_signals();
         let others = [Some(SHUT_DOWN), reports.then_some(plurix::STOP_REPORT)];
@@ -50,7 +55,7 @@ impl SupervisorArgs {
         signals::on_signals(
             signals::stop_signals().chain(others),
             move |signal| match reports && signal != SHUT_DOWN.as_raw() {
-                true => output::print_line(serde_json::json!(MemberLine::Signaled { signal })),
+                true => output::print_line(serde_json::json!(Alert::Signaled)),
                 false => handler(),
             },
         )
@@ -61,6 +66,7 @@ impl SupervisorArgs {
         let Some(supervisor) = self.supervisor else {
             return Ok(());
         };
+        IS_LAUNCHED.store(self.report_signals, Ordering::Relaxed);
         set_parent_process_death_signal(Some(signal))?;
         // The supervisor may have exited before the signal was registered.
         let parent = getppid().map(|parent| parent.as_raw_nonzero().get());

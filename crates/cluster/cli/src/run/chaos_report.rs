@@ -3,10 +3,10 @@
 
 use std::fmt;
 
+use plurix_launcher::MemberId;
 use serde::Serialize;
 
 use super::chaos::{ChaosSchedule, FaultKind};
-use super::kill_spec::MemberId;
 use super::recovery_times::{FaultRecord, MemberState};
 use super::stats::TimePercentiles;
 use crate::table;

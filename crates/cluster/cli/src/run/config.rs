@@ -12,10 +12,10 @@ use plurix::ServerOptions;
 use plurix::net::Address;
 use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamError, TeamOptions};
 use plurix_jobs::app::{App, Placement};
+use plurix_launcher::{MemberId, Recovery, Settings};
 
 use super::chaos::{ChaosSchedule, RECOVERY_TAIL};
-use super::hosts::Hosts;
-use super::kill_spec::{MemberId, Victim};
+use super::kill_spec::Victim;
 use super::options::Options;
 use super::workload::Workload;
 use crate::UsageError;
@@ -24,8 +24,7 @@ use crate::server_settings::CheckpointInterval;
 /// The validated configuration of a run.
 pub(super) struct Config {
     pub(super) app: Box<dyn App>,
-    /// `None` for a run on this machine.
-    pub(super) hosts: Option<Hosts>,
+    pub(super) cluster: plurix_launcher::Config,
     pub(super) chaos: Option<ChaosSchedule>,
 }
 
@@ -37,7 +36,6 @@ pub(super) fn resolve(
 ) -> anyhow::Result<Config> {
     let has_dir = options.dir.is_some();
     let is_native = app.executable().is_some_and(|it| it.is_native(has_dir));
-    options.is_native = is_native;
     if is_native && !options.forwarded.has_stations {
         options.stations = 1;
     }
@@ -46,7 +44,7 @@ pub(super) fn resolve(
     if is_native && !is_given("segment_bytes") {
         (options.forwarded.settings).push("--segment-bytes=17MiB".into());
     }
-    let hosts = Hosts::resolve(options)?;
+    let hosts = super::hosts::resolve(options)?;
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
     if let Some(time) = options.chaos.duration() {
@@ -74,9 +72,7 @@ pub(super) fn resolve(
         program.keeps_output = options.json;
         program.is_quiet = options.quiet;
         program.start.stations = options.forwarded.has_stations.then_some(team_size);
-        let dir = hosts
-            .as_ref()
-            .map_or(options.dir.as_deref(), |it| it.dir.as_deref());
+        let dir = options.dir.as_deref();
         program.start.is_temporary = dir.is_none();
         program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
         // Validate the job's own size rather than the default station count. That default is one
@@ -90,10 +86,8 @@ pub(super) fn resolve(
         check_team(team, team_size, placement)?;
     }
     placement.checkpoints = options.team_checkpoints.apply(placement.checkpoints)?;
-    options.has_team_checkpoints = placement.checkpoints.is_some();
 
     let exchanges_pages = model.is_some_and(|it| it != Consistency::Transactional);
-    options.exchanges_pages = exchanges_pages;
     let message = if options.page_servers > 1 && options.listen.is_some() {
         "--listen requires --page-servers 1; use --hosts, or start the servers manually"
     } else if options.team_checkpoint_interval.is_some() && placement.checkpoints.is_none() {
@@ -113,9 +107,49 @@ pub(super) fn resolve(
          sequential; remove it"
     } else {
         let app = app.into_app(placement)?;
-        return Ok(Config { app, hosts, chaos });
+        let mut cluster = cluster_config(options)?;
+        (cluster.hosts, cluster.is_native) = (hosts, is_native);
+        cluster.settings.recovery = match placement.checkpoints {
+            Some(_) => Recovery::Checkpoint,
+            None if exchanges_pages => Recovery::Restart,
+            None => Recovery::Heap,
+        };
+        return Ok(Config {
+            app,
+            cluster,
+            chaos,
+        });
     };
     Err(UsageError::new(message).into())
+}
+
+/// Returns the part of the launcher's configuration that does not depend on the program.
+fn cluster_config(options: &Options) -> anyhow::Result<plurix_launcher::Config> {
+    let (forwarded, settings) = (&options.forwarded, &options.settings);
+    let mut station_arguments = [&forwarded.security[..], &forwarded.logging].concat();
+    let cache = options.station_cache_bytes;
+    station_arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
+    Ok(plurix_launcher::Config {
+        dir: options.dir.clone(),
+        stations: options.stations,
+        page_servers: options.page_servers,
+        may_run_standalone: !forwarded.has_page_servers && settings.check_servers(1, "").is_ok(),
+        shard_servers: options.hosts.shard_servers,
+        listen: options.listen.clone(),
+        emulated_link: options.hosts.emulate_network,
+        credentials: settings.credentials()?,
+        timeout: options.timeout,
+        settings: Settings {
+            failure_timeout: settings.failure_timeout,
+            shrinks_on_failure: options.shrinks_on_failure(),
+            station_arguments,
+            server_arguments: [&forwarded.settings[..], &forwarded.logging].concat(),
+            restore_arguments: forwarded.restore.clone(),
+            backup: options.backup.forwarded(),
+            ..Settings::default()
+        },
+        ..Default::default()
+    })
 }
 
 /// Returns the team's checkpoint policy, which by default follows that of the page server.

@@ -1,37 +1,12 @@
-//! Parsing and scheduling of `--kill`, and the ids of a run's members.
+//! Parsing and scheduling of `--kill`.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use plurix_launcher::MemberId;
 
 use crate::units::{format_duration, parse_duration};
-
-/// Identifies a member of a run. The id stays the same when its process is restarted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum MemberId {
-    /// A page server. Replicas are numbered from 1, and a standalone server is 0.
-    Server(u32),
-    /// A station, numbered from 1.
-    Station(u32),
-}
-
-impl fmt::Display for MemberId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Server(0) => f.write_str("page server"),
-            Self::Server(number) => write!(f, "page server {number}"),
-            Self::Station(number) => write!(f, "station {number}"),
-        }
-    }
-}
-
-impl MemberId {
-    pub(super) fn is_server(self) -> bool {
-        matches!(self, Self::Server(_))
-    }
-}
 
 /// The target of a `--kill` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +64,7 @@ impl fmt::Display for KillSpec {
 }
 
 /// The pending kills, sorted so that the next one is last.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct KillSchedule(Vec<KillSpec>);
 
 impl KillSchedule {

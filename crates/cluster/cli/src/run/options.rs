@@ -8,11 +8,10 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix::team::Schedule;
+use plurix_launcher::{Level, SERVERS_MAX};
 
 use super::chaos::ChaosOptions;
 use super::kill_spec::KillSpec;
-use super::progress::Verbosity;
-use super::run_dir::SERVERS_MAX;
 use crate::backup::BackupArgs;
 use crate::client::args::SecurityArgs;
 use crate::logging::LogArgs;
@@ -29,15 +28,6 @@ pub(crate) struct Options {
     /// Name of the program.
     #[arg(skip)]
     pub(super) app_name: String,
-    /// Whether the app runs a team that takes its own checkpoints.
-    #[arg(skip)]
-    pub(super) has_team_checkpoints: bool,
-    /// Whether the app keeps state in its stations' memory, and not only in the heap.
-    #[arg(skip)]
-    pub(super) exchanges_pages: bool,
-    /// Whether the app is an unmodified executable.
-    #[arg(skip)]
-    pub(super) is_native: bool,
     #[arg(skip)]
     pub(super) forwarded: ForwardedArgs,
     /// Number of stations. With several hosts, the default is one per host. An unmodified
@@ -146,13 +136,13 @@ pub(crate) enum OnFailure {
 }
 
 impl Options {
-    pub(super) fn verbosity(&self) -> Verbosity {
+    pub(super) fn verbosity(&self) -> Level {
         if self.quiet {
-            Verbosity::Warnings
+            Level::Warnings
         } else if self.verbose {
-            Verbosity::Progress
+            Level::Progress
         } else {
-            Verbosity::Failures
+            Level::Failures
         }
     }
 

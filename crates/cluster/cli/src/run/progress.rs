@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use plurix_jobs::app::Progress;
+use plurix_launcher::{Level, MemberId};
 use serde_json::{Map, Value};
 
-use super::kill_spec::MemberId;
 use crate::output;
 use crate::units::{format_count, format_duration};
 
@@ -19,18 +19,9 @@ const LINE_PERIOD: Duration = Duration::from_secs(1);
 /// Window over which the commit rate is averaged.
 const RATE_PERIOD: Duration = Duration::from_millis(500);
 
-/// What a run prints. Each level includes the previous ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Verbosity {
-    Warnings,
-    /// Failures and recoveries.
-    Failures,
-    Progress,
-}
-
 #[derive(Debug)]
 pub(super) struct ProgressView {
-    verbosity: Verbosity,
+    verbosity: Level,
     /// `None` unless progress is shown on a terminal.
     bar: Option<ProgressBar>,
     /// Time of the next redraw. `None` before the first update.
@@ -41,8 +32,8 @@ pub(super) struct ProgressView {
 }
 
 impl ProgressView {
-    pub(super) fn new(verbosity: Verbosity) -> Self {
-        let has_bar = verbosity == Verbosity::Progress && std::io::stderr().is_terminal();
+    pub(super) fn new(verbosity: Level) -> Self {
+        let has_bar = verbosity == Level::Progress && std::io::stderr().is_terminal();
         let bar = has_bar.then(|| {
             let style = ProgressStyle::with_template(BAR_TEMPLATE)
                 .expect("the template is a valid constant");
@@ -63,18 +54,16 @@ impl ProgressView {
         self.announce(Value::Object(line));
     }
 
-    /// Prints a line about normal operation, if progress is shown.
-    pub(super) fn detail(&self, text: impl Display) {
-        if self.verbosity == Verbosity::Progress {
+    /// Prints a line if its level is enabled.
+    pub(super) fn print(&self, level: Level, text: impl Display) {
+        if self.verbosity >= level {
             self.announce(text);
         }
     }
 
     /// Prints a line about a failure or a recovery, unless `--quiet` is set.
     pub(super) fn info(&self, text: impl Display) {
-        if self.verbosity >= Verbosity::Failures {
-            self.announce(text);
-        }
+        self.print(Level::Failures, text);
     }
 
     /// Prints a line, even with `--quiet`.
@@ -83,11 +72,6 @@ impl ProgressView {
             Some(bar) => bar.suspend(|| output::eprint_line(text)),
             None => output::eprint_line(text),
         }
-    }
-
-    /// Prints a warning, even with `--quiet`.
-    pub(super) fn warning(&self, text: impl Display) {
-        self.announce(format_args!("warning: {text}"));
     }
 
     /// Displays the program's progress if a redraw is due. `since` is the time since its setup.
@@ -106,7 +90,7 @@ impl ProgressView {
             self.rate_window = Some((now, commit));
         }
         let period = match self.bar {
-            _ if self.verbosity < Verbosity::Progress => return,
+            _ if self.verbosity < Level::Progress => return,
             None => LINE_PERIOD,
             Some(_) => BAR_PERIOD,
         };

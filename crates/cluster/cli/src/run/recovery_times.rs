@@ -5,17 +5,17 @@
 //!     └───────────────► first commit by any station
 //! ```
 //!
-//! A process reports its own readiness. Commits are detected by the [probe](super::status_probe),
+//! A process reports its own readiness. Commits are detected by the launcher's probe,
 //! which polls the leader, so the recorded time can be late by one polling interval plus one
 //! request.
 
 use std::time::{Duration, Instant};
 
 use plurix::Status;
+use plurix_launcher::MemberId;
 use serde::Serialize;
 
 use super::chaos::FaultKind;
-use super::kill_spec::MemberId;
 use crate::reporter::ready::Ready;
 
 /// A replacement station that has not committed within this time of becoming ready is assumed to

@@ -1,12 +1,14 @@
 //! Statistics of a run: process failures, recovery times, conflicts and checkpoints.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use plurix::Status;
+use plurix_launcher::MemberId;
 use serde::Serialize;
 
 use super::checkpoint_stats::CheckpointTotals;
-use super::kill_spec::MemberId;
+use super::summary::PeakMemory;
 use crate::reporter::events::MemberEvent;
 use crate::timestamp::Timestamp;
 
@@ -28,7 +30,7 @@ pub(super) struct Failure {
     pub(super) ready_after_ms: Option<f64>,
     /// Incarnation of the replacement station. `None` for a page server.
     pub(super) incarnation: Option<u64>,
-    /// Time from an injected fault until the supervisor noticed the exit of the process.
+    /// Time from an injected fault until the agent noticed the exit of the process.
     pub(super) detection_ms: Option<f64>,
     /// Time from then until the replacement was part of a complete team. It is not measured on
     /// other hosts, which have their own clocks.
@@ -37,7 +39,7 @@ pub(super) struct Failure {
     pub(super) restore_ms: Option<f64>,
     pub(super) recomputation_ms: Option<f64>,
     #[serde(skip)]
-    noticed_at: Instant,
+    pub(super) noticed_at: Instant,
 }
 
 impl Failure {
@@ -99,6 +101,16 @@ impl TimePercentiles {
 /// Failures, checkpoints and conflicts of a run.
 #[derive(Debug, Default)]
 pub(super) struct RunStats {
+    /// When the run completed each of its stages.
+    pub(super) set_up: Option<Instant>,
+    pub(super) work_done: Option<Instant>,
+    pub(super) ended: Option<Instant>,
+    /// The latest commit at the end of the setup, and now.
+    pub(super) first_commit: u64,
+    pub(super) commit: u64,
+    pub(super) memory: PeakMemory,
+    pub(super) excluded_hosts: BTreeSet<String>,
+    pub(super) backup_error: Option<plurix_launcher::Failure>,
     pub(super) failures: Vec<Failure>,
     pub(super) checkpoints: CheckpointTotals,
     /// Set if a failure can roll the heap back. A replacement station then does not know how much
@@ -158,17 +170,16 @@ impl RunStats {
         self.earlier_conflicts + self.conflicts
     }
 
-    /// Returns the number of successful restarts of `member`.
-    pub(super) fn restarts(&self, member: MemberId) -> usize {
-        let is_restart =
-            |failure: &&Failure| failure.member == member && failure.ready_after_ms.is_some();
-        self.failures.iter().filter(is_restart).count()
+    /// Returns the failure that `member` has not yet recovered from.
+    pub(super) fn open_failure(&mut self, member: MemberId) -> Option<&mut Failure> {
+        let latest = self.failures.iter_mut().rfind(|it| it.member == member);
+        latest.filter(|it| it.ready_after_ms.is_none())
     }
 
-    /// Returns the number of successful restarts of all members.
-    pub(super) fn restarts_total(&self) -> usize {
-        let has_recovered = |failure: &&Failure| failure.ready_after_ms.is_some();
-        self.failures.iter().filter(has_recovered).count()
+    /// Returns the number of successful restarts of the selected members.
+    pub(super) fn restarts(&self, is_selected: impl Fn(MemberId) -> bool) -> usize {
+        let is_restart = |it: &&Failure| is_selected(it.member) && it.ready_after_ms.is_some();
+        self.failures.iter().filter(is_restart).count()
     }
 
     /// Returns percentiles of the recovery times, or `None` if no process has recovered.
@@ -216,7 +227,7 @@ mod tests {
         }
         let recovery = stats.recovery().unwrap();
         assert_eq!((recovery.p50_ms, recovery.max_ms), (7.0, 9.0));
-        assert_eq!(stats.restarts(MemberId::Station(2)), 3);
-        assert_eq!(stats.restarts(MemberId::Server(0)), 0);
+        assert_eq!(stats.restarts(|it| it == MemberId::Station(2)), 3);
+        assert_eq!(stats.restarts(|it| it == MemberId::Server(0)), 0);
     }
 }

@@ -1,8 +1,9 @@
 //! The summary that `plurix run` prints at the end, as text or JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use plurix_launcher::MemberId;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -47,6 +48,9 @@ pub(crate) struct Summary {
     /// Percentiles of the time from a failure until the replacement process was ready.
     pub(super) recovery: Option<TimePercentiles>,
     pub(super) failures: Vec<Failure>,
+    /// The hosts that were unusable at the start.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) excluded_hosts: BTreeSet<String>,
     /// The `--kill` options that were not yet due when the run ended.
     pub(super) kills_skipped: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,10 +59,19 @@ pub(crate) struct Summary {
 
 /// Largest peak resident memory among the stations and among the page servers that were running at
 /// the end. Excludes the worker processes of a user's executable.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct PeakMemory {
     pub(super) station_bytes: u64,
     pub(super) server_bytes: u64,
+}
+
+impl PeakMemory {
+    pub(super) fn record(&mut self, member: MemberId, bytes: u64) {
+        match member {
+            MemberId::Server(_) => self.server_bytes = self.server_bytes.max(bytes),
+            MemberId::Station(_) => self.station_bytes = self.station_bytes.max(bytes),
+        }
+    }
 }
 
 /// Number of process restarts.

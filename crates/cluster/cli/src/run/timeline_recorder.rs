@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use super::kill_spec::MemberId;
+use plurix_launcher::{ExitCause, MemberId};
+
 use super::recovery_times::FaultRecord;
-use super::slot::Exited;
 use crate::output;
 use crate::reporter::events::MemberEvent;
 use crate::reporter::ready::Ready;
@@ -65,11 +65,11 @@ impl TimelineRecorder {
     }
 
     /// Records an unexpected exit, and begins the member's recovery span.
-    pub(super) fn failed(&mut self, member: MemberId, exit: &Exited, is_killed: bool, at: Instant) {
-        let (lane, cause) = (lane(member), exit.cause.as_str());
-        let attributes = details([("pid", exit.pid.into()), ("cause", cause.into())]);
+    pub(super) fn failed(&mut self, member: MemberId, pid: i32, cause: &ExitCause, at: Instant) {
+        let lane = lane(member);
+        let attributes = details([("pid", pid.into()), ("cause", cause.to_string().into())]);
         self.record(at, |timeline, at| {
-            if !is_killed {
+            if *cause != ExitCause::Injected {
                 let name = format!("failed, {cause}");
                 timeline.mark(lane, MarkKind::Failure, name, at, attributes.clone());
             }

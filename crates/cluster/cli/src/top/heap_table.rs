@@ -72,7 +72,7 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
     lines.extend(servers);
     let shards = crate::status::describe_shards(&heap.status.shards);
     lines.extend(shards.map(|it| line(LineKind::Plain, format!("shards: {it}"))));
-    let teams = crate::status::checkpoint_timings(&heap.status);
+    let teams = plurix_launcher::cluster::checkpoint_timings(&heap.status);
     lines.extend(teams.map(|it| line(LineKind::Plain, crate::status::describe_timing(it))));
     lines
 }

@@ -71,7 +71,6 @@ fn a_new_station_retries_a_submitted_job_that_has_crashed() {
         until $PLURIX submit $to ../fragile 11 >&2; do sleep 0.1; done
         $PLURIX station $to >&2 &
         until $PLURIX logs 1 $to 2>&1 | grep -q 'point 1'; do sleep 0.1; done
-        until $PLURIX status $to | grep -q 'team of station'; do sleep 0.1; done
         kill $!; wait $!; touch ../1 ../2 ../unsuitable; $PLURIX station $to >&2 &
         $PLURIX logs 1 --follow $to; echo $?; rm ../unsuitable; $PLURIX station $to >&2 &
         while $PLURIX jobs $to 2>&1 | grep -q 'new station'; do sleep 0.1; done

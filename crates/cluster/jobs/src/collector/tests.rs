@@ -110,3 +110,23 @@ fn large_outputs_expire_sooner_but_the_latest_stays() {
     assert_eq!(excess(&[1, 1, RETAINED_BYTES - 1]), 1);
     assert_eq!(excess(&[1, RETAINED_BYTES + 1]), 1);
 }
+
+#[test]
+fn no_worker_overtakes_a_live_predecessor_or_waits_for_it_forever() {
+    let mut cluster = cluster();
+    let number = submit(&mut cluster.stations()[0]);
+    let start = |timeout| {
+        let mut worker = Station::join(cluster.address(), Options::default()).unwrap();
+        let previous = register_process(&mut worker, number, 0, 1)
+            .unwrap()
+            .unwrap();
+        crate::await_predecessor(&mut worker, previous, timeout).map(|()| worker)
+    };
+    let first = start(Duration::ZERO).unwrap();
+    for _ in 0..2 {
+        let result = start(Duration::from_millis(20));
+        assert!(matches!(result, Err(JobError::PredecessorAlive(_))));
+    }
+    drop(first);
+    start(Duration::from_secs(60)).unwrap();
+}

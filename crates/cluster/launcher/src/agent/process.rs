@@ -1,59 +1,61 @@
-//! Spawns one member process, forwards its output to the supervisor, and signals and reaps it.
+//! Spawns one member process, forwards its output to the agent, and signals and reaps it.
 
-use std::ffi::OsString;
-use std::io::{self, BufRead, BufReader, PipeReader};
+use std::io::{self, BufRead, BufReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::mpsc::Sender;
-use std::time::Instant;
+use std::process::{Child, Command, Stdio};
 
+use plurix_jobs::OomWatch;
 use rustix::process::{Pid, Signal, kill_process};
+use signal_hook::consts::SIGKILL;
 
-use super::event::{Event, ProcessEvent};
-use super::kill_spec::MemberId;
-use crate::threads::spawn;
+use super::Input;
+use crate::error::{Context, Result};
+use crate::member::{ExitCause, Fault, MemberId};
+use crate::signals::stop_signals;
+use crate::threads::{Sink, spawn};
 
 /// A child process that has not been reaped yet.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
-    pub(super) attempt: u32,
-    pub(super) started: Instant,
+    oom: OomWatch,
+    /// The injected fault that has killed the process.
+    pub(super) fault: Option<Fault>,
+    /// The last message of the process, which usually explains its exit.
+    pub(super) last_line: String,
 }
 
 impl Process {
-    /// Starts `program` as process number `attempt` of `member`. Must be called on the main thread,
-    /// because the parent-death signal fires when the spawning thread exits.
     pub(super) fn start(
         member: MemberId,
-        attempt: u32,
-        program: &Path,
-        arguments: &[OsString],
-        events: Sender<Event>,
-    ) -> io::Result<Self> {
+        mut command: Command,
+        inputs: Sink<Input>,
+    ) -> Result<Self> {
         // A single pipe for stdout and stderr preserves the order of their lines.
-        let (reader, writer) = io::pipe()?;
-        let child = Command::new(program)
-            .args(arguments)
+        let ((reader, writer), oom) = (io::pipe()?, OomWatch::start());
+        let child = command
             .arg("--report-signals")
             .arg(format!("--supervisor={}", std::process::id()))
-            .envs(super::lease::environment())
+            .envs(crate::lease::environment())
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer)
-            // Use a separate process group, so that Ctrl-C reaches only the supervisor, which then
-            // shuts the members down gracefully.
+            // Ctrl-C must reach only the launcher, which then shuts the members down in order.
             .process_group(0)
-            .spawn()?;
-        let started = Instant::now();
+            .spawn()
+            .with_context(|| format!("cannot start {}", command.get_program().display()))?;
         spawn("plurix-lines", move || {
-            forward_output(member, attempt, reader, &events)
+            for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
+                let text = String::from_utf8_lossy(&line).trim_end().to_owned();
+                inputs(Input::Line(member, text));
+            }
+            inputs(Input::Closed(member));
         })?;
         Ok(Self {
             child,
-            attempt,
-            started,
+            oom,
+            fault: None,
+            last_line: String::new(),
         })
     }
 
@@ -68,13 +70,8 @@ impl Process {
         Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
     }
 
-    /// Whether a signal such as SIGSTOP has stopped the process. A debugger's stop does not count.
-    pub(super) fn is_stopped(&self) -> bool {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()));
-        stat.is_ok_and(|stat| {
-            let after_name = stat.rsplit_once(") ");
-            after_name.is_some_and(|(_, fields)| fields.starts_with('T'))
-        })
+    pub(super) fn is_suspended(&self) -> bool {
+        plurix_jobs::is_suspended(Pid::from_child(&self.child))
     }
 
     /// Sends a signal. The pid cannot have been reused, because the process has not been reaped.
@@ -83,42 +80,30 @@ impl Process {
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
-    /// Returns whether the process has exited, and reaps it if so.
-    pub(super) fn has_exited(&mut self) -> bool {
-        !matches!(self.child.try_wait(), Ok(None))
+    pub(super) fn inject(&mut self, fault: Fault) {
+        match fault {
+            Fault::Suspend => self.signal(Signal::STOP),
+            Fault::Resume => self.signal(Signal::CONT),
+            Fault::Kill | Fault::LoseDisk => {
+                self.fault = Some(fault);
+                self.signal(Signal::KILL);
+            }
+        }
     }
 
-    /// Waits for the process to exit and reaps it. Called after it has closed its output.
-    pub(super) fn wait(mut self) -> io::Result<ExitStatus> {
-        self.child.wait()
-    }
-}
-
-/// Sends an event for each line of a process's output, and a final one when the output closes.
-fn forward_output(member: MemberId, attempt: u32, reader: PipeReader, events: &Sender<Event>) {
-    let send = |event| {
-        let at = Instant::now();
-        // The supervisor may already have exited.
-        let _ = events.send(Event::Process {
-            member,
-            attempt,
-            at,
-            event,
-        });
-    };
-    for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
-        let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-        send(ProcessEvent::Line(text));
-    }
-    send(ProcessEvent::Exited);
-}
-
-/// Describes an exit status for the user.
-pub(super) fn describe_exit(status: ExitStatus) -> String {
-    match (status.code(), status.signal()) {
-        (Some(code), _) => format!("exit code {code}"),
-        (None, Some(9)) => "killed, signal 9".to_owned(),
-        (None, Some(signal)) => format!("signal {signal}"),
-        (None, None) => "unknown reason".to_owned(),
+    /// Reaps the process, after it has closed its output.
+    pub(super) fn wait(&mut self) -> ExitCause {
+        // The status is lost if this process was started with SIGCHLD ignored.
+        let status = self.child.wait().unwrap_or_default();
+        match status.signal() {
+            None => ExitCause::Code(status.code().unwrap_or_default()),
+            Some(SIGKILL) if self.fault.is_some() => ExitCause::Injected,
+            Some(SIGKILL) => self
+                .oom
+                .cause()
+                .map_or(ExitCause::Killed, ExitCause::OutOfMemory),
+            Some(signal) if stop_signals().any(|it| it == signal) => ExitCause::StopSignal(signal),
+            Some(signal) => ExitCause::Signal(signal),
+        }
     }
 }

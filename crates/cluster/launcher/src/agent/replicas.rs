@@ -10,11 +10,12 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
 use plurix::checkpoints::inspect;
 use rustix::fs::{FlockOperation, flock};
 
-use crate::run::hosts::protocol::{Replica, Server};
+use crate::error::{Context, Result};
+use crate::job::Server;
+use crate::protocol::Replica;
 use crate::threads::spawn;
 
 /// Name of the file whose presence identifies a directory as a page server's replica.
@@ -26,7 +27,7 @@ const SHARDS: &str = "shards";
 ///
 /// # Errors
 /// If there are replicas but none is readable. Starting over would discard their progress.
-pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
+pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
     let (mut replicas, mut failure) = (Vec::new(), None);
     for name in names(dir).chain([".".to_owned()]) {
         let path = dir.join(&name);
@@ -58,7 +59,7 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
 }
 
 /// Returns the names of the directories in `dir` that hold shards and that no page server is using.
-pub(super) fn with_shards(dir: &Path) -> Vec<String> {
+pub(crate) fn with_shards(dir: &Path) -> Vec<String> {
     let names = names(dir).chain([".".to_owned()]);
     let is_available = |path: &Path| shard_files(path).next().is_some() && lock(path).is_some();
     names.filter(|it| is_available(&dir.join(it))).collect()
@@ -66,7 +67,7 @@ pub(super) fn with_shards(dir: &Path) -> Vec<String> {
 
 /// Moves the shards that `server` inherits into its directory. If this is interrupted, each shard
 /// is in one of the two directories, where the next launch finds it.
-pub(super) fn inherit_shards(dir: &Path, server: &Server) -> anyhow::Result<()> {
+pub(crate) fn inherit_shards(dir: &Path, server: &Server) -> Result<()> {
     let target = dir.join(&server.name).join(SHARDS);
     for name in &server.inherited {
         let source = dir.join(name);
@@ -94,7 +95,7 @@ fn shard_files(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
 
 /// Removes, in the background, the directories of earlier launches that no page server is using.
 /// Shards that no page server has inherited are retained for the next launch.
-pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
+pub(crate) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
     // What cannot be removed now is removed after the next launch.
     let _ = spawn("plurix-remove", move || {
         let is_ours = |name: &String| {
@@ -115,7 +116,7 @@ pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
 }
 
 /// Removes the directories of a drained host's page server, so that no launch resumes from them.
-pub(super) fn remove_drained(dir: &Path, server: &Server) {
+pub(crate) fn remove_drained(dir: &Path, server: &Server) {
     let is_own = |name: &String| *name == server.name || server.inherited.contains(name);
     for path in names(dir).filter(is_own).map(|name| dir.join(name)) {
         // What cannot be removed now is removed after the next launch.

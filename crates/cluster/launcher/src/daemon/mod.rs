@@ -1,30 +1,38 @@
-//! The agent daemon on each host. It executes the requests of launchers (`plurix run` processes),
-//! and decides when to exit if none is connected.
+//! The daemon that runs the agent on each of several hosts, detached from the remote shell. It
+//! executes the requests of launchers, and decides when to exit if none is connected.
+
+mod relay;
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader};
 use std::net::Shutdown;
+use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
-use anyhow::Context;
+use rustix::process::{Signal, set_parent_process_death_signal, setsid};
 
-use super::members::Members;
-use super::stop_signal::StopSignal;
-use super::{is_same_user, replicas};
-use crate::pacer::Pacer;
-use crate::run::clock::ActiveClock;
-use crate::run::hosts::doctor::{check_resume, examine};
-use crate::run::hosts::network::{Responder, reach};
-use crate::run::hosts::protocol::{HostInfo, Reply, Request, spawn_writer};
-use crate::run::lease::{InUse, Lease};
+use crate::agent::site::Site;
+use crate::agent::{Agent, replicas};
+use crate::checkpoint::{self, CheckpointError};
+use crate::clock::{ActiveClock, WAIT_MAX};
+use crate::cluster::Cluster;
+use crate::doctor::{check_resume, examine};
+use crate::error::{Context, Error, Result};
+use crate::hosts::network::{Responder, reach};
+use crate::job::{Job, cpus};
+use crate::lease::Lease;
+use crate::machine::stop_signal::{Reaction, StopSignal};
+use crate::member::{Alert, Failure};
+use crate::protocol::{HostInfo, Reply, Request, spawn_writer};
 use crate::signals;
-use crate::threads::spawn;
+use crate::threads::{Sink, sink, spawn};
+use relay::is_same_user;
+pub use relay::relay;
 
-const TICK_MIN: Duration = Duration::from_millis(10);
-const TICK_MAX: Duration = Duration::from_millis(100);
 /// Failure timeout that the daemon uses until it receives a job, which has its own.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of failure timeouts to wait for a new launcher after the connection has closed.
@@ -32,22 +40,40 @@ const SHORT_GRACE_TIMEOUTS: u32 = 5;
 /// Number of failure timeouts to wait for a silent launcher, or for a cluster without a leader or
 /// stations.
 const LONG_GRACE_TIMEOUTS: u32 = 30;
-/// Time for the last message to reach the launchers before the daemon exits.
-const FLUSH_DELAY: Duration = Duration::from_millis(200);
+/// Deadline for the last messages to reach a launcher before the daemon exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Input {
     Connected(UnixStream),
     /// A request or heartbeat from the launcher with this number.
     Received(u64, Option<Request>),
     /// The outcome of the `Reserve` request of the launcher with this number.
-    Reserved(u64, anyhow::Result<Lease>),
+    Reserved(u64, Result<Lease>),
     Closed(u64),
+    /// A reply of the agent that runs the job with this id.
+    Agent(u64, Reply),
+    Checkpointed(Result<(), CheckpointError>),
     Terminate,
+}
+
+/// This host's part of a job.
+struct Members {
+    agent: Agent,
+    job: Job,
+    cluster: Cluster,
+    /// The latest `Stations` and `Retired` replies, for launchers that attach later.
+    stations: Option<Reply>,
+    retired: Option<Reply>,
+    /// When a leader last reported a cluster that has stations.
+    status_at: Duration,
+    /// When the heap was last not known to be idle.
+    busy_at: Duration,
 }
 
 struct Launcher {
     stream: UnixStream,
-    replies: SyncSender<Reply>,
+    replies: Sink<Reply>,
+    flushed: Receiver<()>,
     last_seen: Duration,
     /// Set once the launcher has sent [`Request::Hold`].
     is_holding: bool,
@@ -68,8 +94,15 @@ struct Daemon {
     stop_signal: Option<StopSignal>,
 }
 
-/// Serves launchers on `listener` until the job is over. Must be called on the main thread.
-pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
+/// Serves launchers until the job is over. Standard input is the listening socket. With `in_step`,
+/// the daemon stays inside its Slurm job step, so that it ends with the allocation.
+pub fn serve(in_step: bool) -> Result<()> {
+    if in_step {
+        set_parent_process_death_signal(Some(Signal::TERM)).map_err(io::Error::from)?;
+    } else {
+        setsid().map_err(io::Error::from)?;
+    }
+    let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let (inputs, inbox) = channel();
     let (terminate, accepted) = (inputs.clone(), inputs.clone());
     signals::on_signals(signals::stop_signals(), move |_| {
@@ -81,7 +114,7 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
                 Ok(stream) if is_same_user(&stream) => {
                     drop(accepted.send(Input::Connected(stream)))
                 }
-                _ => std::thread::sleep(FLUSH_DELAY),
+                _ => std::thread::sleep(WAIT_MAX),
             }
         }
     })?;
@@ -98,63 +131,99 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
     };
     let result = daemon.serve(&inbox);
     if let Err(error) = &result {
-        daemon.broadcast(&Reply::Failed(crate::format_error_chain(error)));
-        std::thread::sleep(FLUSH_DELAY);
+        daemon.broadcast(&Reply::Failed(Failure::Error(error.to_string())));
+    }
+    daemon.stop_members();
+    daemon.lease = None;
+    for input in inbox.try_iter() {
+        if let Input::Agent(_, reply) = input {
+            daemon.broadcast(&reply);
+        }
     }
     // Connections close only when the process exits, so a launcher that sees the close knows that
     // all members have stopped.
-    daemon.stop_members();
+    for launcher in daemon.launchers.into_values() {
+        drop(launcher.replies);
+        let _ = launcher.flushed.recv_timeout(FLUSH_TIMEOUT);
+    }
     result
 }
 
 impl Daemon {
-    fn serve(&mut self, inbox: &Receiver<Input>) -> anyhow::Result<()> {
-        let (mut pacer, mut woken_at) = (Pacer::new(TICK_MIN, TICK_MAX), Instant::now());
+    fn serve(&mut self, inbox: &Receiver<Input>) -> Result<()> {
         loop {
-            let tick = pacer.pause_after(woken_at.elapsed());
-            let mut next = inbox.recv_timeout(tick).ok();
-            woken_at = Instant::now();
-            while let Some(input) = next {
+            for input in inbox
+                .recv_timeout(WAIT_MAX)
+                .into_iter()
+                .chain(inbox.try_iter())
+            {
                 if !self.handle(input)? {
                     return Ok(());
                 }
-                next = inbox.try_recv().ok();
             }
             let now = self.clock.now();
-            if let Some(members) = &mut self.members {
-                let mut replies = Vec::new();
-                let result = members.poll(now, &mut replies);
-                replies.iter().for_each(|reply| self.broadcast(reply));
-                result?;
-            }
-            if let Some(members) = self.members.take_if(|it| it.is_drained()) {
-                members.leave();
-                self.broadcast(&Reply::Left);
-                std::thread::sleep(FLUSH_DELAY);
-                return Ok(());
+            if let Some(members) = &mut self.members
+                && members
+                    .agent
+                    .activity
+                    .has_stations
+                    .swap(false, Ordering::Relaxed)
+            {
+                members.status_at = now;
             }
             self.update_lease(now);
-            if self.poll_stop_signal(now) || self.is_abandoned(now) {
+            if self.poll_stop_signal(now)? || self.is_abandoned(now) {
                 return Ok(());
             }
         }
     }
 
     /// Returns whether the daemon should exit because of a stop signal.
-    fn poll_stop_signal(&mut self, now: Duration) -> bool {
-        if (self.members.as_mut()).is_some_and(|it| std::mem::take(&mut it.is_signaled)) {
-            self.stop_signal.get_or_insert_default();
+    fn poll_stop_signal(&mut self, now: Duration) -> io::Result<bool> {
+        let is_held = self.launchers.values().any(|it| it.is_holding);
+        let members = self.members.as_ref().filter(|it| it.job.is_committed);
+        let signal = self.stop_signal.as_mut();
+        let reaction = signal.and_then(|it| it.poll(now, members.is_some(), is_held));
+        match (reaction, members) {
+            (Some(Reaction::Report { is_leaving }), _) => {
+                self.broadcast(&Reply::Signaled { is_leaving })
+            }
+            (Some(Reaction::Checkpoint), Some(members)) => {
+                let (cluster, done) = (
+                    members.cluster.clone(),
+                    sink(&self.inputs, Input::Checkpointed),
+                );
+                spawn("plurix-preempt", move || {
+                    done(checkpoint::take_if_running(&cluster))
+                })?;
+            }
+            (Some(Reaction::Continue), _) => self.stop_signal = None,
+            (reaction, _) => return Ok(reaction == Some(Reaction::Exit)),
         }
-        let is_holding = self.launchers.values().any(|it| it.is_holding);
-        let (members, mut replies) = (self.members.as_ref(), Vec::new());
-        let handled =
-            (self.stop_signal).take_if(|it| it.poll(now, members, is_holding, &mut replies));
-        replies.iter().for_each(|reply| self.broadcast(reply));
-        handled.is_some_and(|it| it.is_leaving)
+        Ok(false)
+    }
+
+    /// Passes on a reply of the agent for the job `id`. Returns `false` if the daemon should exit.
+    fn forward(&mut self, id: u64, reply: &Reply) -> bool {
+        let Some(members) = self.members.as_mut().filter(|it| it.job.id == id) else {
+            return true;
+        };
+        match reply {
+            Reply::Alert(_, Alert::Signaled) => {
+                self.stop_signal.get_or_insert_default();
+                return true;
+            }
+            Reply::Layout(layout) => _ = members.job.adopt(*layout.clone()),
+            Reply::Stations(_) => members.stations = Some(reply.clone()),
+            Reply::Retired(_) => members.retired = Some(reply.clone()),
+            _ => {}
+        }
+        self.broadcast(reply);
+        !matches!(reply, Reply::Failed(_) | Reply::Stopped)
     }
 
     /// Handles one input event. Returns `false` if the daemon should exit.
-    fn handle(&mut self, input: Input) -> anyhow::Result<bool> {
+    fn handle(&mut self, input: Input) -> Result<bool> {
         match input {
             Input::Connected(stream) => self.attach(stream)?,
             Input::Received(number, request) => {
@@ -170,8 +239,17 @@ impl Daemon {
                 self.lease = Some((lease, number));
                 self.reply(number, Reply::Reserved);
             }
-            Input::Reserved(number, Err(error)) => {
-                self.reply(number, Reply::InUse(error.downcast::<InUse>()?.to_string()));
+            Input::Reserved(number, Err(Error::InUse(error))) => {
+                self.reply(number, Reply::InUse(error.to_string()))
+            }
+            Input::Reserved(_, Err(error)) => return Err(error),
+            Input::Agent(id, reply) => return Ok(self.forward(id, &reply)),
+            Input::Checkpointed(result) => {
+                if let Err(error) = result {
+                    let text = format!("there is no checkpoint after the stop signal: {error}");
+                    self.broadcast(&Reply::Warning(text));
+                }
+                self.stop_signal.get_or_insert_default().is_finished = true;
             }
             Input::Closed(number) => {
                 if let Some(launcher) = self.launchers.remove(&number) {
@@ -195,8 +273,10 @@ impl Daemon {
             }
             let _ = inputs.send(Input::Closed(number));
         })?;
+        let (replies, flushed) = spawn_writer(stream.try_clone()?)?;
         let launcher = Launcher {
-            replies: spawn_writer(stream.try_clone()?)?,
+            replies,
+            flushed,
             stream,
             last_seen: self.last_seen,
             is_holding: false,
@@ -205,11 +285,14 @@ impl Daemon {
         let job = self.members.as_ref().map(|it| &it.job);
         let job = job.filter(|job| job.is_committed).cloned();
         self.reply(number, Reply::Hello(job.map(Box::new)));
+        if let Some(stations) = self.members.as_ref().and_then(|it| it.stations.clone()) {
+            self.reply(number, stations);
+        }
         Ok(())
     }
 
     /// Executes a request of the launcher `number`. Returns `false` if the daemon should exit.
-    fn execute(&mut self, number: u64, request: Request) -> anyhow::Result<bool> {
+    fn execute(&mut self, number: u64, request: Request) -> Result<bool> {
         match request {
             Request::Reserve { dir, run } => self.reserve(number, dir.into(), run)?,
             Request::Prepare { dir } => {
@@ -219,7 +302,7 @@ impl Daemon {
                 let replica = dir.map(replicas::newest);
                 let info = HostInfo {
                     endpoint: self.responder.insert(responder).endpoint.clone(),
-                    cpu: crate::executable::native::cpu(),
+                    cpu: cpus::of_host(),
                     replica: replica.transpose()?.flatten(),
                     shard_dirs: dir.map(replicas::with_shards).unwrap_or_default(),
                 };
@@ -235,24 +318,8 @@ impl Daemon {
             Request::Resume { origin, checkpoint } => {
                 self.reply(number, Reply::Resumed(check_resume(&origin, &checkpoint)));
             }
-            Request::Start { job, host } => {
-                let is_committed = job.is_committed;
-                if let Some(dir) = &job.dir {
-                    self.ensure_lease(number, Path::new(dir), job.lease)?;
-                }
-                if self.members.as_ref().is_none_or(|it| it.job.id != job.id) {
-                    self.stop_members();
-                    self.responder = None;
-                    self.members = Some(Members::start(*job, host, self.clock.now())?);
-                }
-                if is_committed {
-                    self.reply(number, Reply::Committed);
-                    self.members.iter_mut().for_each(Members::commit);
-                }
-                if let Some(reason) = self.members.as_ref().and_then(|it| it.retired.clone()) {
-                    self.reply(number, Reply::Retired(reason));
-                }
-            }
+            Request::Start { job, host } => self.start(number, job, host)?,
+            Request::Kill | Request::Inject(..) => {}
             Request::Signal => return self.handle(Input::Terminate),
             Request::Hold => {
                 self.launchers
@@ -267,6 +334,45 @@ impl Daemon {
         Ok(true)
     }
 
+    /// Executes [`Request::Start`] for the launcher `number`.
+    fn start(&mut self, number: u64, job: Box<Job>, host: usize) -> Result<()> {
+        if let Some(dir) = &job.dir {
+            self.ensure_lease(number, Path::new(dir), job.lease)?;
+        }
+        let mut members = match self.members.take_if(|it| it.job.id == job.id) {
+            Some(members) => members,
+            None => {
+                self.stop_members();
+                self.responder = None;
+                let (site, id, now) = (Site::of_daemon(&job)?, job.id, self.clock.now());
+                let replies = sink(&self.inputs, move |reply| Input::Agent(id, reply));
+                Members {
+                    cluster: site.cluster.clone(),
+                    agent: Agent::spawn(*job.clone(), host, site, replies)?,
+                    job: *job.clone(),
+                    stations: None,
+                    retired: None,
+                    status_at: now,
+                    busy_at: now,
+                }
+            }
+        };
+        if job.is_committed {
+            if !std::mem::replace(&mut members.job.is_committed, true)
+                && let Some(dir) = &job.dir
+            {
+                let current = job.all_servers().map(|it| it.name.clone());
+                replicas::remove_obsolete(dir.into(), current.collect());
+            }
+            (members.agent.requests)(Request::Start { job, host });
+            self.reply(number, Reply::Committed);
+        }
+        if let Some(retired) = self.members.insert(members).retired.clone() {
+            self.reply(number, retired);
+        }
+        Ok(())
+    }
+
     /// Starts to acquire a lease for the launcher `number`, which has found no job with a quorum.
     /// The remains of a job are stopped, unless another launcher is working on them.
     fn reserve(&mut self, number: u64, dir: PathBuf, run: u64) -> io::Result<()> {
@@ -279,7 +385,7 @@ impl Daemon {
         spawn("plurix-reserve", move || {
             let report = |text| {
                 if let Some(replies) = &replies {
-                    let _ = replies.try_send(Reply::Waiting(text));
+                    replies(Reply::Waiting(text));
                 }
             };
             let _ = inputs.send(Input::Reserved(number, Lease::acquire(&dir, run, report)));
@@ -287,7 +393,7 @@ impl Daemon {
     }
 
     /// Acquires the lease of `run` if this host joins the run late or its agent was restarted.
-    fn ensure_lease(&mut self, number: u64, dir: &Path, run: u64) -> anyhow::Result<()> {
+    fn ensure_lease(&mut self, number: u64, dir: &Path, run: u64) -> Result<()> {
         let lease = match self.lease.take_if(|(lease, _)| lease.run == run) {
             Some((lease, _)) => lease,
             None => {
@@ -315,7 +421,7 @@ impl Daemon {
         self.lease
             .take_if(|(_, it)| members.is_none() && !self.launchers.contains_key(it));
         let is_running =
-            members.is_some_and(|it| it.job.is_committed && it.blocked_for(now) < FAILURE_TIMEOUT);
+            members.is_some_and(|it| it.job.is_committed && now - it.status_at < FAILURE_TIMEOUT);
         if let Some((lease, _)) = &self.lease {
             lease.set_active(is_running || self.is_lease_attended(now));
         }
@@ -324,7 +430,7 @@ impl Daemon {
     fn reply(&self, number: u64, reply: Reply) {
         // A launcher that does not read loses messages rather than blocking the job.
         if let Some(launcher) = self.launchers.get(&number) {
-            let _ = launcher.replies.try_send(reply);
+            (launcher.replies)(reply);
         }
     }
 
@@ -334,19 +440,17 @@ impl Daemon {
         }
     }
 
-    /// Stops this host's processes, and reports a failed final backup to the launchers.
     fn stop_members(&mut self) {
         self.lease.iter().for_each(|(it, _)| it.set_active(false));
-        if let Some(error) = self.members.take().and_then(Members::stop) {
-            self.broadcast(&Reply::BackupFailed(error));
-            std::thread::sleep(FLUSH_DELAY);
+        if let Some(members) = self.members.take() {
+            members.agent.stop();
         }
     }
 
     /// Whether no launcher is attached and there is no reason to wait for one any longer.
     fn is_abandoned(&mut self, now: Duration) -> bool {
         let job = self.members.as_ref().map(|it| &it.job);
-        let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.failure_timeout);
+        let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.settings.failure_timeout);
         // Without a data directory no other launcher can attach and collect the result, so such a
         // job ends with its launcher.
         let outlives_launcher = job.is_some_and(|job| job.is_committed && job.dir.is_some());
@@ -363,10 +467,17 @@ impl Daemon {
         match &mut self.members {
             None => self.launchers.is_empty() && (self.connections > 0 || unattended > short),
             Some(members) if outlives_launcher => {
+                let activity = &members.agent.activity;
+                activity
+                    .wants_idle
+                    .store(unattended > timeout, Ordering::Relaxed);
+                if !activity.is_idle.load(Ordering::Relaxed) {
+                    members.busy_at = now;
+                }
                 // Keep a finished job's page servers up for a while, so that the other agents can
                 // also see that the job is over.
-                let is_over = members.idle_for(now, unattended > timeout) > 2 * timeout;
-                let is_blocked = members.blocked_for(now) > long;
+                let is_over = now - members.busy_at > 2 * timeout;
+                let is_blocked = now - members.status_at > long;
                 unattended > short && (is_over || is_blocked)
             }
             Some(_) => self.launchers.is_empty() && unattended > short,

@@ -1,34 +1,25 @@
-//! `plurix agent`: the hidden command that `plurix run` starts on each host.
+//! The relay between a launcher's remote shell and the daemon of a host.
 //!
 //! The process that the remote shell starts is only a relay between its standard streams and the
 //! agent daemon, which it starts if necessary. They meet at an abstract Unix socket, which leaves
 //! no file behind, and each side checks that the other belongs to the same user.
 
-mod daemon;
-mod handover;
-mod members;
-mod presence;
-mod replicas;
-mod stop_signal;
-mod voters;
-
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
-use clap::Args;
-use rustix::process::{Signal, geteuid, set_parent_process_death_signal, setsid};
+use rustix::process::geteuid;
 
-use super::link::{OWN_EXECUTABLE, executable_identity};
-use super::protocol::Request;
+use crate::error::{Context, Result, bail, ensure};
+use crate::hosts::link::OWN_EXECUTABLE;
+use crate::protocol::Request;
+use crate::signals;
 use crate::threads::spawn;
-use crate::{Exit, output, signals};
 
 /// Deadline for reaching a daemon. One that is shutting down has to finish first.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -36,42 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time that the relay waits for its daemon to exit after the connection has closed.
 const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 
-#[derive(Debug, Args)]
-pub(crate) struct Options {
-    /// Print the size and checksum of this executable.
-    #[arg(long)]
-    identify: bool,
-    /// Identifies the job and the host.
-    #[arg(long, required_unless_present = "identify")]
-    name: Option<String>,
-    /// Keep the daemon inside the Slurm job step, so that it ends with the allocation.
-    #[arg(long)]
-    in_step: bool,
-    /// Run the daemon. Standard input is its listening socket.
-    #[arg(long)]
-    daemon: bool,
-}
-
-pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    // Set the process name, which would be "exe" if the process was started through /proc.
-    rustix::thread::set_name(c"plurix")?;
-    signals::survive_user_signals();
-    match &options.name {
-        None => output::print_line(executable_identity()?),
-        Some(_) if options.daemon => {
-            if options.in_step {
-                set_parent_process_death_signal(Some(Signal::TERM))?;
-            } else {
-                setsid()?;
-            }
-            daemon::run(io::stdin().as_fd().try_clone_to_owned()?.into())?;
-        }
-        Some(name) => relay(name, options.in_step)?,
-    }
-    Ok(Exit::Done)
-}
-
-fn relay(name: &str, in_step: bool) -> anyhow::Result<()> {
+/// Connects the standard streams to the daemon `name`. See [`serve`](super::serve) for `in_step`.
+pub fn relay(name: &str, in_step: bool) -> Result<()> {
     let mut daemon = None;
     let mut stream = connect(name, in_step, &mut daemon)?;
     // Slurm may signal only this process, and kills the rest of the step when it exits.
@@ -116,14 +73,14 @@ fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
 
 /// Connects to the daemon and forwards the first byte of its greeting. If this starts the daemon,
 /// its process is stored in `daemon`.
-fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> anyhow::Result<UnixStream> {
+fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<UnixStream> {
     let socket = format!("plurix-agent-{}-{name}", geteuid().as_raw());
     let address = SocketAddr::from_abstract_name(&socket)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while Instant::now() < deadline {
         if let Ok(listener) = UnixListener::bind_addr(&address) {
             if let Some(daemon) = daemon {
-                bail!("the agent ended as soon as it started: {}", daemon.wait()?);
+                bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);
             }
             let mut command = Command::new(OWN_EXECUTABLE);
             command.arg0("plurix");
@@ -136,7 +93,7 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> anyhow::Res
         if let Ok(mut stream) = UnixStream::connect_addr(&address) {
             ensure!(
                 is_same_user(&stream),
-                "another user owns the socket @{socket}"
+                Hosts: "another user owns the socket @{socket}"
             );
             stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
             let mut first = [0];
@@ -148,9 +105,9 @@ fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> anyhow::Res
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    bail!("the agent at the socket @{socket} does not respond; kill its process")
+    bail!(Hosts: "the agent at the socket @{socket} does not respond; kill its process")
 }
 
-fn is_same_user(stream: &UnixStream) -> bool {
+pub(super) fn is_same_user(stream: &UnixStream) -> bool {
     rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| peer.uid == geteuid())
 }

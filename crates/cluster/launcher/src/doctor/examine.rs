@@ -8,18 +8,16 @@ use rustix::process::{Resource, getrlimit};
 use serde::{Deserialize, Serialize};
 
 use super::{Check, Status, trial};
-use crate::executable::native::{cpu, probe_host};
-use crate::output;
-use crate::run::hosts::cpus::Cpu;
-use crate::run::hosts::link::OWN_EXECUTABLE;
-use crate::run::hosts::network::{Endpoint, round_trips};
+use crate::hosts::link::OWN_EXECUTABLE;
+use crate::hosts::network::{Endpoint, round_trips};
+use crate::job::cpus::{self, Cpu};
 
 /// Recommended hard limit of open files. Plurix raises its soft limit automatically.
 const OPEN_FILES_MIN: u64 = 4096;
 
 /// What a host has found out about itself.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in crate::run::hosts) struct Findings {
+pub(crate) struct Findings {
     pub(super) checks: Vec<Check>,
     pub(super) cpu: Cpu,
     /// The kernel release and the CPU model.
@@ -33,7 +31,7 @@ pub(in crate::run::hosts) struct Findings {
 }
 
 /// Examines this host and its connections to the `endpoints`.
-pub(in crate::run::hosts) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
+pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
     let start = SystemTime::now();
     // The probe enters namespaces and installs filters, so it needs a process of its own.
     let mut command = Command::new(OWN_EXECUTABLE);
@@ -59,7 +57,7 @@ pub(in crate::run::hosts) fn examine(endpoints: &[Endpoint]) -> std::io::Result<
     }
     Ok(Findings {
         checks,
-        cpu: cpu(),
+        cpu: cpus::of_host(),
         platform: platform(),
         checkpoint,
         round_trips: round_trips(endpoints)?,
@@ -68,7 +66,7 @@ pub(in crate::run::hosts) fn examine(endpoints: &[Endpoint]) -> std::io::Result<
 }
 
 /// Checks that this host can resume from a `checkpoint` of the host `origin`.
-pub(in crate::run::hosts) fn check_resume(origin: &str, checkpoint: &[u8]) -> Check {
+pub(crate) fn check_resume(origin: &str, checkpoint: &[u8]) -> Check {
     Check::of(&format!("resume from {origin}"), &trial::resume(checkpoint))
 }
 
@@ -85,20 +83,22 @@ fn platform() -> String {
     )
 }
 
-/// Tries the kernel's features in this process, and prints the results for [`examine`].
-pub(super) fn probe() -> anyhow::Result<()> {
-    let checks = probe_host()
-        .into_iter()
-        .map(|(name, is_required, problem)| {
-            let status = match problem {
-                None => Status::Ok,
-                Some(_) if is_required => Status::Failed,
-                Some(_) => Status::Warning,
-            };
-            Check::new(name, status, problem.unwrap_or_default())
-        });
-    output::print_line(serde_json::to_string(&Vec::from_iter(checks))?);
-    Ok(())
+/// Tries the kernel's features in this process, which must exit afterwards.
+#[cfg(target_arch = "x86_64")]
+pub fn probe() -> Vec<Check> {
+    let probes = plurix_native::probe_host().into_iter();
+    Vec::from_iter(probes.map(|it| match it.problem {
+        None => Check::new(it.name, Status::Ok, ""),
+        Some(problem) if it.is_required => Check::new(it.name, Status::Failed, problem),
+        Some(problem) => Check::new(it.name, Status::Warning, problem),
+    }))
+}
+
+/// Reports that this architecture cannot run unmodified executables.
+#[cfg(not(target_arch = "x86_64"))]
+pub fn probe() -> Vec<Check> {
+    let text = "unmodified executables run only on x86-64; only Rust jobs can use this host";
+    vec![Check::new("architecture", Status::Warning, text)]
 }
 
 fn limits() -> [Check; 3] {

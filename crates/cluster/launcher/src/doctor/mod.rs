@@ -5,77 +5,55 @@ mod examine;
 mod trial;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use super::connections::{Host, State};
-use super::cpus::{Cpu, missing, most_portable};
-use super::network::PORTS;
-use super::protocol::{Reply, Request};
-use super::{Connections, Hosts};
-use crate::{Exit, output};
-pub(super) use examine::{Findings, check_resume, examine};
+use crate::error::Result;
+use crate::hosts::Hosts;
+use crate::hosts::connections::{Connections, Host, State};
+use crate::hosts::network::{PORTS, round_trips};
+use crate::job::cpus::{Cpu, missing, most_portable};
+use crate::protocol::{Reply, Request};
+
+pub use examine::probe;
+pub(crate) use examine::{Findings, check_resume, examine};
 
 /// Time allowed for the test jobs of a host.
 const JOBS_TIMEOUT: Duration = trial::TIMEOUT.saturating_mul(5);
 /// Time allowed for any other step on a host.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_PERIOD: Duration = Duration::from_millis(10);
 /// Larger clock offsets are reported.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1);
 
-const EXAMPLES: &str = "\
-Examples:
-  plurix doctor
-      (checks this host)
-  plurix doctor --hosts a,b,c";
-
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Options {
-    /// Check these hosts, over SSH [default: the nodes of the Slurm allocation, or else only this
-    /// machine].
-    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
-    hosts: Vec<String>,
-    /// Read the hosts from this file: one `HOST` or `HOST slots=N` per line.
-    #[arg(long, value_name = "FILE", conflicts_with = "hosts")]
-    hostfile: Option<PathBuf>,
-    /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
-    #[arg(long, value_name = "COMMAND")]
-    ssh: Option<String>,
-    /// Print the results as JSON.
-    #[arg(long)]
-    json: bool,
-    /// Try the kernel's features in this process.
-    #[arg(long, hide = true)]
-    probe: bool,
-}
-
+/// The verdict of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Status {
+pub enum Status {
+    /// Jobs run.
     Ok,
     /// Jobs run, but more slowly or with a restriction.
     Warning,
+    /// Some or all jobs cannot run.
     Failed,
 }
 
+/// The result of one check.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Check {
-    name: String,
-    status: Status,
+pub struct Check {
+    /// What was checked.
+    pub name: String,
+    /// The verdict.
+    pub status: Status,
     /// The measured value, or the problem and its remedy.
-    detail: String,
+    pub detail: String,
 }
 
 impl Check {
-    fn of<T>(name: &str, result: &anyhow::Result<T>) -> Self {
+    fn of<T>(name: &str, result: &Result<T>) -> Self {
         match result {
             Ok(_) => Self::new(name, Status::Ok, ""),
-            Err(error) => Self::new(name, Status::Failed, crate::format_error_chain(error)),
+            Err(error) => Self::new(name, Status::Failed, error.to_string()),
         }
     }
 
@@ -88,55 +66,13 @@ impl Check {
     }
 }
 
+/// The checks of one host.
 #[derive(Debug, Serialize)]
-struct HostReport {
-    host: String,
-    checks: Vec<Check>,
-}
-
-#[derive(Debug, Serialize)]
-struct Report {
-    /// Number of failed checks.
-    failed: usize,
-    hosts: Vec<HostReport>,
-}
-
-pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    if options.probe {
-        return examine::probe().map(|()| Exit::Done);
-    }
-    let hostfile = options.hostfile.as_deref();
-    let hosts = match Hosts::listed(&options.hosts, hostfile, options.ssh.clone())? {
-        Some(hosts) => check_hosts(hosts)?,
-        None => vec![HostReport {
-            host: "this machine".to_owned(),
-            checks: examine(&[])?.checks,
-        }],
-    };
-    let checks = hosts.iter().flat_map(|it| &it.checks);
-    let failed = checks.filter(|it| it.status == Status::Failed).count();
-    output::print_result(options.json, &Report { failed, hosts }, print)?;
-    Ok(if failed > 0 { Exit::Failed } else { Exit::Done })
-}
-
-fn print(report: &Report) {
-    for HostReport { host, checks } in &report.hosts {
-        output::print_line(host);
-        for check in checks {
-            let status = match check.status {
-                Status::Ok => "ok",
-                Status::Warning => "warning",
-                Status::Failed => "FAILED",
-            };
-            let line = format!("  {status:7}  {:23}  {}", check.name, check.detail);
-            output::print_line(line.trim_end());
-        }
-    }
-    output::print_line(match report.failed {
-        0 => "no check failed".to_owned(),
-        1 => "1 check failed".to_owned(),
-        count => format!("{count} checks failed"),
-    });
+pub struct HostReport {
+    /// The name of the host.
+    pub host: String,
+    /// The results, in display order.
+    pub checks: Vec<Check>,
 }
 
 /// Waits until no reachable host `is_pending`, and excludes those that time out. Returns when each
@@ -145,10 +81,10 @@ fn wait(
     remote: &mut Connections,
     timeout: Duration,
     is_pending: impl Fn(&Host) -> bool,
-) -> anyhow::Result<Vec<Option<SystemTime>>> {
+) -> Result<Vec<Option<SystemTime>>> {
     let (start, mut times) = (remote.clock.now(), vec![None; remote.hosts.len()]);
     while times.contains(&None) {
-        remote.poll(POLL_PERIOD)?;
+        remote.poll(Duration::MAX)?;
         let is_late = remote.clock.now() - start > timeout;
         for (host, time) in remote.hosts.iter_mut().zip(&mut times) {
             if matches!(host.state, State::Closed | State::Excluded) || !is_pending(host) {
@@ -166,7 +102,7 @@ fn ask(
     remote: &mut Connections,
     request: &Request,
     timeout: Duration,
-) -> anyhow::Result<Vec<Option<SystemTime>>> {
+) -> Result<Vec<Option<SystemTime>>> {
     for host in &mut remote.hosts {
         host.answer = None;
         host.send(request.clone());
@@ -174,15 +110,21 @@ fn ask(
     wait(remote, timeout, |it| it.answer.is_none())
 }
 
-fn check_hosts(hosts: Hosts) -> anyhow::Result<Vec<HostReport>> {
-    let mut remote = Connections::connect(hosts, Duration::ZERO)?;
+/// Checks `hosts`, or else this machine.
+pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
+    let Some(hosts) = hosts else {
+        let (host, checks) = ("this machine".to_owned(), examine(&[])?.checks);
+        return Ok(vec![HostReport { host, checks }]);
+    };
+    let mut remote = Connections::new(hosts, None, Duration::ZERO)?;
+    remote.connect()?;
     remote.is_owner = true;
     let reports = ask_hosts(&mut remote);
-    remote.shut_down(false, || false);
+    remote.shut_down(false, |_, _| {});
     reports
 }
 
-fn ask_hosts(remote: &mut Connections) -> anyhow::Result<Vec<HostReport>> {
+fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
     wait(remote, TIMEOUT, |it| it.state == State::Connecting)?;
     ask(remote, &Request::Prepare { dir: None }, TIMEOUT)?;
     let prepared = remote.hosts.iter().filter_map(|host| match &host.answer {
@@ -190,7 +132,7 @@ fn ask_hosts(remote: &mut Connections) -> anyhow::Result<Vec<HostReport>> {
         _ => None,
     });
     let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
-    let own_round_trips = super::network::round_trips(&endpoints)?;
+    let own_round_trips = round_trips(&endpoints)?;
     let asked_at = SystemTime::now();
     let times = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
     let all = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
@@ -227,7 +169,7 @@ fn ask_hosts(remote: &mut Connections) -> anyhow::Result<Vec<HostReport>> {
 fn resume_between_kinds(
     remote: &mut Connections,
     all: &[Option<Findings>],
-) -> anyhow::Result<Vec<Vec<Check>>> {
+) -> Result<Vec<Vec<Check>>> {
     let mut seen = BTreeSet::new();
     let kinds = Vec::from_iter(all.iter().enumerate().filter_map(|(index, it)| {
         let (it, checkpoint) = (it.as_ref()?, it.as_ref()?.checkpoint.as_ref()?);

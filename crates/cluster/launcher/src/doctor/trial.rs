@@ -8,17 +8,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
 use flate2::read::{GzDecoder, GzEncoder};
+#[cfg(target_arch = "x86_64")]
+use plurix_native::TEST_PROGRAM;
 use rustix::fs::{Access, access};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::POLL_PERIOD;
-use crate::executable::native::TEST_PROGRAM;
-use crate::run::EXIT_PREEMPTED;
-use crate::run::hosts::link::OWN_EXECUTABLE;
+use crate::EXIT_PREEMPTED;
+use crate::error::{Context, Result, bail};
+use crate::hosts::link::OWN_EXECUTABLE;
 
+#[cfg(not(target_arch = "x86_64"))]
+const TEST_PROGRAM: &[u8] = &[];
+const POLL_PERIOD: Duration = Duration::from_millis(10);
 /// Time allowed for one command.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout tolerates a busy host. A resumed job may wait that long for its previous worker.
@@ -35,7 +38,7 @@ impl Workspace {
             .context("cannot store a test program; set TMPDIR to a directory that allows execution")
     }
 
-    fn new_in(parent: &Path) -> Result<Self> {
+    fn new_in(parent: &Path) -> std::io::Result<Self> {
         let private = fs::Permissions::from_mode(0o700);
         let mut builder = tempfile::Builder::new();
         builder
@@ -78,7 +81,8 @@ impl Workspace {
                 }
                 None if should_stop && self.path("ready").exists() => {
                     should_stop = false;
-                    kill_process(Pid::from_child(&child), Signal::TERM)?;
+                    kill_process(Pid::from_child(&child), Signal::TERM)
+                        .context("cannot stop a test job")?;
                 }
                 None => std::thread::sleep(POLL_PERIOD),
             }
@@ -87,7 +91,7 @@ impl Workspace {
         let log = std::io::read_to_string(log)?;
         let lines = Vec::from_iter(log.lines());
         let last = lines[lines.len().saturating_sub(3)..].join("; ");
-        bail!("a test job has failed ({outcome}): {last}")
+        bail!(Hosts: "a test job has failed ({outcome}): {last}")
     }
 }
 
@@ -122,10 +126,14 @@ pub(super) fn checkpoint() -> Result<Vec<u8>> {
                 pending.push(entry?.path());
             }
         } else {
-            objects.push((path.strip_prefix(&backup)?.to_owned(), fs::read(&path)?));
+            objects.push((
+                path.strip_prefix(&backup).unwrap_or(&path).to_owned(),
+                fs::read(&path)?,
+            ));
         }
     }
-    let (packed, mut bytes) = (postcard::to_extend(&objects, Vec::new())?, Vec::new());
+    let packed = postcard::to_extend(&objects, Vec::new()).context("cannot pack a backup")?;
+    let mut bytes = Vec::new();
     GzEncoder::new(&packed[..], flate2::Compression::fast()).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
@@ -137,7 +145,7 @@ pub(super) fn resume(checkpoint: &[u8]) -> Result<()> {
     GzDecoder::new(checkpoint).read_to_end(&mut packed)?;
     let mut folders = fs::DirBuilder::new();
     folders.recursive(true).mode(0o700);
-    for (name, bytes) in postcard::from_bytes::<Objects>(&packed)? {
+    for (name, bytes) in postcard::from_bytes::<Objects>(&packed).context("invalid backup")? {
         let path = workspace.path("../backup").join(name);
         path.parent().map_or(Ok(()), |it| folders.create(it))?;
         fs::write(path, bytes)?;

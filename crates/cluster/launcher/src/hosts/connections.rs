@@ -9,21 +9,25 @@
 //! ```
 
 use std::os::unix::ffi::OsStrExt;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
-use std::time::Duration;
-
-use anyhow::{Context, bail};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
 
 use super::Hosts;
-use super::layout::{HostState, Layout};
 use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
-use super::protocol::{Job, Reply, Request, Stations};
-use crate::backup::{FINAL_BACKUP_GRACE, FINAL_BACKUP_UNCONFIRMED};
-use crate::resume_gate::Resumption;
-use crate::run::clock::ActiveClock;
-use crate::run::kill_spec::MemberId;
-use crate::run::random;
-use crate::units::format_duration;
+use crate::agent::Agent;
+use crate::agent::site::Site;
+use crate::clock::{ActiveClock, WAIT_MAX, format_duration};
+use crate::error::{Context, Result, bail};
+use crate::event::{Event, Input, Level};
+use crate::job::{HostState, Job, Layout};
+use crate::machine::BACKUP_GRACE;
+use crate::machine::preemption::StopCause;
+use crate::member::Failure;
+use crate::protocol::{Reply, Request, StationList};
+use crate::random;
+use crate::threads::{Sink, sink};
 
 /// Lower bound for the time without a heartbeat after which a host is reported as lost.
 const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,175 +43,167 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum State {
     Connecting,
     Up,
     Silent,
+    #[default]
     Closed,
     /// Not used for the rest of this run.
     Excluded,
 }
 
 /// One host. Times are on the [`Connections`]'s clock.
-#[derive(Debug)]
-pub(super) struct Host {
-    pub(super) name: String,
-    pub(super) state: State,
+#[derive(Default)]
+pub(crate) struct Host {
+    pub(crate) name: String,
+    pub(crate) state: State,
     /// Why the host is not up.
-    pub(super) problem: String,
+    pub(crate) problem: String,
     /// The fully started job, if any, that the host's agent was running when the launcher
     /// connected.
-    pub(super) running_job: Option<Box<Job>>,
+    pub(crate) running_job: Option<Box<Job>>,
     /// The answer to the latest request.
-    pub(super) answer: Option<Reply>,
+    pub(crate) answer: Option<Reply>,
     /// The agent's latest report of its stations.
-    pub(super) stations: Option<Stations>,
+    pub(crate) stations: Option<StationList>,
     /// Set once the agent has stopped its processes because the host has been drained.
-    pub(super) has_left: bool,
-    pub(super) last_seen: Duration,
+    pub(crate) has_left: bool,
+    pub(crate) last_seen: Duration,
     /// Set if the host cannot run stations.
     is_retired: bool,
     /// Set if the agent has announced that it will exit after a checkpoint.
     is_leaving: bool,
-    script: Vec<u8>,
     link: Option<Link>,
     /// Set until the link has delivered its last event.
     is_linked: bool,
-    requests: Option<SyncSender<Request>>,
+    requests: Option<Sink<Request>>,
     reconnects: u32,
 }
 
 impl Host {
-    /// Returns the host `name` of the run with the id `run`, before it is connected. `identity` is
-    /// that of this executable.
-    fn new(name: &str, config: &Hosts, run: u64, identity: &str) -> anyhow::Result<Self> {
-        let is_slurm = config.shell == Shell::Slurm;
-        let in_step = if is_slurm { " --in-step" } else { "" };
-        let host = crc32fast::hash(name.as_bytes());
-        let arguments = format!("--name={run:x}-{host:x}{in_step}");
-        Ok(Self {
+    fn new(name: &str) -> Self {
+        Self {
             name: name.to_owned(),
-            state: State::Closed,
             problem: "the remote shell does not respond".to_owned(),
-            running_job: None,
-            answer: None,
-            stations: None,
-            has_left: false,
-            last_seen: Duration::ZERO,
-            script: bootstrap_script(identity, &arguments)?,
-            is_retired: false,
-            is_leaving: false,
-            link: None,
-            is_linked: false,
-            requests: None,
-            reconnects: 0,
-        })
+            ..Self::default()
+        }
     }
 
-    pub(super) fn send(&self, request: Request) {
+    pub(crate) fn send(&self, request: Request) {
         // A link that has closed or does not drain is detected by its missing heartbeats.
-        let _ = self.requests.as_ref().map(|it| it.try_send(request));
+        if let Some(send) = &self.requests {
+            send(request);
+        }
     }
 
     /// Stops using this host, and stops its agent if that is reachable.
-    pub(super) fn exclude(&mut self, problem: String) {
+    pub(crate) fn exclude(&mut self, problem: String) {
         self.send(Request::Stop);
         (self.state, self.problem) = (State::Excluded, problem);
     }
 }
 
-/// An event from a host, for the supervisor to print or count.
-#[derive(Debug)]
-pub(in crate::run) enum HostEvent {
-    Line(MemberId, String),
-    Exited(MemberId, String),
-    /// A stop signal on the named host applies to the whole job.
-    Signaled(String),
-    Notice(String),
-    Warning(String),
-}
-
 /// All hosts of a run.
-#[derive(Debug)]
-pub(in crate::run) struct Connections {
-    pub(super) config: Hosts,
-    pub(super) hosts: Vec<Host>,
+pub(crate) struct Connections {
+    pub(crate) config: Hosts,
+    /// The absolute path of the data directory on every host.
+    pub(crate) dir: Option<PathBuf>,
+    pub(crate) hosts: Vec<Host>,
     /// The id in the names of the run's agents.
     run: u64,
     /// The identity of this executable.
     identity: String,
     /// The job, once its cluster has fully started or this launcher has attached to it.
-    pub(super) job: Option<Job>,
+    pub(crate) job: Option<Job>,
     /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
     /// running.
-    pub(in crate::run) is_owner: bool,
+    pub(crate) is_owner: bool,
     /// Whether another launcher has started the job.
-    pub(in crate::run) has_attached: bool,
+    pub(crate) has_attached: bool,
     /// Set once this launcher is about to stop the job.
     is_holding: bool,
-    /// Peak resident memory of any station and of any page server, in bytes.
-    pub(in crate::run) peak_bytes: (u64, u64),
-    /// The error message of a page server whose final backup failed.
-    pub(in crate::run) backup_error: Option<String>,
-    /// Events that the next [`poll`](Self::poll) returns.
-    pending: Vec<HostEvent>,
-    pub(super) clock: ActiveClock,
+    /// What [`poll`](Self::poll) has left for its caller, with the times of arrival.
+    pub(crate) pending: Vec<(Instant, Input)>,
+    pub(crate) clock: ActiveClock,
     heartbeat_timeout: Duration,
-    events: Sender<(usize, LinkEvent)>,
-    inbox: Receiver<(usize, LinkEvent)>,
+    pub(crate) inputs: Sink<Input>,
+    inbox: Receiver<(Instant, Input)>,
+}
+
+fn notice(text: String) -> (Instant, Input) {
+    (
+        Instant::now(),
+        Input::Event(Event::Message(Level::Failures, text)),
+    )
+}
+
+fn warning(text: String) -> (Instant, Input) {
+    let message = Event::Message(Level::Warnings, format!("warning: {text}"));
+    (Instant::now(), Input::Event(message))
 }
 
 impl Connections {
-    /// Starts to connect to all hosts in parallel.
-    pub(in crate::run) fn connect(
+    pub(crate) fn new(
         config: Hosts,
+        dir: Option<&Path>,
         failure_timeout: Duration,
-    ) -> anyhow::Result<Self> {
-        let identity = executable_identity().context("cannot read the plurix executable")?;
-        // Derive agent names from the data directory and the host, so that a later launcher finds
-        // the same agents.
-        let run = config.dir.as_ref().map_or_else(random, |dir| {
-            crc32fast::hash(dir.as_os_str().as_bytes()).into()
-        });
-        let hosts = config
-            .names
-            .iter()
-            .map(|name| Host::new(name, &config, run, &identity));
-        let (events, inbox) = channel();
-        let mut remote = Self {
-            hosts: hosts.collect::<anyhow::Result<_>>()?,
+    ) -> Result<Self> {
+        let dir = dir.map(std::path::absolute).transpose();
+        let dir = dir.context("cannot resolve --dir against the working directory")?;
+        let dir = dir.map(|it| PathBuf::from_iter(it.components()));
+        // A later launcher finds the same agents by this hash.
+        let hash = |dir: &PathBuf| crc32fast::hash(dir.as_os_str().as_bytes()).into();
+        let (sender, inbox) = channel();
+        Ok(Self {
+            hosts: config.names.iter().map(|it| Host::new(it)).collect(),
             config,
-            run,
-            identity,
+            run: dir.as_ref().map_or_else(random, hash),
+            dir,
+            identity: String::new(),
             job: None,
             is_owner: false,
             has_attached: false,
             is_holding: false,
-            peak_bytes: (0, 0),
-            backup_error: None,
             pending: Vec::new(),
             clock: ActiveClock::new(),
             heartbeat_timeout: MIN_HEARTBEAT_TIMEOUT.max(2 * failure_timeout),
-            events,
+            inputs: sink(&sender, |it| (Instant::now(), it)),
             inbox,
-        };
-        (0..remote.hosts.len()).for_each(|index| remote.open(index));
-        Ok(remote)
+        })
     }
 
-    /// The data directory on the hosts.
-    pub(in crate::run) fn dir(&self) -> Option<&std::path::Path> {
-        self.config.dir.as_deref()
+    /// Starts to connect to all listed hosts in parallel.
+    pub(crate) fn connect(&mut self) -> Result<()> {
+        if !self.is_local() {
+            self.identity = executable_identity().context("cannot read the plurix executable")?;
+            (0..self.hosts.len()).for_each(|index| self.open(index));
+        }
+        Ok(())
     }
 
-    /// Whether the agents run in Slurm job steps.
-    pub(in crate::run) fn uses_srun(&self) -> bool {
-        self.config.shell == Shell::Slurm
+    /// Starts the agent of a local run. It needs no heartbeats, because it cannot be lost.
+    pub(crate) fn start_local(&mut self, job: Job, site: Site) -> Result<()> {
+        let inputs = self.inputs.clone();
+        let replies = Arc::new(move |reply| inputs(Input::Link(0, LinkEvent::Reply(reply))));
+        let requests = Some(Agent::spawn(job.clone(), 0, site, replies)?.requests);
+        self.hosts.push(Host {
+            state: State::Up,
+            is_linked: true,
+            requests,
+            ..Host::new("localhost")
+        });
+        (self.job, self.is_owner, self.heartbeat_timeout) = (Some(job), true, Duration::MAX);
+        Ok(())
+    }
+
+    fn is_local(&self) -> bool {
+        self.config.shell == Shell::None
     }
 
     /// Keeps the agents running until this launcher stops them.
-    pub(in crate::run) fn hold(&mut self) {
+    pub(crate) fn hold(&mut self) {
         self.is_holding = true;
         self.hosts.iter().for_each(|it| it.send(Request::Hold));
     }
@@ -222,32 +218,30 @@ impl Connections {
         let name = self.hosts[index].name.clone();
         if is_leaving && !self.is_holding && self.job.iter().any(|it| it.has_quorum(remains)) {
             let text = format!("host {name} has received a stop signal");
-            self.pending.push(HostEvent::Notice(text));
+            self.pending.push(notice(text));
             return;
         }
-        if self.config.dir.is_some() && (self.is_owner || self.job.is_none()) {
+        if self.dir.is_some() && (self.is_owner || self.job.is_none()) {
             self.hold();
         }
-        self.pending.push(HostEvent::Signaled(name));
-    }
-
-    /// Returns the job's stations if they were started on an existing heap.
-    pub(in crate::run) fn resumption(&self) -> Option<Resumption> {
-        let job = self.job.as_ref()?;
-        job.all_servers()
-            .any(|it| it.is_seed)
-            .then_some(Resumption {
-                id: job.id,
-                stations: job.homes.len() as u32,
-            })
+        let cause = StopCause::Reported(format!("host {name}"));
+        self.pending.push((Instant::now(), Input::Stop(cause)));
     }
 
     fn open(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         host.link.take().into_iter().for_each(Link::close);
         host.last_seen = self.clock.now();
-        let events = (index, self.events.clone());
-        match Link::open(&self.config.shell, &host.name, host.script.clone(), events) {
+        let in_step = if self.config.is_slurm() {
+            " --in-step"
+        } else {
+            ""
+        };
+        let (inputs, hash) = (self.inputs.clone(), crc32fast::hash(host.name.as_bytes()));
+        let arguments = format!("--name={:x}-{hash:x}{in_step}", self.run);
+        let events = move |event| inputs(Input::Link(index, event));
+        let open = |script| Link::open(&self.config.shell, &host.name, script, events);
+        match bootstrap_script(&self.identity, &arguments).and_then(open) {
             Ok(link) => {
                 (host.link, host.is_linked) = (Some(link), true);
                 host.state = State::Connecting;
@@ -260,17 +254,20 @@ impl Connections {
     ///
     /// # Errors
     /// If the job cannot continue: it was stopped, or too many hosts have reported a failure.
-    pub(in crate::run) fn poll(&mut self, wait: Duration) -> anyhow::Result<Vec<HostEvent>> {
-        let mut next = self.inbox.recv_timeout(wait).ok();
-        while let Some((index, event)) = next {
-            self.handle(index, event)?;
+    pub(crate) fn poll(&mut self, wait: Duration) -> Result<()> {
+        let mut next = self.inbox.recv_timeout(wait.min(WAIT_MAX)).ok();
+        while let Some((at, input)) = next {
+            match input {
+                Input::Link(index, event) => self.handle(index, at, event)?,
+                input => self.pending.push((at, input)),
+            }
             next = self.inbox.try_recv().ok();
         }
         (0..self.hosts.len()).for_each(|index| self.check(index));
-        Ok(std::mem::take(&mut self.pending))
+        Ok(())
     }
 
-    fn handle(&mut self, index: usize, event: LinkEvent) -> anyhow::Result<()> {
+    fn handle(&mut self, index: usize, at: Instant, event: LinkEvent) -> Result<()> {
         let host = &mut self.hosts[index];
         host.last_seen = self.clock.now();
         match event {
@@ -285,18 +282,38 @@ impl Connections {
             }
             _ if host.state == State::Excluded => {}
             LinkEvent::Copying | LinkEvent::Heartbeat => {}
-            LinkEvent::Reply(reply) => self.handle_reply(index, reply)?,
+            LinkEvent::Reply(reply) => self.handle_reply(index, at, reply)?,
         }
         let host = &mut self.hosts[index];
         if host.state == State::Silent {
             host.state = State::Up;
             let text = format!("host {} responds again", host.name);
-            self.pending.push(HostEvent::Notice(text));
+            self.pending.push(notice(text));
         }
         Ok(())
     }
 
-    fn handle_reply(&mut self, index: usize, reply: Reply) -> anyhow::Result<()> {
+    /// Returns the observer's event for a reply that is only presented.
+    fn present(&self, index: usize, reply: &Reply) -> Option<Event> {
+        let host = (!self.is_local()).then(|| self.hosts[index].name.clone());
+        let prefix = host
+            .as_ref()
+            .map_or(String::new(), |it| format!("host {it}: "));
+        Some(match reply {
+            Reply::Member(member, report) => Event::Member(*member, host, report.clone()),
+            Reply::Memory(member, bytes) => Event::Memory(*member, *bytes),
+            Reply::Notice(text) => Event::Message(Level::Failures, prefix + text),
+            Reply::Warning(text) => Event::Message(Level::Warnings, prefix + "warning: " + text),
+            _ => return None,
+        })
+    }
+
+    fn handle_reply(&mut self, index: usize, at: Instant, reply: Reply) -> Result<()> {
+        if let Some(event) = self.present(index, &reply) {
+            self.pending.push((at, Input::Event(event)));
+            return Ok(());
+        }
+        let is_local = self.is_local();
         let (host, events) = (&mut self.hosts[index], &mut self.pending);
         let name = host.name.clone();
         match reply {
@@ -304,88 +321,66 @@ impl Connections {
                 (host.state, host.running_job) = (State::Up, running_job);
                 (host.is_retired, host.is_leaving) = (false, false);
                 if host.reconnects > 0 {
-                    events.push(HostEvent::Notice(format!("reconnected to host {name}")));
+                    events.push(notice(format!("reconnected to host {name}")));
                 }
                 if let Some(layout) = host.running_job.as_ref().map(|it| it.layout()) {
-                    self.adopt(layout)?;
+                    self.adopt(layout);
                 }
                 self.send_job(index);
             }
-            Reply::Layout(layout) => self.adopt(*layout)?,
-            Reply::Stations(stations) => host.stations = Some(stations),
+            Reply::Layout(layout) => self.adopt(*layout),
+            // Only an agent that runs the job sends this, so any reconnection has succeeded.
+            Reply::Stations(stations) => (host.stations, host.reconnects) = (Some(stations), 0),
             Reply::Signaled { is_leaving } => self.on_signaled(index, is_leaving),
-            Reply::Left => host.has_left = true,
-            Reply::Line { member, text } => events.push(HostEvent::Line(member, text)),
-            Reply::Exited { member, cause } => events.push(HostEvent::Exited(member, cause)),
-            Reply::Notice(text) | Reply::BackupFailed(text) => {
-                events.push(HostEvent::Notice(format!("host {name}: {text}")));
-            }
-            Reply::Memory {
-                station_bytes,
-                server_bytes,
-            } => {
-                let (station, server) = self.peak_bytes;
-                self.peak_bytes = (station.max(station_bytes), server.max(server_bytes));
-                // Only an agent that runs the job sends memory reports, so any reconnection has
-                // succeeded.
-                host.reconnects = 0;
-            }
+            Reply::Stopped => (host.has_left, host.is_linked) = (true, !is_local),
+            Reply::Alert(member, alert) => events.push((at, Input::Alert(member, alert))),
+            Reply::BackupFailed(failure) => events.push(notice(format!("host {name}: {failure}"))),
+            Reply::Failed(failure) if is_local => return Err(failure.into()),
             Reply::Failed(problem) => {
-                self.mark_lost(index, State::Excluded, problem.clone());
+                self.mark_lost(index, State::Excluded, problem.to_string());
                 let is_usable = |name: &str| {
                     let host = self.hosts.iter().find(|it| it.name == name);
                     host.is_some_and(|it| it.state != State::Excluded)
                 };
                 if self.job.iter().any(|job| !job.has_quorum(is_usable)) {
-                    bail!("too few page servers are left after host {name} failed: {problem}");
+                    bail!(Hosts: "too few page servers are left after host {name} failed: {problem}");
                 }
             }
             Reply::Retired(reason) => {
                 host.is_retired = true;
                 let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
                 if !self.hosts.iter().any(is_usable) {
-                    bail!("no host is left that can run stations; on host {name}, {reason}");
+                    bail!(Hosts: "no host is left that can run stations; on host {name}, {reason}");
                 }
                 let text = format!("moving the stations of host {name} to other hosts: {reason}");
-                events.push(HostEvent::Warning(text));
+                events.push(warning(text));
             }
             Reply::Stopping if self.job.is_none() && host.running_job.is_some() => {
-                bail!("the job on host {name} has ended");
+                bail!(Refused: "the job on host {name} has ended");
             }
-            Reply::Stopping => bail!("another plurix run with the same --dir has stopped the job"),
-            answer @ (Reply::Reserved
-            | Reply::Waiting(_)
-            | Reply::InUse(_)
-            | Reply::Prepared(_)
-            | Reply::Reached(_)
-            | Reply::Examined(_)
-            | Reply::Resumed(_)
-            | Reply::Committed) => {
-                host.answer = Some(answer);
+            Reply::Stopping => {
+                bail!(Refused: "another plurix run with the same --dir has stopped the job")
             }
+            answer => host.answer = Some(answer),
         }
         Ok(())
     }
 
-    fn adopt(&mut self, layout: Layout) -> anyhow::Result<()> {
-        match self.job.as_mut().is_some_and(|job| job.adopt(layout)) {
-            true => self.follow_layout(),
-            false => Ok(()),
+    fn adopt(&mut self, layout: Layout) {
+        if self.job.as_mut().is_some_and(|job| job.adopt(layout)) {
+            self.follow_layout();
         }
     }
 
     /// Stops using the hosts that have been drained, and connects to those that have been added.
-    pub(super) fn follow_layout(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn follow_layout(&mut self) {
         let Some(job) = &self.job else {
-            return Ok(());
+            return;
         };
         for (name, state) in job.hosts.iter().zip(&job.states) {
             let known = self.hosts.iter_mut().find(|it| it.name == *name);
             match (known, *state == HostState::Drained) {
-                (None, false) => {
-                    let host = Host::new(name, &self.config, self.run, &self.identity)?;
-                    self.hosts.push(host);
-                }
+                (None, false) => self.hosts.push(Host::new(name)),
                 (Some(host), false) if host.state == State::Excluded => {
                     host.reconnects = 0;
                     host.state = match host.is_linked {
@@ -397,17 +392,16 @@ impl Connections {
                     // The agent exits automatically. Close the link in case it runs no job.
                     (host.state, host.requests) = (State::Excluded, None);
                     let text = format!("host {name} has been drained");
-                    self.pending.push(HostEvent::Notice(text));
+                    self.pending.push(notice(text));
                 }
                 _ => {}
             }
         }
-        Ok(())
     }
 
     /// Sends the job, if its cluster has fully started, to a host so that the host starts its
     /// members.
-    pub(super) fn send_job(&mut self, index: usize) {
+    pub(crate) fn send_job(&mut self, index: usize) {
         let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
             return;
         };
@@ -428,7 +422,7 @@ impl Connections {
         // Problems during start-up are reported when the host is excluded.
         if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
             let text = format!("lost host {}: {problem}", host.name);
-            self.pending.push(HostEvent::Warning(text));
+            self.pending.push(warning(text));
         }
         (host.state, host.problem) = (state, problem);
     }
@@ -452,7 +446,7 @@ impl Connections {
             }
             State::Closed if self.job.is_some() && host.reconnects >= RECONNECTS_MAX => {
                 let (name, problem) = (&host.name, &host.problem);
-                self.pending.push(HostEvent::Warning(format!(
+                self.pending.push(warning(format!(
                     "giving up on host {name} after {RECONNECTS_MAX} attempts: {problem}"
                 )));
                 host.state = State::Excluded;
@@ -465,13 +459,8 @@ impl Connections {
         }
     }
 
-    /// Ends the run on all hosts, or only detaches if this launcher is not the owner. Stops waiting
-    /// when `should_abort` returns `true`. Returns the hosts that did not confirm.
-    pub(in crate::run) fn shut_down(
-        &mut self,
-        has_backup: bool,
-        mut should_abort: impl FnMut() -> bool,
-    ) -> Vec<String> {
+    /// Ends the run on all hosts, or only detaches if this launcher is not the owner.
+    pub(crate) fn shut_down(&mut self, has_backup: bool, emit: impl Fn(Instant, Event)) {
         let is_up = |host: &Host| host.state == State::Up;
         // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
         // A queued `Stop` could arrive after the partition heals and end a healthy job.
@@ -492,39 +481,17 @@ impl Connections {
         }
         if !self.is_owner && self.config.shell == Shell::Slurm {
             // Leave the srun processes running, because killing them would end the job's steps.
-            return Vec::new();
+            return;
         }
-        let started_at = self.clock.now();
-        let timeout = STOP_TIMEOUT + FINAL_BACKUP_GRACE * u32::from(has_backup);
-        while self.clock.now() - started_at < timeout {
-            let now = self.clock.now();
-            // Honor a second signal only after the requests have been sent, because `timeout(1)`
-            // sends two signals.
-            if now - started_at > EXIT_TIMEOUT && should_abort() {
-                break;
-            }
-            let is_stopping = |host: &Host| {
-                let is_reachable = host.requests.is_some() || is_up(host);
-                host.is_linked && is_reachable && now - host.last_seen < self.heartbeat_timeout
-            };
-            if !self.hosts.iter().any(is_stopping) {
-                break;
-            }
-            if let Ok((index, event)) = self.inbox.recv_timeout(POLL_PERIOD) {
-                let host = &mut self.hosts[index];
-                host.last_seen = now;
-                match event {
-                    LinkEvent::Closed(_) => host.is_linked = false,
-                    LinkEvent::Reply(Reply::BackupFailed(error)) => self.backup_error = Some(error),
-                    _ => {}
-                }
-            }
-        }
+        self.await_agents(STOP_TIMEOUT + BACKUP_GRACE * u32::from(has_backup), &emit);
         let started_at = self.clock.now();
         for host in &mut self.hosts {
             if host.is_linked && is_up(host) {
                 if has_backup && self.is_owner {
-                    (self.backup_error).get_or_insert_with(|| FINAL_BACKUP_UNCONFIRMED.to_owned());
+                    emit(
+                        Instant::now(),
+                        Event::BackupFailed(Failure::BackupUnconfirmed),
+                    );
                 }
                 unconfirmed.push(host.name.clone());
             }
@@ -540,7 +507,54 @@ impl Connections {
             }
             link.close();
         }
-        unconfirmed.retain(|_| self.is_owner);
-        unconfirmed
+        for host in unconfirmed.iter().filter(|_| self.is_owner) {
+            let text = format!(
+                "host {host} is unreachable; if it is still running, its agent will exit after a \
+                 timeout"
+            );
+            emit(Instant::now(), Event::Message(Level::Failures, text));
+        }
+    }
+
+    /// Waits until the reachable agents have exited. Another Ctrl-C kills the processes of a local
+    /// run, and leaves other hosts to stop by themselves.
+    fn await_agents(&mut self, timeout: Duration, emit: impl Fn(Instant, Event)) {
+        let (started_at, mut is_interrupted) = (self.clock.now(), false);
+        loop {
+            let now = self.clock.now();
+            let is_stopping = |host: &Host| {
+                let is_reachable = host.requests.is_some() || host.state == State::Up;
+                host.is_linked && is_reachable && now - host.last_seen < self.heartbeat_timeout
+            };
+            // Let the requests arrive first, because `timeout(1)` sends two signals.
+            let is_aborted = is_interrupted && now - started_at > EXIT_TIMEOUT;
+            if now - started_at > timeout
+                || !self.hosts.iter().any(is_stopping)
+                || (is_aborted && !self.is_local())
+            {
+                return;
+            } else if is_aborted {
+                self.hosts[0].send(Request::Kill);
+            }
+            match self.inbox.recv_timeout(WAIT_MAX) {
+                Ok((_, Input::Stop(StopCause::Interrupt))) => is_interrupted = true,
+                Ok((at, Input::Link(index, event))) => {
+                    self.hosts[index].last_seen = now;
+                    match event {
+                        LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
+                        LinkEvent::Reply(Reply::Stopped) if self.is_local() => self.hosts.clear(),
+                        LinkEvent::Reply(Reply::BackupFailed(it)) => {
+                            emit(at, Event::BackupFailed(it))
+                        }
+                        LinkEvent::Reply(reply) => self
+                            .present(index, &reply)
+                            .into_iter()
+                            .for_each(|it| emit(at, it)),
+                        _ => {}
+                    }
+                }
+                _ => {}
+            }
+        }
     }
 }

@@ -15,17 +15,16 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::protocol::{Reply, Request, spawn_writer};
-use crate::executable::native::redirect_stop_signals;
-use crate::threads::spawn;
+use crate::protocol::{Reply, Request, spawn_writer};
+use crate::threads::{Sink, spawn};
 
 /// This process's executable, even if its file has been replaced or removed.
-pub(super) const OWN_EXECUTABLE: &str = "/proc/self/exe";
+pub(crate) const OWN_EXECUTABLE: &str = "/proc/self/exe";
 /// Prefix of the line with which a host asks for a copy of the executable. The host's platform
 /// follows the prefix.
 const COPY: &str = "plurix-copy-executable ";
@@ -37,8 +36,11 @@ const SRUN_OPTIONS: &str = "--nodes=1 --ntasks=1 --ntasks-per-node=1 --overlap -
 const LAST_ERROR_WAIT: Duration = Duration::from_millis(500);
 
 /// How a command is started on a host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Shell {
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum Shell {
+    /// The only agent is a thread of the launcher.
+    #[default]
+    None,
     /// With `ssh`, or with this command.
     Ssh(Option<String>),
     Slurm,
@@ -48,6 +50,7 @@ impl Shell {
     fn command(&self, host: &str) -> Command {
         let mut command;
         match self {
+            Self::None => unreachable!("a local agent has no link"),
             Self::Ssh(ssh) => {
                 // The link must outlast a signal to all processes. `ssh` inherits this setting.
                 let ssh = ssh.as_deref().unwrap_or(DEFAULT_SSH);
@@ -67,7 +70,7 @@ impl Shell {
 }
 
 /// Size and checksum of this process's executable. Hosts with the same identity need no copy.
-pub(super) fn executable_identity() -> io::Result<String> {
+pub fn executable_identity() -> io::Result<String> {
     let mut file = BufReader::with_capacity(1 << 20, File::open(OWN_EXECUTABLE)?);
     let (mut checksum, mut bytes) = (crc32fast::Hasher::new(), 0);
     while let chunk @ [_, ..] = file.fill_buf()? {
@@ -82,7 +85,7 @@ pub(super) fn executable_identity() -> io::Result<String> {
 /// The shell script that starts `plurix agent` with `arguments`, which must need no quoting.
 ///
 /// It is a single compound command, so `sh` has read all of it before anything else is sent.
-pub(super) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
+pub(crate) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
     let bytes = std::fs::metadata(OWN_EXECUTABLE)?.len();
     let mut script = b"{ installed='".to_vec();
     for byte in std::env::current_exe()?.as_os_str().as_bytes() {
@@ -100,12 +103,11 @@ pub(super) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Ve
 }
 
 /// What happens on a link.
-#[derive(Debug)]
-pub(super) enum LinkEvent {
+pub(crate) enum LinkEvent {
     /// A part of the executable has been sent.
     Copying,
     /// The agent is running, and accepts requests through this queue.
-    Opened(std::sync::mpsc::SyncSender<Request>),
+    Opened(Sink<Request>),
     Heartbeat,
     Reply(Reply),
     /// The remote shell has ended, for this reason. Always the last event.
@@ -114,15 +116,15 @@ pub(super) enum LinkEvent {
 
 /// The local process of a remote shell.
 #[derive(Debug)]
-pub(super) struct Link(Child);
+pub(crate) struct Link(Child);
 
 impl Link {
-    /// Starts the agent on `host`. Events are sent to `events` together with `index`.
-    pub(super) fn open(
+    /// Starts the agent on `host`.
+    pub(crate) fn open(
         shell: &Shell,
         host: &str,
         script: Vec<u8>,
-        (index, events): (usize, Sender<(usize, LinkEvent)>),
+        events: impl Fn(LinkEvent) + Send + 'static,
     ) -> io::Result<Self> {
         let mut command = shell.command(host);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -139,16 +141,19 @@ impl Link {
                 let _ = error_lines.send(String::from_utf8_lossy(&line).trim().to_owned());
             }
         })?;
+        #[cfg(target_arch = "x86_64")]
         let srun = (*shell == Shell::Slurm).then(|| child.id());
         spawn("plurix-link", move || {
             let emit = |event| {
                 // `srun` kills its step on a stop signal, even on one that is ignored or blocked.
                 // If this fails, the launcher reports that there is no final checkpoint.
+                #[cfg(target_arch = "x86_64")]
                 if let (LinkEvent::Opened(_), Some(srun)) = (&event, srun) {
-                    let _ = spawn("plurix-srun", move || drop(redirect_stop_signals(srun)));
+                    let _ = spawn("plurix-srun", move || {
+                        drop(plurix_native::redirect_stop_signals(srun))
+                    });
                 }
-                // The launcher may already be exiting.
-                let _ = events.send((index, event));
+                events(event);
             };
             let result = bootstrap_and_forward(input, output, &script, &emit);
             let lines = std::iter::from_fn(|| last_errors.recv_timeout(LAST_ERROR_WAIT).ok());
@@ -163,17 +168,17 @@ impl Link {
     }
 
     /// Kills the remote shell's local processes, which leads to [`LinkEvent::Closed`].
-    pub(super) fn kill(&self) {
+    pub(crate) fn kill(&self) {
         // The group is gone if its processes have already exited.
         let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
     }
 
-    pub(super) fn has_exited(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }
 
     /// Kills and reaps the process.
-    pub(super) fn close(mut self) {
+    pub(crate) fn close(mut self) {
         if !self.has_exited() {
             self.kill();
             let _ = self.0.wait();
@@ -194,7 +199,7 @@ fn bootstrap_and_forward(
         let line = line?;
         if let Ok(reply) = serde_json::from_slice(&line) {
             if let Some(input) = input.take() {
-                emit(LinkEvent::Opened(spawn_writer(input)?));
+                emit(LinkEvent::Opened(spawn_writer(input)?.0));
             }
             emit(LinkEvent::Reply(reply));
         } else if let Some(input) = &mut input {

@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use rustix::net::{Shutdown, shutdown};
 use serde::{Deserialize, Serialize};
 
-use crate::run::random;
+use crate::random;
 use crate::threads::spawn;
 
 /// Ports for page servers. They are below Linux's ephemeral range, so that an outgoing connection
 /// cannot take the port while a page server restarts.
-pub(super) const PORTS: Range<u16> = 20_000..32_000;
+pub(crate) const PORTS: Range<u16> = 20_000..32_000;
 const BIND_ATTEMPTS_MAX: usize = 100;
 /// Deadline for testing an address. It allows for a retransmitted SYN.
 const REACH_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -32,23 +32,23 @@ const ROUND_TRIP_SAMPLES: usize = 5;
 
 /// Where a host may be reachable.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Endpoint {
+pub(crate) struct Endpoint {
     /// The host's IP addresses, in order of preference.
-    pub(super) addresses: Vec<IpAddr>,
-    pub(super) port: u16,
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) port: u16,
     token: u64,
 }
 
 /// Holds a port, and answers connections to it with the endpoint's token until dropped.
 #[derive(Debug)]
-pub(super) struct Responder {
-    pub(super) endpoint: Endpoint,
+pub(crate) struct Responder {
+    pub(crate) endpoint: Endpoint,
     listener: TcpListener,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Responder {
-    pub(super) fn start() -> io::Result<Self> {
+    pub(crate) fn start() -> io::Result<Self> {
         let addresses = local_addresses();
         let listener = bind(addresses.iter().any(IpAddr::is_ipv6))?;
         let (port, token) = (listener.local_addr()?.port(), random());
@@ -97,7 +97,7 @@ fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
 }
 
 /// Returns this host's addresses. The address that SSH connected to is first, and loopback is last.
-pub(super) fn local_addresses() -> Vec<IpAddr> {
+pub(crate) fn local_addresses() -> Vec<IpAddr> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let mut addresses = parse_fib_trie(&read("/proc/net/fib_trie"));
     addresses.extend(parse_if_inet6(&read("/proc/net/if_inet6")));
@@ -132,7 +132,7 @@ fn parse_if_inet6(text: &str) -> impl Iterator<Item = IpAddr> {
 
 /// The addresses at which this process reaches each endpoint. Unless `is_thorough`, it does not
 /// wait long for further addresses of endpoints that it has reached.
-pub(super) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec<Vec<IpAddr>>> {
+pub(crate) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec<Vec<IpAddr>>> {
     let (sender, results) = channel();
     for (index, endpoint) in endpoints.iter().enumerate() {
         for address in &endpoint.addresses {
@@ -161,7 +161,7 @@ pub(super) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec
 }
 
 /// Returns the shortest time to connect to each endpoint, at the first address that reaches it.
-pub(super) fn round_trips(endpoints: &[Endpoint]) -> io::Result<Vec<Option<Duration>>> {
+pub(crate) fn round_trips(endpoints: &[Endpoint]) -> io::Result<Vec<Option<Duration>>> {
     let measure = |(endpoint, reached): (&Endpoint, Vec<IpAddr>)| {
         let address = endpoint.addresses.iter().find(|it| reached.contains(it))?;
         let address = SocketAddr::new(*address, endpoint.port);
@@ -186,7 +186,7 @@ fn read_token(address: SocketAddr) -> io::Result<u64> {
 
 /// Returns the number of `hosts` that do not reach endpoint number `index` at `address`. Each
 /// element of `hosts` is a result of [`reach`].
-pub(super) fn misses(hosts: &[&[Vec<IpAddr>]], index: usize, address: &IpAddr) -> usize {
+pub(crate) fn misses(hosts: &[&[Vec<IpAddr>]], index: usize, address: &IpAddr) -> usize {
     let hosts = hosts.iter();
     hosts.filter(|it| !it[index].contains(address)).count()
 }
@@ -194,7 +194,7 @@ pub(super) fn misses(hosts: &[&[Vec<IpAddr>]], index: usize, address: &IpAddr) -
 /// Chooses up to `count` endpoints, each with the address that most hosts reach. Only addresses
 /// that the launcher reaches qualify, and earlier endpoints and addresses win ties.
 /// `launcher` and each element of `hosts` are results of [`reach`].
-pub(super) fn choose(
+pub(crate) fn choose(
     endpoints: &[Endpoint],
     launcher: &[Vec<IpAddr>],
     hosts: &[&[Vec<IpAddr>]],

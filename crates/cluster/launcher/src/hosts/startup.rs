@@ -15,30 +15,23 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::mpsc::channel;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure};
 use plurix::Status;
-use plurix::net::{Address, Credentials};
 
-use super::connections::{Connections, Host, HostEvent, State};
-use super::keys::JobKeys;
-use super::layout::HostState;
+use super::connections::{Host, State};
+use super::default_page_servers;
 use super::network::{Endpoint, choose, misses, reach};
-use super::options::default_page_servers;
-use super::protocol::{HostInfo, Job, Recovery, Reply, Request, Server, agent_number};
-use super::stores::Candidate;
-use crate::resume_gate::station_argument;
-use crate::run::CONTINUING_WITHOUT;
-use crate::run::event::Event;
-use crate::run::kill_spec::MemberId;
-use crate::run::options::Options;
-use crate::run::progress::ProgressView;
-use crate::run::random;
-use crate::run::stall::StallDetector;
-use crate::run::status_probe::{Probe, leader_first};
-use crate::units::format_duration;
+use crate::clock::format_duration;
+use crate::cluster::{Cluster, is_connected};
+use crate::error::{Result, bail, ensure};
+use crate::event::{Event, Level};
+use crate::job::keys::JobKeys;
+use crate::job::stores::Candidate;
+use crate::job::{Job, Server, agent_number};
+use crate::protocol::{HostInfo, Reply, Request};
+use crate::random;
+use crate::run::Run;
 
 /// Once most hosts have answered, a remote shell that is silent for this long is left out.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +44,6 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 const FORM_FAILURE_TIMEOUTS: u32 = 10;
 /// Time after which the launcher prints which hosts have not answered yet.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
-const POLL_PERIOD: Duration = Duration::from_millis(10);
 const STATUS_PERIOD: Duration = Duration::from_millis(25);
 
 /// The outcome of the connection tests. Hosts are indices into the list of their [`HostInfo`].
@@ -62,33 +54,10 @@ struct Addresses {
     all: Vec<(usize, IpAddr)>,
 }
 
-/// The user has interrupted the start-up.
-#[derive(Debug, thiserror::Error)]
-#[error("interrupted")]
-pub(in crate::run) struct Interrupted;
-
-/// What the start-up needs from the supervisor.
-pub(in crate::run) trait Launcher {
-    fn options(&self) -> &Options;
-    fn view(&self) -> &ProgressView;
-    /// Changes the number of page servers to that of the actual cluster.
-    fn set_page_servers(&mut self, count: u32);
-    /// Shows and counts what the hosts have reported.
-    fn handle_host_events(&mut self, events: Vec<HostEvent>);
-    /// Fails if the run has timed out or was [`Interrupted`].
-    fn check_continue(&mut self) -> anyhow::Result<()>;
-}
-
-/// Starts or attaches to the job. Returns the page servers, leader first, and the credentials.
-pub(in crate::run) fn start(
-    run: &mut dyn Launcher,
-    remote: &mut Connections,
-) -> anyhow::Result<(Address, Credentials)> {
-    let mut startup = Startup {
-        run,
-        remote,
-        lease: random(),
-    };
+/// Starts or attaches to the job.
+pub(crate) fn start(run: &mut Run<'_>) -> Result<Cluster> {
+    let lease = random();
+    let mut startup = Startup { run, lease };
     startup.connect()?;
     if let Some(job) = startup.running_job(|host| host.state != State::Up) {
         return startup.attach(job);
@@ -104,47 +73,38 @@ pub(in crate::run) fn start(
     }
 }
 
-pub(super) struct Startup<'a> {
-    pub(super) run: &'a mut dyn Launcher,
-    pub(super) remote: &'a mut Connections,
+pub(super) struct Startup<'a, 'b> {
+    pub(super) run: &'a mut Run<'b>,
     /// The id of this run in its leases on the data directory.
     pub(super) lease: u64,
 }
 
-impl Startup<'_> {
-    /// Waits briefly for events, and returns the time on the clock of the connections.
-    pub(super) fn poll(&mut self) -> anyhow::Result<Duration> {
-        let events = self.remote.poll(POLL_PERIOD)?;
-        self.run.handle_host_events(events);
-        self.run.check_continue()?;
-        Ok(self.remote.clock.now())
-    }
-
+impl Startup<'_, '_> {
     fn up(&self) -> Vec<usize> {
-        let hosts = &self.remote.hosts;
+        let hosts = &self.run.remote.hosts;
         let is_up = |index: &usize| hosts[*index].state == State::Up;
         (0..hosts.len()).filter(is_up).collect()
     }
 
     fn has_majority(&self) -> bool {
-        2 * self.up().len() > self.remote.hosts.len()
+        2 * self.up().len() > self.run.remote.hosts.len()
     }
 
     fn names(&self, indices: &[usize]) -> Vec<String> {
-        let name = |index: &usize| self.remote.hosts[*index].name.clone();
+        let name = |index: &usize| self.run.remote.hosts[*index].name.clone();
         indices.iter().map(name).collect()
     }
 
     /// Waits until every host has answered or failed, or until a running job has been found.
-    fn connect(&mut self) -> anyhow::Result<()> {
+    fn connect(&mut self) -> Result<()> {
         let mut is_reported = false;
         loop {
-            let now = self.poll()?;
+            let now = self.run.poll(Duration::MAX)?;
             let timeout = match self.has_majority() {
                 true => STRAGGLER_TIMEOUT,
                 false => ANSWER_TIMEOUT,
             };
-            let hosts = self.remote.hosts.iter();
+            let hosts = self.run.remote.hosts.iter();
             let awaited = hosts.filter(|it| it.state == State::Connecting);
             let awaited = awaited.filter(|it| now - it.last_seen < timeout);
             let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
@@ -154,7 +114,7 @@ impl Startup<'_> {
             if now > REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
                 let awaited = awaited.join(", ");
                 let text = format_args!("waiting for plurix to start on {awaited}");
-                self.run.view().info(text);
+                self.run.view.print(Level::Failures, text);
             }
         }
     }
@@ -162,7 +122,7 @@ impl Startup<'_> {
     /// Returns a running job whose page servers have a quorum. The quorum counts the hosts that
     /// report the job, the hosts that this run does not list, and those that satisfy `may_run`.
     fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
-        let hosts = &self.remote.hosts;
+        let hosts = &self.run.remote.hosts;
         let mut found = hosts.iter().filter_map(|host| host.running_job.as_deref());
         let job = found.find(|job| {
             job.has_quorum(|name| {
@@ -174,43 +134,44 @@ impl Startup<'_> {
         job.cloned()
     }
 
-    fn attach(&mut self, job: Job) -> anyhow::Result<(Address, Credentials)> {
-        let (hosts, listed) = (job.hosts.join(","), &self.remote.config.names);
+    fn attach(&mut self, job: Job) -> Result<Cluster> {
+        let (hosts, listed) = (job.hosts.join(","), &self.run.remote.config.names);
         ensure!(
             (job.hosts[..job.initial_hosts].iter())
                 .all(|it| listed.contains(it) || job.is_drained(it)),
-            "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
+            Hosts: "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
         );
-        self.remote.has_attached = true;
+        self.run.remote.has_attached = true;
         let text = format_args!("attaching to the job that is running on {hosts}");
-        self.run.view().announce(text);
-        let is_same = |server: &Server| server.arguments == self.server_arguments(server.member);
-        if job.homes.len() != self.run.options().stations as usize
-            || !job.servers.iter().all(is_same)
+        self.run.view.print(Level::Warnings, text);
+        let (running, wanted) = (&job.settings, &self.run.config.settings);
+        if job.homes.len() != self.run.config.stations as usize
+            || running.server_arguments != wanted.server_arguments
+            || running.backup != wanted.backup
         {
             let text = "the running job keeps the options that it was started with";
-            self.run.view().warning(text);
+            self.run.view.warning(text);
         }
-        let hosts = self.remote.hosts.iter();
+        let hosts = self.run.remote.hosts.iter();
         for host in hosts.filter(|it| it.state == State::Closed) {
             let text = format_args!("cannot reach host {}: {}", host.name, host.problem);
-            self.run.view().warning(text);
+            self.run.view.warning(text);
         }
-        self.run.set_page_servers(job.voter_count as u32);
-        self.remote.job = Some(job.clone());
+
+        self.run.remote.job = Some(job.clone());
         self.up()
             .into_iter()
-            .for_each(|it| self.remote.send_job(it));
-        self.remote.follow_layout()?;
+            .for_each(|it| self.run.remote.send_job(it));
+        self.run.remote.follow_layout();
         let connection = self.await_cluster(&job, &[], |_| true)?;
         Ok(connection.expect("no host is required"))
     }
 
     /// Tries to start a new cluster on the hosts that are up. Returns `None` if one was lost.
-    fn launch(&mut self) -> anyhow::Result<Option<(Address, Credentials)>> {
+    fn launch(&mut self) -> Result<Option<Cluster>> {
         self.exclude_lost()?;
-        self.remote.is_owner = true;
-        let dir = self.remote.config.dir.clone().map(OsString::from);
+        self.run.remote.is_owner = true;
+        let dir = self.run.remote.dir.clone().map(OsString::from);
         let recipients = self.send_all(&Request::Prepare { dir });
         let Some(answers) = self.collect(&recipients)? else {
             return Ok(None);
@@ -229,17 +190,17 @@ impl Startup<'_> {
         let mut job = self.plan(&up, &infos, &chosen)?;
         for (host, index) in up.iter().enumerate() {
             let job = Box::new(job.clone());
-            self.remote.hosts[*index].send(Request::Start { job, host });
+            self.run.remote.hosts[*index].send(Request::Start { job, host });
         }
         let connection = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
         if connection.is_none() {
             // Fail instead of retrying if the host with the replica to resume from was excluded. A
             // retry without that replica could silently discard the job's progress.
             for seed in job.servers.iter().filter(|it| it.is_seed) {
-                let host = &self.remote.hosts[up[seed.host]];
+                let host = &self.run.remote.hosts[up[seed.host]];
                 let (name, problem) = (&host.name, &host.problem);
                 let has_failed = host.state == State::Excluded;
-                ensure!(!has_failed, "cannot resume on host {name}: {problem}");
+                ensure!(!has_failed, Directory: "cannot resume on host {name}: {problem}");
             }
             return Ok(None);
         }
@@ -247,59 +208,60 @@ impl Startup<'_> {
         let servers = job.servers.iter().map(|it| job.hosts[it.host].as_str());
         let servers = servers.collect::<Vec<_>>().join(",");
         let (stations, hosts) = (job.homes.len(), job.hosts.join(","));
-        self.remote.job = Some(job);
+        self.run.remote.job = Some(job);
         for index in up {
-            self.remote.hosts[index].answer = None;
-            self.remote.send_job(index);
+            self.run.remote.hosts[index].answer = None;
+            self.run.remote.send_job(index);
         }
         // Wait until the agents confirm that the job is marked as fully started (`is_committed`).
         // Work must not begin earlier, because a later launcher can attach only to such a job.
         self.await_answers()?;
         let text =
             format_args!("started {stations} stations on {hosts}; page servers on {servers}");
-        self.run.view().detail(text);
+        self.run.view.print(Level::Progress, text);
         Ok(connection)
     }
 
     /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a majority
     /// keeps a partitioned launcher from starting a second copy of a running job.
-    fn exclude_lost(&mut self) -> anyhow::Result<()> {
-        let lost = self.remote.hosts.iter().filter(|it| it.state != State::Up);
+    fn exclude_lost(&mut self) -> Result<()> {
+        let lost = self
+            .run
+            .remote
+            .hosts
+            .iter()
+            .filter(|it| it.state != State::Up);
         let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));
         let lost: Vec<_> = lost.collect();
-        let (up, all) = (self.up().len(), self.remote.hosts.len());
+        let (up, all) = (self.up().len(), self.run.remote.hosts.len());
         ensure!(
             self.has_majority(),
-            "only {up} of {all} hosts are usable, but more than half are needed: {}",
+            Hosts: "only {up} of {all} hosts are usable, but more than half are needed: {}",
             lost.join("; ")
         );
-        for host in &mut self.remote.hosts {
+        for host in &mut self.run.remote.hosts {
             if host.state != State::Up {
                 host.exclude(host.problem.clone());
+                let event = Event::HostExcluded(host.name.clone(), host.problem.clone());
+                self.run.view.emit(Instant::now(), event);
             }
         }
-        for text in lost {
-            let text = format_args!("{CONTINUING_WITHOUT} {text}");
-            self.run.view().warning(text);
+        if self.run.config.may_run_standalone {
+            self.run.config.page_servers = default_page_servers(up);
         }
-        if !self.run.options().forwarded.has_page_servers {
-            self.run.set_page_servers(default_page_servers(up));
-        }
-        let options = self.run.options();
-        let servers = options.page_servers as usize;
+        let servers = self.run.config.page_servers as usize;
         ensure!(
             servers <= up,
-            "--page-servers {servers} needs {servers} hosts, but only {up} are usable"
+            Hosts: "--page-servers {servers} needs {servers} hosts, but only {up} are usable"
         );
-        let checked = options.settings.check_servers(servers, "--page-servers 3");
-        Ok(checked?)
+        Ok(())
     }
 
     /// Sends a request to all hosts that are up, and returns those hosts.
     pub(super) fn send_all(&mut self, request: &Request) -> Vec<usize> {
         let up = self.up();
         for index in &up {
-            let host = &mut self.remote.hosts[*index];
+            let host = &mut self.run.remote.hosts[*index];
             host.answer = None;
             host.send(request.clone());
         }
@@ -307,10 +269,10 @@ impl Startup<'_> {
     }
 
     /// Waits for the answers of `recipients`. Returns `None` if one of them was lost.
-    fn collect(&mut self, recipients: &[usize]) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
+    fn collect(&mut self, recipients: &[usize]) -> Result<Option<Vec<(usize, Reply)>>> {
         self.await_answers()?;
         let answer = |index: &usize| {
-            let host = &mut self.remote.hosts[*index];
+            let host = &mut self.run.remote.hosts[*index];
             let answer = host.answer.take().filter(|_| host.state == State::Up);
             Some((*index, answer?))
         };
@@ -318,13 +280,13 @@ impl Startup<'_> {
     }
 
     /// Waits until each host that is up has answered, and excludes those that do not.
-    fn await_answers(&mut self) -> anyhow::Result<()> {
-        let deadline = self.remote.clock.now() + ANSWER_TIMEOUT;
+    fn await_answers(&mut self) -> Result<()> {
+        let deadline = self.run.remote.clock.now() + ANSWER_TIMEOUT;
         let is_awaited = |host: &Host| host.state == State::Up && host.answer.is_none();
-        while self.remote.hosts.iter().any(is_awaited) {
-            if self.poll()? > deadline {
+        while self.run.remote.hosts.iter().any(is_awaited) {
+            if self.run.poll(Duration::MAX)? > deadline {
                 let timeout = format_duration(ANSWER_TIMEOUT);
-                for host in self.remote.hosts.iter_mut().filter(|it| is_awaited(it)) {
+                for host in self.run.remote.hosts.iter_mut().filter(|it| is_awaited(it)) {
                     host.exclude(format!("its agent did not answer within {timeout}"));
                 }
             }
@@ -334,8 +296,8 @@ impl Startup<'_> {
 
     /// Tests the connections between the hosts, and chooses the voting page servers.
     /// Returns `None` if a host was lost, or was excluded because a connection test failed.
-    fn choose_servers(&mut self, infos: &[(usize, HostInfo)]) -> anyhow::Result<Option<Addresses>> {
-        let count = self.run.options().page_servers as usize;
+    fn choose_servers(&mut self, infos: &[(usize, HostInfo)]) -> Result<Option<Addresses>> {
+        let count = self.run.config.page_servers as usize;
         let endpoints = infos.iter().map(|(_, it)| it.endpoint.clone());
         let endpoints: Vec<Endpoint> = endpoints.collect();
         let mut problems = Vec::new();
@@ -356,7 +318,7 @@ impl Startup<'_> {
             let chosen = choose(&endpoints, &own, &reached, count);
             let describe = |candidate: usize, addresses: &[IpAddr]| {
                 let (index, info) = &infos[candidate];
-                let (name, port) = (&self.remote.hosts[*index].name, info.endpoint.port);
+                let (name, port) = (&self.run.remote.hosts[*index].name, info.endpoint.port);
                 format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
             };
             problems.clear();
@@ -384,18 +346,9 @@ impl Startup<'_> {
             }
         }
         for (index, problem) in problems {
-            self.remote.hosts[index].exclude(problem);
+            self.run.remote.hosts[index].exclude(problem);
         }
         Ok(None)
-    }
-
-    fn server_arguments(&self, member: MemberId) -> Vec<OsString> {
-        let (MemberId::Server(number) | MemberId::Station(number)) = member;
-        let options = self.run.options();
-        let mut arguments = options.forwarded.settings.clone();
-        arguments.extend(options.backup.forwarded_args(number));
-        arguments.extend_from_slice(&options.forwarded.logging);
-        arguments
     }
 
     /// Builds the job for the hosts `up`, with page servers at `addresses`.
@@ -404,7 +357,7 @@ impl Startup<'_> {
         up: &[usize],
         infos: &[(usize, HostInfo)],
         addresses: &Addresses,
-    ) -> anyhow::Result<Job> {
+    ) -> Result<Job> {
         let (id, chosen) = (random(), &addresses.voters);
         let position = |index: &usize| up.iter().position(|it| it == index);
         let replica = |at: usize| infos[at].1.replica.as_ref();
@@ -412,44 +365,40 @@ impl Startup<'_> {
         let seed = seed.and_then(|at| Some((at, replica(at)?)));
         if let Some((at, replica)) = seed {
             replica.check_same_job(infos.iter().flat_map(|(_, it)| &it.replica))?;
-            let (host, name) = (&self.remote.hosts[infos[at].0].name, &replica.name);
+            let (host, name) = (&self.run.remote.hosts[infos[at].0].name, &replica.name);
             let text = format_args!("resuming from the heap {name} in --dir on host {host}");
-            self.run.view().announce(text);
+            self.run.view.print(Level::Warnings, text);
         } else if replica(0).is_some() {
             let host = self.names(&[infos[0].0]).concat();
             bail!(
-                "cannot resume: host {host} has the heap, but not all hosts can connect to it; \
+                Directory: "cannot resume: host {host} has the heap, but not all hosts can connect to it; \
                  check its firewall, or copy --dir to a host that all others can reach"
             );
         } else if let Some((index, _)) = infos.iter().find(|(_, it)| !it.shard_dirs.is_empty()) {
             // The leader of a new cluster would order the deletion of these shards.
-            let host = &self.remote.hosts[*index].name;
+            let host = &self.run.remote.hosts[*index].name;
             bail!(
-                "cannot resume: --dir on host {host} holds checkpoint shards, but no host has \
+                Directory: "cannot resume: --dir on host {host} holds checkpoint shards, but no host has \
                  their heap; add a host that ran a voting page server, or use a new --dir"
             );
         }
-        let mut servers = Vec::new();
+        let config = &self.run.config;
+        let mut job = Job::new(id, self.names(up), config.settings.clone());
         for (number, (at, address)) in (1..).zip(chosen) {
             let (index, info) = &infos[*at];
-            let member = MemberId::Server(if chosen.len() == 1 { 0 } else { number });
             let seed = seed.filter(|(seed, _)| seed == at);
             let fresh = format!("server-{number}-{:08x}", id as u32);
-            servers.push(Server {
-                member,
-                host: position(index).expect("only hosts that are up were surveyed"),
-                address: SocketAddr::new(*address, info.endpoint.port),
-                name: seed.map_or(fresh, |(_, replica)| replica.name.clone()),
+            let name = seed.map_or(fresh, |(_, replica)| replica.name.clone());
+            let number = if chosen.len() == 1 { 0 } else { number };
+            let host = position(index).expect("only hosts that are up were surveyed");
+            let address = SocketAddr::new(*address, info.endpoint.port);
+            job.servers.push(Server {
                 is_seed: seed.is_some(),
-                inherited: Vec::new(),
-                arguments: self.server_arguments(member),
+                ..Server::new(number, host, address, name)
             });
         }
-        let options = self.run.options();
-        let slots = self.remote.config.slots.iter().filter_map(position);
-        let cache = options.station_cache_bytes;
-        let cache = cache.map(|bytes| format!("--cache-bytes={bytes}").into());
-        let logging = options.forwarded.logging.iter().cloned();
+        let slots = self.run.remote.config.slots.iter().filter_map(position);
+        job.homes = slots.cycle().take(config.stations as usize).collect();
         let candidates = addresses.all.iter().filter_map(|(at, address)| {
             let (index, info) = &infos[*at];
             Some(Candidate {
@@ -462,42 +411,19 @@ impl Startup<'_> {
         candidates.sort_by_key(|it| it.host);
         let addresses = infos.iter().flat_map(|(_, it)| &it.endpoint.addresses);
         let addresses: BTreeSet<_> = addresses.map(ToString::to_string).collect();
-        let mut job = Job {
-            id,
-            is_committed: false,
-            revision: 0,
-            hosts: self.names(up),
-            states: vec![HostState::Active; up.len()],
-            initial_hosts: up.len(),
-            voter_count: servers.len(),
-            recovery: match (options.has_team_checkpoints, options.exchanges_pages) {
-                (true, _) => Recovery::Checkpoint,
-                (false, true) => Recovery::Restart,
-                (false, false) => Recovery::Heap,
-            },
-            servers,
-            stores: Vec::new(),
-            homes: slots.cycle().take(options.stations as usize).collect(),
-            dir: self.remote.config.dir.clone().map(OsString::from),
-            lease: self.lease,
-            station_arguments: logging
-                .chain(cache)
-                .chain(seed.map(|_| station_argument(id)))
-                .collect(),
-            failure_timeout: options.settings.failure_timeout,
-            keys: JobKeys::generate(addresses.into_iter().collect())?,
-        };
+        job.keys = JobKeys::generate(addresses.into_iter().collect())?;
+        job.dir = self.run.remote.dir.clone().map(OsString::from);
+        (job.voter_count, job.is_resumed, job.lease) = (chosen.len(), seed.is_some(), self.lease);
         let cpu = |index: &usize| Some(&infos.iter().find(|it| it.0 == *index)?.1.cpu);
-        if options.is_native
+        if config.is_native
             && seed.is_none()
             && let Some(text) =
                 job.start_on_portable_cpu(&Vec::from_iter(up.iter().filter_map(cpu)))
         {
-            self.run.view().warning(text);
+            self.run.view.warning(text);
         }
-        let count = (options.hosts.shard_servers).map_or(up.len(), |it| it as usize);
-        let arguments = [&options.forwarded.settings[..], &options.forwarded.logging].concat();
-        job.plan_stores(&candidates, count, &arguments);
+        let count = config.shard_servers.map_or(up.len(), |it| it as usize);
+        job.plan_stores(&candidates, count);
         Ok(job)
     }
 
@@ -508,54 +434,39 @@ impl Startup<'_> {
         job: &Job,
         required: &[usize],
         is_ready: impl Fn(&Status) -> bool,
-    ) -> anyhow::Result<Option<(Address, Credentials)>> {
-        let credentials = job.keys.credentials()?;
-        // The probe ends when `statuses` is dropped.
-        let (sender, statuses) = channel();
-        Probe::spawn(&job.address(), &credentials, STATUS_PERIOD, &sender)?;
-        let is_copying = !job.is_committed && job.servers.iter().any(|it| it.is_seed);
-        let timeout = FORM_TIMEOUT.max(job.failure_timeout * FORM_FAILURE_TIMEOUTS);
-        let mut stall = StallDetector::new(job.homes.len() as u32);
-        let started_at = self.remote.clock.now();
-        // When the cluster was first ready except for a shard store, and the host of that store.
-        let mut missing_store = None;
+    ) -> Result<Option<Cluster>> {
+        let (cluster, started_at) = (job.cluster()?, self.run.remote.clock.now());
+        let probe = self.run.probe(&cluster)?;
+        probe.poll_every(STATUS_PERIOD);
+        self.run.stall.reset(started_at);
+        let timeout = FORM_TIMEOUT.max(job.settings.failure_timeout * FORM_FAILURE_TIMEOUTS);
+        let is_copying = job.is_resumed && !job.is_committed;
+        let mut deadline = (!is_copying).then_some(started_at + timeout);
         loop {
-            let waited = self.poll()? - started_at;
-            let hosts = &self.remote.hosts;
+            let now = self.run.poll(Duration::MAX)?;
+            let (hosts, stall) = (&self.run.remote.hosts, &mut self.run.stall);
             if required.iter().any(|it| hosts[*it].state != State::Up) {
                 return Ok(None);
             }
-            for event in statuses.try_iter() {
-                match event {
-                    Event::Probe { status, .. } if is_ready(&status) => {
-                        // A resumed team would consider the shards of a late store lost.
-                        if let Some(server) =
-                            job.missing_store(&status).filter(|_| !job.is_committed)
-                        {
-                            let since = missing_store.map_or(waited, |(since, _)| since);
-                            missing_store = Some((since, &job.hosts[server.host]));
-                            stall.on_status(waited, *status);
-                            continue;
-                        }
-                        return Ok(Some((leader_first(job.address(), &status), credentials)));
-                    }
-                    Event::Probe { status, .. } => stall.on_status(waited, *status),
-                    Event::ProbeFailed(error) => stall.on_error(error),
-                    _ => {}
-                }
+            let mut reason = "waiting for all page servers and agents".to_owned();
+            if let Some((_, status)) = stall.status.as_ref().filter(|it| is_ready(&it.1)) {
+                // A resumed team would consider the shards of a late store lost.
+                let is_missing = |it: &&Server| !job.is_committed && !it.stores_shards(status);
+                let Some(server) = job.all_servers().find(is_missing) else {
+                    stall.reset(now);
+                    return Ok(Some(cluster));
+                };
+                deadline.get_or_insert(now + timeout);
+                reason = format!("waiting for the shard store on {}", job.hosts[server.host]);
             }
-            let reason = stall.fault(waited);
-            let store = missing_store.map(|(_, it)| format!("waiting for the shard store on {it}"));
-            let reason = reason.or(store);
-            let reason = reason.unwrap_or("waiting for all page servers and agents".to_owned());
-            if stall.check(waited, 0).is_some() {
+            let reason = stall.fault(now).unwrap_or(reason);
+            if stall.check(now, 0).is_some() {
                 let text = format_args!("the cluster is not ready: {reason}");
-                self.run.view().warning(text);
+                self.run.view.warning(text);
             }
-            let is_store_overdue = missing_store.is_some_and(|(at, _)| waited > at + timeout);
-            if (waited > timeout && !is_copying) || is_store_overdue {
+            if deadline.is_some_and(|it| now > it) {
                 let timeout = format_duration(timeout);
-                bail!("the cluster was not ready after {timeout}: {reason}");
+                bail!(Timeout: "the cluster was not ready after {timeout}: {reason}");
             }
         }
     }
@@ -563,14 +474,6 @@ impl Startup<'_> {
 
 /// Whether all page servers vote, and all agents and stations have joined.
 fn is_complete(job: &Job, status: &Status) -> bool {
-    let votes = |server: &Server| {
-        let address = server.address.to_string();
-        let known = status.servers.iter().find(|it| it.address == address);
-        known.is_some_and(|it| matches!(it.role.as_str(), "leader" | "voter"))
-    };
-    let connected = status.stations.iter().filter(|it| it.connected);
-    let connected: BTreeSet<_> = connected.map(|it| it.station).collect();
-    let mut members = (1..=job.homes.len() as u32).chain((0..job.hosts.len()).map(agent_number));
-    (job.servers.len() == 1 || job.servers.iter().all(votes))
-        && members.all(|number| connected.contains(&number))
+    let mut members = job.stations().chain((0..job.hosts.len()).map(agent_number));
+    job.servers.iter().all(|it| it.votes(status)) && members.all(|it| is_connected(status, it))
 }

@@ -6,13 +6,20 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::protocol::Job;
+use super::Job;
 
 /// The instruction set extensions of a CPU.
 pub(crate) type Cpu = BTreeSet<String>;
 
+pub(crate) fn of_host() -> Cpu {
+    #[cfg(target_arch = "x86_64")]
+    return plurix_native::CpuFeatures::of_host().into_names();
+    #[cfg(not(target_arch = "x86_64"))]
+    Cpu::new()
+}
+
 /// Returns the index of the first CPU from which a program can move to the most others.
-pub(super) fn most_portable(cpus: &[&Cpu]) -> usize {
+pub(crate) fn most_portable(cpus: &[&Cpu]) -> usize {
     let targets = |index: usize| cpus.iter().filter(|it| it.is_superset(cpus[index])).count();
     (0..cpus.len())
         .min_by_key(|it| Reverse(targets(*it)))
@@ -20,7 +27,7 @@ pub(super) fn most_portable(cpus: &[&Cpu]) -> usize {
 }
 
 /// Lists the extensions of `origin` that `target` lacks, if there are any.
-pub(super) fn missing(origin: &Cpu, target: &Cpu) -> Option<String> {
+pub(crate) fn missing(origin: &Cpu, target: &Cpu) -> Option<String> {
     let names = Vec::from_iter(origin.difference(target).map(String::as_str));
     (!names.is_empty()).then(|| names.join(", "))
 }
@@ -28,7 +35,7 @@ pub(super) fn missing(origin: &Cpu, target: &Cpu) -> Option<String> {
 impl Job {
     /// Makes the program start on the most portable of the hosts' `cpus`. Returns a warning if some
     /// hosts still cannot take over.
-    pub(super) fn start_on_portable_cpu(&mut self, cpus: &[&Cpu]) -> Option<String> {
+    pub(crate) fn start_on_portable_cpu(&mut self, cpus: &[&Cpu]) -> Option<String> {
         let first = most_portable(cpus);
         if cpus.iter().all(|it| *it == cpus[first]) {
             return None;
@@ -37,7 +44,9 @@ impl Job {
             Some(station) => self.homes.swap(0, station),
             None => self.homes[0] = first,
         }
-        self.station_arguments.push("--prefer-first-station".into());
+        self.settings
+            .station_arguments
+            .push("--prefer-first-station".into());
         let lacking =
             self.hosts.iter().zip(cpus).filter_map(|(host, cpu)| {
                 Some(format!("{host} lacks {}", missing(cpus[first], cpu)?))

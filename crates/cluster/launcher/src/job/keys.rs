@@ -12,12 +12,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::Path;
 
-use anyhow::Context;
 use plurix::TemporaryDir;
 use plurix::net::Credentials;
 use plurix::net::keys::{Authority, Machine};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
+
+use crate::error::{Context, Result};
 
 /// Validity of the certificate. It cannot be renewed, so it must outlast any job.
 const VALID_DAYS: u32 = 365;
@@ -26,37 +27,38 @@ const VALID_DAYS: u32 = 365;
 type Files = BTreeMap<String, String>;
 
 /// A job's certificate authority, and a key directory that it has issued.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct JobKeys {
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct JobKeys {
     authority: Files,
     machine: Files,
 }
 
 impl JobKeys {
     /// Creates keys for hosts with these IP addresses.
-    pub(super) fn generate(addresses: Vec<String>) -> anyhow::Result<Self> {
+    pub(crate) fn generate(addresses: Vec<String>) -> Result<Self> {
         let temporary = temporary_dir()?;
         let dir = temporary.pinned_path().join("authority");
-        Authority::init(&dir, VALID_DAYS, false)?;
+        Authority::init(&dir, VALID_DAYS, false).context("cannot create the job's keys")?;
         Self::issue(&dir, addresses)
     }
 
     /// Returns keys from the same authority for a host with other IP addresses.
-    pub(super) fn reissue(&self, addresses: Vec<String>) -> anyhow::Result<Self> {
+    pub(crate) fn reissue(&self, addresses: Vec<String>) -> Result<Self> {
         let temporary = temporary_dir()?;
         let dir = temporary.pinned_path().join("authority");
         let _files = expose(&self.authority, &dir)?;
         Self::issue(&dir, addresses)
     }
 
-    fn issue(authority: &Path, addresses: Vec<String>) -> anyhow::Result<Self> {
+    fn issue(authority: &Path, addresses: Vec<String>) -> Result<Self> {
         let machine = Machine {
             name: "plurix run".to_owned(),
             hosts: addresses,
             days: VALID_DAYS,
         };
         let dir = authority.with_file_name("keys");
-        Authority::open(authority)?.issue(&machine, &dir, false)?;
+        let issued = Authority::open(authority).and_then(|it| it.issue(&machine, &dir, false));
+        issued.context("cannot create the job's keys")?;
         Ok(Self {
             authority: read_files(authority)?,
             machine: read_files(&dir)?,
@@ -65,15 +67,15 @@ impl JobKeys {
 
     /// Makes the keys readable in the new directory `dir` for as long as the returned files are
     /// open. The directory only holds links to anonymous memory, so a crash leaves no key on disk.
-    pub(super) fn expose(&self, dir: &Path) -> io::Result<Vec<File>> {
+    pub(crate) fn expose(&self, dir: &Path) -> io::Result<Vec<File>> {
         expose(&self.machine, dir)
     }
 
-    pub(super) fn credentials(&self) -> anyhow::Result<Credentials> {
+    pub(crate) fn credentials(&self) -> Result<Credentials> {
         let temporary = temporary_dir()?;
         let dir = temporary.pinned_path().join("keys");
         let _files = self.expose(&dir)?;
-        Ok(Credentials::from_dir(&dir)?)
+        Credentials::from_dir(&dir).context("cannot load the job's keys")
     }
 }
 
@@ -108,7 +110,7 @@ fn expose(files: &Files, dir: &Path) -> io::Result<Vec<File>> {
 }
 
 /// A private directory. Creating it also removes those that crashed processes have left behind.
-pub(super) fn temporary_dir() -> anyhow::Result<TemporaryDir> {
+pub(crate) fn temporary_dir() -> Result<TemporaryDir> {
     TemporaryDir::new().with_context(|| {
         let parent = std::env::temp_dir();
         format!("cannot create a directory in {} (TMPDIR)", parent.display())

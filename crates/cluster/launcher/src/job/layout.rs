@@ -1,20 +1,21 @@
 //! The part of a job that changes while it runs: its hosts, page servers and station homes.
 //!
 //! `plurix drain` and `plurix add-host` store each new layout in the heap, which orders concurrent
-//! changes, and so does an agent that replaces a lost voter. Agents poll the heap, apply the
+//! changes, and so does an agent that replaces a lost voter. Agents watch the heap, apply the
 //! layout, and forward it to their launchers.
 
 use plurix::{Station, Transaction};
 use serde::{Deserialize, Serialize};
 
-use super::protocol::{Job, Server};
+use super::{Job, Server};
+use crate::error::Result;
 
 /// The heap root of the latest layout, as JSON.
 const ROOT: &str = "run/layout";
 
 /// The part that a host has in a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum HostState {
+pub(crate) enum HostState {
     Active,
     /// The host hands its stations over to the active hosts.
     Draining,
@@ -24,7 +25,7 @@ pub(super) enum HostState {
 
 /// One revision of the fields of a [`Job`] that have the same names.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Layout {
+pub(crate) struct Layout {
     id: u64,
     revision: u64,
     hosts: Vec<String>,
@@ -36,13 +37,13 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Decodes the result of [`read`].
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 }
 
 impl Job {
-    pub(super) fn layout(&self) -> Layout {
+    pub(crate) fn layout(&self) -> Layout {
         Layout {
             id: self.id,
             revision: self.revision,
@@ -55,7 +56,7 @@ impl Job {
     }
 
     /// Applies `layout` and returns `true`, unless it is outdated or belongs to an earlier launch.
-    pub(super) fn adopt(&mut self, layout: Layout) -> bool {
+    pub(crate) fn adopt(&mut self, layout: Layout) -> bool {
         let is_newer = layout.id == self.id && layout.revision > self.revision;
         if is_newer {
             (self.revision, self.hosts) = (layout.revision, layout.hosts);
@@ -65,19 +66,22 @@ impl Job {
         is_newer
     }
 
+    /// Applies the layout in the heap, and returns whether it is newer.
+    pub(crate) fn refresh(&mut self, tx: &Transaction<'_>) -> plurix::Result<bool> {
+        Ok(Layout::decode(read(tx)?).is_some_and(|it| self.adopt(it)))
+    }
+
     /// Applies `change` to the latest layout and stores the result. `change` runs again if another
     /// command changes the layout concurrently.
-    pub(super) fn update<T>(
+    pub(crate) fn update<T>(
         &mut self,
         station: &mut Station,
-        mut change: impl FnMut(&mut Job) -> anyhow::Result<T>,
-    ) -> anyhow::Result<T> {
+        mut change: impl FnMut(&mut Job) -> Result<T>,
+    ) -> Result<T> {
         station.latest()?;
         let (job, result) = station.transaction(|tx| {
             let mut job = self.clone();
-            if let Some(layout) = Layout::decode(read(tx)?) {
-                job.adopt(layout);
-            }
+            job.refresh(tx)?;
             let result = change(&mut job);
             if result.is_ok() {
                 job.revision += 1;
@@ -90,7 +94,7 @@ impl Job {
 }
 
 /// Returns the encoded layout in the heap, which is empty if no layout has been stored.
-pub(super) fn read<'a>(tx: &'a Transaction<'_>) -> plurix::Result<&'a [u8]> {
+pub(crate) fn read<'a>(tx: &'a Transaction<'_>) -> plurix::Result<&'a [u8]> {
     let stored = tx.find_root::<[u8]>(ROOT)?;
     stored.map_or(Ok(&[]), |stored| tx.get(stored))
 }

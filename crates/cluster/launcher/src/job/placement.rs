@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 /// The host for each station: its home if that is `alive`, or else the least loaded live host.
 /// Later hosts win ties, because the first ones also run the page servers.
-pub(super) fn place(homes: &[usize], alive: &[bool]) -> Vec<usize> {
+pub(crate) fn place(homes: &[usize], alive: &[bool]) -> Vec<usize> {
     let mut load = vec![0_usize; alive.len()];
     homes.iter().for_each(|home| load[*home] += 1);
     let place = |home: &usize| {
@@ -24,7 +24,7 @@ pub(super) fn place(homes: &[usize], alive: &[bool]) -> Vec<usize> {
 
 /// Makes `host` the home of stations from the most loaded hosts, until no host runs two more
 /// stations than `host` does.
-pub(super) fn rehome(homes: &mut [usize], alive: &[bool], host: usize) {
+pub(crate) fn rehome(homes: &mut [usize], alive: &[bool], host: usize) {
     loop {
         let mut load = vec![0_usize; alive.len()];
         place(homes, alive).iter().for_each(|it| load[*it] += 1);

@@ -3,16 +3,18 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
 use plurix::checkpoints::LEASE_PREFIX;
 use plurix::net::Address;
 use plurix::{TemporaryDir, private};
 
-use super::lease::Lease;
-use crate::output;
+use crate::config::Config;
+use crate::error::{Context, Result, bail, ensure};
+use crate::event::{Level, View};
+use crate::job::keys::temporary_dir;
+use crate::lease::Lease;
 
 /// Maximum value of `--page-servers`.
-pub(super) const SERVERS_MAX: u32 = 9;
+pub const SERVERS_MAX: u32 = 9;
 /// The file that lists the addresses with which the replicated page servers were last started.
 const PEERS_FILE: &str = "peers";
 
@@ -25,46 +27,29 @@ pub(super) struct RunDir {
     listen: Address,
     servers: u32,
     /// Whether the heap outlives the run.
-    pub(super) is_persistent: bool,
-    lease: Option<Lease>,
+    is_persistent: bool,
+    _lease: Option<Lease>,
     _temporary: Option<TemporaryDir>,
 }
 
 impl RunDir {
-    pub(super) fn new(
-        dir: Option<PathBuf>,
-        listen: Option<Address>,
-        servers: u32,
-    ) -> anyhow::Result<Self> {
-        let is_persistent = dir.is_some();
-        let (heap, temporary) = match dir {
-            Some(dir) => (dir, None),
-            None => {
-                let created = TemporaryDir::new().map_err(|error| {
-                    let parent = std::env::temp_dir();
-                    let parent = parent.display();
-                    anyhow!(
-                        "cannot create a directory in {parent}: {error}; set TMPDIR or use --dir"
-                    )
-                })?;
-                (created.heap(), Some(created))
-            }
+    /// Reserves the configured directory for this run, or creates a temporary one.
+    pub(super) fn reserve(config: &Config, view: &View<'_>) -> Result<Self> {
+        let (heap, lease, temporary) = if let Some(dir) = &config.dir {
+            let lease = Lease::acquire(dir, crate::random(), |it| view.print(Level::Warnings, it))?;
+            (dir.clone(), Some(lease), None)
+        } else {
+            let temporary = temporary_dir()?;
+            (temporary.heap(), None, Some(temporary))
         };
         Ok(Self {
-            listen: listen.unwrap_or_else(|| Address::in_directory(&heap)),
+            listen: (config.listen.clone()).unwrap_or_else(|| Address::in_directory(&heap)),
             heap,
-            servers,
-            is_persistent,
-            lease: None,
+            servers: config.page_servers,
+            is_persistent: lease.is_some(),
+            _lease: lease,
             _temporary: temporary,
         })
-    }
-
-    /// Reserves a persistent data directory for this run.
-    pub(super) fn reserve(&mut self) -> anyhow::Result<()> {
-        let acquire = || Lease::acquire(&self.heap, super::random(), output::eprint_line);
-        self.lease = self.is_persistent.then(acquire).transpose()?;
-        Ok(())
     }
 
     /// Returns whether the data directory may hold the heap of an earlier run.
@@ -76,7 +61,7 @@ impl RunDir {
 
     /// Fails if the page servers of this run do not match those of the run in the data directory.
     /// The run would otherwise start over, miss parts of its checkpoint, or never have a leader.
-    pub(super) fn check_layout(&self) -> anyhow::Result<()> {
+    pub(super) fn check_layout(&self) -> Result<()> {
         let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
         let recorded = std::fs::read_to_string(self.heap.join(PEERS_FILE)).ok();
         let recorded = recorded.and_then(|text| text.parse().ok());
@@ -107,16 +92,11 @@ impl RunDir {
             _ => return Ok(()),
         };
         let dir = self.heap.display();
-        bail!("{dir} holds a run with {remedy}; resume it with {remedy}, or use a new --dir")
+        bail!(Directory: "{dir} holds a run with {remedy}; resume it with {remedy}, or use a new --dir")
     }
 
     /// Fails unless the `intact` page servers can replace the `lost` ones, which were at `peers`.
-    fn check_lost_servers(
-        &self,
-        intact: &[u32],
-        lost: &[u32],
-        peers: &[Address],
-    ) -> anyhow::Result<()> {
+    fn check_lost_servers(&self, intact: &[u32], lost: &[u32], peers: &[Address]) -> Result<()> {
         let (Some(survivor), Some(lost_server)) = (intact.first(), lost.first()) else {
             return Ok(());
         };
@@ -124,7 +104,7 @@ impl RunDir {
         let survivor = survivor.display();
         ensure!(
             intact.len() > lost.len(),
-            "only {} of {} page servers in {dir} have their data, which is not a quorum; restore a \
+            Directory: "only {} of {} page servers in {dir} have their data, which is not a quorum; restore a \
              backup, or start and stop 'plurix page-server --force-new-cluster --dir {survivor}' \
              and resume with --page-servers 1 --dir {survivor}",
             intact.len(),
@@ -134,14 +114,14 @@ impl RunDir {
         let previous = &peers[*lost_server as usize - 1];
         ensure!(
             *previous == self.address(*lost_server),
-            "page server {lost_server} in {dir} has lost its data, and can be replaced only at its \
+            Directory: "page server {lost_server} in {dir} has lost its data, and can be replaced only at its \
              previous address {previous}; resume once with the previous --dir"
         );
         Ok(())
     }
 
     /// Records the addresses of replicated page servers for [`check_layout`](Self::check_layout).
-    pub(super) fn record_layout(&self) -> anyhow::Result<()> {
+    pub(super) fn record_layout(&self) -> Result<()> {
         let Some(peers) = self.addresses().filter(|_| self.is_persistent) else {
             return Ok(());
         };

@@ -134,7 +134,9 @@ enum Phase {
     Running,
     /// The remaining processes keep running, so that the launcher can collect the job's output.
     Failed,
-    Stopping { is_graceful: bool },
+    Stopping {
+        is_graceful: bool,
+    },
 }
 
 /// Decides which members of a job run on one host.
@@ -152,8 +154,18 @@ impl Supervisor {
         let is_seed = job.server_on(host).is_some_and(|it| it.is_seed);
         let is_seeding = is_seed && !job.is_committed && job.servers.len() > 1;
         Self {
-            cx: Context { job, host, now: Duration::ZERO, commands: Vec::new(), mutant: None },
-            phase: if is_seeding { Phase::Seeding } else { Phase::Running },
+            cx: Context {
+                job,
+                host,
+                now: Duration::ZERO,
+                commands: Vec::new(),
+                mutant: None,
+            },
+            phase: if is_seeding {
+                Phase::Seeding
+            } else {
+                Phase::Running
+            },
             slots: Slots::default(),
             stations: Stations::default(),
             voters: VoterRepair::default(),
@@ -194,7 +206,9 @@ impl Supervisor {
             Event::Layout(layout) => self.adopt(*layout),
             Event::Finished(Task::Checkpoint, is_ok) => self.stations.on_checkpoint(is_ok),
             Event::Finished(Task::Rebalance, is_ok) => self.stations.on_rebalanced(is_ok, now),
-            Event::Finished(Task::Voters(action), is_ok) => self.voters.on_finished(action, is_ok, cx),
+            Event::Finished(Task::Voters(action), is_ok) => {
+                self.voters.on_finished(action, is_ok, cx)
+            }
             Event::Committed => cx.job.is_committed = true,
             Event::Stop => {
                 // A temporary heap needs a final checkpoint only for its backup.
@@ -217,7 +231,12 @@ impl Supervisor {
         let is_forming = cx.job.is_local && !cx.job.is_committed;
         let has_formed = is_forming && cx.job.servers.iter().all(|it| slots.is_ready(it.member));
         let stores = cx.job.stores.iter().filter(|_| !is_forming || has_formed);
-        let own = cx.job.servers.iter().chain(stores).filter(|it| it.host == cx.host);
+        let own = cx
+            .job
+            .servers
+            .iter()
+            .chain(stores)
+            .filter(|it| it.host == cx.host);
         let mut members = Vec::from_iter(own.map(|it| it.member));
         if has_formed {
             members.extend(cx.job.stations().map(MemberId::Station));
@@ -312,7 +331,8 @@ impl Supervisor {
         } else if let Some(old) = old
             && (is_resumed || cx.job.server_on(cx.host) != Some(&old))
         {
-            self.slots.stop(old.member, StopReason::NewRole, Duration::ZERO, cx);
+            self.slots
+                .stop(old.member, StopReason::NewRole, Duration::ZERO, cx);
         }
         self.stations.unsettle();
         cx.reply(Reply::Layout(Box::new(cx.job.layout())));

@@ -15,7 +15,12 @@ pub(crate) struct Obstacles {
 
 impl Obstacles {
     /// Records a report of one of the job's `stations`. Returns an obstacle that ends the run.
-    pub(crate) fn on_report(&mut self, station: MemberId, obstacle: Obstacle, stations: usize) -> Option<Obstacle> {
+    pub(crate) fn on_report(
+        &mut self,
+        station: MemberId,
+        obstacle: Obstacle,
+        stations: usize,
+    ) -> Option<Obstacle> {
         match obstacle {
             Obstacle::Excluded => None,
             Obstacle::UnsuitableHost => {

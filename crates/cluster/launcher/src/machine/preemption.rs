@@ -9,7 +9,7 @@ const DUPLICATE_WINDOW: Duration = Duration::from_millis(300);
 
 /// How far the program of a run has come.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Stage {
+pub(crate) enum Stage {
     /// The cluster is starting, or the program is being stored in the heap.
     #[default]
     Setup,
@@ -21,7 +21,7 @@ pub enum Stage {
 
 /// Why a run stops before its program has finished.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StopCause {
+pub(crate) enum StopCause {
     /// SIGINT to the launcher.
     #[error("press Ctrl-C again to stop without it")]
     Interrupt,
@@ -52,6 +52,17 @@ pub(crate) struct Preemption {
 }
 
 impl Preemption {
+    pub(crate) fn new(is_resumable: bool) -> Self {
+        Self {
+            is_resumable,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_saved(&self) -> bool {
+        matches!(self.result, Some(Ok(())))
+    }
+
     /// Handles a request to stop. Returns whether it causes a final checkpoint. Only a second
     /// Ctrl-C skips that checkpoint, because schedulers and shells repeat the other signals.
     pub(crate) fn on_stop(&mut self, now: Duration, cause: &StopCause) -> bool {
@@ -73,13 +84,17 @@ impl Preemption {
     }
 
     /// Returns, once, for how long the checkpoint has been wanted if it must be requested now.
-    pub(crate) fn poll(&mut self, now: Duration) -> Option<Duration> {
+    pub(crate) fn take_request(&mut self, now: Duration) -> Option<Duration> {
         let waited = now - self.since.filter(|_| !self.is_requested)?;
         self.is_requested = self.stage != Stage::Setup;
-        if !self.is_requested && waited > START_TIMEOUT {
+        self.is_requested.then_some(waited)
+    }
+
+    pub(crate) fn should_stop(&mut self, now: Duration) -> bool {
+        if self.stage == Stage::Setup && self.since.is_some_and(|it| now - it > START_TIMEOUT) {
             self.abandon(CheckpointError::NotStarted);
         }
-        self.is_requested.then_some(waited)
+        self.result.is_some()
     }
 
     pub(crate) fn on_checkpoint(&mut self, result: Result<(), CheckpointError>) {
@@ -101,15 +116,21 @@ mod tests {
     #[test]
     fn the_checkpoint_follows_the_setup_and_only_a_second_interrupt_skips_it() {
         let ms = Duration::from_millis;
-        let mut run = Preemption { is_resumable: true, ..Preemption::default() };
+        let mut run = Preemption::new(true);
         assert!(run.on_stop(ms(0), &StopCause::Interrupt));
         assert!(!run.on_stop(ms(1), &StopCause::Interrupt));
         assert!(!run.on_stop(ms(900), &StopCause::Signal));
-        assert_eq!(run.poll(ms(900)), None);
+        assert_eq!(run.take_request(ms(900)), None);
         run.stage = Stage::Work;
-        assert_eq!([run.poll(ms(950)), run.poll(ms(960))], [Some(ms(950)), None]);
-        assert!(run.result.is_none());
+        assert_eq!(
+            [run.take_request(ms(950)), run.take_request(ms(960))],
+            [Some(ms(950)), None]
+        );
+        assert!(!run.should_stop(ms(960)));
         run.on_stop(ms(999), &StopCause::Interrupt);
-        assert!(matches!(run.result, Some(Err(CheckpointError::Interrupted))));
+        assert!(matches!(
+            run.result,
+            Some(Err(CheckpointError::Interrupted))
+        ));
     }
 }

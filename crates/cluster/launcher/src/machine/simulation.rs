@@ -106,16 +106,31 @@ impl World {
         let agents = (0..self.hosts.len()).filter(|it| self.has_agent(*it));
         let agents = agents.map(|it| (agent_number(it), true, true));
         let stations = self.sessions.iter().map(|(member, (host, _))| {
-            (member.number(), false, self.hosts[*host].processes.contains_key(member))
+            (
+                member.number(),
+                false,
+                self.hosts[*host].processes.contains_key(member),
+            )
         });
         for (station, observer, connected) in agents.chain(stations) {
-            status.stations.push(StationStatus { station, observer, connected, ..Default::default() });
+            status.stations.push(StationStatus {
+                station,
+                observer,
+                connected,
+                ..Default::default()
+            });
         }
         for address in self.voters.iter().map(ToString::to_string) {
-            status.servers.push(ServerStatus { address, ..Default::default() });
+            status.servers.push(ServerStatus {
+                address,
+                ..Default::default()
+            });
         }
         for host in (0..self.hosts.len()).filter(|it| self.is_present(*it)) {
-            status.shards.stores.push(StoreStatus { address: host.to_string(), ..Default::default() });
+            status.shards.stores.push(StoreStatus {
+                address: host.to_string(),
+                ..Default::default()
+            });
         }
         status
     }
@@ -126,7 +141,10 @@ impl World {
         for command in self.supervisors[index].handle(self.now, event) {
             match command {
                 Command::Start(member) => {
-                    require(1, host.processes.insert(member, Process::Starting).is_none())?;
+                    require(
+                        1,
+                        host.processes.insert(member, Process::Starting).is_none(),
+                    )?;
                     require(7, !host.is_stopping)?;
                 }
                 Command::ShutDown(member) => {
@@ -135,11 +153,14 @@ impl World {
                     require(5, host.is_stopping || was_saved)?;
                     host.is_saved = false;
                     if host.processes[&member] != Process::Hung {
-                        host.processes.insert(member, Process::Exiting(ExitCause::Code(0)));
+                        host.processes
+                            .insert(member, Process::Exiting(ExitCause::Code(0)));
                     }
                 }
                 Command::Kill(member) => {
-                    let killed = host.processes.insert(member, Process::Exiting(ExitCause::Killed));
+                    let killed = host
+                        .processes
+                        .insert(member, Process::Exiting(ExitCause::Killed));
                     let is_listed = self.sessions.get(&member).is_some_and(|it| it.0 == index);
                     let is_working = is_listed && killed == Some(Process::Ready);
                     require(3, !is_working || host.failed_starts.is_some())?;
@@ -157,7 +178,8 @@ impl World {
     /// Advances one process. Starts and exits take a random time.
     fn run_process(&mut self, index: usize, member: MemberId) -> Verdict {
         let holder = self.sessions.get(&member).map(|it| it.0);
-        let is_taken = holder.is_some_and(|it| it != index && self.hosts[it].processes.contains_key(&member));
+        let is_taken =
+            holder.is_some_and(|it| it != index && self.hosts[it].processes.contains_key(&member));
         let (is_slow, host) = (self.below(2) == 0, &mut self.hosts[index]);
         let is_online = host.offline_until <= self.now;
         match (&host.processes[&member], &mut host.failed_starts) {
@@ -168,7 +190,8 @@ impl World {
             (Process::Starting, count) if !member.is_server() && (count.is_some() || is_taken) => {
                 *count = count.map(|it| it + 1);
                 require(2, *count <= Some(5 * STATIONS))?;
-                host.processes.insert(member, Process::Exiting(ExitCause::Code(1)));
+                host.processes
+                    .insert(member, Process::Exiting(ExitCause::Code(1)));
             }
             (Process::Starting, _) if is_online => {
                 host.processes.insert(member, Process::Ready);
@@ -198,7 +221,10 @@ impl World {
             Task::Voters(Action::Invite(host)) if is_ok => _ = self.voters.insert(host),
             Task::Voters(Action::Remove(host)) if is_ok => _ = self.voters.remove(&host),
             Task::Voters(Action::Replace(lost)) if is_ok => {
-                require(6, self.now - self.hosts[lost].seen_at >= 3 * FAILURE_TIMEOUT)?;
+                require(
+                    6,
+                    self.now - self.hosts[lost].seen_at >= 3 * FAILURE_TIMEOUT,
+                )?;
                 self.job.replace_voter(lost, index);
                 self.job.revision += 1;
             }
@@ -220,11 +246,16 @@ impl World {
         if choice == 0 {
             self.deliver(index, Event::Session(Some(self.sessions.len())))?;
             self.deliver(index, Event::Layout(Box::new(self.job.layout())))?;
-        } else if choice == 1 && let Some(task) = host.tasks.pop() {
+        } else if choice == 1
+            && let Some(task) = host.tasks.pop()
+        {
             self.run_task(index, task)?;
         } else if let Some(status) = host.status.take() {
             self.deliver(index, status)?;
-        } else if host.period.is_some_and(|it| self.now >= host.polled_at + it) {
+        } else if host
+            .period
+            .is_some_and(|it| self.now >= host.polled_at + it)
+        {
             host.polled_at = self.now;
             self.hosts[index].status = Some(Event::Status(self.now, Box::new(self.status())));
         }
@@ -235,7 +266,8 @@ impl World {
         let end = self.now + time;
         while self.now < end {
             self.now += RESOLUTION;
-            self.sessions.retain(|_, it| self.now - it.1 <= FAILURE_TIMEOUT);
+            self.sessions
+                .retain(|_, it| self.now - it.1 <= FAILURE_TIMEOUT);
             for index in 0..self.hosts.len() {
                 for member in Vec::from_iter(self.hosts[index].processes.keys().copied()) {
                     self.run_process(index, member)?;
@@ -261,7 +293,9 @@ impl World {
         match (kind, host.processes.values_mut().nth(victim)) {
             (0, Some(process @ (Process::Starting | Process::Ready))) => *process = Process::Hung,
             (1, Some(process)) => *process = Process::Exiting(ExitCause::Killed),
-            (2, _) => host.offline_until = host.offline_until.max(self.now + RESOLUTION * size as u32),
+            (2, _) => {
+                host.offline_until = host.offline_until.max(self.now + RESOLUTION * size as u32)
+            }
             (3, _) => host.offline_until = Duration::MAX,
             (4, _) => host.failed_starts = Some(0),
             (5, _) => {
@@ -275,18 +309,29 @@ impl World {
     fn check_convergence(&self) -> Verdict {
         let present = Vec::from_iter((0..self.hosts.len()).filter(|it| self.is_present(*it)));
         for member in self.job.stations().map(MemberId::Station) {
-            let find = |it: &usize| Some((self.hosts[*it].processes.get(&member)?, self.job.states[*it]));
+            let find = |it: &usize| {
+                Some((
+                    self.hosts[*it].processes.get(&member)?,
+                    self.job.states[*it],
+                ))
+            };
             let found = Vec::from_iter(present.iter().filter_map(find));
             require(4, found == [(&Process::Ready, HostState::Active)])?;
         }
         let is_active = |it: &&Server| self.job.states[it.host] == HostState::Active;
         for voter in self.job.servers.iter().filter(is_active) {
             let process = self.hosts[voter.host].processes.get(&voter.member);
-            require(6, present.contains(&voter.host) && process == Some(&Process::Ready))?;
+            require(
+                6,
+                present.contains(&voter.host) && process == Some(&Process::Ready),
+            )?;
             require(6, self.voters.contains(&voter.host))?;
         }
         let has_left = |it: &Server| !self.voters.contains(&it.host);
-        require(6, self.job.servers.len() == 3 && self.job.stores.iter().all(has_left))
+        require(
+            6,
+            self.job.servers.len() == 3 && self.job.stores.iter().all(has_left),
+        )
     }
 
     fn run(mut self) -> Verdict {

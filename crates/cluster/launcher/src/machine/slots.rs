@@ -109,7 +109,13 @@ impl Slots {
 
     /// Asks the process of `member` to exit, and kills it after `grace`. Another call can only
     /// shorten the grace period.
-    pub(super) fn stop(&mut self, member: MemberId, reason: StopReason, grace: Duration, cx: &mut Context) {
+    pub(super) fn stop(
+        &mut self,
+        member: MemberId,
+        reason: StopReason,
+        grace: Duration,
+        cx: &mut Context,
+    ) {
         let Some(process) = self.processes.get_mut(&member) else {
             return;
         };
@@ -152,7 +158,11 @@ impl Slots {
         message: String,
         cx: &Context,
     ) -> Result<(), Failure> {
-        let reason = if message.is_empty() { exit.to_string() } else { message };
+        let reason = if message.is_empty() {
+            exit.to_string()
+        } else {
+            message
+        };
         let (cause, progress_after) = match exit {
             ExitCause::Injected => (Cause::Interrupted, Duration::ZERO),
             ExitCause::StopSignal(_) => (Cause::Interrupted, PROGRESS_AFTER),
@@ -184,14 +194,20 @@ impl Slots {
 
     /// Kills the stations that the cluster has declared failed, and that have not rejoined. Returns
     /// whether any station is missing from `status`.
-    pub(super) fn kill_dropped(&mut self, requested_at: Duration, status: &Status, cx: &mut Context) -> bool {
+    pub(super) fn kill_dropped(
+        &mut self,
+        requested_at: Duration,
+        status: &Status,
+        cx: &mut Context,
+    ) -> bool {
         for (member, process) in &mut self.processes {
             // A status that was requested before a station joined cannot list it.
             let has_joined = process.ready_at.is_some_and(|it| it <= requested_at)
                 || cx.has(Mutant::TrustStaleStatus);
             if member.is_server() || !has_joined || is_listed(status, member.number()) {
                 process.dropped_at = None;
-            } else if requested_at >= *process.dropped_at.get_or_insert(requested_at) + REJOIN_GRACE {
+            } else if requested_at >= *process.dropped_at.get_or_insert(requested_at) + REJOIN_GRACE
+            {
                 process.declare_failed(*member, "was declared failed by the cluster", cx);
             }
         }
@@ -213,7 +229,10 @@ impl Slots {
             if is_job_suspended || is_monitored || !suspended.contains(member) {
                 process.suspended_at = None;
             } else if cx.now - *process.suspended_at.get_or_insert(cx.now) >= timeout {
-                let problem = format!("has been stopped for more than {}", format_duration(timeout));
+                let problem = format!(
+                    "has been stopped for more than {}",
+                    format_duration(timeout)
+                );
                 process.declare_failed(*member, &problem, cx);
             }
         }

@@ -70,7 +70,11 @@ impl Stations {
     }
 
     pub(super) fn on_checkpoint(&mut self, is_ok: bool) {
-        self.checkpoint = if is_ok { Checkpoint::Committed } else { Checkpoint::None };
+        self.checkpoint = if is_ok {
+            Checkpoint::Committed
+        } else {
+            Checkpoint::None
+        };
     }
 
     pub(super) fn on_rebalanced(&mut self, is_ok: bool, now: Duration) {
@@ -110,7 +114,13 @@ impl Stations {
     }
 
     /// Starts and stops stations according to a status that was requested at `requested_at`.
-    pub(super) fn on_status(&mut self, requested_at: Duration, status: &Status, slots: &mut Slots, cx: &mut Context) {
+    pub(super) fn on_status(
+        &mut self,
+        requested_at: Duration,
+        status: &Status,
+        slots: &mut Slots,
+        cx: &mut Context,
+    ) {
         let mut is_settled = !slots.kill_dropped(requested_at, status, cx);
         if !cx.job.is_local && !self.is_retired {
             let placed = self.place(requested_at, status, cx);
@@ -142,14 +152,23 @@ impl Stations {
 
     /// Advances the handover of the stations that are `placed` on other hosts. Returns whether
     /// there are any.
-    fn hand_over(&mut self, placed: &[usize], status: &Status, slots: &mut Slots, cx: &mut Context) -> bool {
+    fn hand_over(
+        &mut self,
+        placed: &[usize],
+        status: &Status,
+        slots: &mut Slots,
+        cx: &mut Context,
+    ) -> bool {
         let recovery = cx.job.settings.recovery;
         let has_agent = |host| is_connected(status, agent_number(host));
         // While this agent is not a member, `placed` treats its host as failed.
         let may_move = recovery != Recovery::Restart && has_agent(cx.host);
         let is_due = |&(member, &host): &(MemberId, &usize)| {
             let is_misplaced = host != cx.host && has_agent(host);
-            let process = slots.processes.get(&member).filter(|it| it.ready_at.is_some());
+            let process = slots
+                .processes
+                .get(&member)
+                .filter(|it| it.ready_at.is_some());
             may_move && process.is_some_and(|it| is_misplaced || has_outdated_seeds(it, &cx.job))
         };
         let mut due = Vec::from_iter((1..).map(MemberId::Station).zip(placed).filter(is_due));
@@ -176,7 +195,13 @@ impl Stations {
 }
 
 /// Restarts this host's failed stations, and starts the missing ones that are `placed` on it.
-fn start_missing(placed: &[usize], requested_at: Duration, status: &Status, slots: &mut Slots, cx: &mut Context) {
+fn start_missing(
+    placed: &[usize],
+    requested_at: Duration,
+    status: &Status,
+    slots: &mut Slots,
+    cx: &mut Context,
+) {
     let own = slots.stations();
     for (number, host) in (1..).zip(placed) {
         let (member, home) = (MemberId::Station(number), cx.job.homes[number as usize - 1]);
@@ -203,6 +228,8 @@ fn start_missing(placed: &[usize], requested_at: Duration, status: &Status, slot
 /// Whether fewer than two of the page servers that a station was given still vote. It must then
 /// restart, because its worker processes could not find the leader after one failure.
 fn has_outdated_seeds(station: &Process, job: &Job) -> bool {
-    let known = job.voters().filter(|it| station.seeds.contains(&it.address));
+    let known = job
+        .voters()
+        .filter(|it| station.seeds.contains(&it.address));
     known.count() < job.voters().count().min(2)
 }

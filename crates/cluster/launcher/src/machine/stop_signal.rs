@@ -46,7 +46,11 @@ impl StopSignal {
         } else if is_held || elapsed < CHECKPOINT_AFTER {
             None
         } else if self.is_finished || (!has_job && elapsed > START_TIMEOUT) {
-            Some(if is_leaving { Reaction::Exit } else { Reaction::Continue })
+            Some(if is_leaving {
+                Reaction::Exit
+            } else {
+                Reaction::Continue
+            })
         } else {
             let is_due = has_job && !std::mem::replace(&mut self.is_requested, true);
             is_due.then_some(Reaction::Checkpoint)

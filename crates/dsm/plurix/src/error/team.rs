@@ -223,7 +223,7 @@ pub enum TeamError {
     ExternalStateLost(Arc<dyn std::error::Error + Send + Sync>),
     /// This host lacks something that the program needs, such as a device. A job continues on
     /// other hosts, or stops and can be resumed once the cause has been removed.
-    #[error("{prefix}: {0}", prefix = Self::UNSUITABLE_HOST)]
+    #[error("{0}")]
     UnsuitableHost(Arc<dyn std::error::Error + Send + Sync>),
     /// The worker has no [external state](crate::team::ExternalState) of the named type.
     #[error("the worker has no external state of type {0}; register it in Program::restore")]
@@ -254,12 +254,7 @@ fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
 }
 
 impl TeamError {
-    /// The start of the messages of [`CheckpointUnavailable`](Self::CheckpointUnavailable) and
-    /// [`IncompatibleCheckpoint`](Self::IncompatibleCheckpoint), by which a supervisor recognizes
-    /// those errors in the output of a process.
-    pub const CHECKPOINT_UNAVAILABLE: &'static str = "cannot resume the team from its checkpoint";
-    /// The start of the message of [`UnsuitableHost`](Self::UnsuitableHost), for the same purpose.
-    pub const UNSUITABLE_HOST: &'static str = "this host cannot run the program";
+    const CHECKPOINT_UNAVAILABLE: &'static str = "cannot resume the team from its checkpoint";
 
     /// Returns the page number if the error is a worker's access to a page outside all regions.
     #[must_use]

@@ -234,6 +234,12 @@ impl Station {
         members.filter(|member| !member.observer).count()
     }
 
+    /// Returns the time without a message after which the cluster declares a station failed.
+    #[must_use]
+    pub fn failure_timeout(&self) -> Duration {
+        Duration::from_nanos(self.watch_session().failure_timeout().0)
+    }
+
     /// Catches up with the cluster in one round trip, so that the next transaction sees every
     /// commit that preceded this call. Otherwise a read-only transaction may see a slightly stale
     /// snapshot, though never one older than this station's own commits.

@@ -59,10 +59,13 @@ pub const EXIT_RESTART: i32 = 75;
 /// Exit code of a worker process that has reported an error which may be transient. It is restarted
 /// after a back-off, and the job fails with that error if it recurs.
 pub const EXIT_RETRY: i32 = 76;
-/// Exit code of a process whose host was [excluded](TeamError::Excluded) from its team, or
-/// cannot read the team's checkpoint. The job does not fail. The process is replaced on another
-/// host or, after a delay, on the same one.
+/// Exit code of a process whose host was [excluded](TeamError::Excluded) from its team. The job
+/// does not fail. The process is replaced on another host or, after a delay, on the same one.
 pub const EXIT_EXCLUDED: i32 = 77;
+/// Like [`EXIT_EXCLUDED`], for an [unsuitable host](TeamError::UnsuitableHost).
+pub const EXIT_UNSUITABLE: i32 = 78;
+/// Like [`EXIT_EXCLUDED`], for a process that cannot read its team's checkpoint.
+pub const EXIT_NO_CHECKPOINT: i32 = 79;
 /// Maximum size of a job's output, in bytes. The limit applies separately to the output while the
 /// team runs and to the output after it has finished.
 pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
@@ -145,10 +148,9 @@ pub(super) fn restart_code(reason: &TeamError) -> Option<i32> {
         | JoinTimeout(_)
         | ExternalStateLost(_)
         | RestartLimit { .. } => Some(EXIT_RETRY),
-        Excluded { .. }
-        | CheckpointUnavailable(_)
-        | IncompatibleCheckpoint(_)
-        | UnsuitableHost(_) => Some(EXIT_EXCLUDED),
+        Excluded { .. } => Some(EXIT_EXCLUDED),
+        UnsuitableHost(_) => Some(EXIT_UNSUITABLE),
+        CheckpointUnavailable(_) | IncompatibleCheckpoint(_) => Some(EXIT_NO_CHECKPOINT),
         // The peer that aborted reports the cause and ends the job.
         Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
         _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))

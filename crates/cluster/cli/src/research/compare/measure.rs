@@ -54,7 +54,7 @@ impl<'m> Measurer<'m> {
         let networks = plan.studies.iter().flat_map(|it| &it.networks);
         for network in networks.filter(|it| *it != LOCAL && *it != HOSTS) {
             let link = network.parse().map_err(|reason| anyhow!("{reason}"))?;
-            crate::run::create_network(1, link)?;
+            plurix_launcher::create_network(1, link)?;
         }
         let sizes = load_json(&options.out.join("sizes.json"))?;
         Ok(Self {

@@ -9,7 +9,6 @@ use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::run::CONTINUING_WITHOUT;
 use crate::signals;
 
 /// The comparison was stopped by SIGINT or SIGTERM.
@@ -79,10 +78,14 @@ impl Runner {
             return Err(Interrupted.into());
         }
         let stderr = String::from_utf8_lossy(&finished.stderr);
-        let find = |text| stderr.lines().find(|line| line.contains(text));
+        let summary: serde_json::Value =
+            serde_json::from_slice(&finished.stdout).unwrap_or_default();
+        let excluded = summary
+            .get("excluded_hosts")
+            .map(|it| format!("the run started without the hosts {it}"));
         let error = match finished.status.success() {
             // A job survives the loss of a host, but its times are not those of the planned hosts.
-            true => find(CONTINUING_WITHOUT),
+            true => excluded.as_deref(),
             // The last line of a usage error is only a hint.
             false => stderr
                 .lines()

@@ -4,9 +4,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use plurix_launcher::MemberId;
 use serde::Serialize;
-
-use crate::run::kill_spec::MemberId;
 
 /// Probability of each kind of fault, in percent. The remaining faults kill one process.
 const TWO_WEIGHT: u64 = 12;

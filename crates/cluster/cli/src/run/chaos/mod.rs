@@ -15,8 +15,8 @@ use std::iter::Peekable;
 use std::time::Duration;
 
 use clap::Args;
+use plurix_launcher::random;
 
-use super::random;
 use crate::UsageError;
 use crate::units::{format_duration, parse_duration};
 use generator::FaultGenerator;

@@ -1,0 +1,35 @@
+//! `plurix agent`: the hidden command that `plurix run` starts on each host.
+
+use clap::Args;
+use plurix_launcher::daemon::{relay, serve};
+use plurix_launcher::hosts::executable_identity;
+
+use crate::{Exit, output, signals};
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Print the size and checksum of this executable.
+    #[arg(long)]
+    identify: bool,
+    /// Identifies the job and the host.
+    #[arg(long, required_unless_present = "identify")]
+    name: Option<String>,
+    /// Keep the daemon inside the Slurm job step, so that it ends with the allocation.
+    #[arg(long)]
+    in_step: bool,
+    /// Run the daemon. Standard input is its listening socket.
+    #[arg(long)]
+    daemon: bool,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+    // Set the process name, which would be "exe" if the process was started through /proc.
+    rustix::thread::set_name(c"plurix")?;
+    signals::survive_user_signals();
+    match &options.name {
+        None => output::print_line(executable_identity()?),
+        Some(_) if options.daemon => serve(options.in_step)?,
+        Some(name) => relay(name, options.in_step)?,
+    }
+    Ok(Exit::Done)
+}

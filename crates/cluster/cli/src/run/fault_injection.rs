@@ -1,0 +1,162 @@
+//! Chooses the processes for the kills of `--kill`, and for the kills and stops of `--chaos`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use plurix_launcher::{Fault, Injection, MemberId};
+
+use super::chaos::{ChaosSchedule, FaultKind};
+use super::chaos_report::ChaosReport;
+use super::kill_spec::{KillSchedule, Victim};
+use super::recovery_times::{FaultLog, FaultRecord, MemberState};
+
+/// The pending and the injected faults of a run, and their possible victims.
+#[derive(Debug, Default)]
+pub(super) struct Injector {
+    pub(super) kills: KillSchedule,
+    pub(super) chaos: Option<ChaosSchedule>,
+    pub(super) failure_timeout: Duration,
+    /// Number of voting page servers.
+    pub(super) servers: u32,
+    pub(super) log: FaultLog,
+    /// The last known leader among the page servers.
+    pub(super) leader: Option<MemberId>,
+    /// The term in which a page server last became ready.
+    pub(super) term: u64,
+    targets: BTreeMap<MemberId, Target>,
+    /// The process that is stopped with SIGSTOP, and when to resume it.
+    stopped: Option<(i32, Option<Instant>)>,
+    /// Restarted members that chaos will kill again, each with the time of that kill.
+    repeats: Vec<(Instant, MemberId)>,
+    has_lost_disk: bool,
+    due: Vec<(i32, Fault)>,
+}
+
+/// The latest process of a member.
+#[derive(Debug, Default)]
+pub(super) struct Target {
+    pub(super) pid: i32,
+    pub(super) starts: u32,
+    pub(super) is_ready: bool,
+    is_alive: bool,
+    /// Chaos kills the next process this long after its start.
+    kill_next_after: Option<Duration>,
+}
+
+impl Injector {
+    pub(super) fn target(&mut self, member: MemberId) -> &mut Target {
+        self.targets.entry(member).or_default()
+    }
+
+    pub(super) fn on_start(&mut self, member: MemberId, pid: i32, at: Instant) {
+        let target = self.target(member);
+        (target.pid, target.is_alive) = (pid, true);
+        target.starts += 1;
+        let repeat = target.kill_next_after.take().map(|it| (at + it, member));
+        self.repeats.extend(repeat);
+    }
+
+    /// Returns the id of the process that has exited.
+    pub(super) fn on_exit(&mut self, member: MemberId) -> i32 {
+        let target = self.targets.entry(member).or_default();
+        (target.is_alive, target.is_ready) = (false, false);
+        self.stopped.take_if(|it| it.0 == target.pid);
+        target.pid
+    }
+
+    /// Returns the faults that are due, if the program was set up at `set_up`.
+    pub(super) fn poll(&mut self, set_up: Instant) -> Injection {
+        let now = Instant::now();
+        let since = now - set_up;
+        if let Some((pid, _)) = self.stopped.take_if(|it| it.1.is_some_and(|at| at <= now)) {
+            self.due.push((pid, Fault::Resume));
+            self.log.on_resumed(pid, now);
+        }
+        while let Some(victim) = self.kills.take_due(since) {
+            let member = match victim {
+                Victim::Member(member) => member,
+                Victim::Leader => self.leader.unwrap_or(MemberId::Server(0)),
+            };
+            self.inject(member, FaultKind::Planned, since, None);
+        }
+        while let Some(fault) = self.chaos.as_mut().and_then(|chaos| chaos.take_due(since)) {
+            // Stop at most one process at a time, and kill instead of stopping a second one. If all
+            // processes were stopped, the job would look suspended and would never be recovered.
+            let is_second = fault.kind.uses_sigstop() && self.stopped.is_some();
+            let kind = if is_second {
+                FaultKind::One
+            } else {
+                fault.kind
+            };
+            let resume_at = fault
+                .resume_percent
+                .map(|it| now + self.failure_timeout * it / 100);
+            for member in &fault.victims {
+                self.inject(*member, kind, since, resume_at);
+            }
+            if let (Some(after), Some(first)) = (fault.repeat_after, fault.victims.first()) {
+                self.target(*first).kill_next_after = Some(after);
+            }
+        }
+        for (_, member) in Vec::from_iter(self.repeats.extract_if(.., |it| it.0 <= now)) {
+            self.inject(member, FaultKind::Repeated, since, None);
+        }
+        let chaos = self.chaos.as_ref().and_then(ChaosSchedule::next_due);
+        let planned = [self.kills.next_due(), chaos].into_iter().flatten();
+        let resume = self.stopped.and_then(|it| it.1);
+        let later = self.repeats.iter().map(|it| it.0).chain(resume);
+        let next = planned.map(|it| set_up + it).chain(later).min();
+        Injection {
+            faults: std::mem::take(&mut self.due),
+            next: next.map(|at| at - now),
+            is_measuring: self.log.any_recovering(now),
+        }
+    }
+
+    /// Kills the process of `member`, or stops it until `resume_at`.
+    fn inject(
+        &mut self,
+        member: MemberId,
+        kind: FaultKind,
+        since: Duration,
+        resume_at: Option<Instant>,
+    ) {
+        // Once per `--chaos` run, a page server of an intact replicated heap loses its disk.
+        let is_ready = |it| {
+            self.targets
+                .get(&MemberId::Server(it))
+                .is_some_and(|it| it.is_ready)
+        };
+        let may_lose_disk =
+            self.chaos.is_some() && self.servers > 1 && (1..=self.servers).all(is_ready);
+        let Some(target) = self.targets.get_mut(&member).filter(|it| it.is_alive) else {
+            return;
+        };
+        let state = match member {
+            _ if !target.is_ready && target.starts > 1 => MemberState::Recovering,
+            _ if !target.is_ready => MemberState::Starting,
+            MemberId::Station(_) => MemberState::Working,
+            _ if self.leader == Some(member) => MemberState::Leading,
+            MemberId::Server(_) => MemberState::Following,
+        };
+        let fault = if kind.uses_sigstop() {
+            self.stopped = Some((target.pid, resume_at));
+            Fault::Suspend
+        } else if member.is_server() && may_lose_disk && !self.has_lost_disk {
+            self.has_lost_disk = true;
+            Fault::LoseDisk
+        } else {
+            Fault::Kill
+        };
+        target.is_alive = fault == Fault::Suspend;
+        self.due.push((target.pid, fault));
+        let (at_s, victim) = (since.as_secs_f64(), (member, target.pid));
+        let record = FaultRecord::new(Instant::now(), at_s, victim, kind, state, self.term);
+        self.log.push(record);
+    }
+
+    /// Returns the chaos report, or `None` without `--chaos`.
+    pub(super) fn chaos_report(&self) -> Option<ChaosReport> {
+        Some(ChaosReport::new(self.chaos.as_ref()?, self.log.all()))
+    }
+}

@@ -1,0 +1,237 @@
+//! Changes to the page servers of any running cluster, including a manually started one.
+
+use std::time::{Duration, Instant};
+
+use plurix::net::Address;
+use plurix::team::request_checkpoint;
+use plurix::{Station, Status};
+use serde::Serialize;
+
+use crate::checkpoint::REQUEST_PERIOD;
+use crate::clock::format_duration;
+use crate::cluster::{Cluster, checkpoint_timings, observer_options};
+use crate::error::{Result, bail, ensure};
+use crate::hosts::resize::Options;
+use crate::join::join_running;
+
+/// Deadline for a membership change. A healthy quorum commits it within milliseconds, but removing
+/// a server can take longer.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+/// The result of draining or adding a host.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// The name of the host.
+    pub host: String,
+    /// The stations that have left or reached the host. `None` if stations are not managed.
+    pub moved_stations: Option<Vec<u32>>,
+    /// Number of page servers that vote now.
+    pub voters: usize,
+}
+
+/// Drains the page servers on `host` in a manually started cluster.
+pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<Report> {
+    let mut admin = Admin::join(cluster, options)?;
+    let is_named = |address: &Address| address.to_string() == host || address.host() == host;
+    let status = admin.status()?;
+    ensure!(
+        !status.servers.is_empty() || !is_named(&admin.cluster.address()),
+        Refused: "cannot drain {host}, which runs the only page server with the heap; replicate the heap \
+         with --peers first"
+    );
+    let stores = status.shards.stores.iter().map(|it| it.address.as_str());
+    let (own, others): (Vec<_>, Vec<_>) =
+        stores.partition(|it| it.parse().is_ok_and(|address| is_named(&address)));
+    ensure!(
+        !own.is_empty(),
+        Refused: "no page server on {host} reports to the leader; use an address that 'plurix status' shows"
+    );
+    ensure!(
+        !others.is_empty(),
+        Refused: "cannot drain {host}, which is the last host with a page server; add another one first"
+    );
+    for store in &own {
+        admin.close_store(store)?;
+    }
+    admin.await_checkpoint()?;
+    for store in &own {
+        admin.await_shards(store)?;
+        admin.remove_voter(&store.parse().expect("parsed above"))?;
+    }
+    admin.report(host, None)
+}
+
+/// A connection to a cluster, for changes that take several stages.
+pub(crate) struct Admin {
+    pub(crate) cluster: Cluster,
+    print: fn(String),
+    pub(crate) station: Station,
+    timeout: Duration,
+}
+
+impl Admin {
+    pub(crate) fn join(cluster: Cluster, options: &Options) -> Result<Self> {
+        let Options { timeout, print, .. } = *options;
+        let observer = observer_options(cluster.credentials.clone());
+        let on_wait = |error: &_| print(format!("waiting for the page server: {error}"));
+        let station = join_running(&cluster.address(), &observer, on_wait)?;
+        Ok(Self {
+            cluster,
+            print,
+            station,
+            timeout,
+        })
+    }
+
+    /// Returns the leader's status. Retries during an election, for up to the connect timeout.
+    pub(crate) fn status(&mut self) -> Result<Status> {
+        let (started_at, limit) = (Instant::now(), plurix::Options::default().connect_timeout);
+        loop {
+            match self.cluster.status() {
+                Ok(status) => return Ok(status),
+                Err(error) if started_at.elapsed() > limit => return Err(error.into()),
+                Err(_) => std::thread::sleep(POLL_PERIOD),
+            }
+        }
+    }
+
+    /// Polls the status until `pending` returns `None`, and prints each new text that it returns.
+    pub(crate) fn wait(
+        &mut self,
+        mut pending: impl FnMut(&mut Self, &Status) -> Result<Option<String>>,
+    ) -> Result<()> {
+        let (started_at, mut printed) = (Instant::now(), String::new());
+        loop {
+            let status = self.status()?;
+            let Some(text) = pending(self, &status)? else {
+                return Ok(());
+            };
+            if started_at.elapsed() > self.timeout {
+                let timeout = format_duration(self.timeout);
+                bail!(Timeout: "still waiting for {text} after {timeout}; repeat the command to continue");
+            }
+            if text != printed {
+                (self.print)(format!("waiting for {text}"));
+                printed = text;
+            }
+            std::thread::sleep(POLL_PERIOD);
+        }
+    }
+
+    /// Waits until the leader places no new shards in `store`.
+    pub(crate) fn close_store(&mut self, store: &str) -> Result<()> {
+        self.wait(|admin, status| Ok(admin.request_drain(store, status)))
+    }
+
+    /// Asks `store` to drain unless `status` shows that it does. Returns what is then pending.
+    fn request_drain(&self, store: &str, status: &Status) -> Option<String> {
+        let mut stores = status.shards.stores.iter();
+        if stores.any(|it| it.address == store && it.is_draining) {
+            return None;
+        }
+        let sent = plurix::drain_store(&self.cluster.address(), &self.cluster.credentials, store);
+        let problem = sent.err().map(|it| format!(" ({it})")).unwrap_or_default();
+        Some(format!(
+            "the store at {store} to refuse new shards{problem}"
+        ))
+    }
+
+    /// Waits for a new checkpoint of each running team. After it, no checkpoint is in progress
+    /// whose shards were placed before this call.
+    pub(crate) fn await_checkpoint(&mut self) -> Result<()> {
+        let request = self.station.transaction(request_checkpoint)?;
+        let mut requested_at = Instant::now();
+        self.wait(|admin, status| {
+            if requested_at.elapsed() >= REQUEST_PERIOD {
+                admin.station.transaction(request_checkpoint)?;
+                requested_at = Instant::now();
+            }
+            let is_pending = checkpoint_timings(status).any(|(_, it)| it.served_request < request);
+            Ok(is_pending.then(|| "a checkpoint".to_owned()))
+        })
+    }
+
+    /// Waits until the latest checkpoints are fully replicated without `store`.
+    pub(crate) fn await_shards(&mut self, store: &str) -> Result<()> {
+        self.wait(|admin, status| {
+            let own = status.shards.stores.iter().filter(|it| it.address == store);
+            let count = own.fold(status.shards.copying, |count, it| count.max(it.needed));
+            let copying = (count > 0).then(|| format!("shards to be copied ({count} left)"));
+            // A store that has restarted has forgotten the request.
+            Ok(admin.request_drain(store, status).or(copying))
+        })
+    }
+
+    /// Removes the page server at `server` from the Raft membership, if it is a member.
+    pub(crate) fn remove_voter(&mut self, server: &Address) -> Result<()> {
+        let name = server.to_string();
+        if self.status()?.servers.iter().any(|it| it.address == name) {
+            (self.print)(format!("removing the voting page server {name}"));
+            change_membership(&self.cluster, server, false)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the command's result, and warns if the cluster now depends on every voter.
+    pub(crate) fn report(
+        &mut self,
+        host: &str,
+        moved_stations: Option<Vec<u32>>,
+    ) -> Result<Report> {
+        let servers = self.status()?.servers;
+        let voters = servers.iter().filter(|it| it.role != "invited").count();
+        if matches!(voters, 1 | 2) {
+            (self.print)(
+                "warning: fewer than three page servers vote, so the cluster does not survive the \
+                 loss of one; add a host"
+                    .to_owned(),
+            );
+        }
+        Ok(Report {
+            host: host.to_owned(),
+            moved_stations,
+            voters: voters.max(1),
+        })
+    }
+}
+
+/// Requests that a page server be added or removed, and waits until a quorum has accepted the
+/// change.
+pub fn change_membership(cluster: &Cluster, server: &Address, is_add: bool) -> Result<Status> {
+    let (started_at, name) = (Instant::now(), server.to_string());
+    let is_member = |status: &Status| status.servers.iter().any(|it| it.address == name);
+    if !is_add {
+        let status = cluster.status()?;
+        ensure!(
+            status.servers.is_empty() || is_member(&status),
+            Refused: "{name} is not a member; use an address that 'plurix members list' shows"
+        );
+    }
+    let mut sent_at = started_at;
+    let mut status = cluster.change_servers(server, is_add)?;
+    while !status.servers.is_empty() && is_member(&status) != is_add {
+        let mut named = status.servers.iter().filter(|it| it.address == name);
+        if let Some(reason) = named.find_map(|it| it.removal_refused.as_ref()) {
+            bail!(Refused: "refusing to remove {name}: {reason}");
+        }
+        ensure!(
+            started_at.elapsed() < CHANGE_TIMEOUT,
+            Timeout: "the membership change was not committed within {CHANGE_TIMEOUT:?}, but may still \
+             complete; check with 'plurix members list'"
+        );
+        std::thread::sleep(POLL_PERIOD);
+        let result = match sent_at.elapsed() > RESEND_INTERVAL {
+            // Resend the request, because the leader may have changed before completing it.
+            true => {
+                sent_at = Instant::now();
+                cluster.change_servers(server, is_add)
+            }
+            false => cluster.status(),
+        };
+        // Requests fail while a departing leader transfers its leadership.
+        status = result.unwrap_or(status);
+    }
+    Ok(status)
+}

@@ -1,0 +1,98 @@
+//! What a run reports to its caller, and what its threads report to the run.
+
+use std::cell::RefCell;
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use plurix::Status;
+use plurix_jobs::app::Progress;
+
+use crate::checkpoint::CheckpointError;
+use crate::coordinator::CoordinatorEvent;
+use crate::hosts::link::LinkEvent;
+use crate::machine::preemption::StopCause;
+use crate::member::{Alert, Failure, Fault, MemberId, Report};
+
+/// Presents and measures a run, and may inject faults into it.
+pub trait Observer {
+    /// Handles an event that reached the launcher `at` an instant.
+    fn on_event(&mut self, at: Instant, event: Event);
+
+    /// Called after events, and several times per second, until [`Event::Stopping`].
+    fn poll(&mut self) -> Injection;
+}
+
+/// The faults that an [`Observer`] injects into a local run.
+#[derive(Debug, Default)]
+pub struct Injection {
+    /// The faults that are due, each with the id of its process.
+    pub faults: Vec<(i32, Fault)>,
+    /// Time until the next fault.
+    pub next: Option<Duration>,
+    /// Whether to request the status every [`FAST_PERIOD`](crate::cluster::FAST_PERIOD).
+    pub is_measuring: bool,
+}
+
+/// An event of a run.
+#[derive(Debug)]
+pub enum Event {
+    /// A line for the user.
+    Message(Level, String),
+    /// A report about a member, with the name of its host unless the run is local.
+    Member(MemberId, Option<String>, Report),
+    /// The job starts without the named host, for the given reason.
+    HostExcluded(String, String),
+    /// The leader's status, and when it was requested.
+    Status(Instant, Box<Status>),
+    /// The program's setup is complete as of this commit.
+    SetUp(u64),
+    /// The program's progress as of a commit.
+    Progress(Progress, u64),
+    /// All work is done, and the result is being verified.
+    WorkDone,
+    /// The shutdown begins.
+    Stopping,
+    /// The peak resident memory of a member, in bytes.
+    Memory(MemberId, u64),
+    /// A page server has not completed its final backup.
+    BackupFailed(Failure),
+}
+
+/// The importance of a message, in descending order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Warnings, and other messages that the user must see.
+    Warnings,
+    /// Failures and recoveries.
+    Failures,
+    /// Normal operation.
+    Progress,
+}
+
+/// Something that wakes the thread of a run.
+pub(crate) enum Input {
+    Link(usize, LinkEvent),
+    Event(Event),
+    Alert(MemberId, Alert),
+    Stop(StopCause),
+    Status(Instant, plurix::Result<Box<Status>>),
+    Coordinator(CoordinatorEvent),
+    FinalCheckpoint(Result<(), CheckpointError>),
+}
+
+/// Shared access to the observer of a run.
+pub(crate) struct View<'a>(pub(crate) RefCell<&'a mut dyn Observer>);
+
+impl View<'_> {
+    pub(crate) fn emit(&self, at: Instant, event: Event) {
+        self.0.borrow_mut().on_event(at, event);
+    }
+
+    pub(crate) fn print(&self, level: Level, text: impl Display) {
+        self.emit(Instant::now(), Event::Message(level, text.to_string()));
+    }
+
+    pub(crate) fn warning(&self, text: impl Display) {
+        self.print(Level::Warnings, format_args!("warning: {text}"));
+    }
+}

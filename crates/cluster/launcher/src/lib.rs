@@ -1,0 +1,55 @@
+//! Starts the page servers and stations of a job, keeps them running, and stops them.
+//!
+//! ```text
+//!   run ── coordinator: setup, progress, result ─────────────────────────────► cluster
+//!    ├──── a run on this machine ──────────────────────────► agent ──► page servers, stations
+//!    └──── ssh or srun ──► relay ── Unix socket ──► daemon ─► agent ──► page server, stations
+//! ```
+//!
+//! Each host has one *agent*, a thread that executes the decisions of the state machines in the
+//! `machine` module. The launcher has no persistent state, because the program's entire state is in
+//! the heap. Any process may crash, including this one. Calling [`run`] again with the same
+//! directory resumes the program.
+//!
+//! Members and daemons are subcommands of the current executable, which must be `plurix`.
+
+pub mod admin;
+mod agent;
+pub mod checkpoint;
+mod claim;
+mod clock;
+pub mod cluster;
+mod config;
+mod coordinator;
+pub mod daemon;
+pub mod doctor;
+mod error;
+mod event;
+pub mod hosts;
+mod job;
+pub mod join;
+pub mod lease;
+mod local;
+mod machine;
+mod member;
+mod pacer;
+mod protocol;
+pub mod resume_gate;
+mod run;
+pub mod signals;
+mod stall;
+pub mod threads;
+
+pub use clock::format_duration;
+pub use config::{Config, Recovery, Settings};
+pub use error::{Error, Result};
+pub use event::{Event, Injection, Level, Observer};
+pub use local::{SERVERS_MAX, create_network};
+pub use member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
+pub use run::{EXIT_PREEMPTED, Outcome, run};
+
+/// Returns a random number that is not suitable for secrets.
+pub fn random() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(())
+}

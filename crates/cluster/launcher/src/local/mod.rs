@@ -1,0 +1,119 @@
+//! Plans a run on this machine: a job with one host, whose agent is a thread of the launcher.
+//!
+//! On an emulated network, each member runs in a network namespace. Traffic is not encrypted, which
+//! allows snooping.
+//!
+//! ```text
+//!   launcher ── Unix socket ──► namespace 0: page server
+//!                               namespace n: station n, and possibly store-only page server n
+//! ```
+
+mod run_dir;
+
+use std::io::Write;
+use std::net::SocketAddr;
+
+use plurix::net::Secret;
+use plurix::private;
+use plurix_netns::{Lan, Link};
+
+use crate::agent::site::Site;
+use crate::cluster::Cluster;
+use crate::config::Config;
+use crate::error::{Context, Error, Result};
+use crate::event::View;
+use crate::job::keys::temporary_dir;
+use crate::job::{Job, Server};
+use crate::random;
+use run_dir::RunDir;
+pub use run_dir::SERVERS_MAX;
+
+/// The port of the page servers on an emulated network.
+const EMULATED_PORT: u16 = 7700;
+
+/// The resources of a local run, which must outlive its agent.
+pub(crate) struct Local {
+    dir: RunDir,
+    lan: Option<Lan>,
+}
+
+impl Local {
+    pub(crate) fn prepare(config: &Config, view: &View<'_>) -> Result<Self> {
+        let dir = RunDir::reserve(config, view)?;
+        let create = |link| create_network(config.stations as usize + 1, link);
+        let lan = config.emulated_link.map(create).transpose()?;
+        Ok(Self { dir, lan })
+    }
+
+    pub(crate) fn plan(&self, config: &Config) -> Result<(Job, Site)> {
+        let mut job = Job::new(random(), vec![String::new()], config.settings.clone());
+        (job.is_local, job.is_resumed) = (true, self.dir.has_files());
+        job.dir = Some(self.dir.heap.clone().into());
+        job.homes = vec![0; config.stations as usize];
+        self.dir.check_layout()?;
+        self.dir.record_layout()?;
+        let server = |it, name| Server::new(it, 0, self.dir.address(it), name);
+        job.servers = match config.page_servers {
+            1 => vec![server(0, String::new())],
+            count => Vec::from_iter((1..=count).map(|it| server(it, format!("server-{it}")))),
+        };
+        let address = self.dir.addresses().unwrap_or_else(|| self.dir.address(0));
+        let mut site = Site {
+            executable: std::env::current_exe().context("cannot locate the plurix executable")?,
+            dir: self.dir.heap.clone(),
+            cluster: Cluster::new(address, config.credentials.clone()),
+            security: Vec::new(),
+            emulated: Vec::new(),
+            _runtime: None,
+        };
+        if let Some(lan) = &self.lan {
+            let servers = config.shard_servers.unwrap_or(config.stations + 1);
+            emulate(lan, servers, &mut job, &mut site)?;
+        }
+        Ok((job, site))
+    }
+}
+
+/// Moves the members into the namespaces of `lan`, and adds page servers until there are `servers`.
+fn emulate(lan: &Lan, servers: u32, job: &mut Job, site: &mut Site) -> Result<()> {
+    let runtime = temporary_dir()?;
+    let address = |number| SocketAddr::from((Lan::address(number as usize), EMULATED_PORT));
+    job.servers[0].address = address(0).to_string();
+    for number in 1..servers {
+        let dir = format!(
+            "{}/{number}",
+            std::path::absolute(runtime.path())?.display()
+        );
+        job.stores
+            .push(Server::new(number, 0, address(number), dir));
+    }
+    // No process outside the namespaces can reach their ports, so the secret need not be strong.
+    let file = runtime.path().join("secret");
+    write!(
+        private::create(&file)?,
+        "{:016x}{:016x}",
+        random(),
+        random()
+    )?;
+    let secret = Secret::from_file(&file).context("cannot load the job's secret")?;
+    site.cluster.credentials.secret = Some(secret);
+    site.security = vec![
+        "--insecure-plain".into(),
+        "--secret-file".into(),
+        file.into(),
+    ];
+    site.emulated = Vec::from_iter(lan.hosts.iter().map(|it| it.command(&site.executable)));
+    site._runtime = Some((runtime, Vec::new()));
+    Ok(())
+}
+
+/// Creates an emulated network, or explains what is missing.
+pub fn create_network(hosts: usize, link: Link) -> Result<Lan> {
+    Lan::new(hosts, Some(link)).map_err(|reason| {
+        Error::Hosts(format!(
+            "cannot emulate a {link} network: {}; this needs iproute2, util-linux, and root or \
+             unprivileged user namespaces",
+            reason.trim()
+        ))
+    })
+}

@@ -1,0 +1,406 @@
+//! The event loop of a run: it starts the agents and the coordinator, and ends them in order.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use plurix::{ErrorKind, Interrupt, Status};
+use plurix_jobs::app::{self, App, AppError};
+use signal_hook::consts::SIGINT;
+
+use crate::checkpoint::{self, CheckpointError, START_TIMEOUT};
+use crate::claim::Claim;
+use crate::clock::format_duration;
+use crate::cluster::{Cluster, FAST_PERIOD, Probe, checkpoint_timings};
+use crate::config::{Config, Recovery};
+use crate::coordinator::{Coordinator, CoordinatorEvent};
+use crate::error::{Context, Error, Result, ensure};
+use crate::event::{Event, Input, Level, Observer, View};
+use crate::hosts::connections::Connections;
+use crate::hosts::startup;
+use crate::local::Local;
+use crate::machine::obstacles::Obstacles;
+use crate::machine::preemption::{Preemption, Stage, StopCause};
+use crate::member::{Alert, Report};
+use crate::protocol::{Reply, Request};
+use crate::signals::{self, IS_STOPPING};
+use crate::stall::StallDetector;
+use crate::threads::spawn;
+
+/// Exit code for [`Outcome::Preempted`]. HTCondor's examples use the same code for this.
+pub const EXIT_PREEMPTED: u8 = 85;
+/// Interval between status requests to page servers on this machine.
+const LOCAL_PERIOD: Duration = Duration::from_millis(100);
+/// Interval between status requests to page servers on other hosts. Each is a TLS handshake.
+const REMOTE_PERIOD: Duration = Duration::from_secs(1);
+/// Grace period for the coordinator, which may be in the middle of a computation.
+const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
+/// Time allowed for printing the output up to a final checkpoint and recording its position.
+const OUTPUT_GRACE: Duration = Duration::from_secs(5);
+
+/// How a run has ended.
+#[derive(Debug)]
+pub enum Outcome {
+    /// The program has ended.
+    Finished(app::Report),
+    /// The job was stopped by a signal, after a final checkpoint.
+    Preempted,
+    /// The job was stopped by a signal, without a final checkpoint.
+    Interrupted,
+}
+
+/// Runs `app` on a new cluster, or attaches to the cluster that already runs it, and then shuts
+/// that cluster down. Installs handlers for the [stop signals](signals).
+pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -> Result<Outcome> {
+    let (started_at, view) = (Instant::now(), View(RefCell::new(observer)));
+    // This precedes the signal handlers, so that a signal ends the wait for the data directory.
+    let local = config
+        .hosts
+        .is_none()
+        .then(|| Local::prepare(&config, &view));
+    let local = local.transpose()?;
+    let hosts = config.hosts.take().unwrap_or_default();
+    let mut remote = Connections::new(
+        hosts,
+        config.dir.as_deref(),
+        config.settings.failure_timeout,
+    )?;
+    let inputs = remote.inputs.clone();
+    signals::on_signals(signals::stop_signals(), move |signal| {
+        // The run's thread may be blocked on standard error.
+        IS_STOPPING.store(true, Ordering::Relaxed);
+        inputs(Input::Stop(match signal {
+            SIGINT => StopCause::Interrupt,
+            _ => StopCause::Signal,
+        }));
+    })?;
+    remote.connect()?;
+    let has_checkpoints = config.settings.recovery == Recovery::Checkpoint;
+    // After a shrinking recovery, failed stations are not expected to rejoin.
+    let expected = config.stations * u32::from(!config.settings.shrinks_on_failure);
+    let mut run = Run {
+        preemption: Preemption::new(has_checkpoints && config.dir.is_some()),
+        obstacles: Obstacles::default(),
+        stall: StallDetector::new(expected),
+        program: Program::default(),
+        config,
+        view,
+        remote,
+        started_at,
+    };
+    let result = run.drive(local.as_ref(), app);
+    run.view.emit(Instant::now(), Event::Stopping);
+    let result = run.conclude(result);
+    run.shut_down();
+    result
+}
+
+/// The state of [`run`].
+pub(crate) struct Run<'a> {
+    pub(crate) config: Config,
+    pub(crate) view: View<'a>,
+    pub(crate) remote: Connections,
+    pub(crate) stall: StallDetector,
+    started_at: Instant,
+    preemption: Preemption,
+    obstacles: Obstacles,
+    program: Program,
+}
+
+/// What is known about the program and its coordinator.
+#[derive(Default)]
+struct Program {
+    is_running: bool,
+    /// See [`Coordinator::should_stop`].
+    should_stop: Arc<AtomicBool>,
+    interrupt: Option<Interrupt>,
+    /// Number of finished units of work.
+    done: u64,
+    /// The latest status in which the job was computing.
+    status: Option<Box<Status>>,
+    result: Option<Result<app::Report>>,
+    /// The error that prevents the job's output from being written.
+    output_error: Option<AppError>,
+}
+
+impl Run<'_> {
+    /// Returns the program's report, or fails with [`Error::Interrupted`] once the run must stop.
+    fn drive(&mut self, local: Option<&Local>, app: Box<dyn App>) -> Result<app::Report> {
+        let (cluster, normal_period) = match local {
+            Some(local) => (self.start_local(local)?, LOCAL_PERIOD),
+            None => (startup::start(self)?, REMOTE_PERIOD),
+        };
+        let is_attachable = local.is_none() && self.config.dir.is_some();
+        let coordinator = Coordinator {
+            app,
+            cluster: cluster.clone(),
+            inputs: self.remote.inputs.clone(),
+            has_joined: false,
+            claim: is_attachable.then(|| Claim::new(self.remote.has_attached)),
+            resumption: self.remote.job.as_ref().and_then(|it| it.resumption()),
+            should_stop: Arc::clone(&self.program.should_stop),
+        };
+        coordinator.spawn()?;
+        self.program.is_running = true;
+        let (probe, mut period) = (self.probe(&cluster)?, Duration::ZERO);
+        loop {
+            self.request_final_checkpoint(&cluster)?;
+            let injection = self.view.0.borrow_mut().poll();
+            for (pid, fault) in injection.faults {
+                self.remote.hosts[0].send(Request::Inject(pid, fault));
+            }
+            let wanted = if injection.is_measuring {
+                FAST_PERIOD
+            } else {
+                normal_period
+            };
+            if std::mem::replace(&mut period, wanted) != wanted {
+                probe.poll_every(period);
+            }
+            let polled = self.poll(injection.next.unwrap_or(Duration::MAX));
+            if let Some(result) = self.program.result.take() {
+                return result;
+            }
+            self.report_stall(polled?);
+        }
+    }
+
+    /// Starts the only agent, and waits until its page servers are ready.
+    fn start_local(&mut self, local: &Local) -> Result<Cluster> {
+        let (job, site) = local.plan(&self.config)?;
+        let cluster = site.cluster.clone();
+        self.remote.start_local(job, site)?;
+        while !matches!(self.remote.hosts[0].answer, Some(Reply::Committed)) {
+            let now = self.poll(Duration::MAX)?;
+            self.report_stall(now);
+        }
+        Ok(cluster)
+    }
+
+    /// Starts a probe whose results reach [`stall`](Self::stall) and the observer.
+    pub(crate) fn probe(&self, cluster: &Cluster) -> Result<Probe> {
+        let inputs = self.remote.inputs.clone();
+        let report = move |at, status| inputs(Input::Status(at, status));
+        Ok(Probe::spawn(cluster.clone(), report)?)
+    }
+
+    /// Waits up to `wait` for inputs, handles them, and returns the time on the clock of the
+    /// connections. Fails if the run must stop.
+    pub(crate) fn poll(&mut self, wait: Duration) -> Result<Duration> {
+        let limit = self.config.timeout.unwrap_or(Duration::MAX);
+        let remaining = limit.saturating_sub(self.started_at.elapsed());
+        let polled = self.remote.poll(wait.min(remaining));
+        let now = self.remote.clock.now();
+        for (at, input) in std::mem::take(&mut self.remote.pending) {
+            self.handle(now, at, input);
+        }
+        polled?;
+        if self.preemption.should_stop(now) {
+            return Err(Error::Interrupted);
+        }
+        ensure!(
+            self.started_at.elapsed() < limit,
+            Timeout: "the run timed out after {}; raise --timeout, or use --dir to resume later",
+            format_duration(limit)
+        );
+        Ok(now)
+    }
+
+    fn handle(&mut self, now: Duration, at: Instant, input: Input) {
+        match input {
+            Input::Event(event) => {
+                if let Event::Member(member, _, Report::Started(_)) = event {
+                    self.obstacles.on_start(member);
+                }
+                self.view.emit(at, event);
+            }
+            Input::Alert(member, Alert::Blocked(obstacle, reason)) => {
+                let job = self.remote.job.as_ref();
+                let stations = job.map_or(self.config.stations as usize, |it| it.homes.len());
+                match self.obstacles.on_report(member, obstacle, stations) {
+                    Some(it) => {
+                        _ = self
+                            .program
+                            .result
+                            .get_or_insert(Err(Error::Blocked(it, reason)))
+                    }
+                    None => self
+                        .view
+                        .warning(format!("{member}: {}", obstacle.describe(&reason))),
+                }
+            }
+            Input::Alert(member, Alert::Signaled) => {
+                self.stop(now, StopCause::Reported(member.to_string()))
+            }
+            Input::Stop(cause) => self.stop(now, cause),
+            Input::Status(requested_at, Ok(status)) => {
+                // A signal to an untraced `srun` kills its step before a request can arrive.
+                if self.remote.config.is_slurm() && checkpoint_timings(&status).count() > 0 {
+                    self.program.status = Some(status.clone());
+                }
+                self.stall.on_status(now, (*status).clone());
+                self.view.emit(at, Event::Status(requested_at, status));
+            }
+            Input::Status(_, Err(error)) => self.stall.on_error(error.to_string()),
+            Input::Coordinator(event) => self.handle_coordinator(now, at, event),
+            Input::FinalCheckpoint(result) => self.preemption.on_checkpoint(result),
+            Input::Link(..) => unreachable!("the connections handle their links"),
+        }
+    }
+
+    fn handle_coordinator(&mut self, now: Duration, at: Instant, event: CoordinatorEvent) {
+        match event {
+            CoordinatorEvent::Joined(interrupt) => self.program.interrupt = Some(interrupt),
+            CoordinatorEvent::Message(text, _printed) => self.view.print(Level::Warnings, text),
+            CoordinatorEvent::SetUp(commit) if self.preemption.stage == Stage::Setup => {
+                // The job on the hosts matches this command, so this launcher may now stop it.
+                (self.remote.is_owner, self.preemption.stage) = (true, Stage::Work);
+                self.view.emit(at, Event::SetUp(commit));
+            }
+            CoordinatorEvent::SetUp(_) => {}
+            CoordinatorEvent::Progress(progress, commit) => {
+                self.program.done = progress.done;
+                self.obstacles.on_progress(progress.done);
+                self.view.emit(at, Event::Progress(progress, commit));
+                if progress.is_finished() {
+                    self.preemption.stage = Stage::Finish;
+                    self.view.emit(at, Event::WorkDone);
+                }
+            }
+            CoordinatorEvent::Displaced => self.remote.is_owner = false,
+            CoordinatorEvent::Finished(result) => {
+                self.program.is_running = false;
+                let can_save = self.preemption.is_resumable && self.preemption.stage == Stage::Work;
+                match result {
+                    Err(error @ AppError::File { .. }) if can_save => {
+                        self.program.output_error = Some(error);
+                        self.stop(now, StopCause::Output);
+                    }
+                    result => self.program.result = Some(result.or_else(explain)),
+                }
+            }
+        }
+    }
+
+    /// Stops the run, after a final checkpoint if it needs one.
+    fn stop(&mut self, now: Duration, cause: StopCause) {
+        if matches!(cause, StopCause::Reported(_)) && self.config.dir.is_none() {
+            return self.view.warning(format_args!(
+                "{cause}, but a job without --dir cannot be resumed; to end it, signal plurix run"
+            ));
+        }
+        IS_STOPPING.store(true, Ordering::Relaxed);
+        if self.preemption.on_stop(now, &cause) {
+            // Print this only after the request, because standard error may be a full pipe.
+            let text = format!("taking a final checkpoint; {cause}");
+            (self.remote.inputs)(Input::Event(Event::Message(Level::Failures, text)));
+        }
+    }
+
+    /// Starts a due final checkpoint in the background, so that failures are still handled.
+    fn request_final_checkpoint(&mut self, cluster: &Cluster) -> Result<()> {
+        if let Some(waited) = self.preemption.take_request(self.remote.clock.now()) {
+            self.remote.hold();
+            let (cluster, inputs) = (cluster.clone(), self.remote.inputs.clone());
+            let (earlier, timeout) = (
+                self.program.status.take(),
+                START_TIMEOUT.saturating_sub(waited),
+            );
+            spawn("plurix-preempt", move || {
+                let result = checkpoint::take(&cluster, timeout, earlier.as_deref());
+                inputs(Input::FinalCheckpoint(result));
+            })?;
+        }
+        Ok(())
+    }
+
+    fn report_stall(&mut self, now: Duration) {
+        match self.stall.check(now, self.program.done) {
+            // The coordinator is verifying the result.
+            _ if self.preemption.stage == Stage::Finish => {}
+            Some(report) if report.is_fault => self.view.warning(report.text),
+            Some(report) => self.view.print(Level::Progress, report.text),
+            None => {}
+        }
+    }
+
+    /// Reports whether a run that has ended with `result` has a final checkpoint.
+    fn conclude(&mut self, result: Result<app::Report>) -> Result<Outcome> {
+        let (preemption, view) = (&mut self.preemption, &self.view);
+        self.remote.is_owner |= matches!(result, Err(Error::Interrupted));
+        if preemption.since.is_some() && result.is_err() {
+            preemption.abandon(CheckpointError::JobFailed);
+        }
+        let loses_work = self.config.dir.is_some()
+            && self.config.settings.recovery != Recovery::Heap
+            && preemption.stage != Stage::Finish;
+        match &preemption.result {
+            Some(Ok(())) => view.print(Level::Failures, "the final checkpoint has committed"),
+            Some(Err(error)) if loses_work => view.warning(format_args!(
+                "there is no final checkpoint: {error}; the job will resume from its previous \
+                 checkpoint, or start over if it has none"
+            )),
+            _ => {}
+        }
+        match self.program.output_error.take() {
+            // A signal usually also closes the terminal, or ends the reader of a pipe.
+            Some(error) if preemption.signaled_at.is_some() => view.warning(error),
+            Some(error) => return Err(error.into()),
+            None => {}
+        }
+        match result {
+            Err(Error::Interrupted) if preemption.is_saved() => Ok(Outcome::Preempted),
+            Err(Error::Interrupted) => Ok(Outcome::Interrupted),
+            result => result.map(Outcome::Finished),
+        }
+    }
+
+    /// Stops the coordinator, and then the agents.
+    fn shut_down(&mut self) {
+        // An interrupt between printing output and recording its position would make the resumed
+        // run repeat that output, so first let the coordinator stop by itself.
+        self.program.should_stop.store(true, Ordering::Release);
+        if self.preemption.is_saved() {
+            self.await_coordinator(OUTPUT_GRACE);
+        } else if self.preemption.stage == Stage::Work {
+            self.await_coordinator(COORDINATOR_GRACE);
+        }
+        self.program.interrupt.iter().for_each(Interrupt::interrupt);
+        self.await_coordinator(COORDINATOR_GRACE);
+        let has_backup = self.config.settings.backup.is_some();
+        self.remote
+            .shut_down(has_backup, |at, event| self.view.emit(at, event));
+    }
+
+    /// Waits until the coordinator has ended, for up to `grace` or until another Ctrl-C.
+    fn await_coordinator(&mut self, grace: Duration) {
+        let mut deadline = Instant::now() + grace;
+        while self.program.is_running
+            && let Some(wait) = deadline.checked_duration_since(Instant::now())
+        {
+            // The run already has its result.
+            let _ = self.remote.poll(wait);
+            for (at, input) in self.remote.pending.drain(..) {
+                match input {
+                    Input::Coordinator(CoordinatorEvent::Finished(_)) => {
+                        self.program.is_running = false
+                    }
+                    Input::Stop(StopCause::Interrupt) => deadline = at,
+                    Input::Event(event) => self.view.emit(at, event),
+                    _ => {}
+                }
+            }
+        }
+    }
+}
+
+/// Adds context for the user to an error of the coordinator.
+fn explain(error: AppError) -> Result<app::Report> {
+    match &error {
+        AppError::Heap(heap) if matches!(heap.kind(), ErrorKind::ServerUnreachable { .. }) => {
+            Err(error).context("the page server did not recover")
+        }
+        _ => Err(error.into()),
+    }
+}
