@@ -29,7 +29,7 @@ mod tests {
     #[test]
     fn research_crates_are_confined_to_one_folder() {
         for (path, count) in [("station.rs", 1), ("research/demo.rs", 0)] {
-            let file = (&format!("{SOURCES}{path}"), "use plurix_apps::App;");
+            let file = (&*format!("{SOURCES}{path}"), "use plurix_apps::App;");
             assert_eq!(check(&Repository::from_files([file])).len(), count);
         }
     }

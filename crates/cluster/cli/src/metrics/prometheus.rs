@@ -1,6 +1,7 @@
 //! Encodes a page server's status in the Prometheus text exposition format 0.0.4.
 
 use std::fmt;
+use std::sync::Arc;
 
 use plurix::{
     CheckpointStatus, LatencyHistogram, ServerStatus, ShardStatus, StationStats, StationStatus,
@@ -137,7 +138,7 @@ const COPIES: Metrics<u64> = metrics! { |it|
 };
 
 /// Encodes the metrics of a page server and its stations.
-pub(super) fn encode(status: Status, backups: BackupStatus) -> String {
+pub(super) fn encode(status: Arc<Status>, backups: BackupStatus) -> String {
     let (mut registry, mut text) = (Registry::default(), String::new());
     registry.register_collector(Box::new(Snapshot(status, backups)));
     prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
@@ -145,7 +146,7 @@ pub(super) fn encode(status: Status, backups: BackupStatus) -> String {
 }
 
 #[derive(Debug)]
-struct Snapshot(Status, BackupStatus);
+struct Snapshot(Arc<Status>, BackupStatus);
 
 impl Collector for Snapshot {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> fmt::Result {
@@ -154,7 +155,7 @@ impl Collector for Snapshot {
         let help = "Cluster id and durability level.";
         out.encode_descriptor("plurix", help, None, MetricType::Info)?
             .encode_info(&[("cluster", cluster), ("durability", durability)])?;
-        unlabeled(out, SERVER, Some(status))?;
+        unlabeled(out, SERVER, Some(&**status))?;
         unlabeled(out, CHECKPOINT, status.checkpoint.as_ref())?;
         unlabeled(out, BACKUPS, Some(backups))?;
         unlabeled(out, NEWEST_BACKUP, backups.newest.as_ref())?;
@@ -250,7 +251,7 @@ mod tests {
             newest: Some(Default::default()),
             ..BackupStatus::default()
         };
-        let text = encode(status, backups);
+        let text = encode(status.into(), backups);
         let (mut family, mut buckets) = (String::new(), Vec::new());
         for line in text.lines() {
             if let Some(help) = line.strip_prefix("# HELP ") {
