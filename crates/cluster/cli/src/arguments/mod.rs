@@ -3,7 +3,8 @@
 mod help;
 mod job;
 pub(crate) mod man_and_completions;
-#[cfg(all(test, feature = "research"))]
+#[cfg(test)]
+#[cfg(feature = "research")]
 mod reference;
 
 use std::any::TypeId;

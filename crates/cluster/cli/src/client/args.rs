@@ -55,11 +55,6 @@ impl ConnectArgs {
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
         self.security.load_credentials()
     }
-
-    /// Requests the page server's status.
-    pub(crate) fn status(&self) -> anyhow::Result<plurix::Status> {
-        Ok(plurix::status(&self.address, self.credentials()?)?)
-    }
 }
 
 impl SecurityArgs {
