@@ -146,12 +146,15 @@ fn job_survives_being_copied_and_losing_files_that_it_has_moved_to_scratch_space
 
 #[test]
 fn old_path_is_only_used_if_it_safely_leads_to_the_job() {
-    for options in ["--", "--always-distribute --stations 2 --"] {
-        let Some(mut job) = Job::new("reader.c", "job", "reader $PWD/input") else {
+    for (options, line) in [
+        ("--", "reader link"),
+        ("--always-distribute --stations 2 --", "reader $PWD/input"),
+    ] {
+        let Some(mut job) = Job::new("reader.c", "job", line) else {
             return;
         };
         job.script = job.script.replace("-- ", &format!("{options} "));
-        job.change("echo mine >input");
+        job.change("echo mine >input; ln -s $PWD/input link");
         let mut run = job.run("next");
         run.wait_for_log("point 1");
         run.wait_for_checkpoint();
@@ -175,9 +178,9 @@ fn old_path_is_only_used_if_it_safely_leads_to_the_job() {
 
 #[test]
 fn staged_files_move_with_the_job_but_others_may_change_them() {
-    for (change, text, missing) in [
-        ("rm -r ../tmp", "old\n", "tmp/huge;"),
-        ("rm -r other; echo new >in/a", "new\n", "tmp/other;"),
+    for (change, text) in [
+        ("rm -r ../tmp", "old\n"),
+        ("rm -r other; echo new >in/a", "new\n"),
     ] {
         let Some(job) = Job::new("reader.c", "job", "reader $TMPDIR/link") else {
             return;
@@ -186,10 +189,28 @@ fn staged_files_move_with_the_job_but_others_may_change_them() {
         job.change("truncate -s 257M ../node/tmp/huge");
         job.start_and_kill();
         job.change(&format!("cd ../node/tmp; {change}"));
-        let outcome = job.finish();
-        outcome.assert_fails(0, missing);
-        assert_eq!(outcome.text(), text);
+        assert_eq!(job.finish().text(), text);
     }
+}
+
+#[test]
+fn lost_staged_files_stop_a_program_that_uses_them() {
+    let Some(job) = Job::new("reader.c", "job", "reader /dev/null ./next") else {
+        return;
+    };
+    job.change("cd ../node/tmp; mkdir in; seq 1000 | xargs touch; >in/a; truncate -s 257M huge");
+    job.start_and_kill();
+    job.change("rm -r ../node/tmp/*; mkdir ../node/tmp/in; >next; chmod +x next; >../2");
+    for (script, text) in [
+        ("#!$(realpath ../node)/tmp/huge", "tmp/huge is missing"),
+        ("cat ../node/tmp/in/a", "in/a is missing"),
+        ("ls ../node/tmp/in", "tmp/in is incomplete"),
+    ] {
+        job.change(&format!("echo \"{script}\" >next"));
+        job.assert_refuses(text);
+    }
+    job.change("touch plurix-accept-changes");
+    job.finish();
 }
 
 #[test]

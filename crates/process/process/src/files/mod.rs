@@ -21,6 +21,7 @@ mod groups;
 mod inventory;
 mod listings;
 mod location;
+mod lookups;
 mod mapped;
 mod names;
 mod nfs;
@@ -223,6 +224,8 @@ pub struct Files {
     root_path: Option<PathBuf>,
     /// The [former paths](former_paths) of `root`.
     former_paths: Vec<PathBuf>,
+    /// The files that were in `TMPDIR` at the job's start, and were missing at the restore.
+    lost: inventory::Names,
     /// The [anchor](scratch) of each inode that also has a name in scratch space.
     anchors: BTreeMap<u64, Location>,
     last_write: Instant,
@@ -281,6 +284,7 @@ impl Files {
         Self {
             root_path: root.path(),
             former_paths: Vec::new(),
+            lost: Default::default(),
             anchors: BTreeMap::new(),
             last_write: Instant::now(),
             inventory: SharedInventory::new(root.clone()),

@@ -481,6 +481,7 @@ impl Files {
     /// Updates the locations of the file or directory `entry`, which has moved.
     fn on_renamed(&mut self, entry: &Entry, from: &Location, to: &Location) {
         self.changes.on_renamed(from, to);
+        self.lost.on_rename(from, to);
         let replays = self
             .replays
             .values_mut()

@@ -31,7 +31,7 @@ impl Process {
         self.observed.memory.has_flags |= is_program
             && call.number == libc::SYS_mmap
             && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
-        self.files.link_paths(host, tracee, &call)?;
+        self.files.check_paths(host, tracee, &call)?;
         let outcome = match call.number {
             _ if !call.is_64_bit() => {
                 self.files.warn_unlogged(host, "runs 32-bit code");

@@ -131,6 +131,7 @@ impl Inventory {
     }
 
     fn rename(&mut self, from: &Location, to: &Location) {
+        self.catalog.unlisted.on_rename(from, to);
         let entries = &mut self.catalog.entries;
         let mut moved: Vec<_> = entries
             .extract_if(from.descendants(), |_, _| true)

@@ -39,6 +39,7 @@ pub(super) use marker::Marker;
 pub(crate) use numbers::InodeNumbers;
 pub(super) use places::Places;
 pub(super) use recreate::{Relocation, remove_mounted_directories};
+pub(super) use staged::Names;
 use stored::Stored;
 pub(super) use verify::Recovery;
 
@@ -203,8 +204,8 @@ pub(super) struct Catalog {
     abandoned: recreate::Abandoned,
     /// Whether scratch files have been re-created.
     has_moved: bool,
-    /// The first of the [staged] files for which `entries` had no room.
-    unlisted: Option<Location>,
+    /// The [staged] files that are not in `entries`.
+    unlisted: Names,
     /// Number of addresses that have been assigned to the contents of files.
     allocated: u64,
     numbers: InodeNumbers,

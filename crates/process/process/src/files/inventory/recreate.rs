@@ -402,9 +402,11 @@ impl Recovery {
             (entry.stored, entry.is_touched) = (None, true);
         }
         if self.accepts_changes {
+            self.catalog.unlisted.take_missing(root);
             let path = root.resolve(&Location::default()).join(OVERRIDE);
             fs::remove_file(path).context(format_args!("remove {OVERRIDE}"))?;
         }
+        files.lost = self.catalog.unlisted.clone().take_missing(root);
         self.catalog.numbers = InodeNumbers::new(saved, &self.catalog);
         files.numbers = self.catalog.numbers.clone();
         files.inventory.lock().catalog = self.catalog;

@@ -1,15 +1,93 @@
 //! *Staged* files: those that are in the user's own `TMPDIR` when the job starts. They may be its
-//! inputs, so they move with it. They may also belong to other jobs, so they are never checked.
+//! inputs, so they move with it. They may also belong to other jobs, so their contents are not
+//! checked, and a missing one stops the job only when the program looks for it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::{fs, path::Path};
 
+use serde::{Deserialize, Serialize};
+
+use super::verify::OVERRIDE;
 use super::{Entry, Inventory, Recovery, Role, Status, Usage, is_own};
-use crate::files::{Root, location::has_name_prefix};
+use crate::error::{Error, Result};
+use crate::files::{Files, Location, Root, location::has_name_prefix};
 use crate::tracer::Host;
 
 const FILES_MAX: usize = 1000;
 pub(super) const BYTES_MAX: u64 = 256 << 20;
+/// Maximum number of files whose loss is noticed. It bounds the delay of the job's start.
+const NAMES_MAX: usize = 200_000;
+
+/// A compact set of files: the checksums of their names, by directory.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(in crate::files) struct Names(BTreeMap<Location, BTreeSet<u32>>);
+
+fn checksum(file: &Path) -> u32 {
+    crc32fast::hash(file.file_name().unwrap_or_default().as_encoded_bytes())
+}
+
+fn parent(file: &Location) -> Location {
+    file.ancestors().nth(1).unwrap_or_default()
+}
+
+impl Names {
+    pub(in crate::files) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn insert(&mut self, file: &Location) {
+        let names = self.0.entry(parent(file)).or_default();
+        names.insert(checksum(file.path()));
+    }
+
+    /// Removes `from`, which the program has renamed or deleted, and moves the files below it.
+    pub(in crate::files) fn on_rename(&mut self, from: &Location, to: &Location) {
+        if let Some(names) = self.0.get_mut(&parent(from)) {
+            names.remove(&checksum(from.path()));
+        }
+        let below = Vec::from_iter(self.0.extract_if(from.descendants(), |_, _| true));
+        for (mut directory, names) in below.into_iter().chain(self.0.remove_entry(from)) {
+            directory.on_rename(from, to);
+            self.0.insert(directory, names);
+        }
+    }
+
+    /// Removes and returns the files that do not exist.
+    pub(super) fn take_missing(&mut self, root: &Root) -> Self {
+        let missing = self.0.iter_mut().map(|(directory, names)| {
+            let entries = fs::read_dir(root.resolve(directory)).into_iter().flatten();
+            let present = BTreeSet::from_iter(entries.flatten().map(|it| checksum(&it.path())));
+            let missing = names.extract_if(.., |it| !present.contains(it));
+            (directory.clone(), BTreeSet::from_iter(missing))
+        });
+        Self(missing.filter(|it| !it.1.is_empty()).collect())
+    }
+}
+
+impl Files {
+    /// Fails if `entry` is a lost staged file.
+    pub(in crate::files) fn check_staged(&self, entry: &Path) -> Result<()> {
+        let names = self.lost.0.get(&parent(&self.root.locate(entry)));
+        if names.is_some_and(|it| it.contains(&checksum(entry))) && Status::at(entry).is_none() {
+            return Err(refusal(entry, "is missing"));
+        }
+        Ok(())
+    }
+
+    /// Fails if `directory` has lost staged files.
+    pub(in crate::files) fn check_listing(&self, directory: &Path) -> Result<()> {
+        let names = self.lost.0.get(&self.root.locate(directory));
+        names.map_or(Ok(()), |_| Err(refusal(directory, "is incomplete")))
+    }
+}
+
+fn refusal(path: &Path, problem: &str) -> Error {
+    Error::Incompatible(format!(
+        "{} {problem}, and the program uses it; put back what was in TMPDIR at the job's start, \
+         or create the file {OVERRIDE} in the working directory to continue without it",
+        path.display()
+    ))
+}
 
 impl Entry {
     pub(super) fn is_only_staged(&self) -> bool {
@@ -31,24 +109,30 @@ impl Inventory {
         let mut pending = VecDeque::from(catalog.places.named.clone());
         pending.retain(|it| it.path().has_root() && !job.starts_with(it.path()));
         pending.retain(|it| !catalog.places.standard.contains(it));
-        while let Some(file) = pending.pop_front() {
+        for _ in 0..NAMES_MAX {
+            let Some(file) = pending.pop_front() else {
+                break;
+            };
+            let is_directory = Status::at(file.path()).is_some_and(|it| it.kind() == libc::S_IFDIR);
             if !is_own(file.path()) || is_internal(file.path()) {
                 continue;
             } else if catalog.entries.len() > FILES_MAX {
-                catalog.unlisted = Some(file);
-                break;
+                catalog.unlisted.insert(&file);
+            } else {
+                let entry = catalog.entries.entry(file.clone()).or_default();
+                entry.is_staged = true;
+                entry.is_touched = !entry.refresh(&self.root, &catalog.places, &file);
+                if is_directory {
+                    entry.role = Role::Parent;
+                }
             }
-            let entry = catalog.entries.entry(file.clone()).or_default();
-            entry.is_staged = true;
-            entry.is_touched = !entry.refresh(&self.root, &catalog.places, &file);
-            if entry.status.kind() == libc::S_IFDIR {
-                entry.role = Role::Parent;
+            if is_directory {
                 let children = fs::read_dir(file.path()).into_iter().flatten().flatten();
                 pending.extend(children.map(|it| file.child(&it.file_name())));
             }
         }
         let sizes = catalog.entries.values().map(|it| it.status.size);
-        if catalog.unlisted.is_some() || sizes.fold(0, u64::saturating_add) > BYTES_MAX {
+        if !catalog.unlisted.is_empty() || sizes.fold(0, u64::saturating_add) > BYTES_MAX {
             host.warn(format!(
                 "TMPDIR has more than {FILES_MAX} files or {} MiB, and checkpoints omit the rest; \
                  keep such inputs on a file system that all hosts share",
@@ -59,16 +143,14 @@ impl Inventory {
 }
 
 impl Recovery {
-    /// Reports and forgets the missing staged files that are not stored, or that another process
-    /// has deleted from an intact `TMPDIR`.
-    pub(super) fn forget_staged(&mut self, root: &Root, host: &mut dyn Host) {
+    /// Retains only the names of the missing staged files that are not stored, or that another
+    /// process has deleted from an intact `TMPDIR`.
+    pub(super) fn forget_staged(&mut self, root: &Root) {
         let mut intact = self.catalog.places.named.clone();
         intact.retain(|it| {
             let both = Status::at(&root.resolve(it)).zip(self.catalog.entries.get(it));
             both.is_some_and(|(now, then)| now.id.is_same_inode(then.status.id))
         });
-        let unlisted = (self.catalog.unlisted.iter()).filter(|it| !it.path().exists());
-        let mut lost = Vec::from_iter(unlisted.map(|it| root.describe(it) + " and later files"));
         for file in Vec::from_iter(self.catalog.entries.keys().rev().cloned()) {
             let (entries, entry) = (&self.catalog.entries, &self.catalog.entries[&file]);
             if entry.is_only_staged()
@@ -78,16 +160,8 @@ impl Recovery {
                 && !self.is_moved(&file)
             {
                 self.catalog.entries.remove(&file);
-                lost.push(root.describe(&file));
+                self.catalog.unlisted.insert(&file);
             }
-        }
-        if let Some(names) = lost.chunks(10).next() {
-            host.warn(format!(
-                "at least {} file(s) that were in TMPDIR at the job's start are missing: {}; if \
-                 the program needs them, stop the job and put them back",
-                lost.len(),
-                names.join(", ")
-            ));
         }
     }
 }

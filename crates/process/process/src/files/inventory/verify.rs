@@ -189,7 +189,7 @@ impl Recovery {
         if Marker::read(root).0 > Some(root.history.log_end) && !self.accepts_changes {
             return Err(self.older_heap(root));
         }
-        self.forget_staged(root, host);
+        self.forget_staged(root);
         self.prepare_directories(root)?;
         self.warn_of_foreign_directories(root, host);
         let is_known = |it| self.catalog.entries.contains_key(it) || self.is_moved(it);

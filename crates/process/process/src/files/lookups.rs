@@ -1,0 +1,108 @@
+//! Checks the paths that a restored program uses, if some may no longer lead to the same files.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use libc::*;
+
+use super::Files;
+use super::names::{LINKS_MAX, translate};
+use crate::error::Result;
+use crate::sys::ptrace::Syscall;
+use crate::tracer::{Host, Tracee};
+
+/// The indexes of a directory argument and a path argument, and the calls that have them.
+#[rustfmt::skip]
+const CALLS: &[(Option<usize>, usize, &[c_long])] = &[
+    (None, 0, &[
+        SYS_open, SYS_creat, SYS_stat, SYS_lstat, SYS_statfs, SYS_access, SYS_chdir, SYS_execve,
+        SYS_mkdir, SYS_mknod, SYS_rename, SYS_unlink, SYS_rmdir, SYS_readlink, SYS_link, SYS_chmod,
+        SYS_symlink, SYS_symlinkat, SYS_truncate, SYS_chown, SYS_lchown, SYS_setxattr,
+        SYS_getxattr, SYS_utime, SYS_utimes,
+    ]),
+    (None, 1, &[SYS_rename, SYS_link, SYS_symlink]),
+    (Some(0), 1, &[
+        SYS_openat, SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_faccessat2, SYS_execveat,
+        SYS_mkdirat, SYS_mknodat, SYS_renameat, SYS_renameat2, SYS_unlinkat, SYS_readlinkat,
+        SYS_linkat, SYS_fchmodat, SYS_fchownat, SYS_utimensat,
+    ]),
+    (Some(1), 2, &[SYS_symlinkat]),
+    (Some(2), 3, &[SYS_renameat, SYS_renameat2, SYS_linkat]),
+];
+
+impl Files {
+    fn checks_paths(&self) -> bool {
+        !self.former_paths.is_empty() || !self.lost.is_empty()
+    }
+
+    /// Returns the system calls that [`check_paths`](Self::check_paths) must see.
+    pub(crate) fn path_calls(&self) -> impl Iterator<Item = &c_long> {
+        (CALLS.iter().flat_map(|it| it.2)).filter(|_| self.checks_paths())
+    }
+
+    /// Checks the paths that `call` uses. The call must not proceed after an error.
+    pub(crate) fn check_paths(
+        &self,
+        host: &mut dyn Host,
+        by: Tracee,
+        call: &Syscall,
+    ) -> Result<()> {
+        if !self.checks_paths() {
+            return Ok(());
+        }
+        let calls = CALLS.iter().filter(|it| it.2.contains(&call.number));
+        let paths = calls.filter_map(|(directory, path, _)| {
+            let directory = directory.map_or(AT_FDCWD as u64, |it| call.arguments[it]);
+            translate(by, directory, call.arguments[*path])
+        });
+        for path in paths {
+            self.check_path(host, &path)?;
+            if matches!(call.number, SYS_execve | SYS_execveat) {
+                interpreter(&path).map_or(Ok(()), |it| self.check_path(host, &it))?;
+            }
+        }
+        if matches!(call.number, SYS_getdents | SYS_getdents64) {
+            let link = format!("/proc/{}/fd/{}", by.tid, call.arguments[0] as c_int);
+            fs::read_link(link).map_or(Ok(()), |it| self.check_listing(&it))?;
+        }
+        Ok(())
+    }
+
+    fn check_path(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
+        self.link_former_paths(host, path)?;
+        lookups(path).try_for_each(|(entry, _)| self.check_staged(&entry))
+    }
+}
+
+/// Resolves an absolute `path` as the kernel does. Yields each directory entry before following it,
+/// together with the part of the path that remains.
+pub(super) fn lookups(path: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+    let (mut entry, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0..LINKS_MAX);
+    std::iter::from_fn(move || {
+        if let Ok(target) = fs::read_link(&entry) {
+            links.next()?;
+            entry.pop();
+            rest = target.join(&rest);
+        }
+        let mut names = rest.iter();
+        match names.next()? {
+            name if name == ".." => _ = entry.pop(),
+            name if name == "." => {}
+            name => entry.push(name),
+        }
+        rest = names.as_path().to_owned();
+        Some((entry.clone(), rest.clone()))
+    })
+}
+
+/// Returns the path in the `#!` line of a script.
+fn interpreter(script: &Path) -> Option<PathBuf> {
+    let mut head = [0; 256];
+    let mut file = script.is_file().then(|| File::open(script))?.ok()?;
+    let count = file.read(&mut head).ok()?;
+    let line = head[..count].strip_prefix(b"#!")?.trim_ascii_start();
+    Some(OsStr::from_bytes(line.split(u8::is_ascii_whitespace).next()?).into())
+}
