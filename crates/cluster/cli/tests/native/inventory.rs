@@ -239,7 +239,8 @@ fn changes_that_cannot_be_undone_or_ruled_out_are_refused() {
     job.assert_refuses("tmp/link: it is missing");
     job.change("ln ../log ../node/tmp/link; touch -r huge ../time");
     job.change("echo | dd conv=notrunc bs=1 seek=300000 of=huge; touch -r ../time huge");
-    job.assert_refuses("huge: its timestamps");
+    job.change("chmod +x huge");
+    job.assert_refuses("huge: its contents");
 }
 
 #[test]
@@ -278,7 +279,7 @@ fn temporary_directory_of_an_earlier_allocation_is_replaced() {
 
 #[test]
 fn changed_files_are_refused_until_they_are_put_back() {
-    let cases = "counter large rotate append";
+    let cases = "counter large rotate append publish";
     let Some(job) = Job::new("files.c", "job", &format!("files {cases} 9<input")) else {
         return;
     };
@@ -293,6 +294,7 @@ fn changed_files_are_refused_until_they_are_put_back() {
         ),
         ("counter", &format!("{overwrite} seek=50")),
         ("out.25", overwrite),
+        ("published", overwrite),
         ("out.50", "rm $f"),
         ("log", ": >$f"),
     ] {

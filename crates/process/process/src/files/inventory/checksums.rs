@@ -12,7 +12,7 @@ use crate::RangeSet;
 
 const BLOCK_BYTES: u64 = 256 << 10;
 /// A file with more blocks is sampled at regular intervals.
-const BLOCKS_MAX: u64 = 1024;
+const BLOCKS_MAX: u64 = 1 << 16;
 /// A file in which the program has written more separate ranges counts as its own entirely.
 const RANGES_MAX: usize = 4096;
 
@@ -58,6 +58,16 @@ impl Checksums {
         last.map_or(size, |it| it.end)
     }
 
+    /// Returns whether all bytes that the program has written below `size` have a checksum.
+    pub(super) fn covers_own(&self, size: u64) -> bool {
+        let covered = self.blocks.keys().map(|it| block(*it, size)).collect();
+        self.own
+            .difference(&covered)
+            .within(0..size)
+            .next()
+            .is_none()
+    }
+
     pub(super) fn add_own(&mut self, written: &Written) {
         self.is_log |= written.is_log;
         let mut own = self.own.union(&written.bytes);
@@ -81,6 +91,8 @@ impl Checksums {
         self.blocks.retain(|index, _| index % stride == 0);
         let mut missing: Vec<_> = (0..count).step_by(stride as usize).collect();
         missing.retain(|it| !self.blocks.contains_key(it));
+        // If the budget does not suffice, the checksums are spread evenly over the file.
+        missing.sort_unstable_by_key(|it| it.reverse_bits());
         // A large file gets at least one sample, so that its replacement is noticed.
         let needs_sample = count > 1 && self.blocks.is_empty();
         if missing.is_empty() || (*budget == 0 && !needs_sample) {
@@ -135,4 +147,21 @@ impl Checksums {
 
 fn block(index: u64, size: u64) -> Range<u64> {
     index * BLOCK_BYTES..size.min((index + 1) * BLOCK_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successive_updates_cover_what_the_program_has_written() {
+        let (mut checksums, size) = (Checksums::default(), 4 * BLOCK_BYTES);
+        checksums.own.insert(0..BLOCK_BYTES + 1);
+        for is_covered in [false, false, true] {
+            checksums
+                .update(|| File::open("/dev/zero"), size, &mut 1)
+                .unwrap();
+            assert_eq!(checksums.covers_own(size), is_covered);
+        }
+    }
 }

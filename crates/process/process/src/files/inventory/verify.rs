@@ -334,17 +334,18 @@ impl Recovery {
 
     /// Returns whether the timestamps of a file show no write by another process.
     fn explains_times(&self, then: Status, now: Status, logged: Option<&Logged>) -> bool {
+        // Unlike the modification time, the status change time cannot be set back.
+        let changed = then.changed.and(now.changed).filter(|_| {
+            now.id.is_same_inode(then.id) && (now.mode, now.links) == (then.mode, then.links)
+        });
         if let Some(logged) = logged {
             let time = now.modified.unwrap_or(UNIX_EPOCH);
             let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-            return self.last_write.is_none_or(|it| time.as_secs() as i64 <= it)
-                || logged.restores(0..then.size);
+            let time = changed.map_or(time.as_secs() as i64, |[seconds, _]| seconds);
+            return self.last_write.is_none_or(|it| time <= it) || logged.restores(0..then.size);
         }
         now.modified == then.modified
-            && (then.changed.is_none()
-                || self.recorded.contains(&then.id.inode)
-                || !now.id.is_same_inode(then.id)
-                || (now.mode, now.links) != (then.mode, then.links))
+            && (changed.is_none() || self.recorded.contains(&then.id.inode))
     }
 
     /// Decides about a file that exists with the status `now`.
@@ -394,8 +395,11 @@ impl Recovery {
         };
         let has_grown = now.size > then.size.max(logged.map_or(0, |it| it.size_max));
         let can_substitute = entry.is_system(file) && entry.stored.is_some() && logged.is_none();
-        // Other processes may be sharing the file if the program cannot read it, or within one run.
-        let may_be_shared = entry.access == libc::S_IWUSR || host.log_generation().is_none();
+        // Other processes may be sharing the file within one run, or if the program does not read
+        // their data and its own is known to be intact.
+        let is_output = entry.access == libc::S_IWUSR || entry.checksums.is_log;
+        let may_be_shared =
+            host.log_generation().is_none() || (is_output && entry.checksums.covers_own(then.size));
         Ok(match likeness {
             _ if can_substitute && (likeness != Likeness::Equal || has_grown) => {
                 Verdict::Substitute
@@ -415,7 +419,7 @@ impl Recovery {
             Likeness::OwnPartsEqual if may_be_shared => Verdict::Warn,
             Likeness::OwnPartsEqual => Verdict::Refuse("another process has changed it"),
             Likeness::SamplesEqual if !self.explains_times(then, now, logged) => {
-                match has_grown && entry.checksums.is_log {
+                match has_grown && entry.checksums.is_log && may_be_shared {
                     true => Verdict::Warn,
                     false => Verdict::Refuse("its timestamps have changed since the checkpoint"),
                 }
@@ -472,4 +476,25 @@ fn read_rolled_back(
         }
     }
     Ok(block)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restoring_the_modification_time_does_not_hide_a_change() {
+        let [then, early, late] = [0, 5, 20].map(|seconds| Status {
+            size: 1,
+            changed: Some([seconds, 0]),
+            ..Status::default()
+        });
+        let recovery = Recovery {
+            last_write: Some(10),
+            ..Recovery::default()
+        };
+        assert!(recovery.explains_times(then, early, Some(&Logged::default())));
+        assert!(!recovery.explains_times(then, late, Some(&Logged::default())));
+        assert!(!recovery.explains_times(then, early, None));
+    }
 }
