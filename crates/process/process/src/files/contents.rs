@@ -35,7 +35,7 @@ const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 /// more than it needs. The program may use this *slack* for `SLACK_PERIOD`.
 const EXACT_CLAIMS: u32 = 256;
 const SLACK_GAP: Duration = Duration::from_millis(1);
-const SLACK_PERIOD: Duration = Duration::from_secs(1);
+const SLACK_PERIOD: Duration = Duration::from_millis(100);
 /// Number of bytes by which an append is searched for.
 const HEAD_BYTES: usize = 32;
 
@@ -339,14 +339,11 @@ impl Files {
         self.changes.on_dirty(id, range.start.min(size)..range.end);
         self.sync_name(Some(id))?;
         self.renew_window(host, target.metadata)?;
-        if let Some(changed) = self.changed.get_mut(&id)
-            && let Some(time) = changed.slack
-            && (size > changed.end || time.elapsed() > SLACK_PERIOD)
-        {
-            (changed.claimed, changed.slack) = (changed.end, None);
-            let (file, change) = (changed.location.clone(), changed.extension(None));
-            self.log(host, &file, Some(id), change)?;
-        }
+        let is_overgrown = self
+            .changed
+            .get(&id)
+            .is_some_and(|it| it.has_slack && size > it.end);
+        self.release_slack(host, is_overgrown)?;
         if self.changed.get(&id).is_some_and(|it| size > it.claimed) {
             self.shared.insert(id);
         }
@@ -368,6 +365,31 @@ impl Files {
             self.changed.insert(id, Changed::new(location, size, false));
         }
         Ok(self.changed.get_mut(&id))
+    }
+
+    /// Returns the time until [`release_slack`](Self::release_slack) is due.
+    pub(crate) fn slack_delay(&self) -> Option<Duration> {
+        Some(SLACK_PERIOD.saturating_sub(self.slack_since?.elapsed()))
+    }
+
+    /// Logs the exact sizes of the files with slack, if that is due or `is_forced`. Until then, a
+    /// rollback may take another process's append for the program's data.
+    pub(crate) fn release_slack(&mut self, host: &mut dyn Host, is_forced: bool) -> Result<()> {
+        if self
+            .slack_delay()
+            .is_some_and(|it| is_forced || it.is_zero())
+        {
+            self.slack_since = None;
+            let files = self.changed.iter_mut().filter(|it| it.1.has_slack);
+            let records = Vec::from_iter(files.map(|(id, it)| {
+                (it.claimed, it.has_slack) = (it.end, false);
+                (*id, it.location.clone(), it.extension(None))
+            }));
+            for (id, file, change) in records {
+                self.log(host, &file, Some(id), change)?;
+            }
+        }
+        Ok(())
     }
 
     /// Logs that the bytes in `range` are about to be overwritten or added.
@@ -409,11 +431,12 @@ impl Files {
             changed.claims += 1;
             let has_slack = is_fast && changed.claims > EXACT_CLAIMS;
             let slack = if has_slack { (range.end - from) / 4 } else { 0 };
-            changed.slack = has_slack.then(Instant::now);
+            changed.has_slack = has_slack;
             let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
             let deadline = has_slack.then(|| now.max(target.metadata.mtime()) + MARGIN_SECONDS);
             changed.claimed = range.end.saturating_add(slack);
             let change = changed.extension(deadline);
+            self.slack_since = self.slack_since.or(has_slack.then(Instant::now));
             self.log(host, &location, Some(target.id), change)?;
         }
         let reserve = reserve.map(|it| (it, Purpose::Reserve));
@@ -478,7 +501,7 @@ impl Changed {
             claimed: size,
             claims: 0,
             end: size,
-            slack: None,
+            has_slack: false,
             saved: RangeSet::default(),
             reserved: RangeSet::default(),
             overwrites: BTreeMap::new(),

@@ -190,8 +190,8 @@ struct Changed {
     claims: u32,
     /// The part of `claimed` that the program has used.
     end: u64,
-    /// When `claimed` was raised, if it has slack.
-    slack: Option<Instant>,
+    /// Whether `claimed` was raised further than necessary.
+    has_slack: bool,
     /// The bytes whose old contents are in the log.
     saved: RangeSet,
     /// The bytes that have a [reserve](durability) copy.
@@ -229,6 +229,8 @@ pub struct Files {
     /// The [anchor](scratch) of each inode that also has a name in scratch space.
     anchors: BTreeMap<u64, Location>,
     last_write: Instant,
+    /// When the oldest unreleased slack was claimed.
+    slack_since: Option<Instant>,
     /// The position that follows the last record.
     log_position: u64,
     /// The position at which this execution of the program has started.
@@ -287,6 +289,7 @@ impl Files {
             lost: Default::default(),
             anchors: BTreeMap::new(),
             last_write: Instant::now(),
+            slack_since: None,
             inventory: SharedInventory::new(root.clone()),
             root,
             log_position: 0,

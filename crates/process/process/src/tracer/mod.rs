@@ -254,6 +254,7 @@ impl Process {
                 }
                 None => false,
             };
+            self.files.release_slack(host, self.has_ended())?;
             if (!has_event || handled % EVENTS_PER_POLL == 0) && self.poll(wake, !has_event)? {
                 break;
             }
@@ -276,6 +277,7 @@ impl Process {
         ];
         let limit = self.home.as_ref().and_then(|it| it.retry_delay());
         let limit = limit.or(self.report_orphans_at.map(|_| ORPHAN_GRACE));
+        let limit = limit.into_iter().chain(self.files.slack_delay()).min();
         let limit = limit.and_then(|it| it.try_into().ok());
         let timeout = (!should_block).then(Default::default).or(limit);
         rustix::io::retry_on_intr(|| poll(&mut fds, timeout.as_ref())).context("poll")?;

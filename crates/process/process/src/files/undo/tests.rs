@@ -167,6 +167,29 @@ fn foreign_data_in_slack_or_in_a_reused_inode_is_preserved() {
 }
 
 #[test]
+fn append_after_a_burst_of_writes_survives() {
+    let (directory, mut log) = (directory(), Log::default());
+    let (mut files, path) = (
+        Files::new(root(directory.path())),
+        directory.path().join("b"),
+    );
+    let (file, mut size) = (File::create(&path).unwrap(), 0);
+    while files.slack_delay().is_none() {
+        let metadata = file.metadata().unwrap();
+        let target = Target::new(&file, &metadata).unwrap();
+        files
+            .before_write(&mut log, &target, size..size + 1)
+            .unwrap();
+        size += file.write_at(b"x", size).unwrap() as u64;
+    }
+    file.write_all_at(b"foreign", size).unwrap();
+    std::thread::sleep(files.slack_delay().unwrap());
+    files.release_slack(&mut log, false).unwrap();
+    Files::roll_back(root(directory.path()), &mut log, None, &[]).unwrap();
+    assert!(fs::read(path).unwrap().ends_with(b"foreign"));
+}
+
+#[test]
 fn change_after_a_power_failure_is_preserved() {
     let (directory, mut log) = (directory(), Log::default());
     let (path, original) = (directory.path(), contents(directory.path()));
