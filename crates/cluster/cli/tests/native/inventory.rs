@@ -220,12 +220,14 @@ fn supplementary_group_is_kept_or_reported() {
     }
     let script = "touch a b; chown 4242:5000 a; chown 4242:4242 b
         setpriv --reuid 4242 --regid 4242 --groups 5000 $PLURIX run -- \
-        sh -c 'chgrp --reference a a && ! chgrp --reference a b'";
+        sh -c 'chgrp --reference a a && ! chgrp --reference a b' && chgrp 5001 b &&
+        ! setpriv --reuid 4242 --regid 4242 --groups 5000,5001 $PLURIX run chgrp --reference b a";
     let sandbox = Sandbox::new();
     let mut command = sandbox.shell("job", script);
     command.uid(0);
     let outcome = sandbox.spawn(command).finish();
     outcome.assert_fails(0, "job/b: the program can only assign your primary group");
+    outcome.assert_fails(0, "job/a: the program can only assign your primary group");
 }
 
 #[test]

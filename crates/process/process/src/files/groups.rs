@@ -13,7 +13,7 @@ use crate::sys::ptrace::Syscall;
 use crate::tracer::{Host, Tracee};
 
 impl Files {
-    /// Lets a `chown` to an unmapped group succeed if it changes nothing that the program can see.
+    /// Lets a `chown` to an unmapped group succeed if the file evidently has that group.
     pub(crate) fn on_chown(&mut self, host: &mut dyn Host, by: Tracee, call: &Syscall) -> Outcome {
         let ([a, b, c, d, e, _], number) = (call.arguments, call.number);
         let has = |flag| number == SYS_fchownat && e as c_int & flag != 0;
@@ -32,12 +32,14 @@ impl Files {
             && [!0, file.uid()].contains(&user)
             && ![!0, getegid().as_raw()].contains(&group)
         {
-            if file.gid() == group {
+            let groups = getgroups().unwrap_or_default();
+            let unmapped = groups.iter().filter(|it| **it != getegid()).count();
+            // Several supplementary groups are indistinguishable.
+            if file.gid() == group && unmapped <= 1 {
                 return Outcome::Return(0);
             }
             // Without supplementary groups, the call also fails natively.
-            let has_groups = getgroups().is_ok_and(|all| all.iter().any(|it| *it != getegid()));
-            if has_groups && !std::mem::replace(&mut self.has_warned_of_group, true) {
+            if unmapped > 0 && !std::mem::replace(&mut self.has_warned_of_group, true) {
                 host.warn(format!(
                     "cannot change the group of {}: the program can only assign your primary \
                      group; start Plurix under 'sg GROUP' or 'newgrp', or use a setgid directory",
