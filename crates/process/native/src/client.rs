@@ -38,6 +38,13 @@ pub enum ClientError {
          to resume it, or use a new --dir"
     )]
     Mismatch(String),
+    /// Standard input continues after this many bytes, at which the job has received its end.
+    #[error(
+        "standard input is longer than the {0} bytes after which it ended in an earlier run; if \
+         its writer was killed then, start over with a new --dir, and otherwise supply the \
+         original input"
+    )]
+    LongerInput(u64),
     /// The job's files cannot be accessed.
     #[error(transparent)]
     Process(#[from] plurix_process::Error),
@@ -189,8 +196,9 @@ impl Input {
                 .take()
                 .map_or(Ok(0), |mut it| it.read(&mut [0]))?
                 > 0;
-        match is_longer || u64::from(self.crc.clone().finalize()) != state.input_crc {
+        match u64::from(self.crc.clone().finalize()) != state.input_crc {
             true => Err(mismatch()),
+            false if is_longer => Err(ClientError::LongerInput(end)),
             false => Ok(()),
         }
     }

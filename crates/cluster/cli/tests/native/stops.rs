@@ -212,6 +212,18 @@ fn a_stop_signal_to_the_writer_of_a_pipe_does_not_end_the_input() {
 }
 
 #[test]
+fn a_job_that_has_seen_the_end_of_its_input_refuses_more() {
+    let sandbox = Sandbox::new();
+    let job = format!("{JOB} sh -c 'while read n; do :; done; echo end >&2; while :; do :; done'");
+    let mut run = sandbox.start(&format!("mkfifo in; seq 5 >in & exec {job} <in"));
+    run.wait_for_log("end\n");
+    run.signal(Signal::TERM);
+    run.finish().assert_fails(85, "");
+    let resumed = sandbox.start(&format!("seq 9 | {job}")).finish();
+    resumed.assert_fails(1, "longer than the 10 bytes");
+}
+
+#[test]
 fn truncation_during_a_run_is_an_error_unless_the_file_is_appended_to() {
     concurrently([(">out", 1), (">>out", 0)], |(redirection, code)| {
         let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
