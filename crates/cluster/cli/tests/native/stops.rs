@@ -178,20 +178,29 @@ fn a_write_error_loses_neither_work_nor_output() {
 
 #[test]
 fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
-    let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-        return;
-    };
-    let job = format!("{JOB} ../stops default >>out 2>&1");
-    let run = sandbox.start(&format!("exec {job}"));
-    wait_until("point 1", || read_output(&sandbox).contains("point 1"));
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
-    release_all(&sandbox);
-    let script = format!(
-        "cp -a ../heap ../old; {job}; sed -i 's/step 99/step 9other\\n9/' out; cp out ../expected; \
-         rm -r ../heap; mv ../old ../heap; {job} && ! diff out ../expected | grep step >&2"
+    // `sed -i` drops extended attributes, and `--quiet` omits the report of the restore.
+    concurrently(
+        [
+            ("", "sed -i 's/step 99/step 9other\\n9/' out"),
+            ("--quiet", "true"),
+        ],
+        |(option, change)| {
+            let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+                return;
+            };
+            let job = format!("{JOB} {option} ../stops default >>out 2>&1");
+            let run = sandbox.start(&format!("exec {job}"));
+            wait_until("point 1", || read_output(&sandbox).contains("point 1"));
+            run.signal(Signal::TERM);
+            run.finish().assert_fails(85, "");
+            release_all(&sandbox);
+            let script = format!(
+                "cp -a ../heap ../old; echo requeued >>out; {job}; {change}; cp out ../expected; \
+             rm -r ../heap; mv ../old ../heap; {job} && ! diff out ../expected | grep step >&2"
+            );
+            sandbox.start(&script).finish().assert_fails(0, "");
+        },
     );
-    sandbox.start(&script).finish().assert_fails(0, "");
 }
 
 #[test]

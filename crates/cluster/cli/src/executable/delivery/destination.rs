@@ -5,11 +5,11 @@ use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use plurix_jobs::Entry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::fs::{OFlags, XattrFlags, fcntl_getfl, fgetxattr, fsetxattr};
 use rustix::io::Errno;
 use rustix::pipe::PIPE_BUF;
 use serde::{Deserialize, Serialize};
@@ -113,6 +113,18 @@ impl Destination {
         Ok(destination)
     }
 
+    /// Records the number of this `run` in an extended attribute, if the file supports that. Returns
+    /// whether the job has reached that number before, so that its heap is an older copy.
+    pub(super) fn register_run(&self, submitted: SystemTime, run: u64) -> bool {
+        let job = submitted.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let (name, mut bytes) = (format!("user.plurix.{:x}", job.as_nanos()), [0; 8]);
+        let _ = fgetxattr(&self.file, &name, &mut bytes);
+        let latest = u64::from_le_bytes(bytes);
+        let bytes = latest.max(run).to_le_bytes();
+        let _ = fsetxattr(&self.file, &name, &bytes, XattrFlags::empty());
+        latest >= run
+    }
+
     /// Chooses where to continue the `old` history of `record`. Returns `false`, and continues with
     /// the rest, if entries before `retained` would be needed.
     pub(super) fn resume(
@@ -120,6 +132,7 @@ impl Destination {
         old: &History,
         record: &Record,
         retained: u64,
+        is_outdated: bool,
     ) -> io::Result<bool> {
         let path = self.history.path.clone();
         let is_same = path.is_some() && path == old.path;
@@ -146,7 +159,8 @@ impl Destination {
                 // The heap may be an older copy.
                 self.expect_output(old.synced.length, false)?;
             }
-            (self.overlap.iter_mut()).try_for_each(Overlap::detect_later_run)?;
+            (self.overlap.iter_mut())
+                .try_for_each(|it| it.detect_later_run(is_outdated && record.is_exact))?;
             return Ok(true);
         }
         self.may_be_damaged = is_same;

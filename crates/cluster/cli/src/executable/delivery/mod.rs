@@ -39,6 +39,8 @@ struct Record {
     is_exact: bool,
     /// Set once a run has delivered the end of the output.
     is_complete: bool,
+    /// Number of runs so far.
+    runs: u64,
 }
 
 impl Record {
@@ -100,6 +102,8 @@ impl Delivery {
     pub(super) fn attach(&mut self, station: &mut Station, number: u64) -> Result<(), AppError> {
         if let Some(record) = &mut self.record {
             *record = station.transaction(Record::load)?;
+            record.runs += 1;
+            let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
             let retained = station.transaction(|tx| match NativeState::exists(tx, number)? {
                 true => Ok(NativeState::get(tx, number)?.output.start),
                 false => Ok(0),
@@ -108,7 +112,8 @@ impl Delivery {
                 let Some(old) = record.histories.get(index).or(record.histories.first()) else {
                     continue;
                 };
-                let resumed = destination.resume(old, record, retained);
+                let is_outdated = destination.register_run(job.submitted, record.runs);
+                let resumed = destination.resume(old, record, retained, is_outdated);
                 let is_possible = resumed.map_err(AppError::file(NAMES[index]))?;
                 if index == 0 && !is_possible {
                     return Err(AppError::Input(describe_loss(record.is_complete)));
@@ -207,6 +212,7 @@ impl Delivery {
             histories: histories().cloned().collect(),
             is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),
             is_complete: old.is_complete || (is_closed && self.is_finished()),
+            runs: old.runs,
         });
         let stored = station.transaction(|tx| {
             if NativeState::exists(tx, number)?

@@ -45,12 +45,12 @@ impl Overlap {
         })
     }
 
-    /// Looks for the report of a restore, which suggests that the heap is an older copy.
-    pub(super) fn detect_later_run(&mut self) -> io::Result<()> {
+    /// Expects the output of a later run if one `is_known`, or if the file reports a restore.
+    pub(super) fn detect_later_run(&mut self, is_known: bool) -> io::Result<()> {
         let length = FOREIGN_BYTES_MAX.min(self.range.end - self.range.start);
         let mut text = vec![0; length as usize];
         (self.file.get_ref()).read_exact_at(&mut text, self.range.start)?;
-        if memchr::memmem::find(&text, RESTORED.as_bytes()).is_some() {
+        if is_known || memchr::memmem::find(&text, RESTORED.as_bytes()).is_some() {
             if !self.is_confirmed {
                 crate::output::eprint_line(
                     "warning: the output file has lines of a run that --dir does not record; they \
