@@ -178,20 +178,29 @@ fn a_write_error_loses_neither_work_nor_output() {
 
 #[test]
 fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
-    let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
-        return;
-    };
-    let job = format!("{JOB} ../stops default >>out 2>&1");
-    let run = sandbox.start(&format!("exec {job}"));
-    wait_until("point 1", || read_output(&sandbox).contains("point 1"));
-    run.signal(Signal::TERM);
-    run.finish().assert_fails(85, "");
-    release_all(&sandbox);
-    let script = format!(
-        "cp -a ../heap ../old; {job}; sed -i 's/step 99/step 9other\\n9/' out; cp out ../expected; \
-         rm -r ../heap; mv ../old ../heap; {job} && ! diff out ../expected | grep step >&2"
+    // `sed -i` drops extended attributes, and `--quiet` omits the report of the restore.
+    concurrently(
+        [
+            ("", "sed -i 's/step 99/step 9other\\n9/' out"),
+            ("--quiet", "true"),
+        ],
+        |(option, change)| {
+            let Some(sandbox) = Sandbox::with_program("stops.c", "") else {
+                return;
+            };
+            let job = format!("{JOB} {option} ../stops default >>out 2>&1");
+            let run = sandbox.start(&format!("exec {job}"));
+            wait_until("point 1", || read_output(&sandbox).contains("point 1"));
+            run.signal(Signal::TERM);
+            run.finish().assert_fails(85, "");
+            release_all(&sandbox);
+            let script = format!(
+                "cp -a ../heap ../old; echo requeued >>out; {job}; {change}; cp out ../expected; \
+             rm -r ../heap; mv ../old ../heap; {job} && ! diff out ../expected | grep step >&2"
+            );
+            sandbox.start(&script).finish().assert_fails(0, "");
+        },
     );
-    sandbox.start(&script).finish().assert_fails(0, "");
 }
 
 #[test]
@@ -209,6 +218,18 @@ fn a_stop_signal_to_the_writer_of_a_pipe_does_not_end_the_input() {
     let resumed = sandbox.start(&format!("seq 9 | {job}")).finish();
     resumed.assert_fails(0, RESTORED);
     assert_eq!(resumed.text(), "9\n");
+}
+
+#[test]
+fn a_job_that_has_seen_the_end_of_its_input_refuses_more() {
+    let sandbox = Sandbox::new();
+    let job = format!("{JOB} sh -c 'while read n; do :; done; echo end >&2; while :; do :; done'");
+    let mut run = sandbox.start(&format!("mkfifo in; seq 5 >in & exec {job} <in"));
+    run.wait_for_log("end\n");
+    run.signal(Signal::TERM);
+    run.finish().assert_fails(85, "");
+    let resumed = sandbox.start(&format!("seq 9 | {job}")).finish();
+    resumed.assert_fails(1, "longer than the 10 bytes");
 }
 
 #[test]
