@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-
 use super::connections::{Host, State};
 use super::startup::{ANSWER_TIMEOUT, Startup};
 use crate::error::{Result, bail};

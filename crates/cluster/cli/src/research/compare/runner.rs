@@ -78,8 +78,7 @@ impl Runner {
             return Err(Interrupted.into());
         }
         let stderr = String::from_utf8_lossy(&finished.stderr);
-        let summary: serde_json::Value =
-            serde_json::from_slice(&finished.stdout).unwrap_or_default();
+        let summary: Value = serde_json::from_slice(&finished.stdout).unwrap_or_default();
         let excluded = summary
             .get("excluded_hosts")
             .map(|it| format!("the run started without the hosts {it}"));
