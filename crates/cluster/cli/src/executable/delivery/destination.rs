@@ -113,7 +113,7 @@ impl Destination {
         Ok(destination)
     }
 
-    /// Records the number of this `run` in an extended attribute, if the file supports that. Returns
+    /// Records the number of this `run` in an extended attribute, if the file supports it. Returns
     /// whether the job has reached that number before, so that its heap is an older copy.
     pub(super) fn register_run(&self, submitted: SystemTime, run: u64) -> bool {
         let job = submitted.duration_since(UNIX_EPOCH).unwrap_or_default();
