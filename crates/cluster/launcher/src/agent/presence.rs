@@ -89,7 +89,6 @@ impl Session {
             && station.incarnation() == incarnation
         {
             let polled_at = Instant::now();
-            station.latest()?;
             // This transaction also refreshes the member list.
             let bytes = station.transaction(|tx| Ok(layout::read(tx)?.to_vec()))?;
             if bytes != stored
