@@ -211,7 +211,7 @@ impl Launcher {
         }
     }
 
-    /// Releases all of this station's slots in a job. `stop_stale_workers` then kills their workers.
+    /// Releases this station's slots in a job. `stop_stale_workers` then kills their workers.
     fn exclude(
         &mut self,
         station: &mut Station,

@@ -38,19 +38,21 @@ pub fn drain_servers(host: &str, cluster: Cluster, options: &Options) -> Result<
     let status = admin.status()?;
     ensure!(
         !status.servers.is_empty() || !is_named(&admin.cluster.address()),
-        Refused: "cannot drain {host}, which runs the only page server with the heap; replicate the heap \
-         with --peers first"
+        Refused: "cannot drain {host}, which runs the only page server with the heap; replicate \
+         the heap with --peers first"
     );
     let stores = status.shards.stores.iter().map(|it| it.address.as_str());
     let (own, others): (Vec<_>, Vec<_>) =
         stores.partition(|it| it.parse().is_ok_and(|address| is_named(&address)));
     ensure!(
         !own.is_empty(),
-        Refused: "no page server on {host} reports to the leader; use an address that 'plurix status' shows"
+        Refused: "no page server on {host} reports to the leader; use an address that 'plurix \
+         status' shows"
     );
     ensure!(
         !others.is_empty(),
-        Refused: "cannot drain {host}, which is the last host with a page server; add another one first"
+        Refused: "cannot drain {host}, which is the last host with a page server; add another one \
+         first"
     );
     for store in &own {
         admin.close_store(store)?;
@@ -110,7 +112,10 @@ impl Admin {
             };
             if started_at.elapsed() > self.timeout {
                 let timeout = format_duration(self.timeout);
-                bail!(Timeout: "still waiting for {text} after {timeout}; repeat the command to continue");
+                bail!(
+                    Timeout: "still waiting for {text} after {timeout}; repeat the command to \
+                     continue"
+                );
             }
             if text != printed {
                 (self.print)(format!("waiting for {text}"));
@@ -218,8 +223,8 @@ pub fn change_membership(cluster: &Cluster, server: &Address, is_add: bool) -> R
         }
         ensure!(
             started_at.elapsed() < CHANGE_TIMEOUT,
-            Timeout: "the membership change was not committed within {CHANGE_TIMEOUT:?}, but may still \
-             complete; check with 'plurix members list'"
+            Timeout: "the membership change was not committed within {CHANGE_TIMEOUT:?}, but may \
+             still complete; check with 'plurix members list'"
         );
         std::thread::sleep(POLL_PERIOD);
         let result = match sent_at.elapsed() > RESEND_INTERVAL {

@@ -143,7 +143,10 @@ impl Lease {
                     Err(error) if is_gone(&error) => abort_run(&dir),
                     Err(error) if !std::mem::replace(&mut has_warned, true) => {
                         let dir = dir.display();
-                        tracing::warn!(target: "plurix::progress", "cannot renew the lease on {dir}: {error}");
+                        tracing::warn!(
+                            target: "plurix::progress",
+                            "cannot renew the lease on {dir}: {error}"
+                        );
                     }
                     _ => {}
                 }

@@ -99,7 +99,8 @@ pub enum Failure {
     #[error("{0} failed {1} times right after starting; last error: {2}")]
     CrashLoop(MemberId, u32, String),
     #[error(
-        "{0} was killed {1} times ({2}); provide more memory, or use a smaller problem or more hosts"
+        "{0} was killed {1} times ({2}); provide more memory, or use a smaller problem or more \
+         hosts"
     )]
     OutOfMemory(MemberId, u32, ExitCause),
     #[error(

@@ -136,7 +136,8 @@ impl Replica {
         for other in all.into_iter().filter(|it| it.has_shards) {
             ensure!(
                 other.cluster == self.cluster,
-                Directory: "{} and {} in --dir belong to different jobs; move one job's directories away",
+                Directory: "{} and {} in --dir belong to different jobs; move one job's \
+                 directories away",
                 self.name,
                 other.name
             );

@@ -343,7 +343,9 @@ impl Connections {
                     host.is_some_and(|it| it.state != State::Excluded)
                 };
                 if self.job.iter().any(|job| !job.has_quorum(is_usable)) {
-                    bail!(Hosts: "too few page servers are left after host {name} failed: {problem}");
+                    bail!(
+                        Hosts: "too few page servers are left after host {name} failed: {problem}"
+                    );
                 }
             }
             Reply::Retired(reason) => {

@@ -199,8 +199,8 @@ impl Resize<'_> {
         match choose(&endpoints, &reach(&endpoints, false)?, &[&reached], 1)[..] {
             [(_, address)] if reached[0].contains(&address) => Ok(SocketAddr::new(address, port)),
             _ => bail!(
-                Hosts: "host {} and this machine cannot both connect to host {name} on TCP port {port} \
-                 of {:?}; check its firewall",
+                Hosts: "host {} and this machine cannot both connect to host {name} on TCP port \
+                 {port} of {:?}; check its firewall",
                 self.remote.hosts[via].name,
                 endpoints[0].addresses
             ),
@@ -322,8 +322,8 @@ fn poll(remote: &mut Connections) -> Result<()> {
 fn check_movable(job: &Job) -> Result<()> {
     ensure!(
         job.settings.recovery != Recovery::Restart,
-        Refused: "the job takes no checkpoints, so moving a station would restart it from the beginning; \
-         run it without --checkpoint none"
+        Refused: "the job takes no checkpoints, so moving a station would restart it from the \
+         beginning; run it without --checkpoint none"
     );
     Ok(())
 }
@@ -335,14 +335,15 @@ fn check_drain(job: &Job, host: usize, status: &Status) -> Result<()> {
     let usable = job.usable_hosts(|it| it != host && is_connected(status, agent_number(it)));
     ensure!(
         usable.contains(&true),
-        Refused: "cannot drain {name}, which is the job's last usable host; run 'plurix add-host' first"
+        Refused: "cannot drain {name}, which is the job's last usable host; run 'plurix add-host' \
+         first"
     );
     let can_replace = |it: &Server| usable[it.host];
     ensure!(
         job.voters().any(|it| it.host != host)
             || (job.voter_count > 1 && job.stores.iter().any(can_replace)),
-        Refused: "cannot drain {name}, which runs the only page server with the heap; stop the job with \
-         SIGTERM, and resume it on other hosts that can access its --dir"
+        Refused: "cannot drain {name}, which runs the only page server with the heap; stop the job \
+         with SIGTERM, and resume it on other hosts that can access its --dir"
     );
     Ok(())
 }

@@ -139,7 +139,8 @@ impl Startup<'_, '_> {
         ensure!(
             (job.hosts[..job.initial_hosts].iter())
                 .all(|it| listed.contains(it) || job.is_drained(it)),
-            Hosts: "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
+            Hosts: "a job with this --dir is running on {hosts}; list all these hosts to attach to \
+             it"
         );
         self.run.remote.has_attached = true;
         let text = format_args!("attaching to the job that is running on {hosts}");
@@ -371,15 +372,16 @@ impl Startup<'_, '_> {
         } else if replica(0).is_some() {
             let host = self.names(&[infos[0].0]).concat();
             bail!(
-                Directory: "cannot resume: host {host} has the heap, but not all hosts can connect to it; \
-                 check its firewall, or copy --dir to a host that all others can reach"
+                Directory: "cannot resume: host {host} has the heap, but not all hosts can connect \
+                 to it; check its firewall, or copy --dir to a host that all others can reach"
             );
         } else if let Some((index, _)) = infos.iter().find(|(_, it)| !it.shard_dirs.is_empty()) {
             // The leader of a new cluster would order the deletion of these shards.
             let host = &self.run.remote.hosts[*index].name;
             bail!(
-                Directory: "cannot resume: --dir on host {host} holds checkpoint shards, but no host has \
-                 their heap; add a host that ran a voting page server, or use a new --dir"
+                Directory: "cannot resume: --dir on host {host} holds checkpoint shards, but no \
+                 host has their heap; add a host that ran a voting page server, or use a new \
+                 --dir"
             );
         }
         let config = &self.run.config;

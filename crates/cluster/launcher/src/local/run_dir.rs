@@ -92,7 +92,10 @@ impl RunDir {
             _ => return Ok(()),
         };
         let dir = self.heap.display();
-        bail!(Directory: "{dir} holds a run with {remedy}; resume it with {remedy}, or use a new --dir")
+        bail!(
+            Directory: "{dir} holds a run with {remedy}; resume it with {remedy}, or use a new \
+             --dir"
+        )
     }
 
     /// Fails unless the `intact` page servers can replace the `lost` ones, which were at `peers`.
@@ -104,9 +107,9 @@ impl RunDir {
         let survivor = survivor.display();
         ensure!(
             intact.len() > lost.len(),
-            Directory: "only {} of {} page servers in {dir} have their data, which is not a quorum; restore a \
-             backup, or start and stop 'plurix page-server --force-new-cluster --dir {survivor}' \
-             and resume with --page-servers 1 --dir {survivor}",
+            Directory: "only {} of {} page servers in {dir} have their data, which is not a \
+             quorum; restore a backup, or start and stop 'plurix page-server --force-new-cluster \
+             --dir {survivor}' and resume with --page-servers 1 --dir {survivor}",
             intact.len(),
             self.servers
         );
@@ -114,8 +117,8 @@ impl RunDir {
         let previous = &peers[*lost_server as usize - 1];
         ensure!(
             *previous == self.address(*lost_server),
-            Directory: "page server {lost_server} in {dir} has lost its data, and can be replaced only at its \
-             previous address {previous}; resume once with the previous --dir"
+            Directory: "page server {lost_server} in {dir} has lost its data, and can be replaced \
+             only at its previous address {previous}; resume once with the previous --dir"
         );
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! | a peer or the session fails | exit with [`EXIT_RESTART`]; the station restarts the process |
 //! | this host cannot take part | exit with `EXIT_RETRY`; the job fails if that recurs |
 //! | the program has lost its external state | the same |
-//! | a host or a shard is unreachable | exit with a code for the cause; another host takes the slot |
+//! | a host or a shard is unreachable | exit with the cause's code; another host takes the slot |
 //! | the program returns an error or panics | pass it to `main`, whose exit code ends the job |
 //! | a peer fails after the last phase | restart only if the result is still needed |
 //!
