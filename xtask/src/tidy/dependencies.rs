@@ -13,7 +13,7 @@ use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("sys", ""),
     ("netns", ""),
     ("wire", ""),
@@ -23,11 +23,15 @@ const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
     ("store", "sys wire"),
     ("backup", "sys wire store"),
     ("net", "sys wire net"),
+    ("checkpoint", "wire protocol net"),
     ("server", "sys wire protocol memory store net"),
     ("coherence", "wire"),
     ("process", "wire net coherence"),
     ("derive", ""),
-    ("plurix", "sys wire derive protocol memory net server"),
+    (
+        "plurix",
+        "sys wire derive protocol memory net server checkpoint",
+    ),
     ("jobs", "plurix"),
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix"),

@@ -11,7 +11,7 @@ const LIBRARY: &str = "crates/dsm/plurix/src/";
 
 /// The top-level modules of the `plurix` crate, lowest layer first. The layers below `station` use
 /// only transactions, not the `Station` type.
-const LAYERS: [&str; 16] = [
+const LAYERS: [&str; 17] = [
     "error",
     "threading",
     "plain",
@@ -24,6 +24,7 @@ const LAYERS: [&str; 16] = [
     "collections",
     "outbox",
     "admin",
+    "checkpoint",
     "team",
     "task",
     "cluster",

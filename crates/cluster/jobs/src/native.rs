@@ -11,9 +11,9 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use plurix::checkpoint::CheckpointStore;
 use plurix::collections::HeapBTreeMap;
 use plurix::net::Address;
-use plurix::team::job::CheckpointStore;
 use plurix::zerocopy::FromZeros;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 

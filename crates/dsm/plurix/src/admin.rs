@@ -70,8 +70,7 @@ pub fn drain_store(
     let mut connection = LeaderLocator::new(address).connect_to_store(store, &client)?;
     let address = store.parse().unwrap_or_else(|_| address.clone());
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    let queued = connection.queue(&StoreRequest::Drain);
-    match queued.and_then(|()| wait_until(&mut connection, deadline, Connection::next)) {
+    match connection.exchange(&StoreRequest::Drain, deadline) {
         Ok(Some(StoreResponse::Done)) => Ok(()),
         Ok(Some(_)) => Err(unexpected_response(&address)),
         Ok(None) => Err(ConnectError::TimedOut(address).into()),
@@ -166,44 +165,12 @@ fn send_request(
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
     let keepalive = connection.detect_host_failure(RESPONSE_TIMEOUT);
     let keepalive = keepalive.map_err(NetError::Io);
-    let response = keepalive.and_then(|()| exchange(&mut connection, message, deadline));
+    let response = keepalive.and_then(|()| connection.exchange(message, deadline));
     let response = response.map_err(|source| {
         let address = address.clone();
         ConnectError::HandshakeFailed { address, source }
     })?;
     Ok(response.ok_or_else(|| ConnectError::TimedOut(address.clone()))?)
-}
-
-/// Sends `message` and returns the response, or `None` if none arrives before the deadline.
-pub(crate) fn exchange(
-    connection: &mut Connection,
-    message: &ToLeader,
-    deadline: Instant,
-) -> Result<Option<ToStation>, NetError> {
-    connection.queue(message)?;
-    wait_until(connection, deadline, Connection::next)
-}
-
-/// Drives the connection until `poll` returns a value or the deadline passes.
-pub(crate) fn wait_until<T>(
-    connection: &mut Connection,
-    deadline: Instant,
-    mut poll: impl FnMut(&mut Connection) -> Result<Option<T>, NetError>,
-) -> Result<Option<T>, NetError> {
-    loop {
-        // Process data that arrived before the peer closed the connection, then report the error.
-        let received = connection.receive();
-        if let Some(response) = poll(connection)? {
-            return Ok(Some(response));
-        }
-        received?;
-        connection.flush()?;
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        if remaining.is_zero() {
-            return Ok(None);
-        }
-        connection.wait(remaining)?;
-    }
 }
 
 fn unexpected_response(address: &Address) -> crate::Error {

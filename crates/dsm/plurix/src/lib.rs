@@ -54,6 +54,7 @@
 extern crate self as plurix;
 
 mod admin;
+pub mod checkpoint;
 #[cfg(feature = "page-server")]
 mod cluster;
 pub mod collections;

@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use plurix::Ptr;
-use plurix::team::CheckpointPolicy;
-use plurix::team::job::CheckpointStore;
+use plurix::checkpoint::{CheckpointPolicy, CheckpointStore};
 use plurix_jobs::native::{NativeState, tag};
 use plurix_process::{
     Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, RangeSet, Result, Tracker, Unsynced,

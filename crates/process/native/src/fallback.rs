@@ -7,7 +7,7 @@
 use std::io::{ErrorKind, Write as _};
 use std::time::{Duration, Instant};
 
-use plurix::team::job::CheckpointStore;
+use plurix::checkpoint::CheckpointStore;
 use plurix_jobs::native::NativeState;
 use plurix_process::{Error, Exit, Result};
 use serde::{Deserialize, Serialize};

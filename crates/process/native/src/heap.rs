@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use plurix::team::TeamError;
+use plurix::error::TeamError;
 use plurix::{Station, Transaction};
 use plurix_jobs::native::{Journal, NativeState};
 use plurix_jobs::{LEASE_VARIABLE, is_registered};

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use bytes::Bytes;
-use plurix::team::job::{CheckpointStore, Extent};
+use plurix::checkpoint::{CheckpointStore, Extent};
 use plurix_process::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 

@@ -13,9 +13,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use plurix::team::job::{
-    CheckpointStore, EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, WorkerEnvironment,
-};
+use plurix::checkpoint::CheckpointStore;
+use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, WorkerEnvironment};
 use plurix::{Options, Station};
 use plurix_jobs::native::{NativeState, Program, RESTORED, tag};
 use plurix_jobs::{JobExit, RETAINED_BYTES};

@@ -1,4 +1,4 @@
-//! The checkpoint policy of a team, and the choice of the interval from the cost of a checkpoint.
+//! The checkpoint policy of a job, and the choice of the interval from the cost of a checkpoint.
 //!
 //! The *cost* of a checkpoint is the time from its barrier until it has committed, which includes
 //! syncing its shards to disk. Workers compute during part of that time.
@@ -9,18 +9,12 @@ use plurix_wire::CheckpointStrategy;
 
 /// Lower bound of a computed interval. More frequent checkpoints would save too little work.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Assumed upload time, in nanoseconds, of each page by which a checkpoint is larger than the
-/// measured ones. It corresponds to 256 MB/s per station.
-const ASSUMED_PAGE_COST_NS: u64 = 16_000;
 /// Factor by which an interval exceeds the cost divided by the permitted overhead. It covers
 /// checkpoints that take longer than predicted, and the work after the commit: write faults and the
 /// deletion of old shards.
 const OVERHEAD_MARGIN: f64 = 1.25;
-/// After a failure, the first checkpoint is taken no later than this multiple of its cost.
-/// Otherwise a job that fails more often than its interval would never make progress.
-const RECOVERY_INTERVAL_FACTOR: u32 = 4;
 
-/// How the time between two checkpoints of a team is chosen.
+/// How the time between two checkpoints is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Schedule {
     /// A fixed interval, regardless of the cost of a checkpoint.
@@ -61,7 +55,7 @@ impl Schedule {
     }
 }
 
-/// When a team takes checkpoints, and how they affect its workers.
+/// When a team or an executable takes checkpoints, and how they affect its workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckpointPolicy {
@@ -146,62 +140,11 @@ impl CheckpointPolicy {
     }
 }
 
-/// Predicts the cost of the next checkpoint from the previous ones. Page counts are those of one
-/// station.
-#[derive(Debug, Default)]
-pub(crate) struct CostModel {
-    /// Cost and size in pages of the two latest committed checkpoints, latest first.
-    samples: [Option<(Duration, u64)>; 2],
-    /// Size of the largest checkpoint that was abandoned since the latest commit. The next
-    /// checkpoint has to upload those pages again.
-    abandoned_pages: u64,
-    /// Set from a failure of the team until the next checkpoint has ended.
-    pub(crate) is_recovering: bool,
-}
-
-impl CostModel {
-    /// Records a checkpoint of `pages` pages. `cost` is `None` if it was abandoned, in which case
-    /// its duration reflects a timeout and not the work of a checkpoint.
-    pub(crate) fn record(&mut self, cost: Option<Duration>, pages: u64) {
-        self.is_recovering = false;
-        self.abandoned_pages = self.abandoned_pages.max(pages);
-        if let Some(cost) = cost {
-            self.samples = [Some((cost, pages)), self.samples[0]];
-            self.abandoned_pages = 0;
-        }
-    }
-
-    /// Returns the expected cost of a checkpoint of `pages` modified pages.
-    pub(crate) fn cost(&self, pages: u64) -> Duration {
-        let pages = pages.max(self.abandoned_pages);
-        let extrapolate = |(cost, sampled): (Duration, u64)| {
-            cost + Duration::from_nanos(pages.saturating_sub(sampled) * ASSUMED_PAGE_COST_NS)
-        };
-        // Use the lower of the two predictions, so that one unusually slow checkpoint is ignored.
-        let predictions = self.samples.into_iter().flatten().map(extrapolate);
-        let predicted = predictions.min();
-        predicted.unwrap_or_else(|| extrapolate((Duration::ZERO, 0)))
-    }
-
-    /// Returns the time from the previous checkpoint to the next, which has `pages` modified pages.
-    pub(crate) fn interval(&self, schedule: Schedule, pages: u64) -> Duration {
-        let cost = self.cost(pages);
-        let interval = schedule.interval(cost);
-        match schedule {
-            Schedule::OverheadPermille(_) if self.is_recovering => {
-                interval.min(MIN_INTERVAL.max(cost * RECOVERY_INTERVAL_FACTOR))
-            }
-            _ => interval,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const GIGABYTE: u64 = 250_000;
 
     #[test]
     fn interval_follows_the_cost() {
@@ -219,43 +162,6 @@ mod tests {
             let interval = schedule.interval(Duration::from_millis(cost_ms));
             assert_eq!(interval.as_secs(), interval_s, "{schedule:?}, {cost_ms} ms");
         }
-    }
-
-    #[test]
-    fn cost_is_predicted_for_pages_without_a_measurement() {
-        let mut model = CostModel::default();
-        assert_eq!(model.cost(GIGABYTE), 4 * SECOND);
-        model.record(Some(SECOND), GIGABYTE);
-        assert_eq!(model.cost(GIGABYTE), SECOND);
-        assert_eq!(model.cost(2 * GIGABYTE), 5 * SECOND);
-    }
-
-    #[test]
-    fn one_slow_checkpoint_is_ignored_but_two_are_not() {
-        let mut model = CostModel::default();
-        let costs = [1, 9, 1, 9, 9].map(|seconds| {
-            model.record(Some(seconds * SECOND), 10);
-            model.cost(10).as_secs()
-        });
-        assert_eq!(costs, [1, 1, 1, 1, 9]);
-    }
-
-    #[test]
-    fn abandoned_checkpoint_is_not_retried_sooner_than_its_size_allows() {
-        let mut model = CostModel::default();
-        model.record(None, GIGABYTE);
-        assert_eq!(model.cost(0), 4 * SECOND);
-    }
-
-    #[test]
-    fn first_checkpoint_after_a_failure_is_early() {
-        let mut model = CostModel {
-            is_recovering: true,
-            ..CostModel::default()
-        };
-        assert_eq!(model.interval(Schedule::default(), GIGABYTE), 16 * SECOND);
-        model.record(Some(3 * SECOND), GIGABYTE);
-        assert_eq!(model.interval(Schedule::default(), GIGABYTE), 125 * SECOND);
     }
 
     #[test]

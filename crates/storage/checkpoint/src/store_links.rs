@@ -8,7 +8,7 @@ use plurix_net::{ConnectError, Connection, NetError};
 use plurix_protocol::team::{CheckpointClient, LinkId};
 use plurix_wire::message::shards::{StoreAddress, StoreRequest};
 
-use super::checkpoint_client::{CheckpointConnector, Mailbox};
+use crate::{CheckpointConnector, Mailbox};
 
 /// The connections that a [`CheckpointClient`] has opened.
 pub(super) struct StoreLinks {

@@ -474,6 +474,38 @@ impl Connection {
         self.transport.wait(self.is_sending(), timeout)
     }
 
+    /// Drives the connection until `poll` returns a value or the deadline passes.
+    pub fn wait_until<T>(
+        &mut self,
+        deadline: Instant,
+        mut poll: impl FnMut(&mut Self) -> Result<Option<T>, NetError>,
+    ) -> Result<Option<T>, NetError> {
+        loop {
+            // Process data that arrived before the peer closed the connection, then report the error.
+            let received = self.receive();
+            if let Some(response) = poll(self)? {
+                return Ok(Some(response));
+            }
+            received?;
+            self.flush()?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Ok(None);
+            }
+            self.wait(remaining)?;
+        }
+    }
+
+    /// Sends `request` and returns the response, or `None` if none arrives before the deadline.
+    pub fn exchange<R: Message + DeserializeOwned>(
+        &mut self,
+        request: &impl Message,
+        deadline: Instant,
+    ) -> Result<Option<R>, NetError> {
+        self.queue(request)?;
+        self.wait_until(deadline, Self::next)
+    }
+
     /// Like [`wait`](Self::wait), for a caller that reads no input until its output has been sent.
     pub fn wait_writable(&mut self, timeout: Duration) -> Result<(), NetError> {
         // Pending input would end the wait immediately, so move it into the input buffer.

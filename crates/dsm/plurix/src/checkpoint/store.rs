@@ -8,33 +8,26 @@ use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use plurix_protocol::team::{
-    BarrierKind, CheckpointChain, CheckpointClientSettings, CheckpointRequest,
+use plurix_checkpoint::{
+    Attempt, CHECK_PERIOD, CheckpointPolicy, ConnectedClient, Event, Mailbox, Scheduler,
+    SessionWatch,
 };
+use plurix_protocol::team::{BarrierKind, CheckpointChain, CheckpointRequest};
 use plurix_wire::message::PageRange;
-use plurix_wire::message::introspection::CheckpointTiming;
+use plurix_wire::message::introspection::TeamHealth;
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointState};
-use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Rank, TeamId};
+use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, TeamId};
 
-use super::checkpoint_client::{
-    CHECK_PERIOD, CheckpointConnector, ConnectedClient, Event, Mailbox,
-};
 use super::request;
-use super::schedule::{CheckpointPolicy, CostModel, MIN_INTERVAL, Schedule};
-use crate::error::{ErrorKind, OrCorrupt as _, Result};
+use crate::error::{ErrorKind, OrCorrupt as _, Result, TeamError};
 use crate::station::Station;
-use crate::team::TeamError;
-use crate::team::membership::watchdog::Warnings;
 use crate::transaction::Transaction;
 
 /// An upload is abandoned if the stores accept no pages for this long, because the process may be
 /// paused meanwhile. The timeout doubles each time, so that a slow disk still gets checkpoints.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
-/// The first checkpoint is taken early if it is expected to cost at most this much. It saves what
-/// the process has chosen at startup, such as a random seed, and calibrates the cost model.
-const EARLY_COST_MAX: Duration = Duration::from_millis(500);
 
 /// Consecutive pages with their contents, which are empty if the pages are zero.
 pub type Extent = (Range<u32>, Bytes);
@@ -45,9 +38,8 @@ pub struct CheckpointStore {
     client: ConnectedClient,
     mailbox: Mailbox,
     chain: CheckpointChain,
-    warnings: Warnings,
-    policy: Option<CheckpointPolicy>,
-    costs: CostModel,
+    session: SessionWatch,
+    scheduler: Scheduler,
     capacity: u32,
     failure_timeout: Duration,
     stall_timeout: Duration,
@@ -58,20 +50,12 @@ pub struct CheckpointStore {
     loaded: Vec<Extent>,
     /// Pages that the next checkpoint should include, so that old shards can be deleted.
     rewrite: Vec<Range<u32>>,
-    /// When the last checkpoint started, and when the last committed one did.
-    started_at: Instant,
-    saved_at: Instant,
-    /// The number of the latest checkpoint request, and of the latest one that has been served.
-    requests: [u64; 2],
-    has_served_request: bool,
 }
 
 #[derive(Debug)]
 struct Upload {
     barrier: CheckpointBarrier,
-    pages: u64,
-    /// The latest request at the start of the checkpoint.
-    request: u64,
+    attempt: Attempt,
 }
 
 fn to_range(range: PageRange) -> Range<u32> {
@@ -88,27 +72,9 @@ impl CheckpointStore {
     /// # Errors
     /// [`TeamError::CheckpointUnavailable`] if a shard of the latest checkpoint cannot be read.
     pub fn open(station: &mut Station, id: u64, policy: Option<CheckpointPolicy>) -> Result<Self> {
-        let session = station.watch_session();
-        let options = station.shared.driver().options().clone();
-        let connector = CheckpointConnector {
-            route: station.route.clone().or_corrupt("route")?,
-            cluster: station.cluster(),
-            credentials: options.credentials,
-            timeout: options.connect_timeout,
-            incarnation: station.incarnation(),
-            generation: station.generation(),
-            settings: CheckpointClientSettings {
-                team: TeamId(id),
-                rank: Rank(0),
-                size: 1,
-                host: plurix_net::host_id(),
-                failure_timeout: session.failure_timeout(),
-                published: Vec::new(),
-                digest: None,
-            },
-            session: session.clone(),
-            delay: Duration::ZERO,
-        };
+        let connector = station.checkpoint_connector(TeamId(id));
+        let connector = connector.or_corrupt("route")?;
+        let session = connector.session.clone();
         let (mut chain, mut count) = (CheckpointChain::default(), 0);
         let (epoch, latest) = connector.get_latest()?;
         chain.begin_epoch(epoch);
@@ -119,6 +85,11 @@ impl CheckpointStore {
                 .phase;
             chain.restore(latest.number);
         }
+        let mut scheduler = Scheduler::new(policy);
+        scheduler.on_request(station.transaction(|tx| request::latest(tx))?);
+        if count == 0 {
+            scheduler.start_early();
+        }
         let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
         let failure_timeout = Duration::from_nanos(session.failure_timeout().0);
         Ok(Self {
@@ -127,19 +98,14 @@ impl CheckpointStore {
             chain,
             failure_timeout,
             stall_timeout: failure_timeout.clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT_MAX),
-            warnings: Warnings::new(session, ""),
-            policy,
-            costs: CostModel::default(),
+            session,
+            scheduler,
             capacity: u32::try_from(station.heap_bytes() / PAGE_BYTES as u64).unwrap_or(u32::MAX),
             count,
             ordinal: 0,
             upload: None,
             loaded: Vec::new(),
             rewrite: Vec::new(),
-            started_at: Instant::now(),
-            saved_at: Instant::now(),
-            requests: [station.transaction(|tx| request::latest(tx))?; 2],
-            has_served_request: false,
         })
     }
 
@@ -171,7 +137,7 @@ impl CheckpointStore {
 
     /// Brings the next checkpoint forward, because the process has failed before.
     pub fn on_restart(&mut self) {
-        self.costs.is_recovering = true;
+        self.scheduler.on_restart();
     }
 
     /// Starts to load `pages` of the latest checkpoint.
@@ -190,34 +156,23 @@ impl CheckpointStore {
         self.wait(wake, duration, |_| false).map(drop)
     }
 
-    /// Looks for a new [request](crate::team::request_checkpoint) in the heap.
+    /// Looks for a new [request](super::request_checkpoint) in the heap.
     pub fn poll_requests(&mut self, tx: &Transaction<'_>) -> Result<()> {
-        self.requests[0] = request::latest(tx)?;
+        self.scheduler.on_request(request::latest(tx)?);
         Ok(())
     }
 
     /// Returns whether a checkpoint of about `pages` pages is due. Also publishes the schedule and
     /// whether a checkpoint `is_overdue` in the cluster's status.
     pub fn is_due(&mut self, pages: u64, is_overdue: bool) -> bool {
-        let Some(policy) = self.policy else {
-            return false;
-        };
-        let mut interval = self.costs.interval(policy.schedule, pages);
-        let is_cheap_first =
-            self.count == 0 && self.ordinal == 0 && self.costs.cost(pages) <= EARLY_COST_MAX;
-        if is_cheap_first && !matches!(policy.schedule, Schedule::Every(_)) {
-            interval = MIN_INTERVAL;
-        }
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        self.warnings.checkpoints = Some(CheckpointTiming {
-            interval_ms: ms(interval),
-            cost_ms: ms(self.costs.cost(pages)),
-            at_risk_ms: ms(self.saved_at.elapsed()),
-            served_request: self.requests[1] * u64::from(self.has_served_request),
+        let checkpoints = self.scheduler.timing(pages);
+        let overdue = checkpoints.filter(|_| is_overdue);
+        self.session.set_health(TeamHealth {
+            warning: None,
+            checkpoint_overdue_ms: overdue.map_or(0, |it| it.at_risk_ms),
+            checkpoints,
         });
-        let overdue = is_overdue.then(|| self.saved_at.elapsed());
-        self.warnings.set(None, overdue);
-        self.requests[0] > self.requests[1] || self.started_at.elapsed() >= interval
+        self.scheduler.is_due(pages)
     }
 
     /// Starts a checkpoint. It must contain the pages that have changed since the last committed
@@ -228,15 +183,10 @@ impl CheckpointStore {
             unreachable!("no checkpoint is in progress");
         };
         self.ordinal += 1;
-        let (ordinal, request) = (self.ordinal, self.requests[0]);
+        let (ordinal, attempt) = (self.ordinal, self.scheduler.begin(0));
         let barrier = CheckpointBarrier { ordinal, base };
         self.client.machine.submit(self.chain.begin(barrier, None));
-        self.upload = Some(Upload {
-            barrier,
-            pages: 0,
-            request,
-        });
-        self.started_at = Instant::now();
+        self.upload = Some(Upload { barrier, attempt });
     }
 
     /// Adds pages to the checkpoint, replacing any earlier version. Returns `false` if the
@@ -268,7 +218,7 @@ impl CheckpointStore {
         let Some(upload) = &mut self.upload else {
             return Ok(false);
         };
-        upload.pages += batch
+        upload.attempt.pages += batch
             .iter()
             .map(|it| u64::from(it.range.count))
             .sum::<u64>();
@@ -301,16 +251,11 @@ impl CheckpointStore {
             return;
         };
         self.chain.finish(barrier, commit);
-        self.costs
-            .record(commit.map(|_| self.started_at.elapsed()), upload.pages);
+        self.scheduler.end(&upload.attempt, commit.is_some());
         if commit.is_some() {
-            self.has_served_request |= upload.request > self.requests[1];
-            (self.saved_at, self.requests[1]) = (self.started_at, upload.request);
             self.count += 1;
-        }
-        // A blocked process must get time to compute, however long its checkpoints take.
-        if self.policy.is_some_and(CheckpointPolicy::is_blocking) {
-            self.started_at = Instant::now();
+        } else {
+            self.scheduler.reopen_request(&upload.attempt);
         }
     }
 
@@ -348,5 +293,11 @@ impl CheckpointStore {
             }
         }
         Ok(())
+    }
+}
+
+impl Drop for CheckpointStore {
+    fn drop(&mut self) {
+        self.session.set_health(TeamHealth::default());
     }
 }

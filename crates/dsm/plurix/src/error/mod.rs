@@ -427,6 +427,12 @@ impl From<AccessError> for ErrorKind {
     }
 }
 
+impl From<plurix_checkpoint::Error> for ErrorKind {
+    fn from(error: plurix_checkpoint::Error) -> Self {
+        TeamError::from(error).into()
+    }
+}
+
 impl From<TeamError> for ErrorKind {
     fn from(error: TeamError) -> Self {
         Self::Team(Box::new(error))

@@ -261,15 +261,6 @@ impl TeamError {
     /// The start of the message of [`UnsuitableHost`](Self::UnsuitableHost), for the same purpose.
     pub const UNSUITABLE_HOST: &'static str = "this host cannot run the program";
 
-    /// Returns the page number if the error is a worker's access to a page outside all regions.
-    #[must_use]
-    pub fn page_outside_regions(&self) -> Option<u64> {
-        match self {
-            Self::Protocol(ProtocolError::NoRegion(page)) => Some(page.0.into()),
-            _ => None,
-        }
-    }
-
     /// Whether the team can recover from this error, such as a station failure, by starting a new
     /// membership epoch.
     pub(crate) fn is_recoverable(&self) -> bool {
@@ -292,5 +283,15 @@ impl TeamError {
 impl From<io::Error> for TeamError {
     fn from(error: io::Error) -> Self {
         Self::Listen(Arc::new(error))
+    }
+}
+
+impl From<plurix_checkpoint::Error> for TeamError {
+    fn from(error: plurix_checkpoint::Error) -> Self {
+        match error {
+            plurix_checkpoint::Error::Connect(error) => Self::Connect(Arc::new(error)),
+            plurix_checkpoint::Error::Lost(reason) => Self::CheckpointLost(reason),
+            plurix_checkpoint::Error::Unavailable(reason) => Self::CheckpointUnavailable(reason),
+        }
     }
 }

@@ -17,10 +17,10 @@ use plurix_wire::{ClusterId, Generation, Term};
 use tracing::{debug, info, warn};
 
 use super::Interrupt;
+use super::SessionWatch;
 use super::driver_lock::Flag;
 use super::metrics::Metrics;
 use super::options::{HANDSHAKE_TIMEOUT, Options};
-use super::watch::SessionWatch;
 use crate::error::{Error, ErrorKind, Result};
 use crate::platform::{Link, Platform};
 

@@ -7,7 +7,6 @@ mod driver_lock;
 mod metrics;
 mod options;
 mod os_platform;
-mod watch;
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -20,7 +19,7 @@ use driver_lock::{DriverLock, Flag};
 pub(crate) use options::HANDSHAKE_TIMEOUT;
 pub use options::Options;
 pub(crate) use os_platform::OsPlatform;
-pub(crate) use watch::SessionWatch;
+pub(crate) use plurix_checkpoint::SessionWatch;
 
 /// The state that the program's thread and the service thread share.
 pub(crate) type Shared = DriverLock<Driver>;

@@ -11,7 +11,6 @@ use plurix_wire::message::team_checkpoint::{
 use plurix_wire::message::{IncarnationTag, PageRange, ToLeader, ToStation};
 use plurix_wire::{PAGE_BYTES, PageNumber, TeamId};
 
-use crate::admin::exchange;
 use crate::error::{ErrorKind, Result};
 use crate::ptr::Ptr;
 use crate::session::HANDSHAKE_TIMEOUT;
@@ -145,7 +144,7 @@ impl Station {
             }
         };
         let address = route.address();
-        match exchange(connection, request, Instant::now() + RESPONSE_TIMEOUT) {
+        match connection.exchange(request, Instant::now() + RESPONSE_TIMEOUT) {
             Ok(Some(ToStation::TeamCheckpoint(answer))) => Ok(answer),
             Ok(_) => Err(ConnectError::TimedOut(address)),
             Err(source) => Err(ConnectError::HandshakeFailed { address, source }),

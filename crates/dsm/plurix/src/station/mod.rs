@@ -1,5 +1,6 @@
 //! The station: a cluster member with its page cache and its transactions.
 
+mod discard;
 mod durable;
 mod fairness;
 mod heap;

@@ -25,7 +25,6 @@ use zerocopy::FromZeros;
 
 pub use super::membership::worker_endpoint::WorkerEndpoint;
 use super::record::lifecycle::take_root;
-pub use super::recovery::store::{CheckpointStore, Extent};
 use super::{CheckpointPolicy, Consistency, TeamError};
 use crate::collections::HeapVec;
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};

@@ -78,6 +78,7 @@ pub use plurix_protocol::team::{Consistency, InvalidSetting, Placement, Settings
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES};
 
+pub use crate::checkpoint::{CheckpointPolicy, Schedule, request_checkpoint};
 pub use crate::error::TeamError;
 use crate::error::{ErrorKind, Result};
 use crate::plain::Plain;
@@ -88,8 +89,6 @@ pub use engine::Counts;
 pub use launch::{Finished, launch, warn};
 use record::REGIONS_MAX;
 pub use record::lifecycle::remove;
-pub use recovery::request::request_checkpoint;
-pub use recovery::schedule::{CheckpointPolicy, Schedule};
 use region::RegionRecord;
 pub use region::{Region, RegionOptions};
 pub use run::{Report, run};

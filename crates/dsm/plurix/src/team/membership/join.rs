@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use plurix_checkpoint::{CheckpointConnector, Mailbox};
 use plurix_memory::{Error as MemoryError, View};
 use plurix_net::datagrams::digest;
-use plurix_net::{Address, Listener, MAX_TIMEOUT, host_id};
+use plurix_net::{Address, Listener, MAX_TIMEOUT};
 use plurix_protocol::team::{CheckpointClientSettings, Peer};
 use plurix_wire::message::PageRange;
 use plurix_wire::{Incarnation, PAGE_BYTES, PageNumber, Rank, Snooping};
@@ -23,7 +24,6 @@ use crate::team::engine::datagram_transport::DatagramTransport;
 use crate::team::engine::{Engine, EpochResources};
 use crate::team::record::{self, Epoch};
 use crate::team::recovery::checkpoint::Checkpoints;
-use crate::team::recovery::checkpoint_client::{CheckpointConnector, Mailbox};
 use crate::team::recovery::local::LocalPages;
 use crate::team::{TeamError, TeamOptions};
 
@@ -226,33 +226,23 @@ pub(crate) fn checkpoint_connector(
     epoch: &Epoch,
     team: &TeamOptions,
 ) -> Option<CheckpointConnector> {
-    let route = station.route.clone()?;
-    let options = station.shared.driver().options().clone();
+    let mut connector = station.checkpoint_connector(epoch.team)?;
     let snoops = station.snooping() != Snooping::Off;
     let policy = team
         .checkpoints
         .filter(|policy| snoops && !policy.is_blocking());
-    Some(CheckpointConnector {
-        route,
-        cluster: station.cluster(),
-        credentials: options.credentials,
-        timeout: options.connect_timeout,
-        session: station.watch_session(),
-        incarnation: epoch.incarnations[usize::from(epoch.rank)],
-        generation: station.generation(),
-        settings: CheckpointClientSettings {
-            team: epoch.team,
-            rank: Rank(epoch.rank),
-            size: epoch.size(),
-            host: host_id(),
-            failure_timeout: station.watch_session().failure_timeout(),
-            published: team.published.iter().filter_map(pages_of).collect(),
-            digest: snoops.then_some(digest),
-        },
-        delay: policy.map_or(Duration::ZERO, |policy| {
-            policy.schedule.interval(Duration::ZERO) / SNOOP_DELAY_DIVISOR
-        }),
-    })
+    connector.sender.incarnation = epoch.incarnations[usize::from(epoch.rank)];
+    connector.settings = CheckpointClientSettings {
+        rank: Rank(epoch.rank),
+        size: epoch.size(),
+        published: team.published.iter().filter_map(pages_of).collect(),
+        digest: snoops.then_some(digest),
+        ..connector.settings
+    };
+    if let Some(policy) = policy {
+        connector.delay = policy.schedule.interval(Duration::ZERO) / SNOOP_DELAY_DIVISOR;
+    }
+    Some(connector)
 }
 
 /// Returns the pages that overlap a range of heap offsets, or `None` if there are none.

@@ -11,7 +11,6 @@ use plurix_wire::frame::HANDSHAKE_BYTES_MAX;
 use plurix_wire::message::peer::{PeerHello, PeerHelloAck};
 use plurix_wire::{ClusterId, Rank};
 
-use crate::admin::wait_until;
 use crate::error::{ErrorKind, Result};
 use crate::session::HANDSHAKE_TIMEOUT;
 use crate::team::TeamError;
@@ -137,7 +136,7 @@ impl MeshBuilder<'_> {
         let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).min(self.deadline);
         while Instant::now() < deadline && is_current()? {
             let until = Instant::now() + POLL_PERIOD;
-            match wait_until(&mut link, until, Connection::next::<PeerHelloAck>) {
+            match link.wait_until(until, Connection::next::<PeerHelloAck>) {
                 Ok(Some(PeerHelloAck(true))) => return Ok(Some(link)),
                 Ok(None) => {}
                 Ok(Some(PeerHelloAck(false))) | Err(_) => break,
@@ -151,7 +150,7 @@ impl MeshBuilder<'_> {
     fn accept_peer(&self, mut link: Connection) -> Result<Option<(usize, Connection)>, NetError> {
         let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).min(self.deadline);
         let mut handshake = ServerHandshake::new(self.cluster, self.credentials.clone());
-        let accepted = wait_until(&mut link, deadline, |link| {
+        let accepted = link.wait_until(deadline, |link| {
             Ok(match handshake.advance(link)? {
                 Progress::Waiting => None,
                 Progress::Accepted => Some(true),
@@ -162,7 +161,7 @@ impl MeshBuilder<'_> {
             link.close_gracefully(deadline.saturating_duration_since(Instant::now()));
             return Ok(None);
         }
-        let hello = wait_until(&mut link, deadline, Connection::next::<PeerHello>)?;
+        let hello = link.wait_until(deadline, Connection::next::<PeerHello>)?;
         let Some(PeerHello { team, rank }) = hello else {
             return Ok(None);
         };

@@ -19,21 +19,22 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use plurix_checkpoint::CheckpointConnector;
 use plurix_protocol::team::Consistency;
 use plurix_wire::Incarnation;
 use tracing::{info, warn};
 
 use super::engine::{Engine, ParkedWorkers};
 use super::record::{self, Epoch};
-use super::recovery::checkpoint_client::CheckpointConnector;
 use super::recovery::checkpoint_thread::CheckpointDriver;
-use super::recovery::{message_logging, request};
+use super::recovery::message_logging;
 use super::region::{RegionRecord, any_region_is};
 use super::run::type_erasure::ErasedProgram;
 use super::run::worker_threads::Supervisor;
 use super::run::{data_name, set_up};
 use super::statistics::recovery_timer::RecoveryTimer;
 use super::{TeamError, TeamOptions};
+use crate::checkpoint::request;
 use crate::error::{
     Error, ErrorKind, OrCorrupt as _, Result, corrupt_if, is_checkpoint_unavailable,
     is_station_error,
@@ -212,7 +213,7 @@ impl<'t> Membership<'t> {
                 .transaction(|tx| record::regions(tx, name))?
                 .is_some()
             {
-                engine.with(|core| core.checkpoints.on_restart());
+                engine.with(|core| core.checkpoints.scheduler.on_restart());
             }
             set_up(station, team, program, &|_| Ok(()))?;
         }
@@ -283,7 +284,8 @@ impl Supervisor for Membership<'_> {
     fn poll(&mut self, station: &mut Station) -> Result<()> {
         if self.epoch.rank == 0 && self.team.checkpoints.is_some() {
             let number = station.transaction(|tx| request::latest(tx))?;
-            self.engine.with(|core| core.checkpoints.on_request(number));
+            self.engine
+                .with(|core| core.checkpoints.scheduler.on_request(number));
         }
         Ok(())
     }

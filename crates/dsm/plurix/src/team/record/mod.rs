@@ -1,6 +1,5 @@
 //! A team's record in the heap: its stations, their addresses, and its regions.
 
-mod discard;
 pub(super) mod fingerprint;
 pub(super) mod lifecycle;
 mod resize;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use plurix_checkpoint::{Attempt, CheckpointPolicy, Mailbox, Scheduler};
 use plurix_protocol::Span;
 use plurix_protocol::team::{BarrierKind, BufferLimits, CheckpointChain, CheckpointRequest};
 use plurix_wire::message::PageRange;
@@ -11,9 +12,7 @@ use plurix_wire::message::team_checkpoint::{CheckpointBarrier, SyncState};
 use plurix_wire::{CommitNumber, PAGE_BYTES};
 use tracing::debug;
 
-use super::checkpoint_client::Mailbox;
 use super::local::LocalPages;
-use super::schedule::{CheckpointPolicy, CostModel};
 use crate::team::statistics::costs::LostTime;
 
 /// Time for which a full copy-on-write buffer may block the workers while a shard store accepts
@@ -23,13 +22,9 @@ const STALL_TIMEOUT: Span = Span::from_millis(3_000);
 /// A checkpoint whose result is not known yet.
 #[derive(Debug)]
 struct Pending {
-    /// Size of this station's shard.
-    pages: u64,
+    attempt: Attempt,
     /// The phase that follows the checkpoint barrier.
     phase: u64,
-    started: Instant,
-    /// The latest request that this checkpoint satisfies, or zero.
-    request: u64,
 }
 
 /// The engine's checkpoint state.
@@ -37,24 +32,9 @@ struct Pending {
 pub(crate) struct Checkpoints {
     policy: Option<CheckpointPolicy>,
     mailbox: Mailbox,
-    /// Start of the current interval: the last checkpoint barrier, or the end of the last blocking
-    /// checkpoint.
-    interval_start: Instant,
-    /// Time of the state to which a failure would now roll the team back.
-    saved_at: Instant,
-    costs: CostModel,
-    /// Set if the next checkpoint should be taken without waiting for the interval to expire.
-    is_urgent: bool,
+    pub(crate) scheduler: Scheduler,
     /// Time that the workers took to save their external state for the latest checkpoint.
     save_time: Duration,
-    /// Number of the latest [checkpoint request](super::request) seen in the heap, or `None` before
-    /// the first poll.
-    seen_request: Option<u64>,
-    /// Number of the latest checkpoint request in this epoch for which no checkpoint has started
-    /// yet, or zero.
-    open_request: u64,
-    /// Number of the latest checkpoint request that a committed checkpoint satisfies, or zero.
-    served_request: u64,
     /// The most recent checkpoint was abandoned.
     has_failed: bool,
     chain: CheckpointChain,
@@ -87,14 +67,8 @@ impl Checkpoints {
         Self {
             policy,
             mailbox,
-            interval_start: Instant::now(),
-            saved_at: Instant::now(),
-            costs: CostModel::default(),
-            is_urgent: false,
+            scheduler: Scheduler::new(policy),
             save_time: Duration::ZERO,
-            seen_request: None,
-            open_request: 0,
-            served_request: 0,
             has_failed: false,
             chain: CheckpointChain::default(),
             latest: None,
@@ -142,12 +116,7 @@ impl Checkpoints {
     pub(crate) fn resume_from(&mut self, start: CommitNumber, phase: u64) {
         (self.committed_phase, self.latest) = (phase, Some(start));
         self.chain.restore(start);
-        self.interval_start = Instant::now();
-    }
-
-    /// Records that the team has run before, which brings its next checkpoint forward.
-    pub(crate) fn on_restart(&mut self) {
-        self.costs.is_recovering = true;
+        self.scheduler.postpone();
     }
 
     /// The limits of the copy-on-write buffer.
@@ -170,61 +139,38 @@ impl Checkpoints {
 
     /// Returns whether a checkpoint of `dirty_pages` is due and none is in progress.
     pub(crate) fn is_due(&self, dirty_pages: u64) -> bool {
-        let is_urgent = self.is_urgent || self.open_request > 0;
-        let is_due = |interval| is_urgent || self.interval_start.elapsed() >= interval;
-        !self.chain.is_in_progress() && self.interval(dirty_pages).is_some_and(is_due)
+        !self.chain.is_in_progress() && self.scheduler.is_due(self.expected_pages(dirty_pages))
     }
 
     /// Requests a checkpoint before the interval expires, unless one is in progress. Used when a
     /// message log is nearly full.
     pub(crate) fn request_early(&mut self) {
-        self.is_urgent |= !self.chain.is_in_progress();
+        if !self.chain.is_in_progress() {
+            self.scheduler.expedite();
+        }
     }
 
     /// Makes the next barrier a checkpoint barrier, even if the saved pages have lengthened the
     /// interval. The `time` that saving took counts toward the cost of the checkpoint.
     pub(crate) fn on_external_state_saved(&mut self, time: Duration) {
-        (self.is_urgent, self.save_time) = (true, time);
+        self.scheduler.expedite();
+        self.save_time = time;
         self.lost.checkpointing += time;
-    }
-
-    /// Restarts the interval without a checkpoint, because a worker could not save its external
-    /// state.
-    pub(crate) fn postpone(&mut self) {
-        self.interval_start = Instant::now();
-    }
-
-    /// Records the number of the latest request in the heap. A new request makes a checkpoint due.
-    pub(crate) fn on_request(&mut self, number: u64) {
-        if self
-            .seen_request
-            .replace(number)
-            .is_some_and(|seen| number > seen)
-        {
-            self.open_request = number;
-        }
     }
 
     /// The current checkpoint interval, or `None` if the team takes no checkpoints.
     pub(crate) fn interval(&self, dirty_pages: u64) -> Option<Duration> {
-        let pages = self.expected_pages(dirty_pages);
-        Some(self.costs.interval(self.policy?.schedule, pages))
+        self.scheduler.interval(self.expected_pages(dirty_pages))
     }
 
     /// The figures that `plurix status` shows, or `None` if the team takes no checkpoints.
     pub(crate) fn timing(&self, dirty_pages: u64) -> Option<CheckpointTiming> {
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Some(CheckpointTiming {
-            interval_ms: ms(self.interval(dirty_pages)?),
-            cost_ms: ms(self.costs.cost(self.expected_pages(dirty_pages))),
-            at_risk_ms: ms(self.saved_at.elapsed()),
-            served_request: self.served_request,
-        })
+        self.scheduler.timing(self.expected_pages(dirty_pages))
     }
 
     /// The size of the checkpoint in progress or of the next one, whichever is larger.
     fn expected_pages(&self, dirty_pages: u64) -> u64 {
-        let pending = self.pending.values().map(|it| it.pages);
+        let pending = self.pending.values().map(|it| it.attempt.pages);
         pending.fold(dirty_pages, u64::max)
     }
 
@@ -256,15 +202,12 @@ impl Checkpoints {
         pages: u64,
         sync_state: Option<SyncState>,
     ) {
-        self.interval_start = Instant::now();
-        self.is_urgent = false;
-        self.lost.at_barriers += self.interval_start.duration_since(self.last_input);
-        let pending = Pending {
-            pages,
+        self.lost.at_barriers += self.last_input.elapsed();
+        let mut pending = Pending {
+            attempt: self.scheduler.begin(pages),
             phase: self.chain.phase(),
-            started: self.interval_start,
-            request: std::mem::take(&mut self.open_request),
         };
+        pending.attempt.preparation = self.save_time;
         self.pending.insert(barrier.ordinal, pending);
         self.mailbox.post(self.chain.begin(barrier, sync_state));
     }
@@ -290,22 +233,14 @@ impl Checkpoints {
             commit = number.map(|number| number.0),
             "checkpoint ended"
         );
-        if self.policy.is_some_and(CheckpointPolicy::is_blocking) {
-            // Restart the interval, so that workers compute between blocking checkpoints however
-            // long those take.
-            self.interval_start = Instant::now();
-        }
         let pending = self.pending.remove(&barrier.ordinal);
         self.pending.retain(|ordinal, _| *ordinal > barrier.ordinal);
         let Some(pending) = pending else { return };
-        let cost = number.map(|_| pending.started.elapsed() + self.save_time);
-        self.costs.record(cost, pending.pages);
+        self.scheduler.end(&pending.attempt, number.is_some());
         if number.is_some() {
             self.committed_phase = self.committed_phase.max(pending.phase);
-            self.saved_at = pending.started;
-            self.served_request = self.served_request.max(pending.request);
             self.taken += 1;
-            self.pages += pending.pages;
+            self.pages += pending.attempt.pages;
             self.snooped += snooped;
         }
     }

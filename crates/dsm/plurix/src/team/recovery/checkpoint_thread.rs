@@ -8,11 +8,9 @@
 
 use std::time::{Duration, Instant};
 
+use plurix_checkpoint::{CHECK_PERIOD, CheckpointConnector, ConnectedClient, Event, Mailbox};
 use plurix_protocol::team::CheckpointRequest;
 
-use super::checkpoint_client::{
-    CHECK_PERIOD, CheckpointConnector, ConnectedClient, Event, Mailbox,
-};
 use super::local::LocalPages;
 use crate::team::engine::Engine;
 
@@ -146,7 +144,7 @@ impl<'e> CheckpointDriver<'e> {
                     self.engine.end_checkpoint(barrier, commit, snooped);
                 }
                 Event::Failed(reason) => {
-                    self.engine.report_failure(reason);
+                    self.engine.report_failure(reason.into());
                     self.mailbox.close();
                 }
             }

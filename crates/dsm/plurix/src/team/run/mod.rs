@@ -23,7 +23,6 @@ use super::membership::{Membership, is_recoverable};
 use super::record::fingerprint::Fingerprint;
 use super::record::lifecycle;
 use super::recovery::local::LocalPages;
-use super::recovery::schedule::CheckpointPolicy;
 use super::statistics::costs::Costs;
 use super::statistics::recovery_timer::RecoveryTimer;
 use super::statistics::reporter::{Reporter, Totals};
@@ -32,6 +31,7 @@ use super::worker::{CurrentSection, Memory, PageBackend, select_synchronizer};
 use super::{
     Program, Registry, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional,
 };
+use crate::checkpoint::CheckpointPolicy;
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;

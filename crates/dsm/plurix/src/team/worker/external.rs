@@ -180,7 +180,7 @@ impl Worker<'_> {
                 if all_saved {
                     core.checkpoints.on_external_state_saved(start.elapsed());
                 } else {
-                    core.checkpoints.postpone();
+                    core.checkpoints.scheduler.postpone();
                 }
             });
         }

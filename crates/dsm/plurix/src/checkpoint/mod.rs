@@ -1,0 +1,47 @@
+//! When teams and unmodified executables take checkpoints: by a policy, and on request.
+
+pub(crate) mod request;
+mod store;
+
+use std::time::Duration;
+
+use plurix_checkpoint::CheckpointConnector;
+pub use plurix_checkpoint::{CheckpointPolicy, Schedule};
+use plurix_protocol::team::CheckpointClientSettings;
+use plurix_wire::message::IncarnationTag;
+use plurix_wire::{Rank, TeamId};
+
+use crate::session::HANDSHAKE_TIMEOUT;
+use crate::station::Station;
+pub use request::request_checkpoint;
+#[doc(hidden)]
+pub use store::{CheckpointStore, Extent};
+
+impl Station {
+    /// Returns a connector for the only station of `team`, or `None` if the page server has no
+    /// address.
+    pub(crate) fn checkpoint_connector(&self, team: TeamId) -> Option<CheckpointConnector> {
+        let route = self.route.clone()?;
+        let session = self.watch_session();
+        let options = self.shared.driver().options().clone();
+        Some(CheckpointConnector {
+            route,
+            cluster: self.cluster(),
+            credentials: options.credentials,
+            timeout: options.connect_timeout,
+            handshake_timeout: HANDSHAKE_TIMEOUT,
+            sender: IncarnationTag::new(self.incarnation(), self.generation()),
+            settings: CheckpointClientSettings {
+                team,
+                rank: Rank(0),
+                size: 1,
+                host: plurix_net::host_id(),
+                failure_timeout: session.failure_timeout(),
+                published: Vec::new(),
+                digest: None,
+            },
+            session,
+            delay: Duration::ZERO,
+        })
+    }
+}

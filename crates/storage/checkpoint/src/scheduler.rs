@@ -1,0 +1,182 @@
+//! Decides when the next checkpoint is due: after the interval, or earlier on request.
+
+use std::time::{Duration, Instant};
+
+use plurix_wire::message::introspection::CheckpointTiming;
+
+use crate::cost::CostModel;
+use crate::policy::{CheckpointPolicy, MIN_INTERVAL, Schedule};
+
+/// Maximum expected cost of an [early first checkpoint](Scheduler::start_early).
+const EARLY_COST_MAX: Duration = Duration::from_millis(500);
+
+/// The checkpoint schedule of one station. Methods take the expected size of the next checkpoint
+/// in `pages`, because the interval depends on its cost.
+#[derive(Debug)]
+pub struct Scheduler {
+    policy: Option<CheckpointPolicy>,
+    costs: CostModel,
+    /// The start of the last checkpoint, or its end if checkpoints are blocking.
+    interval_start: Instant,
+    /// Time of the state to which a failure would now roll back.
+    saved_at: Instant,
+    starts_early: bool,
+    is_urgent: bool,
+    /// Number of the latest checkpoint request, or `None` before the first poll.
+    seen_request: Option<u64>,
+    /// Number of the latest request for which no checkpoint has started yet, or zero.
+    open_request: u64,
+    /// Number of the latest request that a committed checkpoint satisfies, or zero.
+    served_request: u64,
+}
+
+/// A checkpoint whose result is not known yet.
+#[derive(Debug)]
+pub struct Attempt {
+    /// Size of this station's shard.
+    pub pages: u64,
+    /// Time that was spent on the checkpoint before it began, which counts toward its cost.
+    pub preparation: Duration,
+    started: Instant,
+    /// The latest request that the checkpoint satisfies, or zero.
+    request: u64,
+}
+
+impl Scheduler {
+    /// Starts the first interval. Without a policy, no checkpoint is ever due.
+    pub fn new(policy: Option<CheckpointPolicy>) -> Self {
+        Self {
+            policy,
+            costs: CostModel::default(),
+            interval_start: Instant::now(),
+            saved_at: Instant::now(),
+            starts_early: false,
+            is_urgent: false,
+            seen_request: None,
+            open_request: 0,
+            served_request: 0,
+        }
+    }
+
+    /// Returns whether a checkpoint is due.
+    pub fn is_due(&self, pages: u64) -> bool {
+        let is_urgent = self.is_urgent || self.open_request > 0;
+        let is_due = |interval| is_urgent || self.interval_start.elapsed() >= interval;
+        self.interval(pages).is_some_and(is_due)
+    }
+
+    /// Returns the current interval, or `None` without a policy.
+    pub fn interval(&self, pages: u64) -> Option<Duration> {
+        Some(match self.policy?.schedule {
+            Schedule::Every(interval) => interval,
+            _ if self.starts_early && self.costs.cost(pages) <= EARLY_COST_MAX => MIN_INTERVAL,
+            schedule => self.costs.interval(schedule, pages),
+        })
+    }
+
+    /// Returns the figures that `plurix status` shows, or `None` without a policy.
+    pub fn timing(&self, pages: u64) -> Option<CheckpointTiming> {
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        Some(CheckpointTiming {
+            interval_ms: ms(self.interval(pages)?),
+            cost_ms: ms(self.costs.cost(pages)),
+            at_risk_ms: ms(self.saved_at.elapsed()),
+            served_request: self.served_request,
+        })
+    }
+
+    /// Shortens the first interval if the checkpoint is cheap. That checkpoint saves what a program
+    /// has chosen at startup, such as a random seed, and calibrates the cost model.
+    pub fn start_early(&mut self) {
+        self.starts_early = true;
+    }
+
+    /// Brings the next checkpoint forward, because the program has failed before.
+    pub fn on_restart(&mut self) {
+        self.costs.is_recovering = true;
+    }
+
+    /// Makes a checkpoint due immediately.
+    pub fn expedite(&mut self) {
+        self.is_urgent = true;
+    }
+
+    /// Restarts the interval without a checkpoint.
+    pub fn postpone(&mut self) {
+        self.interval_start = Instant::now();
+    }
+
+    /// Records the number of the latest checkpoint request. A checkpoint becomes due if the number
+    /// has risen since the previous call.
+    pub fn on_request(&mut self, number: u64) {
+        let seen = self.seen_request.replace(number);
+        if seen.is_some_and(|seen| number > seen) {
+            self.open_request = number;
+        }
+    }
+
+    /// Records the start of a checkpoint, which also starts the next interval.
+    pub fn begin(&mut self, pages: u64) -> Attempt {
+        self.postpone();
+        (self.is_urgent, self.starts_early) = (false, false);
+        Attempt {
+            pages,
+            preparation: Duration::ZERO,
+            started: self.interval_start,
+            request: std::mem::take(&mut self.open_request),
+        }
+    }
+
+    /// Records that a checkpoint was committed or abandoned.
+    pub fn end(&mut self, attempt: &Attempt, is_committed: bool) {
+        let cost = is_committed.then(|| attempt.started.elapsed() + attempt.preparation);
+        self.costs.record(cost, attempt.pages);
+        if is_committed {
+            self.saved_at = attempt.started;
+            self.served_request = self.served_request.max(attempt.request);
+        }
+        // A blocked program must get time to compute, however long its checkpoints take.
+        if self.policy.is_some_and(CheckpointPolicy::is_blocking) {
+            self.postpone();
+        }
+    }
+
+    /// Makes another checkpoint due if the abandoned `attempt` was requested.
+    pub fn reopen_request(&mut self, attempt: &Attempt) {
+        self.open_request = self.open_request.max(attempt.request);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_later_committed_checkpoint_serves_a_request() {
+        let mut scheduler = Scheduler::new(Some(CheckpointPolicy::every(Duration::MAX)));
+        let state = |it: &Scheduler| (it.is_due(0), it.timing(0).unwrap().served_request);
+        scheduler.on_request(4);
+        assert_eq!(state(&scheduler), (false, 0));
+        let earlier = scheduler.begin(0);
+        scheduler.on_request(5);
+        scheduler.end(&earlier, true);
+        assert_eq!(state(&scheduler), (true, 0));
+        let abandoned = scheduler.begin(0);
+        scheduler.end(&abandoned, false);
+        assert_eq!(state(&scheduler), (false, 0));
+        scheduler.reopen_request(&abandoned);
+        let committed = scheduler.begin(0);
+        scheduler.end(&committed, true);
+        assert_eq!(state(&scheduler), (false, 5));
+    }
+
+    #[test]
+    fn only_a_cheap_first_checkpoint_is_early() {
+        let mut scheduler = Scheduler::new(Some(CheckpointPolicy::default()));
+        scheduler.start_early();
+        assert_eq!(scheduler.interval(10_000), Some(MIN_INTERVAL));
+        assert!(scheduler.interval(100_000) > Some(MIN_INTERVAL));
+        scheduler.begin(0);
+        assert!(scheduler.interval(10_000) > Some(MIN_INTERVAL));
+    }
+}
