@@ -86,9 +86,6 @@
 mod borrows;
 mod error;
 mod heap;
-#[cfg(all(target_os = "linux", not(miri)))]
-#[doc(hidden)]
-pub mod libc_interpose;
 mod protocol_impls;
 pub mod simd;
 mod simd_compare;

@@ -89,7 +89,7 @@ pub use error::{Error, ErrorKind, Result};
 pub use heap::{AddressInfo, HeapReport, PageSpan, PageUse, Root, Usage};
 pub use plain::{Layout, Plain};
 pub use plurix_derive::plain;
-pub use plurix_memory::{interpose_libc_io, simd};
+pub use plurix_memory::simd;
 #[cfg(feature = "page-server")]
 pub use plurix_server::{
     Checkpoint, CheckpointId, CheckpointOptions, Monitor, PageServer, RestorePoint, ServerError,

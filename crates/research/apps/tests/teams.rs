@@ -19,10 +19,6 @@ use plurix_apps::tsp::TspOptions;
 use plurix_apps::water::WaterOptions;
 use plurix_apps::{AppCommand, AppError, Report, raytrace, run_local};
 
-// The `sort` application reads its input file directly into a region. System calls fail on
-// protected pages, so libc's I/O functions must be wrapped.
-plurix::interpose_libc_io!();
-
 /// The team sizes to test, as (stations, workers per station).
 const TEAMS: [(u32, u16); 4] = [(1, 1), (2, 1), (2, 2), (3, 1)];
 

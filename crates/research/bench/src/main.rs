@@ -35,10 +35,6 @@ use benchmarks::{BENCHMARKS, select_benchmarks};
 use measurement::Measurement;
 use timing::{Plan, Scale};
 
-// The sample sort benchmark reads its input file directly into a region. System calls fail on
-// protected pages, so libc's I/O functions must be wrapped.
-plurix::interpose_libc_io!();
-
 /// Benchmark Plurix against baselines measured on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "plurix-bench", version)]

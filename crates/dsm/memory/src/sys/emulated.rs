@@ -48,13 +48,6 @@ impl AccessControl for Allocation {
     }
 }
 
-/// Expands to nothing: this backend protects no pages, so system calls need no help.
-#[cfg(not(all(target_os = "linux", not(miri))))]
-#[macro_export]
-macro_rules! interpose_libc_io {
-    () => {};
-}
-
 /// Does nothing: this backend causes no page faults.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(crate) fn install_fault_handler(_callback: super::FaultCallback) -> io::Result<()> {

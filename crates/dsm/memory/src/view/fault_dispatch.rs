@@ -65,9 +65,6 @@ struct Slot {
     entry: AtomicPtr<RegisteredView>,
 }
 
-/// Number of occupied slots, which lets callers skip the table when it is empty.
-static REGISTERED_VIEWS: AtomicUsize = AtomicUsize::new(0);
-
 static SLOTS: [Slot; VIEWS_MAX] = [const {
     Slot {
         start: AtomicUsize::new(0),
@@ -111,7 +108,6 @@ impl Registration {
         slot.start.store(start, Ordering::SeqCst);
         // Store `end` last, because it publishes the slot.
         slot.end.store(end, Ordering::SeqCst);
-        REGISTERED_VIEWS.fetch_add(1, Ordering::SeqCst);
         Ok(Self { slot, entry })
     }
 
@@ -130,7 +126,6 @@ impl Drop for Registration {
         let slots = HANDLER_INSTALLED
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        REGISTERED_VIEWS.fetch_sub(1, Ordering::SeqCst);
         self.slot.end.store(0, Ordering::SeqCst);
         // Wait for readers that may have seen the old `end`. Later readers see an empty slot.
         while self.slot.readers.load(Ordering::SeqCst) != 0 {
@@ -175,26 +170,6 @@ impl Slot {
         self.readers.fetch_sub(1, Ordering::SeqCst);
         found
     }
-}
-
-/// Returns whether any view is registered for fault handling.
-#[cfg(all(target_os = "linux", not(miri)))]
-#[inline]
-pub(crate) fn is_any_view_registered() -> bool {
-    REGISTERED_VIEWS.load(Ordering::Relaxed) > 0
-}
-
-/// Returns the intersections of `addresses` with all registered views.
-#[cfg(all(target_os = "linux", not(miri)))]
-pub(super) fn ranges_in_views(addresses: &Range<usize>) -> impl Iterator<Item = Range<usize>> {
-    let in_use = SLOTS.iter().filter_map(|slot| {
-        let end = slot.end.load(Ordering::SeqCst);
-        (end > 0).then(|| slot.start.load(Ordering::SeqCst)..end)
-    });
-    in_use
-        .take(REGISTERED_VIEWS.load(Ordering::Relaxed))
-        .map(|view| addresses.start.max(view.start)..addresses.end.min(view.end))
-        .filter(|overlap| overlap.start < overlap.end)
 }
 
 /// Handles a page fault. Returns `false` if the fault does not belong to a view.

@@ -18,7 +18,7 @@
 //!   store faults and blocks until the handler makes the page writable again.
 //! - Never access the application mapping while holding a lock that [`FaultHandler::fault`] takes.
 //! - A system call on protected memory fails with `EFAULT` and raises no signal. The application
-//!   must touch the buffer first, or use [`interpose_libc_io`](crate::interpose_libc_io).
+//!   must copy the data through a private buffer.
 //!
 //! Spurious faults never reach the protocol. If two threads fault on the same page, or the kernel
 //! has dropped the page table entry of an accessible page, the signal handler restores the access
@@ -34,8 +34,6 @@ mod fault_dispatch;
 mod fill;
 mod handle;
 mod masked_store;
-#[cfg(all(target_os = "linux", not(miri)))]
-mod prefault;
 mod retained;
 mod signal_stack;
 mod twins;
@@ -66,8 +64,6 @@ pub use fault_dispatch::FaultHandler;
 pub use handle::ViewHandle;
 pub use retained::RetainedPages;
 pub use signal_stack::with_fault_stack;
-#[cfg(all(target_os = "linux", not(miri)))]
-pub(crate) use {fault_dispatch::is_any_view_registered, prefault::prefault};
 
 /// Maximum number of neighbors on each side that are remapped together with a faulting page.
 const REMAP_RADIUS_PAGES: usize = 4096;

@@ -246,8 +246,7 @@ fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
         .filter_map(|error| error.downcast_ref::<io::Error>())
         .any(|error| Errno::from_io_error(error) == Some(Errno::FAULT));
     if is_efault {
-        ": a system call cannot fetch the pages of a region; copy the data through a buffer, or \
-         add `plurix::interpose_libc_io!();` to the program"
+        ": a system call cannot fetch the pages of a region; copy the data through a private buffer"
     } else {
         ""
     }

@@ -52,8 +52,8 @@
 //! one of them writes it, and no lock orders the accesses, the value read is unspecified. Races
 //! between workers of the same station are detected.
 //!
-//! A program that passes a region's slice directly to a file or a socket must invoke
-//! [`interpose_libc_io!`](crate::interpose_libc_io). Otherwise the call may fail with `EFAULT`.
+//! A system call that is passed a region's slice may fail with `EFAULT`. Copy the data of files and
+//! sockets through a private buffer, with [`Worker::read_into`] and [`Worker::write_from`].
 
 mod engine;
 #[doc(hidden)]

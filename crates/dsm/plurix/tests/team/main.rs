@@ -23,7 +23,6 @@ mod stencil;
 mod transactional;
 
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use plurix::net::Address;
@@ -32,8 +31,6 @@ use plurix::team::{
     TeamError, TeamOptions, Worker,
 };
 use plurix::{Cluster, ClusterOptions, ErrorKind, Interrupt, Options, Plain, Ptr, Result, Station};
-
-plurix::interpose_libc_io!();
 
 /// A program that consists of a setup function and a phase function.
 struct FnProgram<S, P>(S, P);
@@ -155,39 +152,22 @@ fn team(name: &str, variant: (u16, u16, bool, Mechanism)) -> TeamOptions {
     options
 }
 
-/// Each worker writes a region that other workers filled to a file, then reads its chunk of a
-/// second region from that file.
-fn file_io(worker: &mut Worker<'_>, [from, to]: [Region<u8>; 2], n: u64) -> Result<Phase<bool>> {
-    let chunk = worker.chunk(from.len());
-    if n == 0 {
-        let mut local = worker.write(from, chunk.clone())?;
-        let bytes = local.iter_mut().zip(chunk);
-        bytes.for_each(|(byte, at)| *byte = (at % 251) as u8);
-        return Ok(Phase::Continue);
-    }
-    if n == 1 {
-        let mut file = tempfile::tempfile().unwrap();
-        file.write_all(&worker.read(from, 0..from.len())?).unwrap();
-        let mut local = worker.write(to, chunk.clone())?;
-        file.read_exact_at(&mut local, chunk.start as u64).unwrap();
-        return Ok(Phase::Continue);
-    }
-    let expected = (0..to.len()).map(|at| (at % 251) as u8);
-    let is_equal = worker.read(to, 0..to.len())?.iter().copied().eq(expected);
-    Ok(Phase::Done(is_equal))
+/// Writes a region that no worker has accessed to a file.
+fn dump(worker: &mut Worker<'_>, region: Region<u8>, _: u64) -> Result<Phase<()>> {
+    let bytes = worker.read(region, 0..region.len())?;
+    let written = tempfile::tempfile().unwrap().write_all(&bytes);
+    written.map_err(|error| worker.abort(error))?;
+    Ok(Phase::Done(()))
 }
 
 #[test]
-fn file_io_works_on_slices_with_remote_pages() {
+fn system_call_on_a_protected_page_fails_with_a_remedy() {
     let cluster = Cluster::local(0).unwrap();
-    let cyclic = RegionOptions::default().placement(Placement::Cyclic(1));
-    let region = |setup: &mut Setup<'_, '_>| setup.region_with(3_000_000, &cyclic);
-    let program = program(|setup| Ok([region(setup)?, region(setup)?]), file_io);
-    for mechanism in [Mechanism::Userfault, Mechanism::Mprotect] {
-        let options = team("copies", (2, 1, true, mechanism));
-        let same = outputs(cluster.address(), &options, &program);
-        assert_eq!(same, [true, true], "{mechanism}");
-    }
+    let program = program(|setup| setup.region(1 << 20), dump);
+    let options = TeamOptions::new("dump");
+    let result = plurix::team::run(cluster.address(), Options::default(), &options, &program);
+    let error = result.err().unwrap().to_string();
+    assert!(error.contains("private buffer"), "{error}");
 }
 
 #[test]

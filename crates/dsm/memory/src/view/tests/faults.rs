@@ -1,17 +1,11 @@
 //! End-to-end tests of page fault handling.
 
-use std::io::{IoSlice, Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::FileExt as _;
-use std::os::unix::net::UnixDatagram;
 use std::sync::{Barrier, Weak, mpsc};
 use std::thread;
 
 use rustix::io::Errno;
 
 use super::*;
-
-crate::interpose_libc_io!();
 
 /// A minimal protocol. On a fault, it fills each page `n` of the surrounding block with the byte
 /// `n` and grants the required access.
@@ -197,56 +191,7 @@ fn errno_is_preserved_across_fault() {
 }
 
 #[test]
-fn file_and_socket_io_works_on_protected_pages() {
-    for_each_mechanism(1, |_, handle| {
-        let length = 7 * 4096;
-        let mut file = tempfile::tempfile().unwrap();
-        let source = handle.slice::<u8>(4096 + 5, length).unwrap();
-        file.write_all(&source).unwrap();
-        let later = handle.slice::<u8>(10 * 4096 + 5, length).unwrap();
-        file.write_all_at(&later, 0).unwrap();
-        let last = handle.slice::<u8>(20 * 4096 + 5, length).unwrap();
-        file.write_all(b"12").unwrap();
-        let written = file.write_vectored(&[IoSlice::new(&last)]);
-        assert_eq!(written.unwrap(), length);
-
-        let mut target = handle.slice_mut::<u8>(30 * 4096 + 5, length).unwrap();
-        file.seek(SeekFrom::Start(0)).unwrap();
-        file.read_exact(&mut target).unwrap();
-        assert!(target[..] == later[..]);
-        let mut target = handle.slice_mut::<u8>(40 * 4096 + 5, length).unwrap();
-        file.read_exact_at(&mut target, length as u64 + 2).unwrap();
-        assert!(target[..] == last[..]);
-
-        // Datagrams must work too. The kernel drops a datagram that it cannot copy out, so the
-        // receive buffer has to be faulted in before the call.
-        let (one, other) = UnixDatagram::pair().unwrap();
-        let source = handle.slice::<u8>(50 * 4096 + 5, length).unwrap();
-        let mut target = handle.slice_mut::<u8>(57 * 4096 + 5, length - 5).unwrap();
-        assert_eq!(one.send(&source).unwrap(), length);
-        assert_eq!(other.recv(&mut target).unwrap(), length - 5);
-        assert!(target[..] == source[..length - 5]);
-    });
-}
-
-#[test]
-fn invalid_buffer_still_fails_with_efault() {
-    let _stations = stations(1);
-    let (reader, writer) = io::pipe().unwrap();
-    let invalid_address = std::ptr::without_provenance_mut(16);
-    let assert_efault = |result: isize| {
-        let error = io::Error::last_os_error();
-        assert_eq!((result, error.raw_os_error()), (-1, Some(libc::EFAULT)));
-    };
-    (&writer).write_all(b"12").unwrap();
-    // SAFETY: the kernel rejects the address with `EFAULT`.
-    assert_efault(unsafe { libc::read(reader.as_raw_fd(), invalid_address, 8) });
-    // SAFETY: as above.
-    assert_efault(unsafe { libc::write(writer.as_raw_fd(), invalid_address, 8) });
-}
-
-#[test]
-fn raw_system_call_on_protected_page_fails_with_efault() {
+fn system_call_on_protected_page_fails_with_efault() {
     for_each_mechanism(1, |_, handle| {
         let (reader, writer) = rustix::pipe::pipe().unwrap();
         rustix::io::write(&writer, b"12").unwrap();
