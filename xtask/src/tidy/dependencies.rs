@@ -17,7 +17,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("sys", ""),
     ("netns", ""),
     ("wire", ""),
-    ("protocol", "wire"),
+    ("prefetch", ""),
+    ("protocol", "wire prefetch"),
     // `memory` needs `protocol` because it implements that crate's page access traits.
     ("memory", "sys wire protocol"),
     ("store", "sys wire"),
@@ -25,7 +26,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("net", "sys wire net"),
     ("checkpoint", "wire protocol net"),
     ("server", "sys wire protocol memory store net"),
-    ("coherence", "wire"),
+    ("coherence", "wire prefetch"),
     ("process", "wire net coherence"),
     ("derive", ""),
     (

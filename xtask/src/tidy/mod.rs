@@ -16,7 +16,8 @@ use crate::violation::report;
 use crate::{markdown, metadata};
 
 /// The pure (sans-I/O) crates, which must not depend on the operating system.
-const PURE_CRATES: [&str; 3] = [
+const PURE_CRATES: [&str; 4] = [
+    "crates/dsm/prefetch",
     "crates/base/wire",
     "crates/dsm/protocol",
     "crates/dsm/coherence",

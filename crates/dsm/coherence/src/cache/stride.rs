@@ -1,27 +1,17 @@
 //! Predicts faults at a constant distance, as when a thread walks down a column of a matrix.
 
-use std::collections::VecDeque;
+use plurix_prefetch::{Detector, Stream};
 
 use crate::{Access, PAGE_BYTES};
 
-/// Number of recent faults and of streams that are remembered.
-const HISTORY: usize = 8;
 /// Maximum difference between two strides that count as equal, in bytes.
 const TOLERANCE: u64 = 256;
 /// Maximum number of pages that one fault prefetches.
-const DEPTH_MAX: i64 = 32;
-
-#[derive(Debug, Clone, Copy)]
-struct Stream {
-    /// The first address that has not been prefetched.
-    next: i64,
-    stride: i64,
-    depth: i64,
-}
+const DEPTH_MAX: u32 = 32;
 
 /// The recent faults and the streams, for reading and for writing.
 #[derive(Debug, Default)]
-pub(super) struct Strides([(VecDeque<i64>, VecDeque<Stream>); 2]);
+pub(super) struct Strides([Detector; 2]);
 
 impl Strides {
     /// Returns the addresses to prefetch after a fault at `address`.
@@ -30,38 +20,25 @@ impl Strides {
         address: u64,
         access: Access,
     ) -> impl Iterator<Item = u64> + use<> {
-        let ((faults, streams), address) = (&mut self.0[access as usize], address as i64);
-        let continued = streams
-            .iter()
-            .position(|it| it.next.abs_diff(address) < PAGE_BYTES);
-        let (stride, depth) = match continued.and_then(|it| streams.remove(it)) {
-            Some(stream) => (stream.stride, (2 * stream.depth).min(DEPTH_MAX)),
-            None => find_stride(faults, address).map_or((0, 0), |it| (it, 2)),
+        let (detector, address) = (&mut self.0[access as usize], address as i64);
+        let (stride, window) = match detector.stream(address, PAGE_BYTES - 1) {
+            Some((stream, _)) => (stream.stride, stream.next_window(DEPTH_MAX)),
+            None => detector
+                .stride(address, TOLERANCE, PAGE_BYTES + TOLERANCE)
+                .map_or((0, 0), |it| (it, 2)),
         };
-        if depth == 0 {
-            faults.push_front(address);
-            faults.truncate(HISTORY);
+        if window == 0 {
+            detector.record_miss(address);
         } else {
-            let next = address + (depth + 1) * stride;
-            streams.push_front(Stream {
-                next,
+            let request = Stream {
+                first: address + stride,
                 stride,
-                depth,
-            });
-            streams.truncate(HISTORY);
+                window,
+            };
+            detector.record_request(address, PAGE_BYTES - 1, request);
         }
-        (1..=depth).filter_map(move |it| u64::try_from(address + it * stride).ok())
+        (1..=i64::from(window)).filter_map(move |it| u64::try_from(address + it * stride).ok())
     }
-}
-
-/// Returns the stride, of more than a page, with which two earlier `faults` lead to `address`.
-fn find_stride(faults: &VecDeque<i64>, address: i64) -> Option<i64> {
-    faults.iter().enumerate().find_map(|(age, previous)| {
-        let stride = address - previous;
-        let mut older = faults.iter().skip(age + 1);
-        let is_repeated = older.any(|it| (previous - it).abs_diff(stride) <= TOLERANCE);
-        (is_repeated && stride.unsigned_abs() > PAGE_BYTES + TOLERANCE).then_some(stride)
-    })
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //! **Invariant**: the number of held, queued and requested pages is at most `cache_pages_max`, plus
 //! the pages installed for the running transaction, plus twice `read_ahead`.
 
+use plurix_prefetch::Stream;
 use plurix_wire::message::{FETCH_PAGES_MAX, PageRange, Request};
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
@@ -18,26 +19,14 @@ use super::{InstallPages, Miss, State, Station, Transaction};
 
 /// Minimum window size, in pages, at which the next window is requested before it is missed. A
 /// lower threshold would prefetch the neighbors of objects that span only a few pages.
-const ASYNC_READ_AHEAD_PAGES_MIN: u64 = 8;
+const ASYNC_READ_AHEAD_PAGES_MIN: u32 = 8;
 
 /// The page range of the latest miss-driven fetch, used to detect sequential access.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct ReadAheadWindow {
-    first: u64,
-    end: u64,
+    stream: Stream,
     /// Set until [`Station::take_new_window`] has returned this window.
     is_new: bool,
-}
-
-impl ReadAheadWindow {
-    fn contains(&self, page: PageNumber) -> bool {
-        (self.first..self.end).contains(&page.0.into())
-    }
-
-    /// Returns the size of the next window in pages: twice this window's, but at most `pages_max`.
-    fn next_size(&self, pages_max: u32) -> u64 {
-        (2 * (self.end - self.first)).min(pages_max.into())
-    }
 }
 
 impl Station {
@@ -69,7 +58,8 @@ impl Station {
         if !is_installed && !self.pending_fetches.contains(page) {
             self.fetch_on_miss(page);
         }
-        if self.read_ahead_window.contains(page) {
+        let stream = self.read_ahead_window.stream;
+        if (stream.first..stream.end()).contains(&page.0.into()) {
             self.fetch_next_window();
         }
         match is_installed {
@@ -90,11 +80,11 @@ impl Station {
 
     /// Requests a missed page and, if the misses are sequential, the pages after it.
     fn fetch_on_miss(&mut self, page: PageNumber) {
-        let first = u64::from(page.0);
-        let is_sequential = self.read_ahead_window.end == first && first > 0;
-        let size = match is_sequential {
-            true => self.read_ahead_window.next_size(self.settings.read_ahead),
-            false => 1,
+        let stream = self.read_ahead_window.stream;
+        let size = if stream.is_continued_by(page.0.into(), 0) {
+            u64::from(stream.next_window(self.settings.read_ahead))
+        } else {
+            1
         };
         let max_pages = size.min(self.prefetch_budget().saturating_add(1)).max(1);
         self.fetch_window(page, max_pages as u32);
@@ -102,13 +92,13 @@ impl Station {
 
     /// Requests the next read-ahead window once the transaction has reached the current one.
     fn fetch_next_window(&mut self) {
-        let ReadAheadWindow { first, end, .. } = self.read_ahead_window;
-        if end - first < ASYNC_READ_AHEAD_PAGES_MIN || end >= self.heap_pages() {
+        let stream = self.read_ahead_window.stream;
+        if stream.window < ASYNC_READ_AHEAD_PAGES_MIN || stream.end() as u64 >= self.heap_pages() {
             return;
         }
-        let window_size = self.read_ahead_window.next_size(self.settings.read_ahead);
+        let window_size = u64::from(stream.next_window(self.settings.read_ahead));
         let max_pages = window_size.min(self.prefetch_budget()) as u32;
-        let next = PageNumber(end as u32);
+        let next = PageNumber(stream.end() as u32);
         if max_pages > 0 && self.is_absent(next) {
             self.fetch_window(next, max_pages);
         }
@@ -116,11 +106,8 @@ impl Station {
 
     fn fetch_window(&mut self, first: PageNumber, max_pages: u32) {
         let range = self.absent_range(first, max_pages);
-        let first = u64::from(first.0);
-        let end = first + u64::from(range.count);
         self.read_ahead_window = ReadAheadWindow {
-            first,
-            end,
+            stream: Stream::sequential(first.0, range.count),
             is_new: true,
         };
         self.fetch(range);
@@ -129,9 +116,9 @@ impl Station {
     /// Returns the latest read-ahead window, once per window. The caller can allocate memory for
     /// the pages while they are in transit.
     pub fn take_new_window(&mut self) -> Option<PageRange> {
-        let ReadAheadWindow { first, end, .. } = self.read_ahead_window;
+        let stream = self.read_ahead_window.stream;
         let is_new = std::mem::take(&mut self.read_ahead_window.is_new);
-        is_new.then(|| PageRange::new(PageNumber(first as u32), (end - first) as u32))
+        is_new.then(|| PageRange::new(PageNumber(stream.first as u32), stream.window))
     }
 
     /// Requests `count` pages starting at `first`. Skips pages that are cached, already requested

@@ -3,19 +3,14 @@
 //! 1. Repeated sequences, such as a tree traversal in every iteration: a miss prefetches the pages
 //!    that followed it last time. See Joseph and Grunwald, "Prefetching using Markov predictors",
 //!    ISCA 1997. This implementation keeps one successor per page.
-//! 2. Constant strides, such as a column of an array or every other block of a row. See Chen and
-//!    Baer, "Effective hardware-based data prefetching for high-performance processors", IEEE
-//!    Transactions on Computers 44(5), 1995. The faulting instruction is unknown here, so strides
-//!    are detected among the most recent pages.
+//! 2. Constant strides, such as a column of an array or every other block of a row.
 
+use plurix_prefetch::Detector;
 use plurix_wire::PageNumber;
 use rustc_hash::FxHashMap;
 
 use crate::team::Settings;
 
-/// Number of recent pages searched for a stride, since other access patterns may be interleaved
-/// with it.
-const HISTORY_LEN: usize = 8;
 /// Number of strides remembered, since a program may traverse both rows and columns.
 const TRACKED_STRIDES: usize = 4;
 
@@ -28,9 +23,8 @@ pub(in crate::team) struct MarkovPrefetcher {
     last: Option<PageNumber>,
     /// The current prefetch depth.
     count: u32,
-    /// Ring buffer of recently missed or prefetched pages.
-    recent: [Option<PageNumber>; HISTORY_LEN],
-    oldest: usize,
+    /// Finds strides among the recently missed or prefetched pages.
+    detector: Detector,
     /// The most recent strides, each with its prefetch depth.
     strides: [(u32, u32); TRACKED_STRIDES],
 }
@@ -62,8 +56,10 @@ impl MarkovPrefetcher {
             return Vec::new();
         }
         let stride = (miss.is_isolated && settings.max_stride_pages > 0)
-            .then(|| self.detect_stride(page))
+            .then(|| self.detector.stride(page.0.into(), 0, 0))
             .flatten()
+            // Negative strides wrap around.
+            .map(|stride| stride as u32)
             .filter(|stride| allows_stride(PageNumber(page.0.wrapping_sub(*stride))));
         let was_predicted = self.last.map(|last| self.update_successor(last, page));
         let depth = match was_predicted {
@@ -78,7 +74,7 @@ impl MarkovPrefetcher {
             count = count.max(window).min(max_pages);
         }
         if miss.is_isolated {
-            self.record(page);
+            self.detector.record_miss(page.0.into());
         }
         let mut ahead = Vec::with_capacity(count as usize);
         let mut last = page;
@@ -93,22 +89,12 @@ impl MarkovPrefetcher {
         }
         if stride.is_some() {
             let last_two = &ahead[ahead.len().saturating_sub(2)..];
-            last_two.iter().for_each(|page| self.record(*page));
+            for page in last_two {
+                self.detector.record_miss(page.0.into());
+            }
         }
         self.last = Some(last);
         ahead
-    }
-
-    /// Returns the stride if `page` and two recent pages are equally spaced. Negative strides wrap
-    /// around.
-    fn detect_stride(&self, page: PageNumber) -> Option<u32> {
-        let latest_first = (1..=HISTORY_LEN)
-            .map(|age| self.recent[(self.oldest + HISTORY_LEN - age) % HISTORY_LEN]);
-        latest_first.flatten().find_map(|before| {
-            let stride = page.0.wrapping_sub(before.0);
-            let first = PageNumber(before.0.wrapping_sub(stride));
-            (stride != 0 && self.recent.contains(&Some(first))).then_some(stride)
-        })
     }
 
     /// Returns the prefetch depth for `stride`, which doubles each time the stride recurs.
@@ -120,11 +106,6 @@ impl MarkovPrefetcher {
         self.strides[..=index.unwrap_or(TRACKED_STRIDES - 1)].rotate_right(1);
         self.strides[0] = (stride, count);
         count
-    }
-
-    fn record(&mut self, page: PageNumber) {
-        self.recent[self.oldest] = Some(page);
-        self.oldest = (self.oldest + 1) % HISTORY_LEN;
     }
 
     /// Ends the current miss sequence at a barrier.

@@ -1,31 +1,15 @@
 //! Sequential prefetcher. Detects streams of misses on consecutive pages, such as a worker scanning
 //! an array, and grows the request size for each stream.
 
+use plurix_prefetch::{Detector, Stream};
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
 
 use crate::team::Settings;
 
-/// Number of streams tracked concurrently.
-const MAX_STREAMS: usize = 16;
-
 /// The positions of the most recent streams.
 #[derive(Clone, Default)]
-pub(in crate::team) struct SequentialPrefetcher {
-    streams: [Stream; MAX_STREAMS],
-    /// Index of the stream to replace next.
-    oldest: usize,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Stream {
-    /// The page after the last requested one.
-    next: PageNumber,
-    /// Number of pages in the last request.
-    count: u32,
-    /// Whether the stream has been continued at least once.
-    is_confirmed: bool,
-}
+pub(in crate::team) struct SequentialPrefetcher(Detector);
 
 impl SequentialPrefetcher {
     /// Returns the [window](Self::window) for a stream of loads.
@@ -45,31 +29,16 @@ impl SequentialPrefetcher {
     /// Two adjacent misses are not enough to prefetch, because a scan of every other block may end
     /// one row next to where it starts the following row.
     fn window(&self, page: PageNumber, max_pages: u32) -> u32 {
-        let stream = self.streams.iter().find(|stream| stream.continues(page));
-        stream
-            .filter(|stream| stream.is_confirmed)
-            .map_or(1, |stream| (2 * stream.count).min(max_pages))
-            .max(1)
+        match self.0.stream(page.0.into(), 0) {
+            Some((stream, true)) => stream.next_window(max_pages).max(1),
+            _ => 1,
+        }
     }
 
     /// Records that `range` was requested.
     pub(in crate::team) fn record_request(&mut self, range: PageRange) {
-        let continued = self.streams.iter().position(|s| s.continues(range.first));
-        let at = continued.unwrap_or(self.oldest);
-        if continued.is_none() {
-            self.oldest = (self.oldest + 1) % MAX_STREAMS;
-        }
-        self.streams[at] = Stream {
-            next: PageNumber(range.first.0.saturating_add(range.count)),
-            count: range.count,
-            is_confirmed: continued.is_some(),
-        };
-    }
-}
-
-impl Stream {
-    fn continues(self, page: PageNumber) -> bool {
-        self.count > 0 && self.next == page
+        let request = Stream::sequential(range.first.0, range.count);
+        self.0.record_request(request.first, 0, request);
     }
 }
 
