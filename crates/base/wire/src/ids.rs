@@ -20,6 +20,9 @@ pub type PageBytes = [u8; PAGE_BYTES];
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
+        number!($(#[$doc])* $name($inner), $prefix, Debug = fmt::Display::fmt);
+    };
+    ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal, Debug = $debug:path) => {
         $(#[$doc])*
         #[derive(
             Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
@@ -35,6 +38,12 @@ macro_rules! number {
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect("protocol number overflowed"))
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                $debug(self, f)
             }
         }
 
@@ -64,7 +73,8 @@ number!(
     /// Identifies one run of a station, from its join until it exits or the leader removes it.
     /// Unique for the lifetime of the cluster, because the upper 32 bits are the term that assigned
     /// it.
-    Incarnation(u64), "i"
+    Incarnation(u64), "i",
+    Debug = Self::fmt_by_term
 );
 number!(
     /// A station's small, stable number. After a crash, the replacement station reuses it.
@@ -127,6 +137,10 @@ impl Incarnation {
     #[must_use]
     pub const fn term(self) -> Term {
         Term(self.0 >> 32)
+    }
+
+    fn fmt_by_term(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "i{}.{}", self.term().0, self.0 as u32)
     }
 }
 

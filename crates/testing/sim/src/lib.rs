@@ -33,7 +33,6 @@ mod event_queue;
 mod history;
 mod library;
 mod mask;
-mod message_summary;
 mod named_enum;
 mod nemesis;
 mod network;

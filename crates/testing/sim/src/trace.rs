@@ -14,7 +14,7 @@ use std::fmt::{self, Write as _};
 use std::hash::{Hash as _, Hasher as _};
 
 use plurix_protocol::Time;
-use plurix_wire::{CommitId, CommitNumber, Incarnation, PageNumber};
+use plurix_wire::{CommitId, CommitNumber, PageNumber};
 use rustc_hash::FxHasher;
 
 use crate::oracle::CommitPoint;
@@ -39,15 +39,6 @@ impl fmt::Display for Lane {
             Self::Store(index) => write!(f, "store {index}"),
             Self::RogueClient => f.write_str("rogue client"),
         }
-    }
-}
-
-/// Displays an incarnation as the term that assigned it and its counter within that term.
-pub(crate) struct ShortIncarnation(pub(crate) Incarnation);
-
-impl fmt::Display for ShortIncarnation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "i{}.{}", self.0.0 >> 32, self.0.0 as u32)
     }
 }
 
@@ -160,8 +151,7 @@ impl fmt::Display for Entry {
             }
             EntryKind::Finished { station, result } => write!(f, "station {station} {result}"),
             EntryKind::Logged { at, id } => {
-                let (incarnation, sequence) = (ShortIncarnation(id.incarnation), id.sequence);
-                write!(f, "log {at} {incarnation}{sequence} {text}")
+                write!(f, "log {at} {:?}{} {text}", id.incarnation, id.sequence)
             }
         }
     }

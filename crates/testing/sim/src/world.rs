@@ -20,7 +20,6 @@ use crate::clock::Clock;
 use crate::event_queue::{Event, EventQueue, Timer};
 use crate::history::History;
 use crate::mask::Mask;
-use crate::message_summary::{MessageSummary, Summarize};
 use crate::nemesis::{ArmedFaults, Slowdown};
 use crate::network::{Endpoints, Network, Side};
 use crate::oracle::{Oracles, Result, convergence, progress};
@@ -269,8 +268,13 @@ impl World {
         }
     }
 
-    pub(crate) fn send<M: Summarize>(&mut self, connection: ConnectionId, to: Side, message: &M) {
-        let text = format_args!("{}", MessageSummary(message));
+    pub(crate) fn send<M: Message + fmt::Debug>(
+        &mut self,
+        connection: ConnectionId,
+        to: Side,
+        message: &M,
+    ) {
+        let text = format_args!("{message:?}");
         self.send_frame(connection, to, encode(message), text);
     }
 

@@ -144,7 +144,7 @@ pub struct Resume {
 }
 
 /// A contiguous range of pages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PageRange {
     /// The first page.
     pub first: PageNumber,
@@ -161,6 +161,12 @@ impl From<PageNumber> for PageRange {
 impl fmt::Display for PageRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} pages from {}", self.count, self.first)
+    }
+}
+
+impl fmt::Debug for PageRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}..p{}", self.first, self.end())
     }
 }
 
@@ -471,12 +477,22 @@ impl FetchedPage {
 }
 
 /// The contents of a fetched page.
-#[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum PageContent {
     /// The page was never written and is all zeros.
     Zero,
     /// Exactly [`PAGE_BYTES`] bytes.
     Bytes(#[serde(skip)] Bytes),
+}
+
+/// Abbreviates the contents to a checksum.
+impl fmt::Debug for PageContent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Zero => f.write_str("Zero"),
+            Self::Bytes(bytes) => write!(f, "crc {:08x}", crc32fast::hash(bytes)),
+        }
+    }
 }
 
 impl PageContent {

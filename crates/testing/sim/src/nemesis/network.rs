@@ -6,7 +6,6 @@ use plurix_wire::message::{Request, ToLeader, ToStation};
 
 use super::Fault;
 use crate::event_queue::Event;
-use crate::message_summary::is_commit_reply;
 use crate::network::Side;
 use crate::world::World;
 
@@ -127,4 +126,12 @@ impl World {
         self.break_connection(id);
         true
     }
+}
+
+/// Returns whether `item` reports the outcome of a commit request.
+fn is_commit_reply(item: &StreamItem) -> bool {
+    matches!(
+        item,
+        StreamItem::Committed { .. } | StreamItem::Rejected { .. }
+    )
 }

@@ -11,7 +11,7 @@ use super::{ExitCause, ORACLE, violation};
 use crate::event_queue::Timer;
 use crate::oracle::{CommitPoint, Result, require};
 use crate::stats::CoveragePoint;
-use crate::trace::{EntryKind, Lane, ShortIncarnation};
+use crate::trace::{EntryKind, Lane};
 use crate::world::World;
 
 impl World {
@@ -36,15 +36,6 @@ impl World {
                 let at = CommitPoint::new(record.stamp.generation, record.stamp.number);
                 let kind = EntryKind::Logged { at, id: *id };
                 self.record(kind, format_args!("{writes:?}"));
-            }
-            Body::Joined(member) => {
-                let (station, short) = (member.station, ShortIncarnation(member.incarnation));
-                let text = format_args!("logs {short} joined as {station}");
-                self.note_at(Lane::Leader, text);
-            }
-            Body::Left(incarnation) => {
-                let short = ShortIncarnation(*incarnation);
-                self.note_at(Lane::Leader, format_args!("logs {short} left"));
             }
             other => self.note_at(Lane::Leader, format_args!("logs {other:?}")),
         }

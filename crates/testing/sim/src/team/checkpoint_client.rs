@@ -9,6 +9,7 @@ use plurix_protocol::team::{
     CheckpointRequest, LinkId,
 };
 use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_wire::frame::Message;
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::team_checkpoint::{
     CheckpointBarrier, SyncState, TeamCheckpointError, TeamCheckpointRequest,
@@ -24,7 +25,6 @@ use super::oracle::checkpoints::{ORACLE, RestorePoint};
 use super::oracle::rejections::expect_accepted;
 use super::snoop::digest;
 use crate::event_queue::{Event, Timer};
-use crate::message_summary::Summarize;
 use crate::nemesis::Fault;
 use crate::network::{Endpoints, Side};
 use crate::oracle::Violation;
@@ -297,7 +297,11 @@ impl World {
     }
 
     /// Sends a message of a checkpoint client, and schedules the faults that the message triggers.
-    fn send_from_client(&mut self, connection: Option<ConnectionId>, message: &impl Summarize) {
+    fn send_from_client(
+        &mut self,
+        connection: Option<ConnectionId>,
+        message: &(impl Message + std::fmt::Debug),
+    ) {
         let Some(connection) = connection else {
             return;
         };

@@ -13,6 +13,8 @@ mod snoop;
 mod sync;
 mod weak;
 
+use std::fmt;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -152,13 +154,25 @@ impl From<WeakMessage> for ToPeer {
 }
 
 /// The contents of a contiguous range of pages.
-#[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Pages {
     /// The page numbers.
     pub range: PageRange,
     /// The concatenated page contents. Empty if the pages were never written.
     #[serde(skip)]
     pub bytes: Bytes,
+}
+
+/// Abbreviates the contents to a checksum. The model checker distinguishes states by this output.
+impl fmt::Debug for Pages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{:?} crc {:08x}",
+            self.range,
+            crc32fast::hash(&self.bytes)
+        )
+    }
 }
 
 impl Pages {
