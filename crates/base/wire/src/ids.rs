@@ -25,7 +25,7 @@ macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal, Debug = $debug:path) => {
         $(#[$doc])*
         #[derive(
-            Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+            Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
         )]
         #[serde(transparent)]
         pub struct $name(pub $inner);

@@ -40,7 +40,9 @@ macro_rules! mutants {
                 }
             }
 
-            const fn subsystem(self) -> Subsystem {
+            /// Returns the part of Plurix that the mutant breaks.
+            #[must_use]
+            pub const fn subsystem(self) -> Subsystem {
                 match self {
                     $($(Self::$mutant)|+ => Subsystem::$subsystem,)+
                 }
@@ -50,11 +52,17 @@ macro_rules! mutants {
 }
 
 /// The part of Plurix that a mutant breaks.
-enum Subsystem {
+#[derive(Debug, Clone, Copy)]
+pub enum Subsystem {
+    /// Transactions and their storage.
     Transactions,
+    /// Replication between page servers.
     Replication,
+    /// Write-invalidate coherence of the heap.
     InvalidateMode,
+    /// The team protocols and team checkpoints.
     Teams,
+    /// The page coherence of distributed threads.
     Threads,
 }
 
@@ -287,24 +295,6 @@ mutants! {
 }
 
 impl Mutant {
-    /// Returns `true` if the mutant affects replication between page servers.
-    #[must_use]
-    pub const fn affects_replication(self) -> bool {
-        matches!(self.subsystem(), Subsystem::Replication)
-    }
-
-    /// Returns `true` if the mutant affects the team protocols or team checkpoints.
-    #[must_use]
-    pub const fn affects_teams(self) -> bool {
-        matches!(self.subsystem(), Subsystem::Teams)
-    }
-
-    /// Returns `true` if the mutant affects the page coherence of distributed threads.
-    #[must_use]
-    pub const fn affects_threads(self) -> bool {
-        matches!(self.subsystem(), Subsystem::Threads)
-    }
-
     /// Looks up a mutant by its [name](Self::name).
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {

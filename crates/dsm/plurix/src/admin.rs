@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError, connect};
-use plurix_net::{Address, Connection, Credentials, LeaderLocator, MAX_TIMEOUT, NetError};
+use plurix_net::{Address, Credentials, LeaderLocator, MAX_TIMEOUT, NetError};
 use plurix_wire::PageNumber;
 pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
 use plurix_wire::message::PageRange;
@@ -60,13 +60,8 @@ pub fn drain_store(
     credentials: impl Into<Credentials>,
     store: &str,
 ) -> Result<()> {
-    let client = Client {
-        credentials: &credentials.into(),
-        cluster: None,
-        shm_transport: false,
-        timeout: RESPONSE_TIMEOUT,
-        read_only: false,
-    };
+    let credentials = credentials.into();
+    let client = Client::new(&credentials, None, RESPONSE_TIMEOUT);
     let mut connection = LeaderLocator::new(address).connect_to_store(store, &client)?;
     let address = store.parse().unwrap_or_else(|_| address.clone());
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
@@ -152,14 +147,8 @@ fn send_request(
     message: &ToLeader,
     timeout: Duration,
 ) -> Result<ToStation> {
-    let client = Client {
-        credentials: &credentials.into(),
-        cluster: None,
-        // A shared-memory transport is not worth setting up for a single response.
-        shm_transport: false,
-        timeout: RESPONSE_TIMEOUT,
-        read_only: false,
-    };
+    let credentials = credentials.into();
+    let client = Client::new(&credentials, None, RESPONSE_TIMEOUT);
     let (mut connection, _) = connect(address, &client)?;
     // The timeout starts now, so that the time spent finding the leader does not count.
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);

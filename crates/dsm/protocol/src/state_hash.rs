@@ -5,6 +5,7 @@
 //! the clock and models each timeout as an explicit transition. For an optional timestamp, only its
 //! presence is hashed.
 
+use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{Deref, DerefMut};
 
@@ -36,6 +37,17 @@ where
     }
 }
 
+/// A value with empty `Debug` output, for the statistics, settings and predictors of a team's
+/// station, which the model checker hashes by that output.
+#[derive(Clone, Default)]
+pub(crate) struct NoDebug<T>(pub(crate) T);
+
+impl<T> fmt::Debug for NoDebug<T> {
+    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Ok(())
+    }
+}
+
 macro_rules! transparent {
     ($($type:ident)+) => {$(
         impl<T> Deref for $type<T> {
@@ -54,4 +66,4 @@ macro_rules! transparent {
     )+};
 }
 
-transparent!(Unhashed Unordered);
+transparent!(Unhashed Unordered NoDebug);

@@ -170,13 +170,7 @@ impl std::fmt::Debug for StoreServer {
 
 /// Waits until the leader among `join` accepts a connection, and returns its cluster id.
 fn find_cluster(options: &ServerOptions, join: &Address) -> Result<ClusterId, ServerError> {
-    let client = Client {
-        credentials: &options.credentials,
-        cluster: None,
-        shm_transport: false,
-        timeout: options.failure_timeout,
-        read_only: false,
-    };
+    let client = Client::new(&options.credentials, None, options.failure_timeout);
     let mut report_at = Some(Instant::now() + REPORT_AFTER);
     loop {
         match connect(join, &client) {

@@ -54,8 +54,8 @@ mod trace;
 mod workload;
 mod world;
 
-use plurix_wire::mutant;
 pub use plurix_wire::mutant::Mutant;
+use plurix_wire::mutant::{self, Subsystem};
 use serde::Serialize;
 
 pub use mask::{Mask, NumberSet, ParseNumberSetError};
@@ -86,11 +86,11 @@ impl Target {
     /// Returns the target whose simulation can detect `mutant`.
     #[must_use]
     pub fn for_mutant(mutant: Mutant) -> Self {
-        match mutant.affects_teams() {
-            true => Self::Team,
-            false if mutant.affects_replication() => Self::Servers,
-            false if mutant.affects_threads() => Self::Threads,
-            false => Self::Cluster,
+        match mutant.subsystem() {
+            Subsystem::Transactions | Subsystem::InvalidateMode => Self::Cluster,
+            Subsystem::Replication => Self::Servers,
+            Subsystem::Teams => Self::Team,
+            Subsystem::Threads => Self::Threads,
         }
     }
 }

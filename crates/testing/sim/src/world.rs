@@ -268,7 +268,7 @@ impl World {
         }
     }
 
-    pub(crate) fn send<M: Message + fmt::Debug>(
+    pub(crate) fn send<M: frame::Message + fmt::Debug>(
         &mut self,
         connection: ConnectionId,
         to: Side,

@@ -140,6 +140,24 @@ pub struct Client<'a> {
     pub read_only: bool,
 }
 
+impl<'a> Client<'a> {
+    /// Describes a client that does not request the shared-memory transport, which is not worth
+    /// setting up for a few messages.
+    pub fn new(
+        credentials: &'a Credentials,
+        cluster: Option<ClusterId>,
+        timeout: Duration,
+    ) -> Self {
+        Self {
+            credentials,
+            cluster,
+            shm_transport: false,
+            timeout,
+            read_only: false,
+        }
+    }
+}
+
 /// The result of a successful client handshake.
 #[derive(Debug)]
 pub struct Connected {

@@ -5,7 +5,7 @@
 //! The clock hand sweeps the pages in ascending order, 64 at a time. Victims are therefore often
 //! adjacent, and one system call can release their memory.
 
-use plurix_wire::PageNumber;
+use plurix_wire::{PageNumber, set_bits};
 
 use super::HeapMemory;
 use super::page_table::WORD_BITS;
@@ -43,13 +43,4 @@ impl HeapMemory {
         }
         pages
     }
-}
-
-/// Iterates over the positions of the set bits in ascending order.
-fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
-    std::iter::from_fn(move || {
-        let bit = (word != 0).then(|| word.trailing_zeros() as usize)?;
-        word &= word - 1;
-        Some(bit)
-    })
 }

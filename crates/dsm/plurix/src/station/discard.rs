@@ -133,13 +133,7 @@ impl Station {
             Some(connection) => connection,
             None => {
                 let credentials = self.shared.driver().options().credentials.clone();
-                let client = Client {
-                    credentials: &credentials,
-                    cluster: Some(self.cluster()),
-                    shm_transport: false,
-                    timeout: HANDSHAKE_TIMEOUT,
-                    read_only: false,
-                };
+                let client = Client::new(&credentials, Some(self.cluster()), HANDSHAKE_TIMEOUT);
                 connection.insert(route.connect(&client)?.0)
             }
         };

@@ -37,13 +37,8 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
     let written = write_pages(unix);
     // Avoid the loopback address, for which the client would use the Unix socket.
     let tcp = tcp.replace("127.0.0.1", "0.0.0.0").parse().unwrap();
-    let client = Client {
-        credentials: &Credentials::default(),
-        cluster: None,
-        shm_transport: false,
-        timeout: TIMEOUT,
-        read_only: false,
-    };
+    let credentials = Credentials::default();
+    let client = Client::new(&credentials, None, TIMEOUT);
     let (mut slow_peer, _) = connect(&tcp, &client).unwrap();
     // Fix the size of the receive buffer, so that the server's replies back up. The kernel would
     // otherwise grow it to several megabytes.

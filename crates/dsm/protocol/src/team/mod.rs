@@ -25,7 +25,6 @@ mod checkpoint;
 mod hold_window;
 pub mod liveness;
 pub mod message_log;
-mod no_debug;
 mod pages;
 mod settings;
 mod snoop_framing;
@@ -41,6 +40,7 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Interval, PageNumber, Rank, RankSet};
 
 use crate::Time;
+use crate::state_hash::NoDebug;
 use checkpoint::CheckpointState;
 pub use checkpoint::{
     BufferLimits, CheckpointChain, CheckpointClient, CheckpointClientSettings, CheckpointCommand,
@@ -48,7 +48,6 @@ pub use checkpoint::{
 };
 use hold_window::HoldWindow;
 use message_log::{MessageLogging, ReplayGuard};
-use no_debug::NoDebug;
 pub use pages::{Access, Consistency, Placement, Region, Sharing, View};
 use pages::{PageStatistics, Protocols, Regions};
 pub use settings::{InvalidSetting, Settings};

@@ -153,13 +153,8 @@ mod tests {
         let listener = Listener::bind(&"127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.address().unwrap();
         let client = thread::spawn(move || {
-            let client = Client {
-                credentials: &Credentials::default(),
-                cluster: None,
-                shm_transport: false,
-                timeout: Duration::from_secs(60),
-                read_only: false,
-            };
+            let credentials = Credentials::default();
+            let client = Client::new(&credentials, None, Duration::from_secs(60));
             connect_to(&address, &client, ClientKind::Server).unwrap()
         });
         let mut server = loop {

@@ -73,13 +73,7 @@ impl RemoteShards {
     }
 
     fn client(&self) -> Client<'_> {
-        Client {
-            credentials: &self.credentials,
-            cluster: Some(self.cluster),
-            shm_transport: false,
-            timeout: CONNECT_TIMEOUT,
-            read_only: false,
-        }
+        Client::new(&self.credentials, Some(self.cluster), CONNECT_TIMEOUT)
     }
 
     /// Sends `request` to the leader, over `connection` if that is still open.

@@ -2,7 +2,7 @@
 //! and lost commit requests and replies.
 
 use plurix_protocol::{ConnectionId, Span};
-use plurix_wire::message::{Request, ToLeader, ToStation};
+use plurix_wire::message::{Request, StreamItem, ToLeader, ToStation};
 
 use super::Fault;
 use crate::event_queue::Event;

@@ -43,7 +43,7 @@ pub(crate) struct Warnings {
     /// Since when the team has been incomplete, as far as this station has checked.
     incomplete_since: Option<Instant>,
     /// Published with the next call of [`set`](Self::set).
-    pub(crate) checkpoints: Option<CheckpointTiming>,
+    checkpoints: Option<CheckpointTiming>,
     current: TeamHealth,
 }
 
