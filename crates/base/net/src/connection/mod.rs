@@ -481,7 +481,7 @@ impl Connection {
         mut poll: impl FnMut(&mut Self) -> Result<Option<T>, NetError>,
     ) -> Result<Option<T>, NetError> {
         loop {
-            // Process data that arrived before the peer closed the connection, then report the error.
+            // Process data that arrived before the peer closed, then report the error.
             let received = self.receive();
             if let Some(response) = poll(self)? {
                 return Ok(Some(response));

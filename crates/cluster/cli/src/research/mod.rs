@@ -14,9 +14,6 @@ pub(crate) use plurix_apps::team::TeamArguments;
 
 use crate::Exit;
 
-// The built-in sort reads its input file directly into a region.
-plurix::interpose_libc_io!();
-
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     /// Run a built-in application or your own program, with options for experiments.
