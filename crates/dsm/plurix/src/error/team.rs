@@ -246,8 +246,7 @@ fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
         .filter_map(|error| error.downcast_ref::<io::Error>())
         .any(|error| Errno::from_io_error(error) == Some(Errno::FAULT));
     if is_efault {
-        ": a system call cannot fetch the pages of a region; copy the data through a buffer, or \
-         add `plurix::interpose_libc_io!();` to the program"
+        ": a system call cannot fetch the pages of a region; copy the data through a private buffer"
     } else {
         ""
     }
@@ -255,15 +254,6 @@ fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
 
 impl TeamError {
     const CHECKPOINT_UNAVAILABLE: &'static str = "cannot resume the team from its checkpoint";
-
-    /// Returns the page number if the error is a worker's access to a page outside all regions.
-    #[must_use]
-    pub fn page_outside_regions(&self) -> Option<u64> {
-        match self {
-            Self::Protocol(ProtocolError::NoRegion(page)) => Some(page.0.into()),
-            _ => None,
-        }
-    }
 
     /// Whether the team can recover from this error, such as a station failure, by starting a new
     /// membership epoch.
@@ -287,5 +277,15 @@ impl TeamError {
 impl From<io::Error> for TeamError {
     fn from(error: io::Error) -> Self {
         Self::Listen(Arc::new(error))
+    }
+}
+
+impl From<plurix_checkpoint::Error> for TeamError {
+    fn from(error: plurix_checkpoint::Error) -> Self {
+        match error {
+            plurix_checkpoint::Error::Connect(error) => Self::Connect(Arc::new(error)),
+            plurix_checkpoint::Error::Lost(reason) => Self::CheckpointLost(reason),
+            plurix_checkpoint::Error::Unavailable(reason) => Self::CheckpointUnavailable(reason),
+        }
     }
 }
