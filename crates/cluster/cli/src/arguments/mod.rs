@@ -19,7 +19,7 @@ use plurix::net::Address;
 use crate::client::args::QueryArgs;
 use crate::logging::LogArgs;
 use crate::{
-    EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore, run,
+    EXIT_USAGE, checkpoint, drain, inspect, jobs, keys, members, output, page_server, restore,
     shutdown, station, status, tasks, test_team, top,
 };
 
