@@ -13,34 +13,40 @@ use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with a space-separated list of the workspace crates
 /// that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &str); 28] = [
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("sys", ""),
     ("netns", ""),
     ("wire", ""),
-    ("protocol", "wire"),
+    ("prefetch", ""),
+    ("protocol", "wire prefetch"),
     // `memory` needs `protocol` because it implements that crate's page access traits.
     ("memory", "sys wire protocol"),
     ("store", "sys wire"),
     ("backup", "sys wire store"),
     ("net", "sys wire net"),
+    ("checkpoint", "wire protocol net"),
     ("server", "sys wire protocol memory store net"),
-    ("coherence", "wire"),
+    ("coherence", "wire prefetch"),
     ("process", "wire net coherence"),
     ("derive", ""),
-    ("plurix", "sys wire derive protocol memory net server"),
+    (
+        "plurix",
+        "sys wire derive protocol memory net server checkpoint",
+    ),
     ("jobs", "plurix"),
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix"),
     ("native", "process plurix jobs"),
+    ("launcher", "plurix jobs native netns"),
     ("trace", "plurix"),
-    ("apps", "plurix trace"),
+    ("apps", "plurix jobs trace"),
     // `estimate` replays recorded traces directly on the protocol state machines.
     ("estimate", "plurix protocol wire"),
     // `compare` plans runs and evaluates their results, but starts no processes.
     ("compare", "estimate netns"),
     (
         "cli",
-        "plurix jobs native netns apps backup compare estimate trace",
+        "plurix jobs launcher native netns apps backup compare estimate trace",
     ),
     // Examples may use only the public API.
     ("examples", "plurix"),
@@ -86,6 +92,7 @@ pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violati
     for package in metadata.workspace_packages() {
         let member = Member::new(package, metadata);
         violations.extend(check_member(&member, repository));
+        violations.extend(check_research_is_optional(&member));
         if PURE_CRATES.contains(&member.directory.as_str()) {
             violations.extend(check_transitive_purity(&member, &links));
         }
@@ -100,6 +107,8 @@ struct Member {
     directory: String,
     /// Dependencies on other members: directory and kind.
     uses: Vec<(String, DependencyKind)>,
+    /// The directories of the members that it needs even without any feature.
+    requires: Vec<String>,
 }
 
 impl Member {
@@ -108,11 +117,15 @@ impl Member {
         let relative = |path: &Utf8Path| path.strip_prefix(root).unwrap_or(path).to_string();
         let uses = package.dependencies.iter();
         let uses = uses.filter_map(|used| Some((relative(used.path.as_ref()?), used.kind)));
+        let required = package.dependencies.iter();
+        let required = required.filter(|it| !it.optional && it.kind != DependencyKind::Development);
+        let required = required.filter_map(|it| it.path.as_deref());
         let directory = package.manifest_path.parent();
         Self {
             name: package.name.to_string(),
             directory: directory.map(relative).unwrap_or_default(),
             uses: uses.collect(),
+            requires: required.map(relative).collect(),
         }
     }
 }
@@ -146,6 +159,15 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
             Violation::new(&manifest, line, message, remedy)
         })
         .collect()
+}
+
+fn check_research_is_optional(member: &Member) -> Option<Violation> {
+    let is_research = |directory: &&String| directory.starts_with("crates/research/");
+    let is_product = member.directory.starts_with("crates/") && !is_research(&&member.directory);
+    let used = member.requires.iter().find(is_research)?;
+    let manifest = format!("{}/Cargo.toml", member.directory);
+    let message = format!("the product requires {used}");
+    is_product.then(|| Violation::new(&manifest, 1, message, "make the dependency optional"))
 }
 
 /// Maps each crate name to its normal dependencies, excluding procedural macros.
@@ -206,6 +228,7 @@ mod tests {
             name: format!("plurix-{}", short_name(directory)),
             directory: directory.to_owned(),
             uses: uses.iter().map(|used| (used.0.into(), used.1)).collect(),
+            requires: uses.iter().map(|used| used.0.into()).collect(),
         }
     }
 
@@ -256,6 +279,13 @@ mod tests {
         let found = check_member(&member("crates/dsm/protocol", &uses), &repository);
         assert_eq!(found[0].path, "crates/dsm/protocol/Cargo.toml");
         assert_eq!(found[0].line, 4);
+    }
+
+    #[test]
+    fn the_product_must_not_require_a_research_crate() {
+        let uses = [("crates/research/apps", DependencyKind::Normal)];
+        assert!(check_research_is_optional(&member("crates/cluster/cli", &uses)).is_some());
+        assert!(check_research_is_optional(&member("crates/research/bench", &uses)).is_none());
     }
 
     #[test]

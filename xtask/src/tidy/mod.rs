@@ -5,6 +5,7 @@ mod code_map;
 mod dependencies;
 mod layers;
 mod purity;
+mod research;
 mod sources;
 mod tokens;
 
@@ -15,7 +16,8 @@ use crate::violation::report;
 use crate::{markdown, metadata};
 
 /// The pure (sans-I/O) crates, which must not depend on the operating system.
-const PURE_CRATES: [&str; 3] = [
+const PURE_CRATES: [&str; 4] = [
+    "crates/dsm/prefetch",
     "crates/base/wire",
     "crates/dsm/protocol",
     "crates/dsm/coherence",
@@ -25,6 +27,7 @@ const PURE_CRATES: [&str; 3] = [
 pub(crate) fn run(root: &Path) -> anyhow::Result<()> {
     let repository = &Repository::read(root)?;
     let mut violations = dependencies::check(repository, &metadata(root)?);
+    violations.extend(research::check(repository));
     violations.extend(purity::check(repository));
     violations.extend(sources::check(repository));
     violations.extend(layers::check(repository));

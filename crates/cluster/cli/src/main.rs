@@ -2,22 +2,21 @@
 //! supervisor that starts a whole cluster.
 //!
 //! ```text
-//!  plurix run APP ──starts──► plurix page-server      if any of them is killed, the supervisor
+//!  plurix run ──────starts──► plurix page-server      if any of them is killed, the supervisor
 //!      │          ──starts──► plurix station  × N     restarts it and the program continues
 //!      └── observes: setup, progress, result
 //! ```
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 fatal station error, 130 interrupted.
 
+mod agent;
 mod arguments;
 mod backup;
 mod checkpoint;
 mod client;
-#[cfg(feature = "research")]
-mod compare;
+mod doctor;
 mod drain;
 mod executable;
-mod final_checkpoint;
 mod inspect;
 mod jobs;
 mod keys;
@@ -25,37 +24,32 @@ mod logging;
 mod members;
 mod metrics;
 mod output;
-mod pacer;
 mod page_server;
 mod reporter;
+#[cfg(feature = "demo")]
+mod research;
 mod restore;
 mod restore_point;
-mod resume_gate;
 mod run;
 mod server_settings;
 mod shutdown;
-mod signals;
 mod station;
 mod status;
 mod table;
 mod tasks;
 mod team_checkpoints;
-mod threads;
+mod test_team;
 mod timeline;
 mod timestamp;
 mod top;
-#[cfg(feature = "research")]
-mod trace;
 mod units;
 
 use std::process::ExitCode;
 
-use plurix_apps::AppError;
+use plurix_jobs::app::AppError;
+use plurix_launcher::{EXIT_FATAL, signals, threads};
 
 use arguments::{Command, man_and_completions};
-
-// The built-in sort reads its input file directly into a region.
-plurix::interpose_libc_io!();
 
 /// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,8 +89,6 @@ const EXIT_INTERRUPTED: u8 = 130;
 const EXIT_BROKEN_PIPE: u8 = 141;
 /// Exit code for a usage error. Matches clap's.
 const EXIT_USAGE: u8 = 2;
-/// Exit code of a station that would fail again if it were restarted on the same host.
-const EXIT_FATAL: u8 = 3;
 
 fn main() -> ExitCode {
     // Building the parser would add several milliseconds to every start and recovery of a job.
@@ -120,9 +112,9 @@ fn main() -> ExitCode {
         return Exit::Failed.into();
     }
     let exit = match command {
-        Command::Run { app, options } => run::run(app, *options, &matches),
-        Command::Agent(options) => run::hosts::agent::run(&options),
-        Command::Doctor(options) => run::hosts::doctor::run(&options),
+        Command::Run(job) => run::run(job.program, job.cluster, &job.matches),
+        Command::Agent(options) => agent::run(&options),
+        Command::Doctor(options) => doctor::run(&options),
         Command::PageServer(options) => page_server::run(&options, &matches),
         Command::Station(options) => station::run(&options),
         Command::Status(options) => status::run(&options),
@@ -137,14 +129,9 @@ fn main() -> ExitCode {
         Command::Members(options) => members::run(&options),
         Command::Drain(options) => drain::drain(&options),
         Command::AddHost(options) => drain::add_host(&options),
-        #[cfg(feature = "research")]
-        Command::Trace(command) => trace::run(command, &matches),
-        #[cfg(feature = "research")]
-        Command::Compare(options) => compare::run(&options),
-        #[cfg(not(feature = "research"))]
-        Command::Omitted { .. } => Err(anyhow::anyhow!(
-            "this build omits the research commands; rebuild with --features research"
-        )),
+        #[cfg(feature = "demo")]
+        Command::Research(command) => research::run(*command, &matches),
+        Command::TestTeam(options) => test_team::run(&options),
         Command::Shutdown(options) => shutdown::run(&options),
         Command::Submit(options) => jobs::submit(&options),
         Command::Jobs(options) => jobs::list_jobs(&options),
@@ -161,7 +148,9 @@ fn conclude(exit: anyhow::Result<Exit>) -> ExitCode {
         Err(error) if is_broken_pipe(&error) => ExitCode::from(EXIT_BROKEN_PIPE),
         Err(error) => {
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
-            if error.is::<UsageError>() || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
+            if error.is::<UsageError>()
+                || matches!(error.downcast_ref(), Some(plurix_launcher::Error::Usage(_)))
+                || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
             {
                 ExitCode::from(EXIT_USAGE)
             } else if is_fatal(&error) {

@@ -22,7 +22,7 @@ fn running_team_counters_increase() {
     let heap = dir.join("heap");
     // This job runs until the test ends.
     let line = format!(
-        "run jacobi --side 300 --iterations 100000000 --stations 2 --workers 2 --no-verify --dir {heap}"
+        "demo jacobi --side 300 --iterations 100000000 --stations 2 --threads 2 --no-verify --dir {heap}"
     );
     let run = Member::start(&line);
     let poll = || {
@@ -65,7 +65,7 @@ fn station_local_statistics_are_shown() {
     let _station = Member::station(&address);
     let overview = wait_for("station statistics", || {
         let overview = json(&format!("top {address} --once --json"));
-        let has_reported = |station: &Value| station["attempts"].as_u64() > Some(0);
+        let has_reported = |station: &Value| station["stats"]["attempts"].as_u64() > Some(0);
         let is_ready = overview["stations"].as_array()?.iter().any(has_reported);
         is_ready.then_some(overview)
     });
@@ -73,7 +73,7 @@ fn station_local_statistics_are_shown() {
     let station = stations.iter().find(|s| s["observer"] == false).unwrap();
     assert_eq!(station["transport"], "ring", "{overview}");
     for field in ["cache_bytes", "restarts", "misses", "waited_us"] {
-        assert!(station[field].is_u64(), "{field} in {overview}");
+        assert!(station["stats"][field].is_u64(), "{field} in {overview}");
     }
     let latency = station["miss_latency"]["p99_us"].as_f64();
     assert!(latency > Some(0.0), "{overview}");
@@ -91,7 +91,7 @@ fn station_local_statistics_are_shown() {
 fn finished_team_is_shown_as_finished() {
     let dir = Scratch::new();
     let heap = dir.join("heap");
-    let line = format!("run jacobi --side 100 --iterations 20 --stations 2 --json --dir {heap}");
+    let line = format!("demo jacobi --side 100 --iterations 20 --stations 2 --json --dir {heap}");
     verified(&line);
     let (_server, address) = Member::server(&heap, "");
     let overview = json(&format!("top {address} --once --json"));

@@ -13,8 +13,7 @@ mod stdin;
 use std::io::{self, Write};
 
 use plurix::{Ptr, Station, Transaction, plain};
-use plurix_apps::team::Placement;
-use plurix_apps::{App, AppError, Progress, Report};
+use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
 use plurix_jobs::native::{make_resumable, suspension};
 use plurix_jobs::{
     JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,
@@ -24,9 +23,10 @@ use plurix_jobs::{
 use delivery::Delivery;
 use inputs::Inputs;
 use native::Native;
-pub(crate) use options::{Options, StartOptions, search_path};
+pub(crate) use options::{Options, StartOptions};
 
-pub(crate) const NAME: &str = "program";
+/// The heap root of the [`JobRecord`].
+const NAME: &str = "program";
 
 /// The heap record that identifies the job of this run.
 #[plain]

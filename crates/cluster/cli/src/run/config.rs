@@ -11,12 +11,11 @@ use clap::parser::ValueSource;
 use plurix::ServerOptions;
 use plurix::net::Address;
 use plurix::team::{CheckpointPolicy, Consistency, Schedule, TeamError, TeamOptions};
-use plurix_apps::App;
-use plurix_apps::team::{Placement, TeamArguments};
+use plurix_jobs::app::{App, Placement};
+use plurix_launcher::{MemberId, Recovery, Settings};
 
 use super::chaos::{ChaosSchedule, RECOVERY_TAIL};
-use super::hosts::Hosts;
-use super::kill_spec::{MemberId, Victim};
+use super::kill_spec::Victim;
 use super::options::Options;
 use super::workload::Workload;
 use crate::UsageError;
@@ -25,20 +24,18 @@ use crate::server_settings::CheckpointInterval;
 /// The validated configuration of a run.
 pub(super) struct Config {
     pub(super) app: Box<dyn App>,
-    /// `None` for a run on this machine.
-    pub(super) hosts: Option<Hosts>,
+    pub(super) cluster: plurix_launcher::Config,
     pub(super) chaos: Option<ChaosSchedule>,
 }
 
 /// Fills in the defaults that depend on other options, and rejects unsupported combinations.
 pub(super) fn resolve(
-    mut app: Workload,
+    mut app: impl Workload,
     options: &mut Options,
     matches: &ArgMatches,
 ) -> anyhow::Result<Config> {
     let has_dir = options.dir.is_some();
-    let is_native = matches!(&app, Workload::Program(program) if program.is_native(has_dir));
-    options.is_native = is_native;
+    let is_native = app.executable().is_some_and(|it| it.is_native(has_dir));
     if is_native && !options.forwarded.has_stations {
         options.stations = 1;
     }
@@ -47,10 +44,10 @@ pub(super) fn resolve(
     if is_native && !is_given("segment_bytes") {
         (options.forwarded.settings).push("--segment-bytes=17MiB".into());
     }
-    let hosts = Hosts::resolve(options)?;
+    let hosts = super::hosts::resolve(options)?;
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
-    if let (Some(time), Workload::BuiltIn(app)) = (options.chaos.duration(), &mut app) {
+    if let Some(time) = options.chaos.duration() {
         app.set_default_duration(time + RECOVERY_TAIL);
     }
 
@@ -68,15 +65,14 @@ pub(super) fn resolve(
     let mut placement = Placement::new(options.stations);
     placement.shrink_on_failure = options.shrinks_on_failure();
     let (team, snoops) = (app.team(), options.settings.is_snooping());
-    let is_executable = matches!(app, Workload::Program(_));
+    let model = team.as_ref().map(|it| it.consistency.unwrap_or_default());
+    let is_executable = app.executable().is_some();
     let mut team_size = options.stations as u16;
-    if let Workload::Program(program) = &mut app {
+    if let Some(program) = app.executable() {
         program.keeps_output = options.json;
         program.is_quiet = options.quiet;
         program.start.stations = options.forwarded.has_stations.then_some(team_size);
-        let dir = hosts
-            .as_ref()
-            .map_or(options.dir.as_deref(), |it| it.dir.as_deref());
+        let dir = options.dir.as_deref();
         program.start.is_temporary = dir.is_none();
         program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
         // Validate the job's own size rather than the default station count. That default is one
@@ -85,15 +81,13 @@ pub(super) fn resolve(
             team_size = program.start.workers.unwrap_or(1);
         }
     }
-    if let Some(team) = team {
-        placement.checkpoints = team_checkpoints(options, &server, team.model)?;
+    if let Some((team, model)) = team.zip(model) {
+        placement.checkpoints = team_checkpoints(options, &server, model)?;
         check_team(team, team_size, placement)?;
     }
     placement.checkpoints = options.team_checkpoints.apply(placement.checkpoints)?;
-    options.has_team_checkpoints = placement.checkpoints.is_some();
 
-    let exchanges_pages = team.is_some_and(|team| team.model != Consistency::Transactional);
-    options.exchanges_pages = exchanges_pages;
+    let exchanges_pages = model.is_some_and(|it| it != Consistency::Transactional);
     let message = if options.page_servers > 1 && options.listen.is_some() {
         "--listen requires --page-servers 1; use --hosts, or start the servers manually"
     } else if options.team_checkpoint_interval.is_some() && placement.checkpoints.is_none() {
@@ -113,9 +107,49 @@ pub(super) fn resolve(
          sequential; remove it"
     } else {
         let app = app.into_app(placement)?;
-        return Ok(Config { app, hosts, chaos });
+        let mut cluster = cluster_config(options)?;
+        (cluster.hosts, cluster.is_native) = (hosts, is_native);
+        cluster.settings.recovery = match placement.checkpoints {
+            Some(_) => Recovery::Checkpoint,
+            None if exchanges_pages => Recovery::Restart,
+            None => Recovery::Heap,
+        };
+        return Ok(Config {
+            app,
+            cluster,
+            chaos,
+        });
     };
     Err(UsageError::new(message).into())
+}
+
+/// Returns the part of the launcher's configuration that does not depend on the program.
+fn cluster_config(options: &Options) -> anyhow::Result<plurix_launcher::Config> {
+    let (forwarded, settings) = (&options.forwarded, &options.settings);
+    let mut station_arguments = [&forwarded.security[..], &forwarded.logging].concat();
+    let cache = options.station_cache_bytes;
+    station_arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
+    Ok(plurix_launcher::Config {
+        dir: options.dir.clone(),
+        stations: options.stations,
+        page_servers: options.page_servers,
+        may_run_standalone: !forwarded.has_page_servers && settings.check_servers(1, "").is_ok(),
+        shard_servers: options.hosts.shard_servers,
+        listen: options.listen.clone(),
+        emulated_link: options.hosts.emulate_network,
+        credentials: settings.credentials()?,
+        timeout: options.timeout,
+        settings: Settings {
+            failure_timeout: settings.failure_timeout,
+            shrinks_on_failure: options.shrinks_on_failure(),
+            station_arguments,
+            server_arguments: [&forwarded.settings[..], &forwarded.logging].concat(),
+            restore_arguments: forwarded.restore.clone(),
+            backup: options.backup.forwarded(),
+            ..Settings::default()
+        },
+        ..Default::default()
+    })
 }
 
 /// Returns the team's checkpoint policy, which by default follows that of the page server.
@@ -148,11 +182,8 @@ fn team_checkpoints(
 }
 
 /// Applies the library's rules to the team that the stations will form.
-fn check_team(arguments: TeamArguments, size: u16, placement: Placement) -> Result<(), UsageError> {
-    let mut team = TeamOptions::new("").stations(size);
-    team.consistency = Some(arguments.model);
-    team.block_size = arguments.block_size_kib.map(|kib| usize::from(kib) << 10);
-    team.message_logging = arguments.message_logging.then_some(u64::MAX);
+fn check_team(team: TeamOptions, size: u16, placement: Placement) -> Result<(), UsageError> {
+    let mut team = team.stations(size);
     team.checkpoints = placement.checkpoints;
     team.shrink_on_failure = placement.shrink_on_failure;
     team.validate().map_err(|error| match error {

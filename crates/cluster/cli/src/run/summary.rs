@@ -1,8 +1,9 @@
 //! The summary that `plurix run` prints at the end, as text or JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use plurix_launcher::MemberId;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -14,7 +15,7 @@ use crate::units::{format_count, format_seconds};
 /// The result of a run. Field names end in their unit: `_s` for seconds, `_ms` for milliseconds.
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
-    pub(super) app: &'static str,
+    pub(super) program: String,
     /// Named results reported by the program, with keys in snake case.
     pub(super) facts: BTreeMap<String, Value>,
     /// The keys of `facts`, in display order.
@@ -47,6 +48,9 @@ pub(crate) struct Summary {
     /// Percentiles of the time from a failure until the replacement process was ready.
     pub(super) recovery: Option<TimePercentiles>,
     pub(super) failures: Vec<Failure>,
+    /// The hosts that were unusable at the start.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) excluded_hosts: BTreeSet<String>,
     /// The `--kill` options that were not yet due when the run ended.
     pub(super) kills_skipped: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,10 +59,19 @@ pub(crate) struct Summary {
 
 /// Largest peak resident memory among the stations and among the page servers that were running at
 /// the end. Excludes the worker processes of a user's executable.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct PeakMemory {
     pub(super) station_bytes: u64,
     pub(super) server_bytes: u64,
+}
+
+impl PeakMemory {
+    pub(super) fn record(&mut self, member: MemberId, bytes: u64) {
+        match member {
+            MemberId::Server(_) => self.server_bytes = self.server_bytes.max(bytes),
+            MemberId::Station(_) => self.station_bytes = self.station_bytes.max(bytes),
+        }
+    }
 }
 
 /// Number of process restarts.
@@ -72,7 +85,7 @@ pub(super) struct Restarts {
 impl Summary {
     /// Returns a one-line summary, used as the timeline's title.
     pub(super) fn title(&self) -> String {
-        let (app, stations, commits) = (self.app, self.stations, self.commits);
+        let (program, stations, commits) = (&self.program, self.stations, self.commits);
         let verified = match self.verified {
             Some(true) => "verified, ",
             Some(false) => "NOT VERIFIED, ",
@@ -83,15 +96,13 @@ impl Summary {
             None => String::new(),
         };
         let wall = format_seconds(self.wall_s);
-        format!(
-            "plurix run {app}, {stations} stations: {verified}{faults}{commits} commits, {wall}"
-        )
+        format!("{program}, {stations} stations: {verified}{faults}{commits} commits, {wall}")
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut rows = vec![("app", self.app.to_owned())];
+        let mut rows = vec![("program", self.program.clone())];
         rows.extend(self.order.iter().map(|name| match &self.facts[name] {
             Value::String(text) => (name.as_str(), text.clone()),
             other => (name.as_str(), other.to_string()),

@@ -223,7 +223,7 @@ pub enum TeamError {
     ExternalStateLost(Arc<dyn std::error::Error + Send + Sync>),
     /// This host lacks something that the program needs, such as a device. A job continues on
     /// other hosts, or stops and can be resumed once the cause has been removed.
-    #[error("{prefix}: {0}", prefix = Self::UNSUITABLE_HOST)]
+    #[error("{0}")]
     UnsuitableHost(Arc<dyn std::error::Error + Send + Sync>),
     /// The worker has no [external state](crate::team::ExternalState) of the named type.
     #[error("the worker has no external state of type {0}; register it in Program::restore")]
@@ -246,29 +246,14 @@ fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
         .filter_map(|error| error.downcast_ref::<io::Error>())
         .any(|error| Errno::from_io_error(error) == Some(Errno::FAULT));
     if is_efault {
-        ": a system call cannot fetch the pages of a region; copy the data through a buffer, or \
-         add `plurix::interpose_libc_io!();` to the program"
+        ": a system call cannot fetch the pages of a region; copy the data through a private buffer"
     } else {
         ""
     }
 }
 
 impl TeamError {
-    /// The start of the messages of [`CheckpointUnavailable`](Self::CheckpointUnavailable) and
-    /// [`IncompatibleCheckpoint`](Self::IncompatibleCheckpoint), by which a supervisor recognizes
-    /// those errors in the output of a process.
-    pub const CHECKPOINT_UNAVAILABLE: &'static str = "cannot resume the team from its checkpoint";
-    /// The start of the message of [`UnsuitableHost`](Self::UnsuitableHost), for the same purpose.
-    pub const UNSUITABLE_HOST: &'static str = "this host cannot run the program";
-
-    /// Returns the page number if the error is a worker's access to a page outside all regions.
-    #[must_use]
-    pub fn page_outside_regions(&self) -> Option<u64> {
-        match self {
-            Self::Protocol(ProtocolError::NoRegion(page)) => Some(page.0.into()),
-            _ => None,
-        }
-    }
+    const CHECKPOINT_UNAVAILABLE: &'static str = "cannot resume the team from its checkpoint";
 
     /// Whether the team can recover from this error, such as a station failure, by starting a new
     /// membership epoch.
@@ -292,5 +277,15 @@ impl TeamError {
 impl From<io::Error> for TeamError {
     fn from(error: io::Error) -> Self {
         Self::Listen(Arc::new(error))
+    }
+}
+
+impl From<plurix_checkpoint::Error> for TeamError {
+    fn from(error: plurix_checkpoint::Error) -> Self {
+        match error {
+            plurix_checkpoint::Error::Connect(error) => Self::Connect(Arc::new(error)),
+            plurix_checkpoint::Error::Lost(reason) => Self::CheckpointLost(reason),
+            plurix_checkpoint::Error::Unavailable(reason) => Self::CheckpointUnavailable(reason),
+        }
     }
 }

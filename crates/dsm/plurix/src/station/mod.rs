@@ -1,5 +1,6 @@
 //! The station: a cluster member with its page cache and its transactions.
 
+mod discard;
 mod durable;
 mod fairness;
 mod heap;
@@ -232,6 +233,12 @@ impl Station {
         let driver = self.shared.driver();
         let members = driver.machine.members().values();
         members.filter(|member| !member.observer).count()
+    }
+
+    /// Returns the time without a message after which the cluster declares a station failed.
+    #[must_use]
+    pub fn failure_timeout(&self) -> Duration {
+        Duration::from_nanos(self.watch_session().failure_timeout().0)
     }
 
     /// Catches up with the cluster in one round trip, so that the next transaction sees every

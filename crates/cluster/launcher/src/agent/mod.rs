@@ -1,0 +1,338 @@
+//! The agent of one host: a thread that drives a [`Supervisor`]. It turns the output and exits of
+//! processes into events, and executes the supervisor's commands. It sleeps until the next event or
+//! deadline.
+
+mod presence;
+mod process;
+pub(crate) mod replicas;
+pub(crate) mod site;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use plurix::Status;
+use rustix::process::Signal;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use crate::checkpoint::{self, CheckpointError};
+use crate::clock::ActiveClock;
+use crate::cluster::{Cluster, Probe};
+use crate::error::{Result, ensure};
+use crate::job::{HostState, Job, agent_number};
+use crate::machine::voters::{Action, next_action};
+use crate::machine::{Command, Event, Supervisor, Task};
+use crate::member::{Alert, EXIT_FATAL, ExitCause, Failure, Fault, MemberId, Report};
+use crate::protocol::{Reply, Request};
+use crate::signals::SHUT_DOWN;
+use crate::threads::{Sink, sink, spawn};
+use presence::Presence;
+use process::Process;
+use site::Site;
+
+/// Deadline for the checkpoint of a handover, which has to wait for the end of a phase.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// The handle of a running agent. Its last reply is [`Reply::Stopped`].
+pub(crate) struct Agent {
+    pub(crate) requests: Sink<Request>,
+    pub(crate) activity: Arc<Activity>,
+    thread: JoinHandle<()>,
+}
+
+/// What a daemon needs to know to decide whether its job is still alive.
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    /// Set whenever a leader reports a cluster that has stations.
+    pub(crate) has_stations: AtomicBool,
+    /// Set by the daemon while it needs `is_idle`.
+    pub(crate) wants_idle: AtomicBool,
+    /// Whether the heap holds no unfinished work.
+    pub(crate) is_idle: AtomicBool,
+}
+
+enum Input {
+    Request(Request),
+    Event(Event),
+    Line(MemberId, String),
+    /// A process has closed its output, which means that it has exited.
+    Closed(MemberId),
+    Status(Instant, plurix::Result<Box<Status>>),
+    Notice(String),
+}
+
+/// The fields that the agent needs of a member's JSON lines.
+#[derive(Deserialize)]
+struct JsonLine {
+    ready: Option<IgnoredAny>,
+    #[serde(default)]
+    addresses: Vec<String>,
+}
+
+impl Agent {
+    /// Starts to run the members of `job` that belong on `host`.
+    pub(crate) fn spawn(job: Job, host: usize, site: Site, replies: Sink<Reply>) -> Result<Self> {
+        let (sender, inbox) = channel();
+        let (requests, inputs) = (sink(&sender, Input::Request), sink(&sender, |it| it));
+        let report = move |at, status| drop(sender.send(Input::Status(at, status)));
+        let activity = Arc::<Activity>::default();
+        let mut driver = Driver {
+            probe: Probe::spawn(site.cluster.clone(), report)?,
+            supervisor: Supervisor::new(job, host),
+            processes: BTreeMap::new(),
+            presence: None,
+            activity: Arc::clone(&activity),
+            replies: replies.clone(),
+            host,
+            site,
+            inputs,
+        };
+        if !driver.supervisor.job().is_local {
+            driver.join(Some(agent_number(host)))?;
+        }
+        // The members get their parent-death signal when this thread ends.
+        let thread = std::thread::Builder::new().name("plurix-agent".to_owned());
+        let thread = thread.spawn(move || {
+            if catch_unwind(AssertUnwindSafe(|| driver.run(&inbox))).is_err() {
+                let text = "the agent panicked; this is a bug";
+                replies(Reply::Failed(Failure::Error(text.to_owned())));
+            }
+            replies(Reply::Stopped);
+        })?;
+        Ok(Self {
+            requests,
+            activity,
+            thread,
+        })
+    }
+
+    /// Shuts the members down, and waits until they have exited.
+    pub(crate) fn stop(self) {
+        (self.requests)(Request::Stop);
+        // The thread has reported its own panic.
+        let _ = self.thread.join();
+    }
+}
+
+struct Driver {
+    supervisor: Supervisor,
+    host: usize,
+    site: Site,
+    processes: BTreeMap<MemberId, Process>,
+    probe: Probe,
+    presence: Option<Presence>,
+    activity: Arc<Activity>,
+    inputs: Sink<Input>,
+    replies: Sink<Reply>,
+}
+
+impl Driver {
+    fn run(mut self, inbox: &Receiver<Input>) {
+        let mut clock = ActiveClock::new();
+        loop {
+            let event = match self.supervisor.deadline().checked_sub(clock.now()) {
+                Some(wait) => {
+                    let input = inbox.recv_timeout(wait).ok();
+                    input.and_then(|it| self.translate(it, clock.now()))
+                }
+                None => {
+                    let suspended = self.processes.iter().filter(|it| it.1.is_suspended());
+                    Some(Event::Tick(suspended.map(|it| *it.0).collect()))
+                }
+            };
+            let commands = event.map(|it| self.supervisor.handle(clock.now(), it));
+            for command in commands.unwrap_or_default() {
+                match command {
+                    Command::Start(member) => self.start(member),
+                    // A suspended process handles a signal only after SIGCONT.
+                    Command::ShutDown(member) => self.signal(member, &[SHUT_DOWN, Signal::CONT]),
+                    Command::Kill(member) => self.signal(member, &[Signal::KILL]),
+                    Command::PollStatus(period) => self.probe.poll_every(period),
+                    Command::Run(task) => self.spawn_task(task),
+                    Command::Reply(reply) => self.reply(reply),
+                    Command::Exit => return self.remove_drained(),
+                }
+            }
+        }
+    }
+
+    /// Returns the supervisor's event for `input`, if it calls for a decision.
+    fn translate(&mut self, input: Input, now: Duration) -> Option<Event> {
+        match input {
+            Input::Event(event) => return Some(event),
+            Input::Line(member, line) => return self.handle_line(member, line),
+            Input::Closed(member) => return self.reap(member),
+            Input::Status(requested_at, Ok(status)) => {
+                if status.stations.iter().any(|it| !it.observer) {
+                    self.activity.has_stations.store(true, Ordering::Relaxed);
+                }
+                return Some(Event::Status(
+                    now.saturating_sub(requested_at.elapsed()),
+                    status,
+                ));
+            }
+            Input::Request(Request::Start { job, .. }) => {
+                return job.is_committed.then_some(Event::Committed);
+            }
+            Input::Request(Request::Kill) => return Some(Event::Kill),
+            Input::Request(Request::Stop) => {
+                for (member, process) in &self.processes {
+                    (self.replies)(Reply::Memory(*member, process.peak_bytes().unwrap_or(0)));
+                }
+                return Some(Event::Stop);
+            }
+            Input::Request(Request::Inject(pid, fault)) => {
+                let process = self.processes.values_mut().find(|it| it.pid() == pid);
+                process?.inject(fault);
+            }
+            Input::Notice(text) => self.reply(Reply::Notice(text)),
+            Input::Request(_) | Input::Status(_, Err(_)) => {}
+        }
+        None
+    }
+
+    fn handle_line(&mut self, member: MemberId, line: String) -> Option<Event> {
+        if let Ok(alert) = serde_json::from_str(&line) {
+            self.reply(Reply::Alert(member, alert));
+            return None;
+        }
+        let json = serde_json::from_str::<JsonLine>(&line).ok();
+        if json.is_none() {
+            self.processes.get_mut(&member)?.last_line.clone_from(&line);
+        }
+        let ready = json.filter(|it| it.ready.is_some());
+        if ready.is_none() || !self.supervisor.is_seeding() {
+            self.reply(Reply::Member(member, Report::Line(line)));
+        }
+        self.site
+            .on_ready(self.supervisor.job(), member, &ready?.addresses);
+        Some(Event::Ready(member))
+    }
+
+    fn reap(&mut self, member: MemberId) -> Option<Event> {
+        let mut process = self.processes.remove(&member)?;
+        let cause = process.wait();
+        if let ExitCause::StopSignal(_) = cause {
+            self.reply(Reply::Alert(member, Alert::Signaled));
+        }
+        if process.fault == Some(Fault::LoseDisk)
+            && let Some(server) = self.supervisor.job().server(member)
+        {
+            let dir = self.site.dir_of(server);
+            self.reply(Reply::Notice(match std::fs::remove_dir_all(&dir) {
+                Ok(()) => format!(
+                    "simulating disk loss of {member}: deleted {}",
+                    dir.display()
+                ),
+                Err(error) => format!("cannot simulate disk loss of {member}: {error}"),
+            }));
+        }
+        // The launcher adds the prefix again when it displays the message.
+        let message = process.last_line.trim_start_matches("error: ");
+        Some(Event::Exited(member, cause, message.to_owned()))
+    }
+
+    fn start(&mut self, member: MemberId) {
+        let (job, is_seeding) = (self.supervisor.job(), self.supervisor.is_seeding());
+        let command = self.site.command(job, member, is_seeding);
+        match command.and_then(|it| Process::start(member, it, self.inputs.clone())) {
+            Ok(process) => {
+                self.reply(Reply::Member(member, Report::Started(process.pid())));
+                self.processes.insert(member, process);
+            }
+            Err(error) => {
+                let cause = ExitCause::Code(EXIT_FATAL.into());
+                (self.inputs)(Input::Event(Event::Exited(
+                    member,
+                    cause,
+                    error.to_string(),
+                )));
+            }
+        }
+    }
+
+    fn signal(&self, member: MemberId, signals: &[Signal]) {
+        if let Some(process) = self.processes.get(&member) {
+            signals.iter().for_each(|it| process.signal(*it));
+        }
+    }
+
+    fn reply(&mut self, reply: Reply) {
+        match reply {
+            // Release the agent's station number, so that the other hosts take its stations over.
+            // The new session only follows the layout, so the job can continue without it.
+            Reply::Retired(_) => drop(self.join(None)),
+            Reply::Layout(_) => self.site.cluster.learn(self.supervisor.job().address()),
+            _ => {}
+        }
+        (self.replies)(reply);
+    }
+
+    /// Replaces the agent's session by one with the station number `number`, or with any.
+    fn join(&mut self, number: Option<u32>) -> Result<()> {
+        self.presence = None;
+        let (cluster, activity) = (self.site.cluster.clone(), Arc::clone(&self.activity));
+        self.presence = Some(Presence::spawn(
+            cluster,
+            number,
+            activity,
+            self.inputs.clone(),
+        )?);
+        Ok(())
+    }
+
+    fn spawn_task(&self, task: Task) {
+        let (job, host) = (self.supervisor.job().clone(), self.host);
+        let (cluster, inputs) = (self.site.cluster.clone(), self.inputs.clone());
+        let finished = move |is_ok| Input::Event(Event::Finished(task, is_ok));
+        let run = move || match task {
+            Task::Checkpoint => matches!(
+                checkpoint::take(&cluster, HANDOVER_TIMEOUT, None),
+                Ok(()) | Err(CheckpointError::JobFailed)
+            ),
+            Task::Rebalance => cluster
+                .join()
+                .is_ok_and(|mut it| plurix_jobs::rebalance(&mut it).is_ok()),
+            Task::Voters(action) => change_voters(action, job, host, &cluster).is_ok(),
+        };
+        if spawn("plurix-task", move || inputs(finished(run()))).is_err() {
+            (self.inputs)(finished(false));
+        }
+    }
+
+    fn remove_drained(&self) {
+        let job = self.supervisor.job();
+        if job.states[self.host] == HostState::Drained
+            && let Some(server) = job.server_on(self.host)
+        {
+            replicas::remove_drained(&self.site.dir, server);
+        }
+    }
+}
+
+/// Executes `action` if the latest layout and status still call for it. The agent's own layout may
+/// be outdated, for example after a partition.
+fn change_voters(action: Action, mut job: Job, host: usize, cluster: &Cluster) -> Result<()> {
+    let (mut station, status) = (cluster.join()?, cluster.status()?);
+    let is_due = |job: &Job| next_action(job, host, &status) == Some(action);
+    match action {
+        Action::Replace(lost) => job.update(&mut station, |job| {
+            ensure!(is_due(job), Refused: "the layout has changed");
+            job.replace_voter(lost, host);
+            Ok(())
+        }),
+        Action::Invite(subject) | Action::Remove(subject) => {
+            station.latest()?;
+            station.transaction(|tx| job.refresh(tx))?;
+            if let Some(server) = job.server_on(subject).filter(|_| is_due(&job)) {
+                cluster.change_servers(&server.endpoint(), action == Action::Invite(subject))?;
+            }
+            Ok(())
+        }
+    }
+}

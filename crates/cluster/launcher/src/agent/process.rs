@@ -1,0 +1,109 @@
+//! Spawns one member process, forwards its output to the agent, and signals and reaps it.
+
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, Stdio};
+
+use plurix_jobs::OomWatch;
+use rustix::process::{Pid, Signal, kill_process};
+use signal_hook::consts::SIGKILL;
+
+use super::Input;
+use crate::error::{Context, Result};
+use crate::member::{ExitCause, Fault, MemberId};
+use crate::signals::stop_signals;
+use crate::threads::{Sink, spawn};
+
+/// A child process that has not been reaped yet.
+#[derive(Debug)]
+pub(super) struct Process {
+    child: Child,
+    oom: OomWatch,
+    /// The injected fault that has killed the process.
+    pub(super) fault: Option<Fault>,
+    /// The last message of the process, which usually explains its exit.
+    pub(super) last_line: String,
+}
+
+impl Process {
+    pub(super) fn start(
+        member: MemberId,
+        mut command: Command,
+        inputs: Sink<Input>,
+    ) -> Result<Self> {
+        // A single pipe for stdout and stderr preserves the order of their lines.
+        let ((reader, writer), oom) = (io::pipe()?, OomWatch::start());
+        let child = command
+            .arg("--report-signals")
+            .arg(format!("--supervisor={}", std::process::id()))
+            .envs(crate::lease::environment())
+            .stdin(Stdio::null())
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            // Ctrl-C must reach only the launcher, which then shuts the members down in order.
+            .process_group(0)
+            .spawn()
+            .with_context(|| format!("cannot start {}", command.get_program().display()))?;
+        spawn("plurix-lines", move || {
+            for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
+                let text = String::from_utf8_lossy(&line).trim_end().to_owned();
+                inputs(Input::Line(member, text));
+            }
+            inputs(Input::Closed(member));
+        })?;
+        Ok(Self {
+            child,
+            oom,
+            fault: None,
+            last_line: String::new(),
+        })
+    }
+
+    pub(super) fn pid(&self) -> i32 {
+        Pid::from_child(&self.child).as_raw_nonzero().get()
+    }
+
+    /// Returns the peak resident memory in bytes, or `None` if the process has exited.
+    pub(super) fn peak_bytes(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
+        let line = status.lines().find_map(|it| it.strip_prefix("VmHWM:"))?;
+        Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        plurix_jobs::is_suspended(Pid::from_child(&self.child))
+    }
+
+    /// Sends a signal. The pid cannot have been reused, because the process has not been reaped.
+    pub(super) fn signal(&self, signal: Signal) {
+        // The process may already have exited.
+        let _ = kill_process(Pid::from_child(&self.child), signal);
+    }
+
+    pub(super) fn inject(&mut self, fault: Fault) {
+        match fault {
+            Fault::Suspend => self.signal(Signal::STOP),
+            Fault::Resume => self.signal(Signal::CONT),
+            Fault::Kill | Fault::LoseDisk => {
+                self.fault = Some(fault);
+                self.signal(Signal::KILL);
+            }
+        }
+    }
+
+    /// Reaps the process, after it has closed its output.
+    pub(super) fn wait(&mut self) -> ExitCause {
+        // The status is lost if this process was started with SIGCHLD ignored.
+        let status = self.child.wait().unwrap_or_default();
+        match status.signal() {
+            None => ExitCause::Code(status.code().unwrap_or_default()),
+            Some(SIGKILL) if self.fault.is_some() => ExitCause::Injected,
+            Some(SIGKILL) => self
+                .oom
+                .cause()
+                .map_or(ExitCause::Killed, ExitCause::OutOfMemory),
+            Some(signal) if stop_signals().any(|it| it == signal) => ExitCause::StopSignal(signal),
+            Some(signal) => ExitCause::Signal(signal),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The page servers' directories within a job's data directory.
+//!
+//! Each is named `server-N-ID`, or `store-N-ID` for a store-only server, after its page server and
+//! the launch that created it, so hosts may share the data directory or each have their own.
+//!
+//! A launch reuses only the directory of the replica from which it resumes. The shards in the other
+//! directories are moved into the new ones.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use plurix::checkpoints::inspect;
+use rustix::fs::{FlockOperation, flock};
+
+use crate::error::{Context, Result};
+use crate::job::Server;
+use crate::protocol::Replica;
+use crate::threads::spawn;
+
+/// Name of the file whose presence identifies a directory as a page server's replica.
+const IDENTITY: &str = "cluster";
+/// Name of the subdirectory in which a page server stores its shards.
+const SHARDS: &str = "shards";
+
+/// The replica in `dir` with the most recent checkpoint. The heap of a local run counts too.
+///
+/// # Errors
+/// If there are replicas but none is readable. Starting over would discard their progress.
+pub(crate) fn newest(dir: &Path) -> Result<Option<Replica>> {
+    let (mut replicas, mut failure) = (Vec::new(), None);
+    for name in names(dir).chain([".".to_owned()]) {
+        let path = dir.join(&name);
+        if !path.join(IDENTITY).exists() {
+            continue;
+        }
+        match inspect(&path) {
+            Ok(found) => {
+                let commits = found.checkpoints().iter().map(|it| it.status().commit);
+                let commit = commits.max().unwrap_or(0);
+                replicas.push(Replica {
+                    name,
+                    commit,
+                    cluster: found.cluster().to_string(),
+                    has_shards: shard_files(&path).next().is_some(),
+                });
+            }
+            Err(error) => failure = Some((path, error)),
+        }
+    }
+    let newest = replicas.iter().max_by_key(|it| it.commit);
+    newest.map_or(Ok(()), |it| it.check_same_job(&replicas))?;
+    match failure {
+        Some((path, error)) if replicas.is_empty() => {
+            Err(error).with_context(|| format!("cannot resume from {}", path.display()))
+        }
+        _ => Ok(newest.cloned()),
+    }
+}
+
+/// Returns the names of the directories in `dir` that hold shards and that no page server is using.
+pub(crate) fn with_shards(dir: &Path) -> Vec<String> {
+    let names = names(dir).chain([".".to_owned()]);
+    let is_available = |path: &Path| shard_files(path).next().is_some() && lock(path).is_some();
+    names.filter(|it| is_available(&dir.join(it))).collect()
+}
+
+/// Moves the shards that `server` inherits into its directory. If this is interrupted, each shard
+/// is in one of the two directories, where the next launch finds it.
+pub(crate) fn inherit_shards(dir: &Path, server: &Server) -> Result<()> {
+    let target = dir.join(&server.name).join(SHARDS);
+    for name in &server.inherited {
+        let source = dir.join(name);
+        let inherit = || -> io::Result<()> {
+            plurix::private::create_dir(&target)?;
+            let sync = |path: &Path| File::open(path)?.sync_all();
+            target.ancestors().skip(1).take(2).try_for_each(sync)?;
+            for file in shard_files(&source) {
+                fs::rename(file.path(), target.join(file.file_name()))?;
+            }
+            sync(&target)
+        };
+        let (from, to) = (source.display(), target.display());
+        inherit().with_context(|| format!("cannot move the shards in {from} to {to}"))?;
+    }
+    Ok(())
+}
+
+/// Iterates over the complete shard files of the page server directory `path`.
+fn shard_files(path: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    let entries = fs::read_dir(path.join(SHARDS)).into_iter().flatten();
+    let is_shard = |file: &fs::DirEntry| file.path().extension().is_some_and(|it| it == "shard");
+    entries.flatten().filter(is_shard)
+}
+
+/// Removes, in the background, the directories of earlier launches that no page server is using.
+/// Shards that no page server has inherited are retained for the next launch.
+pub(crate) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
+    // What cannot be removed now is removed after the next launch.
+    let _ = spawn("plurix-remove", move || {
+        let is_ours = |name: &String| {
+            let id = name.splitn(3, '-').nth(2).unwrap_or_default();
+            id.len() == 8 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+        };
+        for name in names(&dir).filter(|it| is_ours(it) && !current.contains(it)) {
+            let path = dir.join(name);
+            if let Some(_lock) = lock(&path) {
+                // Remove the identity first, so that a partly removed directory is not a replica.
+                let _ = fs::remove_file(path.join(IDENTITY));
+                if shard_files(&path).next().is_none() {
+                    let _ = fs::remove_dir_all(&path);
+                }
+            }
+        }
+    });
+}
+
+/// Removes the directories of a drained host's page server, so that no launch resumes from them.
+pub(crate) fn remove_drained(dir: &Path, server: &Server) {
+    let is_own = |name: &String| *name == server.name || server.inherited.contains(name);
+    for path in names(dir).filter(is_own).map(|name| dir.join(name)) {
+        // What cannot be removed now is removed after the next launch.
+        let _ = fs::remove_file(path.join(IDENTITY));
+        let _ = fs::remove_dir_all(path);
+    }
+}
+
+/// Locks a replica's directory, unless a page server holds its shared lock on it.
+fn lock(path: &Path) -> Option<File> {
+    let directory = File::open(path).ok()?;
+    flock(&directory, FlockOperation::NonBlockingLockExclusive).ok()?;
+    Some(directory)
+}
+
+fn names(dir: &Path) -> impl Iterator<Item = String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| name.starts_with("server-") || name.starts_with("store-"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leftovers_are_ignored_but_damaged_replica_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let replica = dir.path().join("server-1-0123abcd");
+        fs::create_dir(&replica).unwrap();
+        fs::write(replica.join("lock"), "").unwrap();
+        fs::write(dir.path().join("notes"), "").unwrap();
+        assert!(newest(dir.path()).unwrap().is_none());
+        fs::write(replica.join(IDENTITY), "damaged").unwrap();
+        assert!(newest(dir.path()).is_err());
+    }
+}

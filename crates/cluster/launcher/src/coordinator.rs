@@ -1,0 +1,184 @@
+//! The coordinator of a run: an observer station that sets up the program, polls its progress, and
+//! collects its result.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix::{ErrorKind, Interrupt, Station};
+use plurix_jobs::app::{App, AppError, Progress, Report};
+
+use crate::claim::Claim;
+use crate::cluster::{Cluster, observer_options};
+use crate::event::Input;
+use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
+use crate::resume_gate::{self, Resumption};
+use crate::threads::{Sink, spawn};
+
+/// Maximum interval between two polls of the program's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// After this long without a commit, the coordinator waits for one instead of polling.
+const IDLE_AFTER: Duration = Duration::from_millis(50);
+/// Maximum time for which an idle coordinator delays input and signals.
+const IDLE_WAIT: Duration = Duration::from_millis(100);
+/// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
+const MAX_SESSIONS: u32 = 100;
+
+pub(crate) enum CoordinatorEvent {
+    /// The coordinator has joined the cluster, and this handle interrupts it.
+    Joined(Interrupt),
+    /// A line that must precede the program's output. Dropping the sender confirms it.
+    Message(String, Sender<()>),
+    /// The program's setup is complete as of this commit.
+    SetUp(u64),
+    /// The program's progress as of a commit.
+    Progress(Progress, u64),
+    /// Another launcher coordinates the job, so this one must leave it running.
+    Displaced,
+    Finished(Result<Report, AppError>),
+}
+
+/// State of the coordinator thread.
+pub(crate) struct Coordinator {
+    pub(crate) app: Box<dyn App>,
+    pub(crate) cluster: Cluster,
+    pub(crate) inputs: Sink<Input>,
+    /// Whether an earlier session has reached the setup stage.
+    pub(crate) has_joined: bool,
+    /// Set if other launchers can attach to the job.
+    pub(crate) claim: Option<Claim>,
+    /// Set if the stations were started on an existing heap.
+    pub(crate) resumption: Option<Resumption>,
+    /// Makes the coordinator poll the progress one last time, which prints the job's output.
+    pub(crate) should_stop: Arc<AtomicBool>,
+}
+
+impl Coordinator {
+    /// Runs the coordinator on a new thread. Its last event is [`CoordinatorEvent::Finished`].
+    pub(crate) fn spawn(mut self) -> std::io::Result<()> {
+        spawn("plurix-coordinator", move || {
+            let outcome = catch_unwind(AssertUnwindSafe(|| self.run_with_retries()));
+            let panicked = AppError::Input("the program panicked; this is a bug".to_owned());
+            self.send(CoordinatorEvent::Finished(outcome.unwrap_or(Err(panicked))));
+        })
+    }
+
+    /// Runs the program, and rejoins after a lost session. This is safe because all progress is in
+    /// the heap and every stage is idempotent.
+    fn run_with_retries(&mut self) -> Result<Report, AppError> {
+        for _ in 1..MAX_SESSIONS {
+            match self.run_session() {
+                Err(AppError::Heap(error)) if is_lost_session(&error) || is_shutdown(&error) => {}
+                // The cluster has a leader that only this machine cannot reach. Retry, because
+                // failing would stop a healthy job. The run reports the wait.
+                Err(AppError::Heap(error)) if is_leader_unreachable(&error) => {}
+                result => return result,
+            }
+        }
+        self.run_session()
+    }
+
+    /// Joins the cluster, drives the program to completion, and leaves.
+    fn run_session(&mut self) -> Result<Report, AppError> {
+        let options = observer_options(self.cluster.credentials.clone());
+        let mut station = join(&self.cluster.address(), &options, |_| {})?;
+        self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
+        station.latest()?;
+        self.hold_claim(&mut station)?;
+        let root = self.app.root();
+        let has_run = station.roots()?.iter().any(|found| found.name == root);
+        // Report a resumed run only if an earlier command started it, not when this coordinator
+        // merely rejoins after a lost session.
+        let mut is_resuming = has_run && !self.has_joined;
+        self.has_joined = true;
+        self.app.setup(&mut station)?;
+        let placement = self.release_stations(&mut station)?.unwrap_or_default();
+        if is_resuming {
+            self.print(&format!(
+                "resuming the run that is stored in the heap{placement}; use a new --dir to start \
+                 over"
+            ));
+        }
+        self.send(CoordinatorEvent::SetUp(station.snapshot().0));
+        let (start, mut changed_at, mut reported) = (Instant::now(), Instant::now(), None);
+        loop {
+            let is_last = self.should_stop.load(Ordering::Acquire);
+            if is_last {
+                station.latest()?;
+            }
+            self.hold_claim(&mut station)?;
+            let progress = self.app.progress(&mut station)?;
+            if is_last {
+                self.app.interrupt(&mut station)?;
+                return Err(plurix::Error::from(ErrorKind::Interrupted).into());
+            }
+            let commit = station.snapshot().0;
+            if reported.replace((progress, commit)) != reported {
+                changed_at = Instant::now();
+                self.send(CoordinatorEvent::Progress(progress, commit));
+            }
+            if std::mem::take(&mut is_resuming) && progress.is_finished() {
+                self.print("that run had already finished: this is its stored result");
+            }
+            if progress.is_finished() {
+                break;
+            }
+            if changed_at.elapsed() < IDLE_AFTER || station.wait_for_update(IDLE_WAIT)? {
+                // A wake-up for every commit would slow down the workers. A short run is polled
+                // more often, so that its end is noticed soon.
+                std::thread::sleep((start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL));
+            }
+        }
+        (self.inputs)(Input::Status(
+            Instant::now(),
+            self.cluster.status().map(Box::new),
+        ));
+        station.latest()?;
+        self.app.finish(&mut station)
+    }
+
+    fn hold_claim(&mut self, station: &mut Station) -> Result<(), AppError> {
+        if self
+            .claim
+            .as_mut()
+            .map_or(Ok(true), |it| it.hold(station))?
+        {
+            return Ok(());
+        }
+        self.send(CoordinatorEvent::Displaced);
+        let text = "another 'plurix run' is attached to this job and prints its output; to \
+                    continue here, stop that command and repeat this one";
+        Err(AppError::Input(text.to_owned()))
+    }
+
+    /// Applies this command's options to the run and opens the [`resume_gate`], if the stations are
+    /// waiting there. Returns a description of the workers' new placement, if the run has workers.
+    fn release_stations(&mut self, station: &mut Station) -> Result<Option<String>, AppError> {
+        let Some(Resumption { id, stations }) = self.resumption else {
+            return Ok(None);
+        };
+        if resume_gate::is_open(station, id)? {
+            return Ok(None);
+        }
+        let workers = self.app.resume(station, stations)?;
+        resume_gate::open(station, id)?;
+        let count =
+            |count: u64, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        Ok(workers.map(|workers| {
+            let used = count(workers.min(stations.into()), "station");
+            format!(" with {} on {used}", count(workers, "worker"))
+        }))
+    }
+
+    fn print(&self, text: &str) {
+        let (sender, printed) = channel();
+        self.send(CoordinatorEvent::Message(text.to_owned(), sender));
+        let _ = printed.recv();
+    }
+
+    fn send(&self, event: CoordinatorEvent) {
+        (self.inputs)(Input::Coordinator(event));
+    }
+}

@@ -1,0 +1,113 @@
+//! The relay between a launcher's remote shell and the daemon of a host.
+//!
+//! The process that the remote shell starts is only a relay between its standard streams and the
+//! agent daemon, which it starts if necessary. They meet at an abstract Unix socket, which leaves
+//! no file behind, and each side checks that the other belongs to the same user.
+
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::geteuid;
+
+use crate::error::{Context, Result, bail, ensure};
+use crate::hosts::link::OWN_EXECUTABLE;
+use crate::protocol::Request;
+use crate::signals;
+use crate::threads::spawn;
+
+/// Deadline for reaching a daemon. One that is shutting down has to finish first.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Time that the relay waits for its daemon to exit after the connection has closed.
+const REAP_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Connects the standard streams to the daemon `name`. See [`serve`](super::serve) for `in_step`.
+pub fn relay(name: &str, in_step: bool) -> Result<()> {
+    let mut daemon = None;
+    let mut stream = connect(name, in_step, &mut daemon)?;
+    // Slurm may signal only this process, and kills the rest of the step when it exits.
+    let address = stream.peer_addr()?;
+    signals::on_signals(signals::stop_signals(), move |_| {
+        // The daemon may already have exited.
+        let _ = UnixStream::connect_addr(&address)
+            .and_then(|mut it| writeln!(it, "{}", serde_json::json!(Request::Signal)));
+    })?;
+    let mut upstream = stream.try_clone()?;
+    spawn("plurix-relay", move || {
+        let _ = forward(&mut io::stdin(), &mut upstream);
+        // The daemon may already have exited.
+        let _ = upstream.shutdown(Shutdown::Write);
+    })?;
+    let _ = forward(&mut stream, &mut io::stdout());
+    let _ = stream.shutdown(Shutdown::Both);
+    let deadline = Instant::now() + REAP_TIMEOUT;
+    while let Some(daemon) = &mut daemon
+        && daemon.try_wait()?.is_none()
+    {
+        if in_step {
+            // Slurm ends the step, and with it the daemon, when this process exits.
+            daemon.wait()?;
+        } else if Instant::now() > deadline {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
+}
+
+/// Copies bytes without buffering, until the input ends or either side fails.
+fn forward(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
+    let mut buffer = [0; 8192];
+    while let length @ 1.. = from.read(&mut buffer)? {
+        to.write_all(&buffer[..length])?;
+        to.flush()?;
+    }
+    Ok(())
+}
+
+/// Connects to the daemon and forwards the first byte of its greeting. If this starts the daemon,
+/// its process is stored in `daemon`.
+fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> Result<UnixStream> {
+    let socket = format!("plurix-agent-{}-{name}", geteuid().as_raw());
+    let address = SocketAddr::from_abstract_name(&socket)?;
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Ok(listener) = UnixListener::bind_addr(&address) {
+            if let Some(daemon) = daemon {
+                bail!(Hosts: "the agent ended as soon as it started: {}", daemon.wait()?);
+            }
+            let mut command = Command::new(OWN_EXECUTABLE);
+            command.arg0("plurix");
+            command.args(["agent", "--daemon", "--name", name]);
+            command.args(in_step.then_some("--in-step"));
+            command.stdin(OwnedFd::from(listener));
+            command.stdout(Stdio::null()).stderr(Stdio::null());
+            *daemon = Some(command.spawn().context("cannot start the agent")?);
+        }
+        if let Ok(mut stream) = UnixStream::connect_addr(&address) {
+            ensure!(
+                is_same_user(&stream),
+                Hosts: "another user owns the socket @{socket}"
+            );
+            stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+            let mut first = [0];
+            if stream.read_exact(&mut first).is_ok() {
+                stream.set_read_timeout(None)?;
+                io::stdout().write_all(&[b'\n', first[0]])?;
+                return Ok(stream);
+            }
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+    bail!(Hosts: "the agent at the socket @{socket} does not respond; kill its process")
+}
+
+pub(super) fn is_same_user(stream: &UnixStream) -> bool {
+    rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| peer.uid == geteuid())
+}

@@ -1,0 +1,130 @@
+//! The checks that run on each host.
+
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
+
+use rustix::process::{Resource, getrlimit};
+use serde::{Deserialize, Serialize};
+
+use super::{Check, Status, trial};
+use crate::hosts::link::OWN_EXECUTABLE;
+use crate::hosts::network::{Endpoint, round_trips};
+use crate::job::cpus::{self, Cpu};
+
+/// Recommended hard limit of open files. Plurix raises its soft limit automatically.
+const OPEN_FILES_MIN: u64 = 4096;
+
+/// What a host has found out about itself.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Findings {
+    pub(super) checks: Vec<Check>,
+    pub(super) cpu: Cpu,
+    /// The kernel release and the CPU model.
+    pub(super) platform: String,
+    /// A checkpoint of the test program, if this host has taken and restored one.
+    pub(super) checkpoint: Option<Vec<u8>>,
+    /// The round-trip time to each endpoint that it has reached.
+    pub(super) round_trips: Vec<Option<Duration>>,
+    /// The host's time at the start and the end of the examination.
+    pub(super) times: [SystemTime; 2],
+}
+
+/// Examines this host and its connections to the `endpoints`.
+pub(crate) fn examine(endpoints: &[Endpoint]) -> std::io::Result<Findings> {
+    let start = SystemTime::now();
+    // The probe enters namespaces and installs filters, so it needs a process of its own.
+    let mut command = Command::new(OWN_EXECUTABLE);
+    command.arg0("plurix").args(["doctor", "--probe"]);
+    let probe = command.stdin(Stdio::null()).output()?;
+    let mut checks = serde_json::from_slice(&probe.stdout).unwrap_or_else(|_| {
+        let text = format!(
+            "the test process has failed ({}); run 'plurix doctor --probe' there to see why",
+            probe.status
+        );
+        vec![Check::new("kernel", Status::Failed, text)]
+    });
+    checks.extend(limits());
+    checks.push(Check::of("team", &trial::team()));
+    let mut checkpoint = None;
+    if cfg!(target_arch = "x86_64") {
+        let restored = trial::checkpoint().and_then(|it| trial::resume(&it).map(|()| it));
+        checks.push(Check::of("checkpoint and restore", &restored));
+        checkpoint = restored.ok();
+        if checks.iter().all(|it| it.status != Status::Failed) {
+            checks.push(Check::of("distributed threads", &trial::distribute()));
+        }
+    }
+    Ok(Findings {
+        checks,
+        cpu: cpus::of_host(),
+        platform: platform(),
+        checkpoint,
+        round_trips: round_trips(endpoints)?,
+        times: [start, SystemTime::now()],
+    })
+}
+
+/// Checks that this host can resume from a `checkpoint` of the host `origin`.
+pub(crate) fn check_resume(origin: &str, checkpoint: &[u8]) -> Check {
+    Check::of(&format!("resume from {origin}"), &trial::resume(checkpoint))
+}
+
+fn platform() -> String {
+    let [release, cpus] = ["/proc/sys/kernel/osrelease", "/proc/cpuinfo"]
+        .map(|it| std::fs::read_to_string(it).unwrap_or_default());
+    let model = cpus
+        .lines()
+        .find_map(|it| it.strip_prefix("model name\t: "));
+    format!(
+        "Linux {}, {}",
+        release.trim(),
+        model.unwrap_or("unknown CPU")
+    )
+}
+
+/// Tries the kernel's features in this process, which must exit afterwards.
+#[cfg(target_arch = "x86_64")]
+pub fn probe() -> Vec<Check> {
+    let probes = plurix_native::probe_host().into_iter();
+    Vec::from_iter(probes.map(|it| match it.problem {
+        None => Check::new(it.name, Status::Ok, ""),
+        Some(problem) if it.is_required => Check::new(it.name, Status::Failed, problem),
+        Some(problem) => Check::new(it.name, Status::Warning, problem),
+    }))
+}
+
+/// Reports that this architecture cannot run unmodified executables.
+#[cfg(not(target_arch = "x86_64"))]
+pub fn probe() -> Vec<Check> {
+    let text = "unmodified executables run only on x86-64; only Rust jobs can use this host";
+    vec![Check::new("architecture", Status::Warning, text)]
+}
+
+fn limits() -> [Check; 3] {
+    let unlimited = |name, resource, option| match getrlimit(resource).current {
+        None => Check::new(name, Status::Ok, "unlimited"),
+        Some(bytes) => {
+            let text = format!(
+                "limited to {bytes} bytes, so a program's threads cannot run on several stations; \
+                 use 'ulimit {option} unlimited'"
+            );
+            Check::new(name, Status::Failed, text)
+        }
+    };
+    let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    let files = if files < OPEN_FILES_MIN {
+        let text = format!(
+            "limited to {files}, which a large job can exceed; raise 'ulimit -Hn' to \
+             {OPEN_FILES_MIN} or more (nofile in /etc/security/limits.conf)"
+        );
+        Check::new("open files", Status::Warning, text)
+    } else {
+        Check::new("open files", Status::Ok, files.to_string())
+    };
+    [
+        files,
+        unlimited("address space", Resource::As, "-v"),
+        unlimited("file size", Resource::Fsize, "-f"),
+    ]
+}

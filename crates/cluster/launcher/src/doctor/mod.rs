@@ -1,0 +1,275 @@
+//! `plurix doctor`: checks whether hosts can run jobs. It reaches them through the same agents as
+//! `plurix run`.
+
+mod examine;
+mod trial;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::Result;
+use crate::hosts::Hosts;
+use crate::hosts::connections::{Connections, Host, State};
+use crate::hosts::network::{PORTS, round_trips};
+use crate::job::cpus::{Cpu, missing, most_portable};
+use crate::protocol::{Reply, Request};
+
+pub use examine::probe;
+pub(crate) use examine::{Findings, check_resume, examine};
+
+/// Time allowed for the test jobs of a host.
+const JOBS_TIMEOUT: Duration = trial::TIMEOUT.saturating_mul(5);
+/// Time allowed for any other step on a host.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Larger clock offsets are reported.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1);
+
+/// The verdict of a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Status {
+    /// Jobs run.
+    Ok,
+    /// Jobs run, but more slowly or with a restriction.
+    Warning,
+    /// Some or all jobs cannot run.
+    Failed,
+}
+
+/// The result of one check.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Check {
+    /// What was checked.
+    pub name: String,
+    /// The verdict.
+    pub status: Status,
+    /// The measured value, or the problem and its remedy.
+    pub detail: String,
+}
+
+impl Check {
+    fn of<T>(name: &str, result: &Result<T>) -> Self {
+        match result {
+            Ok(_) => Self::new(name, Status::Ok, ""),
+            Err(error) => Self::new(name, Status::Failed, error.to_string()),
+        }
+    }
+
+    fn new(name: impl Into<String>, status: Status, detail: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            status,
+            detail: detail.into(),
+        }
+    }
+}
+
+/// The checks of one host.
+#[derive(Debug, Serialize)]
+pub struct HostReport {
+    /// The name of the host.
+    pub host: String,
+    /// The results, in display order.
+    pub checks: Vec<Check>,
+}
+
+/// Waits until no reachable host `is_pending`, and excludes those that time out. Returns when each
+/// host's answer was first seen.
+fn wait(
+    remote: &mut Connections,
+    timeout: Duration,
+    is_pending: impl Fn(&Host) -> bool,
+) -> Result<Vec<Option<SystemTime>>> {
+    let (start, mut times) = (remote.clock.now(), vec![None; remote.hosts.len()]);
+    while times.contains(&None) {
+        remote.poll(Duration::MAX)?;
+        let is_late = remote.clock.now() - start > timeout;
+        for (host, time) in remote.hosts.iter_mut().zip(&mut times) {
+            if matches!(host.state, State::Closed | State::Excluded) || !is_pending(host) {
+                time.get_or_insert_with(SystemTime::now);
+            } else if is_late {
+                host.exclude("it does not respond".to_owned());
+            }
+        }
+    }
+    Ok(times)
+}
+
+/// Sends `request` to all reachable hosts, and waits for their answers.
+fn ask(
+    remote: &mut Connections,
+    request: &Request,
+    timeout: Duration,
+) -> Result<Vec<Option<SystemTime>>> {
+    for host in &mut remote.hosts {
+        host.answer = None;
+        host.send(request.clone());
+    }
+    wait(remote, timeout, |it| it.answer.is_none())
+}
+
+/// Checks `hosts`, or else this machine.
+pub fn check(hosts: Option<Hosts>) -> Result<Vec<HostReport>> {
+    let Some(hosts) = hosts else {
+        let (host, checks) = ("this machine".to_owned(), examine(&[])?.checks);
+        return Ok(vec![HostReport { host, checks }]);
+    };
+    let mut remote = Connections::new(hosts, None, Duration::ZERO)?;
+    remote.connect()?;
+    remote.is_owner = true;
+    let reports = ask_hosts(&mut remote);
+    remote.shut_down(false, |_, _| {});
+    reports
+}
+
+fn ask_hosts(remote: &mut Connections) -> Result<Vec<HostReport>> {
+    wait(remote, TIMEOUT, |it| it.state == State::Connecting)?;
+    ask(remote, &Request::Prepare { dir: None }, TIMEOUT)?;
+    let prepared = remote.hosts.iter().filter_map(|host| match &host.answer {
+        Some(Reply::Prepared(info)) => Some((host.name.clone(), info.endpoint.clone())),
+        _ => None,
+    });
+    let (peers, endpoints): (Vec<_>, Vec<_>) = prepared.unzip();
+    let own_round_trips = round_trips(&endpoints)?;
+    let asked_at = SystemTime::now();
+    let times = ask(remote, &Request::Examine { endpoints }, JOBS_TIMEOUT)?;
+    let all = Vec::from_iter(remote.hosts.iter_mut().map(|it| match it.answer.take() {
+        Some(Reply::Examined(findings)) => Some(findings),
+        _ => None,
+    }));
+    let cpus = Vec::from_iter(all.iter().flatten().map(|it| &it.cpu));
+    let (first, resumed) = (most_portable(&cpus), resume_between_kinds(remote, &all)?);
+    let report = |(index, host): (usize, &Host)| {
+        let (Some(findings), Some(time)) = (&all[index], times[index]) else {
+            return unreachable_host(host);
+        };
+        let mut checks = vec![Check::new("remote shell", Status::Ok, &findings.platform)];
+        checks.extend(findings.checks.clone());
+        checks.extend(resumed[index].clone());
+        checks.extend([
+            check_cpu(&findings.cpu, cpus[first], &cpus),
+            check_clock(findings.times, [asked_at, time]),
+        ]);
+        for (index, peer) in peers.iter().enumerate() {
+            checks.push(match *peer == host.name {
+                true => check_connection("TCP from this machine", own_round_trips[index]),
+                false => check_connection(&format!("TCP to {peer}"), findings.round_trips[index]),
+            });
+        }
+        let host = host.name.clone();
+        HostReport { host, checks }
+    };
+    Ok(remote.hosts.iter().enumerate().map(report).collect())
+}
+
+/// Resumes a checkpoint from each kind of host on each other kind that has the necessary CPU
+/// extensions. Returns the checks of each host.
+fn resume_between_kinds(
+    remote: &mut Connections,
+    all: &[Option<Findings>],
+) -> Result<Vec<Vec<Check>>> {
+    let mut seen = BTreeSet::new();
+    let kinds = Vec::from_iter(all.iter().enumerate().filter_map(|(index, it)| {
+        let (it, checkpoint) = (it.as_ref()?, it.as_ref()?.checkpoint.as_ref()?);
+        seen.insert((&it.platform, &it.cpu))
+            .then_some((index, &it.cpu, checkpoint))
+    }));
+    let mut checks = vec![Vec::new(); all.len()];
+    for &(origin, cpu, checkpoint) in &kinds {
+        for &(target, ..) in kinds
+            .iter()
+            .filter(|it| it.0 != origin && it.1.is_superset(cpu))
+        {
+            let [origin, name] = [origin, target].map(|it| remote.hosts[it].name.clone());
+            let checkpoint = checkpoint.clone();
+            remote.hosts[target].send(Request::Resume { origin, checkpoint });
+            wait(remote, JOBS_TIMEOUT, |it| {
+                it.name == name && it.answer.is_none()
+            })?;
+            checks[target].extend(match remote.hosts[target].answer.take() {
+                Some(Reply::Resumed(check)) => vec![check],
+                _ => unreachable_host(&remote.hosts[target]).checks,
+            });
+        }
+    }
+    Ok(checks)
+}
+
+fn unreachable_host(Host { name, problem, .. }: &Host) -> HostReport {
+    let text = format!(
+        "{problem}; make sure that 'ssh {name} true' works without a password, or specify another \
+         remote shell with --ssh"
+    );
+    HostReport {
+        host: name.clone(),
+        checks: vec![Check::new("remote shell", Status::Failed, text)],
+    }
+}
+
+/// Compares a host's CPU with the one on which programs start, and with `all` others.
+fn check_cpu(own: &Cpu, first: &Cpu, all: &[&Cpu]) -> Check {
+    if let Some(names) = missing(first, own) {
+        let text = format!(
+            "lacks extensions of the host on which programs start ({names}), so it cannot run \
+             their threads or resume them; use hosts of one CPU family"
+        );
+        return Check::new("CPU", Status::Failed, text);
+    }
+    let Some(names) = all.iter().find_map(|it| missing(it, own)) else {
+        return Check::new("CPU", Status::Ok, "");
+    };
+    let text = format!(
+        "lacks extensions of another host ({names}), so it may be unable to resume a job that was \
+         started without this host"
+    );
+    Check::new("CPU", Status::Warning, text)
+}
+
+/// With equal clocks, the `remote` interval lies within the `local` one, whatever the latency.
+fn check_clock(remote: [SystemTime; 2], local: [SystemTime; 2]) -> Check {
+    let behind = local[0].duration_since(remote[0]).unwrap_or_default();
+    let offset = behind.max(remote[1].duration_since(local[1]).unwrap_or_default());
+    if offset <= CLOCK_OFFSET_MAX {
+        return Check::new("clock", Status::Ok, "");
+    }
+    let text = format!(
+        "differs from this machine's by {:.1} s, so threads see different times of day; \
+         synchronize the clocks with NTP",
+        offset.as_secs_f64()
+    );
+    Check::new("clock", Status::Warning, text)
+}
+
+fn check_connection(name: &str, round_trip: Option<Duration>) -> Check {
+    let Some(time) = round_trip else {
+        let text = format!(
+            "no address is reachable; check the routes, and allow TCP between the hosts and to \
+             their ports {} to {} in the firewall",
+            PORTS.start,
+            PORTS.end - 1
+        );
+        return Check::new(name, Status::Failed, text);
+    };
+    let text = format!("round trip {:.3} ms", time.as_secs_f64() * 1e3);
+    Check::new(name, Status::Ok, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_that_differ_are_reported() {
+        let all = BTreeSet::from(["avx2", "avx512f"].map(str::to_owned));
+        let own = BTreeSet::from(["avx2".to_owned()]);
+        assert_eq!(check_cpu(&own, &own, &[&all]).status, Status::Warning);
+        let check = check_cpu(&own, &all, &[&all]);
+        assert!(check.status == Status::Failed && check.detail.contains("(avx512f)"));
+        let [early, late] = [0, 5].map(|it| SystemTime::UNIX_EPOCH + Duration::from_secs(it));
+        assert_eq!(check_clock([early; 2], [late; 2]).status, Status::Warning);
+        assert_eq!(check_clock([late; 2], [early; 2]).status, Status::Warning);
+        assert_eq!(check_clock([early; 2], [early, late]).status, Status::Ok);
+    }
+}

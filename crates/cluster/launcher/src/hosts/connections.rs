@@ -1,0 +1,562 @@
+//! The launcher's view of its hosts: which are reachable, reconnecting to lost ones, and stopping
+//! them all. The job's recovery never depends on this view.
+//!
+//! ```text
+//!   Connecting ── Hello ──► Up ◄── any message ── Silent
+//!       ▲   │ closed        │ └──── no heartbeat ───► │
+//!       │   ▼               │ closed                  │ closed
+//!       └─ Closed ◄─────────┴─────────────────────────┘       any state ──► Excluded
+//! ```
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+use super::Hosts;
+use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
+use crate::agent::Agent;
+use crate::agent::site::Site;
+use crate::clock::{ActiveClock, WAIT_MAX, format_duration};
+use crate::error::{Context, Result, bail};
+use crate::event::{Event, Input, Level};
+use crate::job::{HostState, Job, Layout};
+use crate::machine::BACKUP_GRACE;
+use crate::machine::preemption::StopCause;
+use crate::member::Failure;
+use crate::protocol::{Reply, Request, StationList};
+use crate::random;
+use crate::threads::{Sink, sink};
+
+/// Lower bound for the time without a heartbeat after which a host is reported as lost.
+const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A remote shell that is silent for this long is killed.
+const LINK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before the first reconnection attempt. It doubles up to [`LINK_TIMEOUT`].
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of consecutive reconnection attempts, which allows for a reboot.
+const RECONNECTS_MAX: u32 = 25;
+/// Deadline for agents to stop. A page server may have to write a last checkpoint.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for remote shells to deliver a request, or to exit after their agents have.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_PERIOD: Duration = Duration::from_millis(10);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum State {
+    Connecting,
+    Up,
+    Silent,
+    #[default]
+    Closed,
+    /// Not used for the rest of this run.
+    Excluded,
+}
+
+/// One host. Times are on the [`Connections`]'s clock.
+#[derive(Default)]
+pub(crate) struct Host {
+    pub(crate) name: String,
+    pub(crate) state: State,
+    /// Why the host is not up.
+    pub(crate) problem: String,
+    /// The fully started job, if any, that the host's agent was running when the launcher
+    /// connected.
+    pub(crate) running_job: Option<Box<Job>>,
+    /// The answer to the latest request.
+    pub(crate) answer: Option<Reply>,
+    /// The agent's latest report of its stations.
+    pub(crate) stations: Option<StationList>,
+    /// Set once the agent has stopped its processes because the host has been drained.
+    pub(crate) has_left: bool,
+    pub(crate) last_seen: Duration,
+    /// Set if the host cannot run stations.
+    is_retired: bool,
+    /// Set if the agent has announced that it will exit after a checkpoint.
+    is_leaving: bool,
+    link: Option<Link>,
+    /// Set until the link has delivered its last event.
+    is_linked: bool,
+    requests: Option<Sink<Request>>,
+    reconnects: u32,
+}
+
+impl Host {
+    fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            problem: "the remote shell does not respond".to_owned(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn send(&self, request: Request) {
+        // A link that has closed or does not drain is detected by its missing heartbeats.
+        if let Some(send) = &self.requests {
+            send(request);
+        }
+    }
+
+    /// Stops using this host, and stops its agent if that is reachable.
+    pub(crate) fn exclude(&mut self, problem: String) {
+        self.send(Request::Stop);
+        (self.state, self.problem) = (State::Excluded, problem);
+    }
+}
+
+/// All hosts of a run.
+pub(crate) struct Connections {
+    pub(crate) config: Hosts,
+    /// The absolute path of the data directory on every host.
+    pub(crate) dir: Option<PathBuf>,
+    pub(crate) hosts: Vec<Host>,
+    /// The id in the names of the run's agents.
+    run: u64,
+    /// The identity of this executable.
+    identity: String,
+    /// The job, once its cluster has fully started or this launcher has attached to it.
+    pub(crate) job: Option<Job>,
+    /// Whether this launcher may stop the job. A launcher that failed to attach must leave it
+    /// running.
+    pub(crate) is_owner: bool,
+    /// Whether another launcher has started the job.
+    pub(crate) has_attached: bool,
+    /// Set once this launcher is about to stop the job.
+    is_holding: bool,
+    /// What [`poll`](Self::poll) has left for its caller, with the times of arrival.
+    pub(crate) pending: Vec<(Instant, Input)>,
+    pub(crate) clock: ActiveClock,
+    heartbeat_timeout: Duration,
+    pub(crate) inputs: Sink<Input>,
+    inbox: Receiver<(Instant, Input)>,
+}
+
+fn notice(text: String) -> (Instant, Input) {
+    (
+        Instant::now(),
+        Input::Event(Event::Message(Level::Failures, text)),
+    )
+}
+
+fn warning(text: String) -> (Instant, Input) {
+    let message = Event::Message(Level::Warnings, format!("warning: {text}"));
+    (Instant::now(), Input::Event(message))
+}
+
+impl Connections {
+    pub(crate) fn new(
+        config: Hosts,
+        dir: Option<&Path>,
+        failure_timeout: Duration,
+    ) -> Result<Self> {
+        let dir = dir.map(std::path::absolute).transpose();
+        let dir = dir.context("cannot resolve --dir against the working directory")?;
+        let dir = dir.map(|it| PathBuf::from_iter(it.components()));
+        // A later launcher finds the same agents by this hash.
+        let hash = |dir: &PathBuf| crc32fast::hash(dir.as_os_str().as_bytes()).into();
+        let (sender, inbox) = channel();
+        Ok(Self {
+            hosts: config.names.iter().map(|it| Host::new(it)).collect(),
+            config,
+            run: dir.as_ref().map_or_else(random, hash),
+            dir,
+            identity: String::new(),
+            job: None,
+            is_owner: false,
+            has_attached: false,
+            is_holding: false,
+            pending: Vec::new(),
+            clock: ActiveClock::new(),
+            heartbeat_timeout: MIN_HEARTBEAT_TIMEOUT.max(2 * failure_timeout),
+            inputs: sink(&sender, |it| (Instant::now(), it)),
+            inbox,
+        })
+    }
+
+    /// Starts to connect to all listed hosts in parallel.
+    pub(crate) fn connect(&mut self) -> Result<()> {
+        if !self.is_local() {
+            self.identity = executable_identity().context("cannot read the plurix executable")?;
+            (0..self.hosts.len()).for_each(|index| self.open(index));
+        }
+        Ok(())
+    }
+
+    /// Starts the agent of a local run. It needs no heartbeats, because it cannot be lost.
+    pub(crate) fn start_local(&mut self, job: Job, site: Site) -> Result<()> {
+        let inputs = self.inputs.clone();
+        let replies = Arc::new(move |reply| inputs(Input::Link(0, LinkEvent::Reply(reply))));
+        let requests = Some(Agent::spawn(job.clone(), 0, site, replies)?.requests);
+        self.hosts.push(Host {
+            state: State::Up,
+            is_linked: true,
+            requests,
+            ..Host::new("localhost")
+        });
+        (self.job, self.is_owner, self.heartbeat_timeout) = (Some(job), true, Duration::MAX);
+        Ok(())
+    }
+
+    fn is_local(&self) -> bool {
+        self.config.shell == Shell::None
+    }
+
+    /// Keeps the agents running until this launcher stops them.
+    pub(crate) fn hold(&mut self) {
+        self.is_holding = true;
+        self.hosts.iter().for_each(|it| it.send(Request::Hold));
+    }
+
+    /// Decides whether a stop signal on one host stops the job, or only removes that host.
+    fn on_signaled(&mut self, index: usize, is_leaving: bool) {
+        self.hosts[index].is_leaving = is_leaving;
+        let remains = |name: &str| {
+            let mut hosts = self.hosts.iter();
+            hosts.any(|it| it.name == name && it.state == State::Up && !it.is_leaving)
+        };
+        let name = self.hosts[index].name.clone();
+        if is_leaving && !self.is_holding && self.job.iter().any(|it| it.has_quorum(remains)) {
+            let text = format!("host {name} has received a stop signal");
+            self.pending.push(notice(text));
+            return;
+        }
+        if self.dir.is_some() && (self.is_owner || self.job.is_none()) {
+            self.hold();
+        }
+        let cause = StopCause::Reported(format!("host {name}"));
+        self.pending.push((Instant::now(), Input::Stop(cause)));
+    }
+
+    fn open(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        host.link.take().into_iter().for_each(Link::close);
+        host.last_seen = self.clock.now();
+        let in_step = if self.config.is_slurm() {
+            " --in-step"
+        } else {
+            ""
+        };
+        let (inputs, hash) = (self.inputs.clone(), crc32fast::hash(host.name.as_bytes()));
+        let arguments = format!("--name={:x}-{hash:x}{in_step}", self.run);
+        let events = move |event| inputs(Input::Link(index, event));
+        let open = |script| Link::open(&self.config.shell, &host.name, script, events);
+        match bootstrap_script(&self.identity, &arguments).and_then(open) {
+            Ok(link) => {
+                (host.link, host.is_linked) = (Some(link), true);
+                host.state = State::Connecting;
+            }
+            Err(error) => host.problem = format!("cannot start the remote shell: {error}"),
+        }
+    }
+
+    /// Handles the events that have arrived, after waiting up to `wait` for the first.
+    ///
+    /// # Errors
+    /// If the job cannot continue: it was stopped, or too many hosts have reported a failure.
+    pub(crate) fn poll(&mut self, wait: Duration) -> Result<()> {
+        let mut next = self.inbox.recv_timeout(wait.min(WAIT_MAX)).ok();
+        while let Some((at, input)) = next {
+            match input {
+                Input::Link(index, event) => self.handle(index, at, event)?,
+                input => self.pending.push((at, input)),
+            }
+            next = self.inbox.try_recv().ok();
+        }
+        (0..self.hosts.len()).for_each(|index| self.check(index));
+        Ok(())
+    }
+
+    fn handle(&mut self, index: usize, at: Instant, event: LinkEvent) -> Result<()> {
+        let host = &mut self.hosts[index];
+        host.last_seen = self.clock.now();
+        match event {
+            LinkEvent::Closed(problem) => {
+                (host.requests, host.is_linked) = (None, false);
+                self.mark_lost(index, State::Closed, problem);
+                return Ok(());
+            }
+            LinkEvent::Opened(requests) => host.requests = Some(requests),
+            LinkEvent::Reply(Reply::Hello(_)) if host.state == State::Excluded => {
+                host.send(Request::Stop);
+            }
+            _ if host.state == State::Excluded => {}
+            LinkEvent::Copying | LinkEvent::Heartbeat => {}
+            LinkEvent::Reply(reply) => self.handle_reply(index, at, reply)?,
+        }
+        let host = &mut self.hosts[index];
+        if host.state == State::Silent {
+            host.state = State::Up;
+            let text = format!("host {} responds again", host.name);
+            self.pending.push(notice(text));
+        }
+        Ok(())
+    }
+
+    /// Returns the observer's event for a reply that is only presented.
+    fn present(&self, index: usize, reply: &Reply) -> Option<Event> {
+        let host = (!self.is_local()).then(|| self.hosts[index].name.clone());
+        let prefix = host
+            .as_ref()
+            .map_or(String::new(), |it| format!("host {it}: "));
+        Some(match reply {
+            Reply::Member(member, report) => Event::Member(*member, host, report.clone()),
+            Reply::Memory(member, bytes) => Event::Memory(*member, *bytes),
+            Reply::Notice(text) => Event::Message(Level::Failures, prefix + text),
+            Reply::Warning(text) => Event::Message(Level::Warnings, prefix + "warning: " + text),
+            _ => return None,
+        })
+    }
+
+    fn handle_reply(&mut self, index: usize, at: Instant, reply: Reply) -> Result<()> {
+        if let Some(event) = self.present(index, &reply) {
+            self.pending.push((at, Input::Event(event)));
+            return Ok(());
+        }
+        let is_local = self.is_local();
+        let (host, events) = (&mut self.hosts[index], &mut self.pending);
+        let name = host.name.clone();
+        match reply {
+            Reply::Hello(running_job) => {
+                (host.state, host.running_job) = (State::Up, running_job);
+                (host.is_retired, host.is_leaving) = (false, false);
+                if host.reconnects > 0 {
+                    events.push(notice(format!("reconnected to host {name}")));
+                }
+                if let Some(layout) = host.running_job.as_ref().map(|it| it.layout()) {
+                    self.adopt(layout);
+                }
+                self.send_job(index);
+            }
+            Reply::Layout(layout) => self.adopt(*layout),
+            // Only an agent that runs the job sends this, so any reconnection has succeeded.
+            Reply::Stations(stations) => (host.stations, host.reconnects) = (Some(stations), 0),
+            Reply::Signaled { is_leaving } => self.on_signaled(index, is_leaving),
+            Reply::Stopped => (host.has_left, host.is_linked) = (true, !is_local),
+            Reply::Alert(member, alert) => events.push((at, Input::Alert(member, alert))),
+            Reply::BackupFailed(failure) => events.push(notice(format!("host {name}: {failure}"))),
+            Reply::Failed(failure) if is_local => return Err(failure.into()),
+            Reply::Failed(problem) => {
+                self.mark_lost(index, State::Excluded, problem.to_string());
+                let is_usable = |name: &str| {
+                    let host = self.hosts.iter().find(|it| it.name == name);
+                    host.is_some_and(|it| it.state != State::Excluded)
+                };
+                if self.job.iter().any(|job| !job.has_quorum(is_usable)) {
+                    bail!(
+                        Hosts: "too few page servers are left after host {name} failed: {problem}"
+                    );
+                }
+            }
+            Reply::Retired(reason) => {
+                host.is_retired = true;
+                let is_usable = |host: &Host| !host.is_retired && host.state == State::Up;
+                if !self.hosts.iter().any(is_usable) {
+                    bail!(Hosts: "no host is left that can run stations; on host {name}, {reason}");
+                }
+                let text = format!("moving the stations of host {name} to other hosts: {reason}");
+                events.push(warning(text));
+            }
+            Reply::Stopping if self.job.is_none() && host.running_job.is_some() => {
+                bail!(Refused: "the job on host {name} has ended");
+            }
+            Reply::Stopping => {
+                bail!(Refused: "another plurix run with the same --dir has stopped the job")
+            }
+            answer => host.answer = Some(answer),
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, layout: Layout) {
+        if self.job.as_mut().is_some_and(|job| job.adopt(layout)) {
+            self.follow_layout();
+        }
+    }
+
+    /// Stops using the hosts that have been drained, and connects to those that have been added.
+    pub(crate) fn follow_layout(&mut self) {
+        let Some(job) = &self.job else {
+            return;
+        };
+        for (name, state) in job.hosts.iter().zip(&job.states) {
+            let known = self.hosts.iter_mut().find(|it| it.name == *name);
+            match (known, *state == HostState::Drained) {
+                (None, false) => self.hosts.push(Host::new(name)),
+                (Some(host), false) if host.state == State::Excluded => {
+                    host.reconnects = 0;
+                    host.state = match host.is_linked {
+                        true => State::Connecting,
+                        false => State::Closed,
+                    };
+                }
+                (Some(host), true) if host.state != State::Excluded => {
+                    // The agent exits automatically. Close the link in case it runs no job.
+                    (host.state, host.requests) = (State::Excluded, None);
+                    let text = format!("host {name} has been drained");
+                    self.pending.push(notice(text));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Sends the job, if its cluster has fully started, to a host so that the host starts its
+    /// members.
+    pub(crate) fn send_job(&mut self, index: usize) {
+        let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
+            return;
+        };
+        match (job.host_index(&host.name)).filter(|_| !job.is_drained(&host.name)) {
+            Some(position) => host.send(Request::Start {
+                job: Box::new(job.clone()),
+                host: position,
+            }),
+            None => host.exclude("it is not part of the running job".to_owned()),
+        }
+    }
+
+    fn mark_lost(&mut self, index: usize, state: State, problem: String) {
+        let host = &mut self.hosts[index];
+        if host.state == State::Excluded {
+            return;
+        }
+        // Problems during start-up are reported when the host is excluded.
+        if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
+            let text = format!("lost host {}: {problem}", host.name);
+            self.pending.push(warning(text));
+        }
+        (host.state, host.problem) = (state, problem);
+    }
+
+    /// Applies the timeouts of one host.
+    fn check(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        let silent = self.clock.now() - host.last_seen;
+        let delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
+        match host.state {
+            State::Up if silent > self.heartbeat_timeout => {
+                let timeout = format_duration(self.heartbeat_timeout);
+                self.mark_lost(index, State::Silent, format!("no response for {timeout}"));
+            }
+            // Killing srun would cancel the step. Slurm ends the step itself if the node is down.
+            State::Connecting | State::Silent
+                if silent > LINK_TIMEOUT.max(self.heartbeat_timeout)
+                    && self.config.shell != Shell::Slurm =>
+            {
+                host.link.iter().for_each(Link::kill);
+            }
+            State::Closed if self.job.is_some() && host.reconnects >= RECONNECTS_MAX => {
+                let (name, problem) = (&host.name, &host.problem);
+                self.pending.push(warning(format!(
+                    "giving up on host {name} after {RECONNECTS_MAX} attempts: {problem}"
+                )));
+                host.state = State::Excluded;
+            }
+            State::Closed if self.job.is_some() && silent >= delay => {
+                host.reconnects += 1;
+                self.open(index);
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends the run on all hosts, or only detaches if this launcher is not the owner.
+    pub(crate) fn shut_down(&mut self, has_backup: bool, emit: impl Fn(Instant, Event)) {
+        let is_up = |host: &Host| host.state == State::Up;
+        // If this launcher reaches no majority of the hosts, send `Stop` only to those that are up.
+        // A queued `Stop` could arrive after the partition heals and end a healthy job.
+        let is_counted = |host: &&Host| !self.job.iter().any(|job| job.is_drained(&host.name));
+        let counted = self.hosts.iter().filter(is_counted).count();
+        let is_partitioned = 2 * self.hosts.iter().filter(|it| is_up(it)).count() <= counted;
+        let mut unconfirmed = Vec::new();
+        for host in &mut self.hosts {
+            if self.is_owner && (is_up(host) || !is_partitioned) {
+                host.send(Request::Stop);
+            } else if host.state != State::Excluded {
+                host.requests = None;
+            }
+            let runs_job = self.job.iter().any(|it| it.hosts.contains(&host.name));
+            if runs_job && !is_up(host) && host.state != State::Excluded {
+                unconfirmed.push(host.name.clone());
+            }
+        }
+        if !self.is_owner && self.config.shell == Shell::Slurm {
+            // Leave the srun processes running, because killing them would end the job's steps.
+            return;
+        }
+        self.await_agents(STOP_TIMEOUT + BACKUP_GRACE * u32::from(has_backup), &emit);
+        let started_at = self.clock.now();
+        for host in &mut self.hosts {
+            if host.is_linked && is_up(host) {
+                if has_backup && self.is_owner {
+                    emit(
+                        Instant::now(),
+                        Event::BackupFailed(Failure::BackupUnconfirmed),
+                    );
+                }
+                unconfirmed.push(host.name.clone());
+            }
+            host.requests = None;
+            let Some(mut link) = host.link.take() else {
+                continue;
+            };
+            while !host.is_linked
+                && !link.has_exited()
+                && self.clock.now() - started_at < EXIT_TIMEOUT
+            {
+                std::thread::sleep(POLL_PERIOD);
+            }
+            link.close();
+        }
+        for host in unconfirmed.iter().filter(|_| self.is_owner) {
+            let text = format!(
+                "host {host} is unreachable; if it is still running, its agent will exit after a \
+                 timeout"
+            );
+            emit(Instant::now(), Event::Message(Level::Failures, text));
+        }
+    }
+
+    /// Waits until the reachable agents have exited. Another Ctrl-C kills the processes of a local
+    /// run, and leaves other hosts to stop by themselves.
+    fn await_agents(&mut self, timeout: Duration, emit: impl Fn(Instant, Event)) {
+        let (started_at, mut is_interrupted) = (self.clock.now(), false);
+        loop {
+            let now = self.clock.now();
+            let is_stopping = |host: &Host| {
+                let is_reachable = host.requests.is_some() || host.state == State::Up;
+                host.is_linked && is_reachable && now - host.last_seen < self.heartbeat_timeout
+            };
+            // Let the requests arrive first, because `timeout(1)` sends two signals.
+            let is_aborted = is_interrupted && now - started_at > EXIT_TIMEOUT;
+            if now - started_at > timeout
+                || !self.hosts.iter().any(is_stopping)
+                || (is_aborted && !self.is_local())
+            {
+                return;
+            } else if is_aborted {
+                self.hosts[0].send(Request::Kill);
+            }
+            match self.inbox.recv_timeout(WAIT_MAX) {
+                Ok((_, Input::Stop(StopCause::Interrupt))) => is_interrupted = true,
+                Ok((at, Input::Link(index, event))) => {
+                    self.hosts[index].last_seen = now;
+                    match event {
+                        LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
+                        LinkEvent::Reply(Reply::Stopped) if self.is_local() => self.hosts.clear(),
+                        LinkEvent::Reply(Reply::BackupFailed(it)) => {
+                            emit(at, Event::BackupFailed(it))
+                        }
+                        LinkEvent::Reply(reply) => self
+                            .present(index, &reply)
+                            .into_iter()
+                            .for_each(|it| emit(at, it)),
+                        _ => {}
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! The launcher's connection to one agent, through a remote shell.
+//!
+//! The remote command is just `sh`, which works whether or not the remote shell passes its
+//! arguments through another shell. Everything else travels on standard input:
+//!
+//! ```text
+//!   launcher ── bootstrap script ──► sh: is an identical plurix installed? ── yes ──► exec agent
+//!            ◄─ COPY and platform ──     no
+//!            ── the executable ────►     into an unlinked temporary file ───────────► exec agent
+//!            ◄─ Hello, replies ─────  ── requests ──►
+//! ```
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::protocol::{Reply, Request, spawn_writer};
+use crate::threads::{Sink, spawn};
+
+/// This process's executable, even if its file has been replaced or removed.
+pub(crate) const OWN_EXECUTABLE: &str = "/proc/self/exe";
+/// Prefix of the line with which a host asks for a copy of the executable. The host's platform
+/// follows the prefix.
+const COPY: &str = "plurix-copy-executable ";
+const DEFAULT_SSH: &str = "ssh -T -o BatchMode=yes -o ConnectTimeout=10";
+/// Each node gets a job step of its own, so that losing a node ends no other node's step.
+const SRUN_OPTIONS: &str = "--nodes=1 --ntasks=1 --ntasks-per-node=1 --overlap --whole --no-kill \
+                            --cpu-bind=none --mpi=none --job-name=plurix --quiet";
+/// Time allowed for a remote shell's last error message to arrive after its output has closed.
+const LAST_ERROR_WAIT: Duration = Duration::from_millis(500);
+
+/// How a command is started on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum Shell {
+    /// The only agent is a thread of the launcher.
+    #[default]
+    None,
+    /// With `ssh`, or with this command.
+    Ssh(Option<String>),
+    Slurm,
+}
+
+impl Shell {
+    fn command(&self, host: &str) -> Command {
+        let mut command;
+        match self {
+            Self::None => unreachable!("a local agent has no link"),
+            Self::Ssh(ssh) => {
+                // The link must outlast a signal to all processes. `ssh` inherits this setting.
+                let ssh = ssh.as_deref().unwrap_or(DEFAULT_SSH);
+                let script = format!("trap '' TERM INT; {ssh} \"$@\"");
+                command = Command::new("sh");
+                command.args(["-c", &script, "sh", host]);
+            }
+            Self::Slurm => {
+                command = Command::new("srun");
+                command.args(SRUN_OPTIONS.split_whitespace());
+                command.arg(format!("--nodelist={host}"));
+            }
+        }
+        command.arg("sh");
+        command
+    }
+}
+
+/// Size and checksum of this process's executable. Hosts with the same identity need no copy.
+pub fn executable_identity() -> io::Result<String> {
+    let mut file = BufReader::with_capacity(1 << 20, File::open(OWN_EXECUTABLE)?);
+    let (mut checksum, mut bytes) = (crc32fast::Hasher::new(), 0);
+    while let chunk @ [_, ..] = file.fill_buf()? {
+        let length = chunk.len();
+        checksum.update(chunk);
+        file.consume(length);
+        bytes += length;
+    }
+    Ok(format!("{bytes}-{:08x}", checksum.finalize()))
+}
+
+/// The shell script that starts `plurix agent` with `arguments`, which must need no quoting.
+///
+/// It is a single compound command, so `sh` has read all of it before anything else is sent.
+pub(crate) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
+    let bytes = std::fs::metadata(OWN_EXECUTABLE)?.len();
+    let mut script = b"{ installed='".to_vec();
+    for byte in std::env::current_exe()?.as_os_str().as_bytes() {
+        match byte {
+            b'\'' => script.extend(b"'\\''"),
+            byte => script.push(*byte),
+        }
+    }
+    let body = include_str!("bootstrap.sh");
+    let rest = format!(
+        "' bytes={bytes} identity={identity} arguments='{arguments}' copy='{COPY}'\n{body}}}\n"
+    );
+    script.extend(rest.as_bytes());
+    Ok(script)
+}
+
+/// What happens on a link.
+pub(crate) enum LinkEvent {
+    /// A part of the executable has been sent.
+    Copying,
+    /// The agent is running, and accepts requests through this queue.
+    Opened(Sink<Request>),
+    Heartbeat,
+    Reply(Reply),
+    /// The remote shell has ended, for this reason. Always the last event.
+    Closed(String),
+}
+
+/// The local process of a remote shell.
+#[derive(Debug)]
+pub(crate) struct Link(Child);
+
+impl Link {
+    /// Starts the agent on `host`.
+    pub(crate) fn open(
+        shell: &Shell,
+        host: &str,
+        script: Vec<u8>,
+        events: impl Fn(LinkEvent) + Send + 'static,
+    ) -> io::Result<Self> {
+        let mut command = shell.command(host);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        // Ctrl-C must reach only the launcher, which needs the links to stop the job.
+        let mut child = command.stderr(Stdio::piped()).process_group(0).spawn()?;
+        let (Some(input), Some(output), Some(errors)) =
+            (child.stdin.take(), child.stdout.take(), child.stderr.take())
+        else {
+            unreachable!("all three are piped");
+        };
+        let (error_lines, last_errors) = channel();
+        spawn("plurix-link-errors", move || {
+            for line in BufReader::new(errors).split(b'\n').map_while(Result::ok) {
+                let _ = error_lines.send(String::from_utf8_lossy(&line).trim().to_owned());
+            }
+        })?;
+        #[cfg(target_arch = "x86_64")]
+        let srun = (*shell == Shell::Slurm).then(|| child.id());
+        spawn("plurix-link", move || {
+            let emit = |event| {
+                // `srun` kills its step on a stop signal, even on one that is ignored or blocked.
+                // If this fails, the launcher reports that there is no final checkpoint.
+                #[cfg(target_arch = "x86_64")]
+                if let (LinkEvent::Opened(_), Some(srun)) = (&event, srun) {
+                    let _ = spawn("plurix-srun", move || {
+                        drop(plurix_native::redirect_stop_signals(srun))
+                    });
+                }
+                events(event);
+            };
+            let result = bootstrap_and_forward(input, output, &script, &emit);
+            let lines = std::iter::from_fn(|| last_errors.recv_timeout(LAST_ERROR_WAIT).ok());
+            let lines: Vec<_> = lines.take(1000).filter(|it| !it.is_empty()).collect();
+            emit(LinkEvent::Closed(match result {
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => error.to_string(),
+                _ if lines.is_empty() => "the remote shell has ended".to_owned(),
+                _ => lines[lines.len().saturating_sub(3)..].join("; "),
+            }));
+        })?;
+        Ok(Self(child))
+    }
+
+    /// Kills the remote shell's local processes, which leads to [`LinkEvent::Closed`].
+    pub(crate) fn kill(&self) {
+        // The group is gone if its processes have already exited.
+        let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+    }
+
+    pub(crate) fn has_exited(&mut self) -> bool {
+        !matches!(self.0.try_wait(), Ok(None))
+    }
+
+    /// Kills and reaps the process.
+    pub(crate) fn close(mut self) {
+        if !self.has_exited() {
+            self.kill();
+            let _ = self.0.wait();
+        }
+    }
+}
+
+/// Bootstraps the agent, and then forwards its replies until its output ends.
+fn bootstrap_and_forward(
+    mut input: ChildStdin,
+    output: ChildStdout,
+    script: &[u8],
+    emit: &impl Fn(LinkEvent),
+) -> io::Result<()> {
+    input.write_all(script)?;
+    let mut input = Some(input);
+    for line in BufReader::new(output).split(b'\n') {
+        let line = line?;
+        if let Ok(reply) = serde_json::from_slice(&line) {
+            if let Some(input) = input.take() {
+                emit(LinkEvent::Opened(spawn_writer(input)?.0));
+            }
+            emit(LinkEvent::Reply(reply));
+        } else if let Some(input) = &mut input {
+            // Other lines at this stage come from the host's login scripts.
+            if let Some((_, platform)) = String::from_utf8_lossy(&line).split_once(COPY) {
+                copy_executable(input, platform.trim(), emit)?;
+            }
+        } else {
+            emit(LinkEvent::Heartbeat);
+        }
+    }
+    Ok(())
+}
+
+fn copy_executable(
+    input: &mut ChildStdin,
+    platform: &str,
+    emit: &impl Fn(LinkEvent),
+) -> io::Result<()> {
+    let own = Command::new("uname").arg("-sm").output()?.stdout;
+    let own = String::from_utf8_lossy(own.trim_ascii());
+    if platform != own {
+        return Err(io::Error::other(format!(
+            "its platform is {platform}, but this plurix is for {own}; use hosts of one platform"
+        )));
+    }
+    let mut file = File::open(OWN_EXECUTABLE)?;
+    let mut chunk = vec![0; 1 << 18];
+    while let length @ 1.. = file.read(&mut chunk)? {
+        emit(LinkEvent::Copying);
+        input.write_all(&chunk[..length])?;
+    }
+    Ok(())
+}

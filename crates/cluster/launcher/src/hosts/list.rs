@@ -1,0 +1,158 @@
+//! Which hosts a run uses, and how they are reached.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::link::Shell;
+use crate::error::{Context, Error, Result, ensure};
+
+/// Maximum number of stations, as for `--stations`.
+const STATIONS_MAX: usize = 1000;
+
+/// The validated hosts of a run.
+#[derive(Debug, Default)]
+pub struct Hosts {
+    /// Distinct host names, in the order given.
+    pub names: Vec<String>,
+    /// Index into `names` for each station slot.
+    pub slots: Vec<usize>,
+    pub(super) shell: Shell,
+}
+
+impl Hosts {
+    /// Whether the hosts are the nodes of a Slurm allocation.
+    pub fn is_slurm(&self) -> bool {
+        self.shell == Shell::Slurm
+    }
+
+    /// Returns the hosts that `--hosts`, `--hostfile` or the Slurm allocation lists, if any.
+    pub fn listed(
+        hosts: &[String],
+        hostfile: Option<&Path>,
+        ssh: Option<String>,
+    ) -> Result<Option<Self>> {
+        let (listed, shell) = if let Some(file) = hostfile {
+            (read_hostfile(file)?, Shell::Ssh(ssh))
+        } else if !hosts.is_empty() {
+            (hosts.to_vec(), Shell::Ssh(ssh))
+        } else if ssh.is_some() {
+            return Err(Error::Usage("--ssh needs --hosts or --hostfile".to_owned()));
+        } else if let Some(nodes) = slurm_nodes()? {
+            (nodes, Shell::Slurm)
+        } else {
+            return Ok(None);
+        };
+        let (names, slots) = distinct(listed)?;
+        Ok(Some(Self {
+            names,
+            slots,
+            shell,
+        }))
+    }
+
+    /// Returns the hosts through which a command reaches a running job.
+    pub(super) fn of_running_job(names: &[&str], ssh: Option<String>) -> Result<Self> {
+        let (names, slots) = distinct(names.iter().map(ToString::to_string).collect())?;
+        let shell = match ssh {
+            None if slurm_nodes()?.is_some_and(|it| names.iter().all(|name| it.contains(name))) => {
+                Shell::Slurm
+            }
+            ssh => Shell::Ssh(ssh),
+        };
+        Ok(Self {
+            names,
+            slots,
+            shell,
+        })
+    }
+}
+
+/// Returns the default number of page servers: three if possible, to tolerate the loss of a host,
+/// and otherwise one, because two would tolerate no loss either.
+pub fn default_page_servers(hosts: usize) -> u32 {
+    if hosts >= 3 { 3 } else { 1 }
+}
+
+/// The distinct names in `listed`, and the index of each entry among them.
+fn distinct(listed: Vec<String>) -> Result<(Vec<String>, Vec<usize>)> {
+    if !(1..=STATIONS_MAX).contains(&listed.len()) {
+        let count = listed.len();
+        let text = format!("{count} hosts are listed; expected 1 to {STATIONS_MAX}");
+        return Err(Error::Usage(text));
+    }
+    let (mut names, mut slots) = (Vec::new(), Vec::new());
+    for name in listed {
+        // A leading hyphen would make the name an option of the remote shell.
+        if name.is_empty() || name.starts_with('-') || name.contains(char::is_whitespace) {
+            let text = format!("invalid host '{name}': expected a name like node1 or user@node1");
+            return Err(Error::Usage(text));
+        }
+        let known = names.iter().position(|other| *other == name);
+        slots.push(known.unwrap_or(names.len()));
+        if known.is_none() {
+            names.push(name);
+        }
+    }
+    Ok((names, slots))
+}
+
+fn read_hostfile(file: &Path) -> Result<Vec<String>> {
+    let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
+    let hosts = text.and_then(|text| parse_hostfile(&text));
+    hosts.map_err(|reason| Error::Usage(format!("--hostfile {}: {reason}", file.display())))
+}
+
+fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
+    let mut hosts = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let entry = line.split('#').next().unwrap_or_default();
+        let invalid = || format!("line {number} is '{line}'; expected HOST or HOST slots=N");
+        let (host, slots) = match entry.split_whitespace().collect::<Vec<_>>()[..] {
+            [] => continue,
+            [host] => (host, Some(1)),
+            [host, slots] => (
+                host,
+                slots.strip_prefix("slots=").and_then(|n| n.parse().ok()),
+            ),
+            _ => return Err(invalid()),
+        };
+        let slots = slots.filter(|slots| (1..=STATIONS_MAX).contains(slots));
+        hosts.extend(vec![host.to_owned(); slots.ok_or_else(invalid)?]);
+    }
+    Ok(hosts)
+}
+
+/// The nodes of the Slurm allocation that this process runs in, if any.
+fn slurm_nodes() -> Result<Option<Vec<String>>> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let (Some(_), Some(list)) = (variable("SLURM_JOB_ID"), variable("SLURM_JOB_NODELIST")) else {
+        return Ok(None);
+    };
+    let failed = format!("cannot expand the Slurm node list {list} with scontrol");
+    let mut scontrol = Command::new("scontrol");
+    let output = scontrol.args(["show", "hostnames", &list]).output();
+    let output = output.with_context(|| failed.clone())?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), Hosts: "{failed}: {}", errors.trim());
+    let nodes = String::from_utf8_lossy(&output.stdout);
+    Ok(Some(nodes.split_whitespace().map(str::to_owned).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hostfile_has_comments_and_slots() {
+        let listed = parse_hostfile("# rack 1\na slots=2\n\nme@b # slow\na\n").unwrap();
+        let (names, slots) = distinct(listed).unwrap();
+        assert_eq!(names, ["a", "me@b"]);
+        assert_eq!(slots, [0, 0, 1, 0]);
+        for text in ["a b", "a slots=0", "a slots=x", "a slots=1 b"] {
+            assert!(parse_hostfile(text).is_err(), "{text}");
+        }
+        for listed in [vec![], vec![""], vec!["-oProxyCommand=x"]] {
+            assert!(distinct(listed.into_iter().map(str::to_owned).collect()).is_err());
+        }
+    }
+}

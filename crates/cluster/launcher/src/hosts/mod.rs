@@ -1,0 +1,16 @@
+//! The launcher's side of a run on several hosts, over SSH or in a Slurm allocation.
+//!
+//! The job does not need the launcher: agents restart their own processes, and replace the stations
+//! of a host that the cluster has declared failed. Each agent holds the complete job, so a later
+//! launcher can attach through any of them.
+
+pub(crate) mod connections;
+pub(crate) mod link;
+mod list;
+pub(crate) mod network;
+mod reserve;
+pub mod resize;
+pub(crate) mod startup;
+
+pub use link::executable_identity;
+pub use list::{Hosts, default_page_servers};

@@ -1,0 +1,158 @@
+//! Data directories and socket addresses of a local run's page servers.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use plurix::checkpoints::LEASE_PREFIX;
+use plurix::net::Address;
+use plurix::{TemporaryDir, private};
+
+use crate::config::Config;
+use crate::error::{Context, Result, bail, ensure};
+use crate::event::{Level, View};
+use crate::job::keys::temporary_dir;
+use crate::lease::Lease;
+
+/// Maximum value of `--page-servers`.
+pub const SERVERS_MAX: u32 = 9;
+/// The file that lists the addresses with which the replicated page servers were last started.
+const PEERS_FILE: &str = "peers";
+
+/// The data directory of a run. A temporary directory is removed on drop.
+#[derive(Debug)]
+pub(super) struct RunDir {
+    /// Path of the data directory. Replicated page servers each use a subdirectory.
+    pub(super) heap: PathBuf,
+    /// Listen address of a standalone page server.
+    listen: Address,
+    servers: u32,
+    /// Whether the heap outlives the run.
+    is_persistent: bool,
+    _lease: Option<Lease>,
+    _temporary: Option<TemporaryDir>,
+}
+
+impl RunDir {
+    /// Reserves the configured directory for this run, or creates a temporary one.
+    pub(super) fn reserve(config: &Config, view: &View<'_>) -> Result<Self> {
+        let (heap, lease, temporary) = if let Some(dir) = &config.dir {
+            let lease = Lease::acquire(dir, crate::random(), |it| view.print(Level::Warnings, it))?;
+            (dir.clone(), Some(lease), None)
+        } else {
+            let temporary = temporary_dir()?;
+            (temporary.heap(), None, Some(temporary))
+        };
+        Ok(Self {
+            listen: (config.listen.clone()).unwrap_or_else(|| Address::in_directory(&heap)),
+            heap,
+            servers: config.page_servers,
+            is_persistent: lease.is_some(),
+            _lease: lease,
+            _temporary: temporary,
+        })
+    }
+
+    /// Returns whether the data directory may hold the heap of an earlier run.
+    pub(super) fn has_files(&self) -> bool {
+        let entries = std::fs::read_dir(&self.heap).into_iter().flatten();
+        let mut names = entries.flatten().map(|it| it.file_name());
+        self.is_persistent && names.any(|it| !it.to_string_lossy().starts_with(LEASE_PREFIX))
+    }
+
+    /// Fails if the page servers of this run do not match those of the run in the data directory.
+    /// The run would otherwise start over, miss parts of its checkpoint, or never have a leader.
+    pub(super) fn check_layout(&self) -> Result<()> {
+        let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
+        let recorded = std::fs::read_to_string(self.heap.join(PEERS_FILE)).ok();
+        let recorded = recorded.and_then(|text| text.parse().ok());
+        let peers = recorded.map_or_else(Vec::new, Address::into_vec);
+        let mut entries = std::fs::read_dir(&self.heap)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let is_from_hosts = entries.any(|entry| {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            matches!(
+                name.split('-').collect::<Vec<_>>()[..],
+                ["server" | "store", _, _]
+            )
+        });
+        let remedy = match (0..=SERVERS_MAX).rfind(is_heap) {
+            _ if is_from_hosts => "--hosts".to_owned(),
+            None => return Ok(()),
+            Some(0) if self.servers > 1 => "--page-servers 1".to_owned(),
+            Some(1..) if peers.len() == self.servers as usize => {
+                let (intact, lost): (Vec<_>, Vec<_>) = (1..=self.servers).partition(is_heap);
+                return self.check_lost_servers(&intact, &lost, &peers);
+            }
+            Some(1..) if !peers.is_empty() => format!("--page-servers {}", peers.len()),
+            Some(last @ 1..) if last > self.servers || self.servers == 1 => {
+                format!("--page-servers {}", last.max(2))
+            }
+            _ => return Ok(()),
+        };
+        let dir = self.heap.display();
+        bail!(
+            Directory: "{dir} holds a run with {remedy}; resume it with {remedy}, or use a new \
+             --dir"
+        )
+    }
+
+    /// Fails unless the `intact` page servers can replace the `lost` ones, which were at `peers`.
+    fn check_lost_servers(&self, intact: &[u32], lost: &[u32], peers: &[Address]) -> Result<()> {
+        let (Some(survivor), Some(lost_server)) = (intact.first(), lost.first()) else {
+            return Ok(());
+        };
+        let (dir, survivor) = (self.heap.display(), self.dir(*survivor));
+        let survivor = survivor.display();
+        ensure!(
+            intact.len() > lost.len(),
+            Directory: "only {} of {} page servers in {dir} have their data, which is not a \
+             quorum; restore a backup, or start and stop 'plurix page-server --force-new-cluster \
+             --dir {survivor}' and resume with --page-servers 1 --dir {survivor}",
+            intact.len(),
+            self.servers
+        );
+        // The others accept an empty server only at the address of the one that it replaces.
+        let previous = &peers[*lost_server as usize - 1];
+        ensure!(
+            *previous == self.address(*lost_server),
+            Directory: "page server {lost_server} in {dir} has lost its data, and can be replaced \
+             only at its previous address {previous}; resume once with the previous --dir"
+        );
+        Ok(())
+    }
+
+    /// Records the addresses of replicated page servers for [`check_layout`](Self::check_layout).
+    pub(super) fn record_layout(&self) -> Result<()> {
+        let Some(peers) = self.addresses().filter(|_| self.is_persistent) else {
+            return Ok(());
+        };
+        let path = self.heap.join(PEERS_FILE);
+        private::create(&path)
+            .and_then(|mut file| file.write_all(peers.to_string().as_bytes()))
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Returns the data directory of a page server. Number 0 is the standalone server.
+    pub(super) fn dir(&self, server: u32) -> PathBuf {
+        match server {
+            0 => self.heap.clone(),
+            number => self.heap.join(format!("server-{number}")),
+        }
+    }
+
+    /// Returns the listen address of a page server. Number 0 is the standalone server.
+    pub(super) fn address(&self, server: u32) -> Address {
+        match server {
+            0 => self.listen.clone(),
+            number => Address::in_directory(&self.dir(number)),
+        }
+    }
+
+    /// Returns the addresses of all page servers, or `None` if there is only one.
+    pub(super) fn addresses(&self) -> Option<Address> {
+        let all = (1..=self.servers).map(|number| self.address(number));
+        (self.servers > 1).then(|| Address::Any(all.collect()))
+    }
+}

@@ -1,0 +1,136 @@
+//! Decides when a run that has been asked to stop takes its final checkpoint, and when it ends.
+
+use std::time::Duration;
+
+use crate::checkpoint::{CheckpointError, START_TIMEOUT};
+
+/// A SIGINT within this time of the first signal is a duplicate, such as `timeout(1)` sends.
+const DUPLICATE_WINDOW: Duration = Duration::from_millis(300);
+
+/// How far the program of a run has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The cluster is starting, or the program is being stored in the heap.
+    #[default]
+    Setup,
+    /// The stations run the program.
+    Work,
+    /// All work is done, and the result is being collected.
+    Finish,
+}
+
+/// Why a run stops before its program has finished.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum StopCause {
+    /// SIGINT to the launcher.
+    #[error("press Ctrl-C again to stop without it")]
+    Interrupt,
+    /// Another stop signal to the launcher.
+    #[error("plurix run has received a stop signal")]
+    Signal,
+    /// A stop signal to the named member or host.
+    #[error("{0} has received a stop signal")]
+    Reported(String),
+    /// The launcher cannot deliver the program's output.
+    #[error("the job's output cannot be written")]
+    Output,
+}
+
+/// The state of a run's final checkpoint.
+#[derive(Debug, Default)]
+pub(crate) struct Preemption {
+    /// Whether the job takes checkpoints, and stores them in a directory that outlives the run.
+    pub(crate) is_resumable: bool,
+    pub(crate) stage: Stage,
+    /// Since when a final checkpoint has been wanted.
+    pub(crate) since: Option<Duration>,
+    /// When the launcher first received a stop signal.
+    pub(crate) signaled_at: Option<Duration>,
+    is_requested: bool,
+    /// Set once the run should stop: whether the final checkpoint has committed, or why not.
+    pub(crate) result: Option<Result<(), CheckpointError>>,
+}
+
+impl Preemption {
+    pub(crate) fn new(is_resumable: bool) -> Self {
+        Self {
+            is_resumable,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_saved(&self) -> bool {
+        matches!(self.result, Some(Ok(())))
+    }
+
+    /// Handles a request to stop. Returns whether it causes a final checkpoint. Only a second
+    /// Ctrl-C skips that checkpoint, because schedulers and shells repeat the other signals.
+    pub(crate) fn on_stop(&mut self, now: Duration, cause: &StopCause) -> bool {
+        if matches!(cause, StopCause::Interrupt | StopCause::Signal) {
+            let first = *self.signaled_at.get_or_insert(now);
+            if *cause == StopCause::Interrupt && now - first > DUPLICATE_WINDOW {
+                self.abandon(CheckpointError::Interrupted);
+            }
+        }
+        if self.since.is_some() {
+            return false;
+        }
+        if self.is_resumable && self.stage != Stage::Finish {
+            self.since = Some(now);
+        } else {
+            self.abandon(CheckpointError::Disabled);
+        }
+        self.since.is_some()
+    }
+
+    /// Returns, once, for how long the checkpoint has been wanted if it must be requested now.
+    pub(crate) fn take_request(&mut self, now: Duration) -> Option<Duration> {
+        let waited = now - self.since.filter(|_| !self.is_requested)?;
+        self.is_requested = self.stage != Stage::Setup;
+        self.is_requested.then_some(waited)
+    }
+
+    pub(crate) fn should_stop(&mut self, now: Duration) -> bool {
+        if self.stage == Stage::Setup && self.since.is_some_and(|it| now - it > START_TIMEOUT) {
+            self.abandon(CheckpointError::NotStarted);
+        }
+        self.result.is_some()
+    }
+
+    pub(crate) fn on_checkpoint(&mut self, result: Result<(), CheckpointError>) {
+        // A job that has ended meanwhile reports its result.
+        if self.stage != Stage::Finish {
+            self.result = Some(result);
+        }
+    }
+
+    pub(crate) fn abandon(&mut self, error: CheckpointError) {
+        self.result.get_or_insert(Err(error));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checkpoint_follows_the_setup_and_only_a_second_interrupt_skips_it() {
+        let ms = Duration::from_millis;
+        let mut run = Preemption::new(true);
+        assert!(run.on_stop(ms(0), &StopCause::Interrupt));
+        assert!(!run.on_stop(ms(1), &StopCause::Interrupt));
+        assert!(!run.on_stop(ms(900), &StopCause::Signal));
+        assert_eq!(run.take_request(ms(900)), None);
+        run.stage = Stage::Work;
+        assert_eq!(
+            [run.take_request(ms(950)), run.take_request(ms(960))],
+            [Some(ms(950)), None]
+        );
+        assert!(!run.should_stop(ms(960)));
+        run.on_stop(ms(999), &StopCause::Interrupt);
+        assert!(matches!(
+            run.result,
+            Some(Err(CheckpointError::Interrupted))
+        ));
+    }
+}

@@ -1,0 +1,94 @@
+//! Replaces the voting page server of a lost host with the store-only server of another, so that
+//! the job survives further losses.
+//!
+//! ```text
+//!   the spare's agent swaps the two roles in the layout ──► it restarts its server as a voter
+//!   ──► the voters' agents make the Raft membership match the layout
+//! ```
+//!
+//! Each action follows from the layout and the leader's status alone, so a replacement continues
+//! after any failure. The lost host runs a store-only server if it returns.
+
+use std::time::Duration;
+
+use plurix::Status;
+
+use super::{Command, Context, Mutant, Task};
+use crate::cluster::is_listed;
+use crate::job::{HostState, Job, Server, agent_number};
+use crate::protocol::Reply;
+
+/// Number of failure timeouts for which a voter's host must be absent before it is replaced.
+const REPLACE_AFTER_TIMEOUTS: u32 = 3;
+
+/// One step towards a full set of voters. Each names a page server by its host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Make this host's page server a voter instead of the lost one.
+    Replace(usize),
+    /// Add the page server to the Raft membership.
+    Invite(usize),
+    /// Remove the page server from the Raft membership.
+    Remove(usize),
+}
+
+/// One agent's part in the replacement of voters.
+#[derive(Debug, Default)]
+pub(super) struct VoterRepair {
+    /// The action that the statuses call for, and since when.
+    due: Option<(Action, Duration)>,
+    is_busy: bool,
+}
+
+impl VoterRepair {
+    /// Starts the next action, if `status` calls for one. This also repeats one that has failed.
+    pub(super) fn on_status(&mut self, status: &Status, cx: &mut Context) {
+        let action = next_action(&cx.job, cx.host, status);
+        self.due.take_if(|(due, _)| Some(*due) != action);
+        let Some(action) = action else {
+            return;
+        };
+        let absence = cx.now - self.due.get_or_insert((action, cx.now)).1;
+        // Promotion restarts the store, which may have the last copy of a shard that is not yet
+        // re-replicated.
+        let is_early = matches!(action, Action::Replace(_))
+            && (absence < REPLACE_AFTER_TIMEOUTS * cx.job.settings.failure_timeout
+                || status.shards.copying > 0)
+            && !cx.has(Mutant::ReplaceVoterEarly);
+        if !is_early && !std::mem::replace(&mut self.is_busy, true) {
+            cx.commands.push(Command::Run(Task::Voters(action)));
+        }
+    }
+
+    pub(super) fn on_finished(&mut self, action: Action, is_ok: bool, cx: &mut Context) {
+        self.is_busy = false;
+        if is_ok && let Action::Replace(lost) = action {
+            cx.reply(Reply::Notice(format!(
+                "its page server becomes a voter, to replace the one on the lost host {}",
+                cx.job.hosts[lost]
+            )));
+        }
+    }
+}
+
+/// Returns what the agent on `host` has to do about the voters, if anything.
+pub(crate) fn next_action(job: &Job, host: usize, status: &Status) -> Option<Action> {
+    let is_replicated = job.is_committed && !job.is_local && !status.servers.is_empty();
+    if !is_replicated || job.states[host] != HostState::Active {
+        return None;
+    }
+    if let Some(own) = job.servers.iter().find(|it| it.host == host) {
+        if !own.is_member(status) {
+            return Some(Action::Invite(host));
+        }
+        let demoted = job.stores.iter().find(|it| it.is_member(status))?;
+        return Some(Action::Remove(demoted.host));
+    }
+    let is_active = |server: &&Server| job.states[server.host] == HostState::Active;
+    let has_agent = |server: &&Server| is_listed(status, agent_number(server.host));
+    // The Raft role cannot show a silent failure, because the leader's link stays open for a while.
+    let is_lost = |server: &&Server| !has_agent(server) && !server.stores_shards(status);
+    let lost = job.servers.iter().filter(is_active).find(is_lost)?;
+    let spare = job.stores.iter().filter(is_active).find(has_agent)?;
+    (spare.host == host).then_some(Action::Replace(lost.host))
+}
