@@ -242,7 +242,7 @@ mod tests {
     fn run_forwards_member_options() {
         let line = "plurix --log info run --checkpoint-interval 1s --server-option preload \
                     --server-option keys=k --server-option restore ./a";
-        let forwarded = run::options::ForwardedArgs::from_matches(&parse_job(line).matches);
+        let forwarded = crate::run::options::ForwardedArgs::from_matches(&parse_job(line).matches);
         assert_eq!(
             forwarded.settings,
             ["--keys=k", "--checkpoint-interval=1s", "--preload"]
