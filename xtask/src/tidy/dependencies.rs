@@ -27,7 +27,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("checkpoint", "wire protocol net"),
     ("server", "sys wire protocol memory store net"),
     ("coherence", "wire prefetch"),
-    ("process", "wire net coherence"),
+    ("undo", "wire"),
+    ("process", "wire net coherence undo"),
     ("derive", ""),
     (
         "plurix",
@@ -36,7 +37,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("jobs", "plurix"),
     // `capi` is linked into C programs, so it must not include the page server or the CLI.
     ("capi", "plurix"),
-    ("native", "process plurix jobs"),
+    ("native", "undo process plurix jobs"),
     ("trace", "plurix"),
     ("apps", "plurix jobs trace"),
     // `estimate` replays recorded traces directly on the protocol state machines.

@@ -14,9 +14,10 @@ const MAX_LINES: usize = 600;
 const MAX_PROSE_WIDTH: usize = 100;
 
 /// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 4] = [
+const UNSAFE_CRATES: [&str; 5] = [
     "crates/base/sys/",
     "crates/process/process/src/sys/",
+    "crates/process/undo/src/sys.rs",
     "crates/dsm/memory/",
     "crates/dsm/capi/",
 ];

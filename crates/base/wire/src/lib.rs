@@ -20,6 +20,7 @@
 //! - [`redo`]: deferred redo for pages that are not in memory.
 //! - [`server_membership`]: Raft membership and hard state of the page servers.
 //! - [`handshake`]: version check and authentication at the start of a connection.
+//! - [`envelope`]: the name and version that precede stored data.
 //! - [`frame`]: length-prefixed message framing.
 //! - [`mutant`]: deliberate bugs for mutation testing, available in debug builds.
 
@@ -27,6 +28,7 @@ pub mod byte_ranges;
 pub mod diff;
 pub mod digest;
 mod encoding;
+pub mod envelope;
 pub mod frame;
 pub mod handshake;
 pub mod ids;

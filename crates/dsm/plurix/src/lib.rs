@@ -99,6 +99,8 @@ pub use plurix_server::{
 #[doc(hidden)]
 pub use plurix_sys::private;
 pub use plurix_sys::{STOP_REPORT, report_stop_signals, retain_freed_memory};
+#[doc(hidden)]
+pub use plurix_wire::envelope;
 pub use plurix_wire::{
     CheckpointStrategy, Coherence, Compression, Durability, Incarnation, Snooping,
     StationCheckpoints, UdpAddress,

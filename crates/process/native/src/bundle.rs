@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use object::read::elf::{ElfFile64, ProgramHeader as _};
+use plurix::envelope::Format;
 use plurix::{Ptr, Station};
 use plurix_process::distributed::Invalidation;
 use plurix_process::{CpuFeatures, Library, Limit, Result};
@@ -28,6 +29,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::host_error;
 
+/// Raise the version when any type in a [`Manifest`] changes.
+const FORMAT: Format = Format::new("bundle manifest", 1);
 /// The index that the dynamic loader uses to find libraries.
 const LOADER_CACHE: &str = "/etc/ld.so.cache";
 /// The name of the in-memory copy of the dynamic loader.
@@ -155,7 +158,9 @@ pub fn bundle(
                 .push((library.clone().into(), add(&library)?));
         }
     }
-    let manifest = postcard::to_allocvec(&manifest).map_err(|it| unsupported(it.to_string()))?;
+    let manifest = FORMAT
+        .encode(&manifest)
+        .map_err(|it| unsupported(it.to_string()))?;
     Ok([
         &(manifest.len() as u64).to_le_bytes()[..],
         &manifest,
@@ -216,7 +221,7 @@ pub(crate) struct Bundle {
 
 impl Bundle {
     pub(crate) fn open(station: &mut Station, bundle: Ptr<[u8]>) -> Result<Self> {
-        let damaged = || host_error("the job was submitted by another version of Plurix");
+        let damaged = || host_error("the job's bundle is truncated; submit the job again");
         let mut read = |range| {
             let bytes = bundle.range(range).ok_or_else(damaged)?;
             station
@@ -224,7 +229,7 @@ impl Bundle {
                 .map_err(host_error)
         };
         let end = u64::from_le_bytes(read(0..8)?.as_chunks().0[0]).saturating_add(8) as usize;
-        let manifest: Manifest = postcard::from_bytes(&read(8..end)?).map_err(|_| damaged())?;
+        let manifest: Manifest = FORMAT.decode(&read(8..end)?)?;
         let libraries = manifest.libraries.iter().enumerate();
         Ok(Self {
             unloaded: libraries

@@ -255,7 +255,7 @@ impl Checkpointer {
         }
         self.retire(self.positions)?;
         self.main
-            .call(move |process, host| process.files().end_reclaim(host, has_checkpoint))?;
+            .call(move |process, host| Ok(process.files().end_reclaim(host, has_checkpoint)?))?;
         Ok(failure.filter(|_| !has_checkpoint))
     }
 

@@ -318,9 +318,9 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
     let mut previous = |end| {
         station
             .transaction(|tx| NativeState::get(tx, number)?.undo.last(tx, 0..end))
-            .map_err(crate::host_error)
+            .map_err(|it| crate::host_error(it).into())
     };
-    Ok(Files::clean_up(root, &mut previous)?)
+    Ok(Files::clean_up(root, &mut previous).map_err(plurix_process::Error::from)?)
 }
 
 pub(crate) fn history(job: &plurix_jobs::Job, state: &NativeState) -> History {

@@ -9,6 +9,7 @@ use std::os::fd::BorrowedFd;
 
 use bytes::Bytes;
 use plurix::checkpoint::{CheckpointStore, Extent};
+use plurix::envelope::Format;
 use plurix_process::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
@@ -209,17 +210,10 @@ impl Source<'_> {
     /// Reads a value that [`encode`] has produced.
     pub(crate) fn decode<T: serde::de::DeserializeOwned>(&mut self, address: u64) -> Result<T> {
         let mut bytes = self.read(address..address + PAGE_BYTES)?;
-        let [length, version] = [0, 1].map(|it| u64::from_le_bytes(bytes.as_chunks().0[it]));
-        let incompatible = || {
-            let text = "the checkpoint was written by another version of Plurix; finish the job \
-                        with that version";
-            Error::Incompatible(text.to_owned())
-        };
-        if version != VERSION {
-            return Err(incompatible());
-        }
+        // The length is meaningful only in this version of the format.
+        let length = u64::from_le_bytes(FORMAT.decode(&bytes)?);
         bytes.extend(self.read(address + PAGE_BYTES..address + length)?);
-        postcard::from_bytes(&bytes[HEADER_BYTES..]).map_err(|_| incompatible())
+        Ok(FORMAT.decode::<(Length, T)>(&bytes)?.1)
     }
 
     fn read(&mut self, range: Range<u64>) -> Result<Vec<u8>> {
@@ -259,15 +253,17 @@ impl PageSource for Source<'_> {
     }
 }
 
-/// Version of the encoding of a checkpoint. Raise it when any type in a checkpoint or in the undo
-/// log changes.
-const VERSION: u64 = 4;
-/// An encoded value starts with its padded length and the version.
-const HEADER_BYTES: usize = 16;
+/// The format of the page map and of the state, which includes the image and the inventory. Raise
+/// the version when any of their types changes.
+const FORMAT: Format = Format::new("process checkpoint", 5);
+/// Precedes an encoded value: the size of its pages in bytes, in little-endian order.
+type Length = [u8; 8];
 
 /// Encodes `value` as whole pages at `address`.
 pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
-    let mut bytes = postcard::to_extend(value, vec![0; HEADER_BYTES]).map_err(host_error)?;
+    let mut bytes = FORMAT
+        .encode(&(Length::default(), value))
+        .map_err(host_error)?;
     let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
     if address == TABLE && length > STATE - TABLE {
         return Err(Error::Unsupported(
@@ -275,7 +271,8 @@ pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, 
         ));
     }
     bytes.resize(length as usize, 0);
-    bytes[..HEADER_BYTES].copy_from_slice([length, VERSION].map(u64::to_le_bytes).as_flattened());
+    let header = FORMAT.wrap(&length.to_le_bytes());
+    bytes[..header.len()].copy_from_slice(&header);
     Ok(((address..address + length).into(), bytes.into()))
 }
 

@@ -19,7 +19,8 @@ use plurix::{Options, Station};
 use plurix_jobs::native::{NativeState, Program, RESTORED, tag};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
 use plurix_process::distributed::{Home, HomeOptions, Link};
-use plurix_process::{Error, Exit, Files, Host, Namespaces, Process, Result, Root};
+use plurix_process::{Error, Exit, Host, Namespaces, Process, Result, Root, roll_back_files};
+use plurix_undo::Host as _;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::process::{Resource, Signal, getrlimit, setrlimit};
 use tracing::debug;
@@ -280,7 +281,7 @@ fn run(
         },
     };
     let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
-    let files = Files::roll_back(root, &mut host, checkpoint, &launch.environment)?;
+    let files = roll_back_files(root, &mut host, checkpoint, &launch.environment)?;
     let (mut process, loader) = match saved {
         None => (Process::start(namespaces, &launch, files)?, None),
         Some(it) => Process::restore(namespaces, &launch, files, (&it.image, &it.pages), source)?,
@@ -395,7 +396,7 @@ fn open_root(host: &mut JobHost) -> Result<Root> {
              {error}",
             path.display()
         ));
-        Root::deleted()
+        Ok(Root::deleted()?)
     })
 }
 

@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::io;
 
+use plurix_wire::envelope::FormatError;
+
 /// The result of an operation on a traced process.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -34,6 +36,30 @@ pub enum Error {
     /// An operation of the [`Host`](crate::Host) or [`PageSource`](crate::PageSource) failed.
     #[error(transparent)]
     Host(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl From<FormatError> for Error {
+    fn from(error: FormatError) -> Self {
+        Self::Incompatible(error.to_string())
+    }
+}
+
+impl From<plurix_undo::Error> for Error {
+    fn from(error: plurix_undo::Error) -> Self {
+        match error {
+            plurix_undo::Error::Incompatible(text) => Self::Incompatible(text),
+            plurix_undo::Error::Format(error) => error.into(),
+            plurix_undo::Error::System { action, source } => Self::System { action, source },
+            plurix_undo::Error::Host(error) => error.downcast().map_or_else(Self::Host, |it| *it),
+        }
+    }
+}
+
+/// Carries the error of a callback through the undo log. The opposite conversion unpacks it.
+impl From<Error> for plurix_undo::Error {
+    fn from(error: Error) -> Self {
+        Self::Host(error.into())
+    }
 }
 
 /// Converts the error of a system call to an [`Error`].

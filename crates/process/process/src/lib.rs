@@ -33,8 +33,6 @@ mod image;
 mod memory;
 mod probe;
 mod procfs;
-mod ranges;
-mod replay;
 #[allow(unsafe_code)]
 mod sys;
 mod tracer;
@@ -42,13 +40,12 @@ mod xsave;
 
 pub use cpu::CpuFeatures;
 pub use error::{Error, Result};
-pub use files::{Files, History, Root, Unsynced};
+pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};
 pub use memory::{Loader, PAGE_BYTES, PageSource, Tracker};
+pub use plurix_undo::{Diverged, Files, History, RangeSet, Replay, Root, Unsynced};
 pub use probe::{Probe, probe_host};
 pub use procfs::path_of;
-pub use ranges::RangeSet;
-pub use replay::{Diverged, Replay};
 pub use sys::namespaces::{Namespaces, enter_namespaces};
 pub use sys::stop_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};

@@ -5,8 +5,10 @@ use std::fs;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::OnceLock;
+
+pub(crate) use plurix_undo::strip_deleted;
 
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
@@ -45,12 +47,6 @@ pub fn path_of(file: impl AsFd) -> PathBuf {
 pub(crate) fn descriptors(pid: Pid) -> impl Iterator<Item = fs::DirEntry> {
     let links = fs::read_dir(format!("/proc/{pid}/fd"));
     links.into_iter().flatten().flatten()
-}
-
-/// Returns the path that a file had before it was unlinked, if `/proc` marks it as deleted.
-pub(crate) fn strip_deleted(path: &Path) -> Option<&Path> {
-    let bytes = path.as_os_str().as_bytes().strip_suffix(b" (deleted)")?;
-    Some(Path::new(OsStr::from_bytes(bytes)))
 }
 
 /// One line of `/proc/PID/maps`.

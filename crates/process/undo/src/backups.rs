@@ -14,9 +14,9 @@ use super::access::{Inode, create_private, open_as_owner, with_owner_access};
 use super::contents::Target;
 use super::location::has_name_prefix;
 use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, space};
+use crate::Host;
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
-use crate::tracer::Host;
 
 /// Old contents of at least this size are saved in a backup instead of the log.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -16,12 +16,11 @@ use super::durability::MARGIN_SECONDS;
 use super::{
     Change, Changed, FileId, Files, Location, Outcome, Purpose, Request, is_unlinked, nfs, space,
 };
+use crate::Host;
 use crate::error::{Context as _, Result};
-use crate::sys::ptrace::Syscall;
-use crate::tracer::{Host, Tracee};
-use crate::{RangeSet, procfs, sys};
+use crate::{RangeSet, procfs};
 
-/// The companion performs a write in parts of this size.
+/// A write is emulated in parts of this size.
 const PART_BYTES: u64 = 16 << 20;
 /// A larger write is not worth copying in order to save one stop of the program.
 const EMULATED_BYTES_MAX: u64 = 64 << 10;
@@ -29,8 +28,6 @@ const EMULATED_BYTES_MAX: u64 = 64 << 10;
 /// syncs have cost about as much as the copy.
 const RESERVE_BYTES: u64 = 4 << 20;
 const RESERVE_AFTER: u32 = 16;
-/// The kernel writes at most this much in one call.
-const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 /// After this many extensions in an epoch, a write that follows another within `SLACK_GAP` claims
 /// more than it needs. The program may use this *slack* for `SLACK_PERIOD`.
 const EXACT_CLAIMS: u32 = 256;
@@ -39,81 +36,37 @@ const SLACK_PERIOD: Duration = Duration::from_millis(100);
 /// Number of bytes by which an append is searched for.
 const HEAD_BYTES: usize = 32;
 
-/// A decoded system call of the `write` family.
-#[derive(Debug)]
-pub(crate) struct Write {
-    file: File,
-    pub(crate) metadata: Metadata,
-    /// The address and length of each buffer.
-    buffers: Vec<[u64; 2]>,
+type ReadBytes<'a> = dyn Fn(u64, &mut [u8]) -> io::Result<()> + 'a;
+
+/// A write whose bytes are fetched only if they are needed.
+pub struct Write<'a> {
+    /// Shares the offset and the status flags of the program's descriptor.
+    pub file: File,
+    /// The current metadata of `file`.
+    pub metadata: Metadata,
+    /// Number of bytes.
+    pub length: u64,
+    /// Fills a buffer with the bytes from the given index on.
+    pub read: Box<ReadBytes<'a>>,
     /// The explicit file offset, if there is one.
-    pub(crate) offset: Option<u64>,
+    pub offset: Option<u64>,
     /// The flags of `pwritev2`.
-    flags: c_int,
+    pub flags: c_int,
+    /// The program's `RLIMIT_FSIZE`, in bytes.
+    pub size_limit: u64,
 }
 
-impl Write {
-    /// Returns `None` for any other call, and for one that fails because of its arguments.
-    pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Result<Option<Self>> {
-        let [number, address, count, offset, _, flags] = call.arguments;
-        let buffers = match call.number {
-            SYS_write | SYS_pwrite64 => vec![[address, count]],
-            SYS_writev | SYS_pwritev | SYS_pwritev2 if count <= UIO_MAXIOV as u64 => {
-                let mut buffers = vec![[0; 2]; count as usize];
-                if tracee
-                    .read_bytes(address, zerocopy::IntoBytes::as_mut_bytes(&mut buffers[..]))
-                    .is_err()
-                {
-                    return Ok(None);
-                }
-                buffers
-            }
-            _ => return Ok(None),
-        };
-        let Some((file, metadata)) = open_descriptor(tracee, number)? else {
-            return Ok(None);
-        };
-        let has_offset = !matches!(call.number, SYS_write | SYS_writev) && offset as i64 >= 0;
-        Ok(Some(Self {
-            file,
-            metadata,
-            buffers,
-            offset: has_offset.then_some(offset),
-            flags: if call.number == SYS_pwritev2 {
-                flags as c_int
-            } else {
-                0
-            },
-        }))
-    }
-
-    pub(super) fn length(&self) -> u64 {
-        self.buffers
-            .iter()
-            .fold(0, |sum, it| it[1].saturating_add(sum))
-            .min(WRITE_BYTES_MAX)
-    }
-
+impl Write<'_> {
     /// Passes the bytes to `write`, which returns how many it has accepted or the error for the
     /// program.
-    pub(crate) fn emulate(
+    pub fn emulate(
         &self,
-        tracee: Tracee,
         mut write: impl FnMut(&[u8]) -> Result<io::Result<usize>>,
     ) -> Result<Outcome> {
-        let (mut buffers, mut done) = (self.buffers.clone(), 0);
-        while done < self.length() {
-            let mut part = vec![0; PART_BYTES.min(self.length() - done) as usize];
-            let (mut rest, mut read) = (&mut part[..], Ok(()));
-            for [address, length] in &mut buffers {
-                let (next, tail) = rest.split_at_mut(rest.len().min(*length as usize));
-                read = read.and_then(|()| tracee.read_bytes(*address, next));
-                (*address, *length) = (
-                    address.wrapping_add(next.len() as u64),
-                    *length - next.len() as u64,
-                );
-                rest = tail;
-            }
+        let mut done = 0;
+        while done < self.length {
+            let mut part = vec![0; PART_BYTES.min(self.length - done) as usize];
+            let read = (self.read)(done, &mut part);
             match read.map_or_else(|error| Ok(Err(error)), |()| write(&part))? {
                 Ok(count) if count == part.len() => done += count as u64,
                 Ok(count) => return Ok(Outcome::Return(done as i64 + count as i64)),
@@ -126,19 +79,6 @@ impl Write {
             }
         }
         Ok(Outcome::Return(done as i64))
-    }
-}
-
-/// Duplicates a descriptor of the program. Returns `None` if it is not open.
-pub(super) fn open_descriptor(tracee: Tracee, number: u64) -> Result<Option<(File, Metadata)>> {
-    const ACTION: &str = "access a file descriptor of the program";
-    match tracee.descriptor(number as i32) {
-        Err(error) if error.raw_os_error() == Some(EBADF) => Ok(None),
-        file => {
-            let file = file.context(ACTION)?;
-            Ok(Some((file.metadata().context(ACTION)?, file))
-                .map(|(metadata, file)| (file, metadata)))
-        }
     }
 }
 
@@ -167,11 +107,11 @@ impl Files {
     pub(super) fn on_write(
         &mut self,
         request: &mut Request<'_>,
-        write: &Write,
+        write: &Write<'_>,
         is_releasing: bool,
     ) -> Result<Outcome> {
         const ACTION: &str = "inspect a file of the program";
-        let (mut file, length) = (&write.file, write.length());
+        let (mut file, length) = (&write.file, write.length);
         let Some(target) = Target::new(file, &write.metadata) else {
             return Ok(Outcome::Proceed);
         };
@@ -183,7 +123,6 @@ impl Files {
             return Ok(Outcome::Proceed);
         }
         let is_append = write.flags & RWF_APPEND != 0 || flags.contains(OFlags::APPEND);
-        let limit = sys::prlimit(request.tracee.pid, RLIMIT_FSIZE, None).context(ACTION)?;
         let position = file.stream_position().unwrap_or(0);
         let offset = if is_append {
             write.metadata.len()
@@ -191,8 +130,8 @@ impl Files {
             write.offset.unwrap_or(position)
         };
         let end = offset.saturating_add(length);
-        // The companion has neither the alignment for direct I/O nor the program's size limit.
-        let can_emulate = !flags.contains(OFlags::DIRECT) && end <= limit.soft;
+        // This process has neither the alignment for direct I/O nor the program's size limit.
+        let can_emulate = !flags.contains(OFlags::DIRECT) && end <= write.size_limit;
         let is_logged_append = flags.contains(OFlags::APPEND) && can_emulate;
         if !is_logged_append {
             self.before_write(request.host, &target, offset..end)?;
@@ -205,16 +144,16 @@ impl Files {
             .filter_map(|it| Some(it.id?.device));
         let is_watched = (is_releasing
             || (self.can_reclaim() && devices.any(|it| it == target.id.device)))
-            && end <= limit.soft
+            && end <= write.size_limit
             && !self.replays.contains_key(&target.id);
         // Another thread could move the file offset before this one continues.
         let is_racy = !request.is_alone && write.offset.is_none();
         let outcome = if is_logged_append {
-            write.emulate(request.tracee, |bytes| self.append(request, file, bytes))?
+            write.emulate(|bytes| self.append(request, file, bytes))?
         } else if !is_racy && !is_watched {
             Outcome::Proceed
         } else if length <= EMULATED_BYTES_MAX && can_emulate && write.flags == 0 {
-            write.emulate(request.tracee, |bytes| {
+            write.emulate(|bytes| {
                 Ok(match write.offset {
                     Some(offset) => file.write_at(bytes, offset),
                     None => file.write(bytes),
@@ -227,7 +166,7 @@ impl Files {
             Outcome::Return(result) => result,
             _ => request.result.unwrap_or(0),
         };
-        match is_watched.then(|| self.check_write(request.tracee, write, result)) {
+        match is_watched.then(|| self.check_write(write, result)) {
             None | Some(Ok(())) => return Ok(outcome),
             Some(Err(error)) if space::is_full(&error) => {}
             Some(Err(error)) => {
@@ -248,10 +187,10 @@ impl Files {
     }
 
     /// Fails if a write with `result` has run out of space, or if a file server rejects it.
-    fn check_write(&mut self, tracee: Tracee, write: &Write, result: i64) -> io::Result<()> {
+    fn check_write(&mut self, write: &Write<'_>, result: i64) -> io::Result<()> {
         // A write is also short if a part of its buffer is inaccessible.
-        let length = write.length() as i64;
-        let read = || write.emulate(tracee, |it| Ok(Ok(it.len())));
+        let length = write.length as i64;
+        let read = || write.emulate(|it| Ok(Ok(it.len())));
         let is_cut = (0..length).contains(&result)
             && matches!(read(), Ok(Outcome::Return(it)) if it == length);
         if space::is_full_result(result) || is_cut {
@@ -368,13 +307,13 @@ impl Files {
     }
 
     /// Returns the time until [`release_slack`](Self::release_slack) is due.
-    pub(crate) fn slack_delay(&self) -> Option<Duration> {
+    pub fn slack_delay(&self) -> Option<Duration> {
         Some(SLACK_PERIOD.saturating_sub(self.slack_since?.elapsed()))
     }
 
     /// Logs the exact sizes of the files with slack, if that is due or `is_forced`. Until then, a
     /// rollback may take another process's append for the program's data.
-    pub(crate) fn release_slack(&mut self, host: &mut dyn Host, is_forced: bool) -> Result<()> {
+    pub fn release_slack(&mut self, host: &mut dyn Host, is_forced: bool) -> Result<()> {
         if self
             .slack_delay()
             .is_some_and(|it| is_forced || it.is_zero())

@@ -4,23 +4,34 @@
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use libc::{S_IWGRP, S_IWOTH};
 
 use super::inventory::is_own;
-use super::lookups::lookups;
+use super::names::LINKS_MAX;
 use super::{FileId, Files};
+use crate::Host;
 use crate::error::{Error, Result};
-use crate::tracer::Host;
 
 /// The ending of a target that distinguishes these links from those of the user.
 const SUFFIX: &str = "./.";
 
 impl Files {
+    /// Returns whether some paths may no longer lead to the same files as at the checkpoint.
+    pub fn checks_paths(&self) -> bool {
+        !self.former_paths.is_empty() || !self.lost.is_empty()
+    }
+
+    /// Prepares the program's use of `path`, which must not proceed after an error.
+    pub fn check_path(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
+        self.link_former_paths(host, path)?;
+        lookups(path).try_for_each(|(entry, _)| self.check_staged(&entry))
+    }
+
     /// Links the former paths through which `path` leads to the job's directory. Every use is
     /// checked, because another job may remove the link.
-    pub(super) fn link_former_paths(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
+    fn link_former_paths(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
         let mut unchecked = Vec::from_iter(&self.former_paths);
         for spelling in lookups(path).map(|(entry, rest)| entry.join(rest)) {
             if let Some(old) = unchecked
@@ -75,4 +86,25 @@ pub(super) fn remove_link(path: &Path) {
     if fs::read_link(path).is_ok_and(|it| it.to_string_lossy().ends_with(SUFFIX)) {
         let _ = fs::remove_file(path);
     }
+}
+
+/// Resolves an absolute `path` as the kernel does. Yields each directory entry before following it,
+/// together with the part of the path that remains.
+fn lookups(path: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+    let (mut entry, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0..LINKS_MAX);
+    std::iter::from_fn(move || {
+        if let Ok(target) = fs::read_link(&entry) {
+            links.next()?;
+            entry.pop();
+            rest = target.join(&rest);
+        }
+        let mut names = rest.iter();
+        match names.next()? {
+            name if name == ".." => _ = entry.pop(),
+            name if name == "." => {}
+            name => entry.push(name),
+        }
+        rest = names.as_path().to_owned();
+        Some((entry.clone(), rest.clone()))
+    })
 }

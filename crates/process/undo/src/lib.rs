@@ -4,6 +4,10 @@
 //! The changes themselves happen immediately, so other processes see them as usual. An *epoch* is
 //! the time since the last checkpoint was captured.
 //!
+//! [`Files::on_request`] logs an [`Operation`], [`Files::checkpoint`] starts an epoch, and
+//! [`Files::roll_back`] returns to a checkpoint. The caller intercepts the program's operations,
+//! and stores the records as a [`Host`].
+//!
 //! | change | undo information |
 //! |---|---|
 //! | extending a file | its old size, and a bound for its new size |
@@ -12,169 +16,63 @@
 //! | deleting, replacing | the file itself, under a hidden name in its directory |
 //! | creating, renaming, `chmod` | the names or the old mode |
 
+#![cfg(all(target_os = "linux", target_arch = "x86_64"))]
+
 mod access;
 mod backups;
 mod contents;
 mod durability;
+mod error;
 mod former_paths;
-mod groups;
+mod host;
 mod inventory;
-mod listings;
 mod location;
-mod lookups;
 mod mapped;
 mod names;
 mod nfs;
+mod operation;
+mod pages;
+mod procfs;
+mod ranges;
+mod record;
+mod replay;
 mod rollback;
 mod scratch;
 mod space;
 mod sync;
+#[allow(unsafe_code)]
+mod sys;
+#[cfg(test)]
+mod tests;
 mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Context as _, Result};
-use crate::sys::ptrace::Syscall;
-use crate::tracer::{Events, Host, Tracee};
-use crate::{RangeSet, Replay, sys};
-use backups::{Backup, Extract, Purpose};
-pub(crate) use contents::Write;
-pub use inventory::History;
+use backups::{Backup, Purpose};
+pub use contents::Write;
+use error::Context as _;
+pub use error::{Error, Result};
+pub use host::Host;
 use inventory::{Catalog, Marker, Role};
-pub(crate) use inventory::{InodeNumbers, SharedInventory};
-pub(crate) use listings::SavedListing;
-use location::BACKUP_PREFIX;
-pub use location::Root;
-pub(crate) use location::{FileId, Location, NamedFile, is_unlinked};
+pub use inventory::{History, InodeNumbers, Inventory, SharedInventory};
+pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
+pub use operation::{Operation, Outcome, Request};
+pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
+pub use procfs::strip_deleted;
+pub use ranges::RangeSet;
+use record::{Change, Record};
+pub use replay::{Diverged, Replay};
+pub use rollback::Checkpoint;
 pub use sync::Unsynced;
-
-/// A record of the undo log. The change that it describes may not have happened, so undoing it
-/// checks the file first.
-#[derive(Debug, Serialize, Deserialize)]
-struct Record {
-    file: Location,
-    /// The file's inode number, if it already exists.
-    inode: Option<u64>,
-    /// When the file was created, unless an overlay file system may still copy it up.
-    created: Option<SystemTime>,
-    /// Detects the reuse of an inode on NFS, which reports no creation times.
-    handle: Option<u32>,
-    /// Whether another process is known to extend the file.
-    is_shared: bool,
-    change: Change,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Change {
-    /// An entry with this file type is about to be created, or else a hard link.
-    Creating {
-        kind: Option<u32>,
-    },
-    /// Follows `Creating`, and identifies the entry. `is_link` is set if the file has other names.
-    Created {
-        kind: u32,
-        size: u64,
-        is_link: bool,
-    },
-    /// A file that was created in the same epoch has been deleted.
-    Deleted,
-    /// The file is moved here from `from`. A backup may be linked instead.
-    Renamed {
-        from: Location,
-        is_exchange: bool,
-    },
-    /// The first change to the contents in an epoch.
-    Modified {
-        size: u64,
-        time: SystemTime,
-    },
-    /// The file grows from `from` to at most `to` bytes.
-    Extended {
-        from: u64,
-        to: u64,
-        /// Set if `to` has slack: a later modification time, in seconds, is not the program's.
-        deadline: Option<i64>,
-    },
-    /// Bytes that start with `head` are appended, at `offset` unless another process is faster.
-    Appended {
-        offset: u64,
-        length: u64,
-        head: Bytes,
-        crc: u32,
-    },
-    Truncated {
-        from: u64,
-        to: u64,
-    },
-    Overwritten {
-        offset: u64,
-        bytes: Bytes,
-        purpose: Purpose,
-    },
-    /// The backup that the record names is about to be written.
-    Copying,
-    /// The old bytes are in a backup, because they are large.
-    Copied {
-        extract: Extract,
-        purpose: Purpose,
-    },
-    Mode(u32),
-    /// The file is about to be moved into [scratch] space, and `backup` is its copy.
-    Spare {
-        backup: Location,
-        spare: FileId,
-    },
-    /// The file is deleted, although no backup could be made.
-    Lost {
-        mode: u32,
-    },
-    Window(durability::Window),
-    /// The backups of the earlier records are deleted for lack of [space].
-    Forfeited,
-    Relocated(inventory::Relocation),
-}
-
-/// A system call of the program that has not taken effect yet.
-pub(crate) struct Request<'a> {
-    pub(crate) tracee: Tracee,
-    pub(crate) call: Syscall,
-    /// Whether the program has no other threads and no child processes.
-    pub(crate) is_alone: bool,
-    pub(crate) events: &'a mut Events,
-    pub(crate) host: &'a mut dyn Host,
-    /// The result of the call, once the kernel has executed it.
-    pub(crate) result: Option<i64>,
-}
-
-impl Request<'_> {
-    /// Lets the kernel execute the call, and returns its result.
-    fn complete(&mut self) -> Result<i64> {
-        Ok(*self
-            .result
-            .insert(self.events.complete_syscall(self.tracee.tid)?))
-    }
-}
-
-/// What happens to a system call that the companion has handled.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Outcome {
-    /// The kernel executes the call, unless it already has.
-    Proceed,
-    /// The call is skipped, and has this result.
-    Return(i64),
-    /// The thread makes the call again after a short pause.
-    Retry,
-}
 
 /// What the undo log of the current epoch records about one regular file.
 #[derive(Debug)]
@@ -202,8 +100,9 @@ struct Changed {
 
 /// The part of a checkpoint that describes the program's changes to files.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Snapshot {
-    pub(crate) log_position: u64,
+pub struct Snapshot {
+    /// The position of the first record that follows the checkpoint.
+    pub log_position: u64,
     hidden: BTreeMap<u64, Location>,
     has_protected_mapping: bool,
     replays: Vec<(Location, Replay)>,
@@ -248,7 +147,7 @@ pub struct Files {
     /// The inodes of deleted files that are in use, and have a hidden name.
     hidden: BTreeMap<u64, Location>,
     /// Whether `mprotect` could make a mapping of a file writable.
-    has_protected_mapping: bool,
+    pub has_protected_mapping: bool,
     /// Caches [`nfs::is_remote`] for each device.
     remote_devices: BTreeMap<u64, bool>,
     space: space::Space,
@@ -264,8 +163,10 @@ pub struct Files {
     foreign: BTreeMap<FileId, Location>,
     /// Directories that the rollback could not remove, because other processes use them.
     retained_directories: BTreeSet<Location>,
-    pub(crate) inventory: SharedInventory,
-    pub(crate) numbers: InodeNumbers,
+    /// The files that the next checkpoint depends on.
+    pub inventory: SharedInventory,
+    /// The inode numbers that the program must see.
+    pub numbers: InodeNumbers,
     changes: inventory::Changes,
     places: inventory::Places,
     marker: Marker,
@@ -275,10 +176,6 @@ pub struct Files {
     unnamed: BTreeMap<FileId, (usize, RangeSet)>,
     /// The inodes that the program has mapped shared from a writable descriptor.
     mapped: BTreeSet<u64>,
-    pub(crate) listings: listings::Listings,
-    pub(crate) uses_direct_io: bool,
-    has_warned_unlogged: bool,
-    has_warned_of_group: bool,
 }
 
 impl Files {
@@ -317,10 +214,6 @@ impl Files {
             marked_at: None,
             unnamed: BTreeMap::new(),
             mapped: BTreeSet::new(),
-            listings: Default::default(),
-            uses_direct_io: false,
-            has_warned_unlogged: false,
-            has_warned_of_group: false,
         }
     }
 
@@ -368,8 +261,7 @@ impl Files {
             is_shared,
             change,
         };
-        let bytes = postcard::to_allocvec(&record).map_err(io::Error::other);
-        let position = host.log(&bytes.context("encode an undo record")?)?;
+        let position = host.log(&record::FORMAT.encode(&record)?)?;
         self.log_position = position + 1;
         // Scratch files are restored from the checkpoint, unless they are logs that others share.
         let is_append = matches!(record.change, Change::Appended { .. });
@@ -392,7 +284,7 @@ impl Files {
     }
 
     /// Returns a remaining name of a file that was opened under a name which has been deleted.
-    pub(crate) fn other_name(&self, inode: u64) -> Option<&Location> {
+    pub fn other_name(&self, inode: u64) -> Option<&Location> {
         let is_current = |it: &&Location| {
             fs::symlink_metadata(self.root.resolve(it)).is_ok_and(|it| it.ino() == inode)
         };
@@ -403,7 +295,7 @@ impl Files {
     }
 
     /// Returns whether a file has a name other than those of backups.
-    pub(crate) fn has_name(&self, metadata: &fs::Metadata) -> bool {
+    pub fn has_name(&self, metadata: &fs::Metadata) -> bool {
         let id = Some(FileId::of(metadata));
         metadata.nlink() > self.backups.iter().filter(|it| it.id == id).count() as u64
     }
@@ -413,26 +305,18 @@ impl Files {
         backup.map(|it| &it.location)
     }
 
-    pub(crate) fn is_mapped_for_writing(&self, inode: u64) -> bool {
+    /// Returns whether the program has mapped `inode` shared from a writable descriptor.
+    pub fn is_mapped_for_writing(&self, inode: u64) -> bool {
         self.mapped.contains(&inode)
     }
 
-    pub(crate) fn on_mapped_for_writing(&mut self, inode: u64) {
+    /// Notes that the program has mapped `inode` shared from a writable descriptor.
+    pub fn on_mapped_for_writing(&mut self, inode: u64) {
         self.mapped.insert(inode);
     }
 
-    /// Warns once that some changes bypass the log. `reason` is phrased to follow "the program".
-    pub(crate) fn warn_unlogged(&mut self, host: &mut dyn Host, reason: &str) {
-        if !std::mem::replace(&mut self.has_warned_unlogged, true) {
-            host.warn(format!(
-                "the program {reason}, whose output is lost and whose changes to files cannot be \
-                 rolled back"
-            ));
-        }
-    }
-
     /// Returns the index under which the contents of an unnamed file are stored.
-    pub(crate) fn unnamed_index(&mut self, id: FileId) -> usize {
+    pub fn unnamed_index(&mut self, id: FileId) -> usize {
         let used: BTreeSet<_> = self.unnamed.values().map(|it| it.0).collect();
         let free = (0..used.len())
             .find(|it| !used.contains(it))
@@ -445,7 +329,7 @@ impl Files {
 
     /// Returns the `open` unnamed files with the bytes that have changed since the last call, and
     /// forgets all others.
-    pub(crate) fn take_unnamed(
+    pub fn take_unnamed(
         &mut self,
         open: Vec<(usize, File)>,
         is_mapped: impl Fn(usize) -> bool,
@@ -468,7 +352,7 @@ impl Files {
 
     /// Starts a new epoch while the program is paused. It has the `mapped` files mapped for
     /// writing.
-    pub(crate) fn checkpoint<'a>(
+    pub fn checkpoint<'a>(
         &mut self,
         host: &mut dyn Host,
         mapped: impl Iterator<Item = &'a Location>,

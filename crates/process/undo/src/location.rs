@@ -18,11 +18,11 @@ use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 
 /// Prefix of the names of backups: deleted or overwritten files that a rollback may need.
-pub(super) const BACKUP_PREFIX: &str = ".plurix-undo-";
+pub const BACKUP_PREFIX: &str = ".plurix-undo-";
 
 /// A path that is relative to the [`Root`] if it is below it, and absolute otherwise.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Location(OsString);
+pub struct Location(OsString);
 
 impl Location {
     pub(super) fn path(&self) -> &Path {
@@ -50,7 +50,8 @@ impl Location {
         start..end
     }
 
-    pub(crate) fn is_root(&self) -> bool {
+    /// Returns whether this is the job's directory.
+    pub fn is_root(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -73,7 +74,7 @@ pub(super) fn has_name_prefix(path: &Path, prefix: &str) -> bool {
 
 /// Returns whether a path from `/proc` belongs to a file that the program considers deleted. NFS
 /// renames a file that is deleted while it is open.
-pub(crate) fn is_unlinked(path: &Path) -> bool {
+pub fn is_unlinked(path: &Path) -> bool {
     procfs::strip_deleted(path).is_some()
         || has_name_prefix(path, BACKUP_PREFIX)
         || super::nfs::silly_renamed_inode(path).is_some()
@@ -81,14 +82,15 @@ pub(crate) fn is_unlinked(path: &Path) -> bool {
 
 /// Identifies a file on this host. The time of creation distinguishes files that reuse an inode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct FileId {
+pub struct FileId {
     pub(super) device: u64,
     pub(super) inode: u64,
     pub(super) created: Option<SystemTime>,
 }
 
 impl FileId {
-    pub(crate) fn of(metadata: &Metadata) -> Self {
+    /// Returns the identity of the file with `metadata`.
+    pub fn of(metadata: &Metadata) -> Self {
         Self {
             device: metadata.dev(),
             inode: metadata.ino(),
@@ -115,11 +117,14 @@ impl FileId {
     }
 }
 
+type Graft = fn(&Path, &Path) -> std::io::Result<()>;
+
 /// The directory in which a job was started.
 #[derive(Debug, Clone)]
 pub struct Root {
     directory: Arc<File>,
     pub(super) history: History,
+    pub(super) graft: Option<Graft>,
     /// Files that the user has replaced with copies, which have other inodes.
     pub(super) copies: BTreeSet<Location>,
     /// Private copies of open files that this host lacks, or has in another version.
@@ -135,6 +140,7 @@ impl Root {
         Self {
             directory: directory.into(),
             history: History::default(),
+            graft: None,
             copies: BTreeSet::new(),
             substitutes: BTreeMap::new(),
             has_original_inodes: true,
@@ -146,6 +152,14 @@ impl Root {
     #[must_use]
     pub fn with_history(self, history: History) -> Self {
         Self { history, ..self }
+    }
+
+    /// Lets a rollback re-create a directory whose parent is read-only. `graft` must mount its
+    /// first argument at the second.
+    #[must_use]
+    pub fn with_graft(mut self, graft: Graft) -> Self {
+        self.graft = Some(graft);
+        self
     }
 
     /// Opens the directory at `path`. `inodes` are its inode numbers when the job started, and when
@@ -181,14 +195,15 @@ impl Root {
         path.filter(|it| procfs::strip_deleted(it).is_none())
     }
 
-    pub(crate) fn duplicate(&self) -> Result<File> {
+    /// Returns another descriptor of the directory.
+    pub fn duplicate(&self) -> Result<File> {
         self.directory
             .try_clone()
             .context("open the working directory")
     }
 
     /// Converts a canonical path.
-    pub(crate) fn locate(&self, path: &Path) -> Location {
+    pub fn locate(&self, path: &Path) -> Location {
         let relative = self.path().and_then(|root| path.strip_prefix(root).ok());
         Location(relative.unwrap_or(path).into())
     }
@@ -201,8 +216,8 @@ impl Root {
             .unwrap_or_else(|| Location(path.into()))
     }
 
-    /// Returns a path through which the companion can access `location`.
-    pub(crate) fn resolve(&self, location: &Location) -> PathBuf {
+    /// Returns a path through which this process can access `location`.
+    pub fn resolve(&self, location: &Location) -> PathBuf {
         procfs::path_of(&self.directory).join(location.path())
     }
 
@@ -216,7 +231,7 @@ impl Root {
     }
 
     /// Opens the directory at `location`, or a deleted one.
-    pub(crate) fn open_directory(&self, location: Option<&Location>) -> Result<File> {
+    pub fn open_directory(&self, location: Option<&Location>) -> Result<File> {
         match location {
             Some(it) => {
                 open_directory(&self.resolve(it)).map_err(|error| self.unavailable(it, error))
@@ -243,17 +258,19 @@ fn open_directory(path: &Path) -> std::io::Result<File> {
 
 /// A file that the process has open or mapped at a checkpoint.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct NamedFile {
-    pub(crate) location: Location,
+pub struct NamedFile {
+    /// The name of the file.
+    pub location: Location,
 }
 
 impl NamedFile {
-    pub(crate) fn new(location: Location) -> Self {
+    /// Refers to the file at `location`.
+    pub fn new(location: Location) -> Self {
         Self { location }
     }
 
     /// Opens the file with the `flags` of `open(2)`. The rollback has checked its contents.
-    pub(crate) fn open(&self, root: &Root, flags: i32) -> Result<File> {
+    pub fn open(&self, root: &Root, flags: i32) -> Result<File> {
         let path = match root.substitutes.get(&self.location) {
             None => root.resolve(&self.location),
             Some(copy) if flags & libc::O_ACCMODE == libc::O_RDONLY => procfs::path_of(copy),

@@ -1,9 +1,9 @@
 //! Files that the program can change through a shared mapping. Stores are not observed, so such a
 //! file is saved when a mapping becomes writable, and again in each epoch.
 
-use std::fs::{self, File};
-use std::ops::Range;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
@@ -11,10 +11,9 @@ use super::access::open_as_owner;
 use super::backups::Purpose;
 use super::contents::Target;
 use super::{Files, Location, is_unlinked};
+use crate::Host;
 use crate::error::{Context as _, Result};
-use crate::procfs::{self, Vma};
-use crate::sys::Pid;
-use crate::tracer::Host;
+use crate::procfs;
 
 /// A mapped file is saved in parts of this size. A part that has not changed is not copied again.
 const PART_BYTES: u64 = 32 << 20;
@@ -52,61 +51,43 @@ impl Files {
         self.flush(host)
     }
 
-    /// Returns whether `mprotect` can make a mapping of a file writable.
-    fn is_protected(&self, vma: &Vma) -> bool {
-        vma.is_shared && vma.protection & libc::PROT_WRITE == 0 && self.mapped.contains(&vma.inode)
-    }
-
-    /// Saves the files whose mappings in `range` are about to become writable.
-    pub(crate) fn before_unprotect(
+    pub(super) fn before_map(
         &mut self,
         host: &mut dyn Host,
-        pid: Pid,
-        range: Range<u64>,
+        target: &Target<'_>,
+        is_writable: bool,
     ) -> Result<()> {
-        if !self.has_protected_mapping {
-            return Ok(());
+        self.on_mapped_for_writing(target.id.inode);
+        if is_writable {
+            return self.before_stores(host, target);
         }
-        for vma in procfs::maps(pid)? {
-            if vma.range.start < range.end && range.start < vma.range.end && self.is_protected(&vma)
-            {
-                let is_mapped = |it: &Location| {
-                    fs::metadata(self.root.resolve(it)).is_ok_and(|it| it.ino() == vma.inode)
-                };
-                let backups = self
-                    .backups
-                    .iter()
-                    .filter(|it| it.id.is_some_and(|it| it.inode == vma.inode));
-                let others = self
-                    .other_name(vma.inode)
-                    .into_iter()
-                    .chain(backups.map(|it| &it.location));
-                let location = [self.root.locate(&vma.name)]
-                    .into_iter()
-                    .chain(others.cloned())
-                    .find(is_mapped);
-                self.save_mapped(host, location.iter())?;
-            }
+        self.has_protected_mapping = true;
+        // A checkpoint stores an unnamed file, and does not observe `mprotect`.
+        if let Some((_, written)) = self.unnamed.get_mut(&target.id) {
+            written.insert(0..target.metadata.len());
         }
         Ok(())
     }
 
-    /// Notes the protected mappings and the deleted files of the paused process `pid`, which has
-    /// the `unnamed` files open.
-    pub(crate) fn inspect(&mut self, pid: Pid, unnamed: &[(usize, File)]) -> Result<()> {
-        let maps = procfs::maps(pid)?;
-        self.has_protected_mapping = maps.iter().any(|it| self.is_protected(it));
-        let open = unnamed.iter().filter_map(|(_, it)| {
-            Some((
-                it.metadata().ok()?.ino(),
-                fs::read_link(procfs::path_of(it)).ok()?,
-            ))
-        });
-        let all = open.chain(maps.into_iter().map(|it| (it.inode, it.name)));
+    /// Saves the file `inode`, whose mapping under the name `path` is about to become writable.
+    pub fn before_unprotect(&mut self, host: &mut dyn Host, inode: u64, path: &Path) -> Result<()> {
+        let is_mapped =
+            |it: &&Location| fs::metadata(self.root.resolve(it)).is_ok_and(|it| it.ino() == inode);
+        let backups = self
+            .backups
+            .iter()
+            .filter(|it| it.id.is_some_and(|it| it.inode == inode));
+        let name = self.root.locate(path);
+        let names = [&name].into_iter().chain(self.other_name(inode));
+        let location = names.chain(backups.map(|it| &it.location)).find(is_mapped);
+        self.save_mapped(host, location.cloned().iter())
+    }
+
+    /// Notes the deleted files among `all` inodes and paths that the paused program has in use.
+    pub fn note_deleted(&mut self, all: impl Iterator<Item = (u64, PathBuf)>) {
         let hidden = all.filter(|(_, it)| is_unlinked(it) && procfs::strip_deleted(it).is_none());
         self.hidden = hidden
             .map(|(inode, it)| (inode, self.root.locate(&it)))
             .collect();
-        Ok(())
     }
 }

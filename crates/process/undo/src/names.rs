@@ -1,5 +1,4 @@
-//! Logs the system calls that create, rename or delete directory entries, or that name a file by
-//! its path.
+//! Logs the operations that create, rename, delete or resize files, or that change their modes.
 //!
 //! Each such call completes before the next event is handled, so the order of the log is the order
 //! of the changes. A call that is bound to fail is not logged.
@@ -12,42 +11,16 @@ use std::path::{Path, PathBuf};
 use libc::*;
 use rustix::fs::{OFlags, fcntl_getfl};
 
-use super::contents::{Target, open_descriptor};
+use super::contents::Target;
 use super::{
-    BACKUP_PREFIX, Backup, Change, Changed, FileId, Files, Location, Outcome, Request, space,
+    BACKUP_PREFIX, Backup, Change, Changed, FileId, Files, Location, Operation, Outcome, Request,
+    space,
 };
+use crate::Host;
 use crate::error::{Context as _, Result};
-use crate::tracer::{Host, Tracee};
 
 /// Maximum number of dangling symbolic links that are followed.
 pub(super) const LINKS_MAX: usize = 40;
-
-/// Converts a path argument of the program to one that has the same meaning in the companion.
-pub(super) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
-    let (path, own) = (
-        tracee.read_path(address).ok()?,
-        PathBuf::from(format!("/proc/{}", tracee.tid)),
-    );
-    let aliases = [
-        ("/proc/self", ""),
-        ("/proc/thread-self", ""),
-        ("/dev/fd", "fd"),
-    ];
-    let streams = [
-        ("/dev/stdin", "fd/0"),
-        ("/dev/stdout", "fd/1"),
-        ("/dev/stderr", "fd/2"),
-    ];
-    for (alias, target) in aliases.into_iter().chain(streams) {
-        if let Ok(rest) = path.strip_prefix(alias) {
-            return Some(own.join(target).iter().chain(rest).collect());
-        }
-    }
-    Some(match directory as c_int {
-        AT_FDCWD => own.join("cwd").join(path),
-        number => own.join(format!("fd/{number}")).join(path),
-    })
-}
 
 /// A directory entry that may or may not exist.
 #[derive(Debug)]
@@ -79,45 +52,29 @@ impl Entry {
 }
 
 impl Files {
-    /// Logs a system call that changes files, other than a write.
-    pub(super) fn on_syscall(&mut self, request: &mut Request<'_>) -> Result<Outcome> {
-        const CWD: u64 = AT_FDCWD as u64;
-        let [a, b, c, d, e, _] = request.call.arguments;
-        let tracee = request.tracee;
-        let path = |directory, address| translate(tracee, directory, address);
-        let entry = |directory, address| self.entry(&path(directory, address)?);
-        match request.call.number {
-            SYS_creat => self.open(request, path(CWD, a), O_CREAT | O_TRUNC),
-            SYS_open => self.open(request, path(CWD, a), b as c_int),
-            SYS_openat => self.open(request, path(a, b), c as c_int),
-            SYS_truncate => self.truncate(request, path(CWD, a), b),
-            SYS_ftruncate | SYS_fallocate => self.change_descriptor(request, a),
-            SYS_mmap if d as c_int & MAP_ANONYMOUS == 0 => self.change_descriptor(request, e),
-            SYS_chmod => self.change_mode(request, path(CWD, a)),
-            SYS_fchmodat => self.change_mode(request, path(a, b)),
-            SYS_fchmod => self.change_mode(
-                request,
-                Some(format!("/proc/{}/fd/{}", tracee.tid, a as c_int).into()),
-            ),
-            SYS_mkdir => self.create(request, entry(CWD, a), Some(S_IFDIR)),
-            SYS_mkdirat => self.create(request, entry(a, b), Some(S_IFDIR)),
-            SYS_mknod => self.create(request, entry(CWD, a), Some(b as u32 & S_IFMT)),
-            SYS_mknodat => self.create(request, entry(a, b), Some(c as u32 & S_IFMT)),
-            SYS_symlink => self.create(request, entry(CWD, b), Some(S_IFLNK)),
-            SYS_symlinkat => self.create(request, entry(b, c), Some(S_IFLNK)),
-            SYS_link => self.link(request, entry(CWD, a), entry(CWD, b)),
-            SYS_linkat => self.link(request, entry(a, b), entry(c, d)),
-            // A Unix socket's address is its family, followed by a path unless it is abstract.
-            SYS_bind if matches!(tracee.read::<[u8; 3]>(b), Ok([1, 0, 1..=255])) => {
-                self.create(request, entry(CWD, b + 2), Some(S_IFSOCK))
+    /// Logs `operation`. `is_releasing` is set while deleted backups may still occupy space.
+    pub(super) fn on_operation(
+        &mut self,
+        request: &mut Request<'_>,
+        operation: &Operation<'_>,
+        is_releasing: bool,
+    ) -> Result<Outcome> {
+        let entry = |path| self.entry(path);
+        match operation {
+            Operation::Write(write) => self.on_write(request, write, is_releasing),
+            Operation::Open(path, flags) => self.open(request, path.clone(), *flags),
+            Operation::Truncate(path, size) => self.truncate(request, path, *size),
+            Operation::Resize(file, _)
+            | Operation::Allocate(file, ..)
+            | Operation::Map { file, .. } => self.change_open_file(request, file, operation),
+            Operation::ChangeMode(path) => self.change_mode(request, path),
+            Operation::Create(path, kind) => self.create(request, entry(path), Some(*kind)),
+            Operation::Link(from, to) => self.link(request, entry(from), entry(to)),
+            Operation::Unlink(path) => self.delete(request, entry(path), false),
+            Operation::RemoveDirectory(path) => self.delete(request, entry(path), true),
+            Operation::Rename(from, to, flags) => {
+                self.rename(request, entry(from).zip(entry(to)), *flags)
             }
-            SYS_unlink => self.delete(request, entry(CWD, a), false),
-            SYS_rmdir => self.delete(request, entry(CWD, a), true),
-            SYS_unlinkat => self.delete(request, entry(a, b), c as c_int & AT_REMOVEDIR != 0),
-            SYS_rename => self.rename(request, entry(CWD, a).zip(entry(CWD, b)), 0),
-            SYS_renameat => self.rename(request, entry(a, b).zip(entry(c, d)), 0),
-            SYS_renameat2 => self.rename(request, entry(a, b).zip(entry(c, d)), e as c_uint),
-            _ => Ok(Outcome::Proceed),
         }
     }
 
@@ -152,15 +109,16 @@ impl Files {
     fn open(
         &mut self,
         request: &mut Request<'_>,
-        path: Option<PathBuf>,
+        mut path: PathBuf,
         flags: c_int,
     ) -> Result<Outcome> {
-        let Some(mut path) = path else {
-            return Ok(Outcome::Proceed);
-        };
         if path.exists() {
             let truncates = flags & O_TRUNC != 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL;
-            return self.truncate(request, truncates.then_some(path), 0);
+            return if truncates {
+                self.truncate(request, &path, 0)
+            } else {
+                Ok(Outcome::Proceed)
+            };
         }
         for _ in 0..LINKS_MAX {
             match fs::read_link(&path) {
@@ -241,21 +199,13 @@ impl Files {
         Ok(outcome)
     }
 
-    fn truncate(
-        &mut self,
-        request: &mut Request<'_>,
-        path: Option<PathBuf>,
-        size: u64,
-    ) -> Result<Outcome> {
+    fn truncate(&mut self, request: &mut Request<'_>, path: &Path, size: u64) -> Result<Outcome> {
         // Opening the file for writing checks the permission, and lets an overlay copy it up.
-        let open = |path: PathBuf| {
-            File::options()
+        if path.is_file()
+            && let Ok(file) = File::options()
                 .write(true)
                 .custom_flags(O_NONBLOCK)
                 .open(path)
-                .ok()
-        };
-        if let Some(file) = path.filter(|it| it.is_file()).and_then(open)
             && let Ok(metadata) = file.metadata()
             && let Some(target) = Target::new(&file, &metadata).filter(|_| metadata.len() != size)
         {
@@ -265,49 +215,38 @@ impl Files {
         Ok(Outcome::Proceed)
     }
 
-    /// Handles `ftruncate`, `fallocate` and a shared `mmap` of descriptor `number`.
-    fn change_descriptor(&mut self, request: &mut Request<'_>, number: u64) -> Result<Outcome> {
-        let Some((file, metadata)) = open_descriptor(request.tracee, number)? else {
+    /// Handles an `operation` that resizes, allocates or maps `file`.
+    fn change_open_file(
+        &mut self,
+        request: &mut Request<'_>,
+        file: &File,
+        operation: &Operation<'_>,
+    ) -> Result<Outcome> {
+        let metadata = file.metadata().context("inspect a file of the program")?;
+        let is_writable = fcntl_getfl(file).is_ok_and(|it| it & OFlags::RWMODE != OFlags::RDONLY);
+        let Some(target) = Target::new(file, &metadata).filter(|_| is_writable) else {
             return Ok(Outcome::Proceed);
         };
-        let is_writable = fcntl_getfl(&file).is_ok_and(|it| it & OFlags::RWMODE != OFlags::RDONLY);
-        let Some(target) = Target::new(&file, &metadata).filter(|_| is_writable) else {
-            return Ok(Outcome::Proceed);
-        };
-        let ([_, b, offset, length, ..], size) = (request.call.arguments, metadata.len());
-        let end = offset.saturating_add(length);
-        match (request.call.number, b as c_int) {
-            (SYS_ftruncate, _) if b as i64 >= 0 => {
-                self.before_truncate(request.host, &target, b)?
-            }
-            (SYS_ftruncate, _) | (SYS_fallocate, FALLOC_FL_KEEP_SIZE) => {}
-            (SYS_fallocate, 0) => self.before_write(request.host, &target, size..end.max(size))?,
-            (SYS_fallocate, mode)
-                if mode & (FALLOC_FL_COLLAPSE_RANGE | FALLOC_FL_INSERT_RANGE) != 0 =>
-            {
-                return Ok(Outcome::Return(-i64::from(EOPNOTSUPP)));
-            }
-            (SYS_fallocate, _) => self.before_write(request.host, &target, offset..end)?,
-            _ => {
-                self.on_mapped_for_writing(metadata.ino());
-                let is_protected = request.call.arguments[2] as c_int & PROT_WRITE == 0;
-                self.has_protected_mapping |= is_protected;
-                if is_protected {
-                    // A checkpoint stores an unnamed file, and does not observe `mprotect`.
-                    self.unnamed
-                        .entry(target.id)
-                        .and_modify(|it| it.1.insert(0..size));
-                } else {
-                    self.before_stores(request.host, &target)?;
+        let (host, size) = (&mut *request.host, metadata.len());
+        match operation {
+            Operation::Resize(_, size) => self.before_truncate(host, &target, *size)?,
+            Operation::Allocate(_, range, mode) => match *mode {
+                0 => self.before_write(host, &target, size..range.end.max(size))?,
+                FALLOC_FL_KEEP_SIZE => {}
+                _ if mode & (FALLOC_FL_COLLAPSE_RANGE | FALLOC_FL_INSERT_RANGE) != 0 => {
+                    return Ok(Outcome::Return(-i64::from(EOPNOTSUPP)));
                 }
-            }
+                _ => self.before_write(host, &target, range.clone())?,
+            },
+            Operation::Map { is_writable, .. } => self.before_map(host, &target, *is_writable)?,
+            _ => {}
         }
         request.complete()?;
         Ok(Outcome::Proceed)
     }
 
-    fn change_mode(&mut self, request: &mut Request<'_>, path: Option<PathBuf>) -> Result<Outcome> {
-        if let Some(entry) = path.and_then(|it| self.entry(&it.canonicalize().ok()?))
+    fn change_mode(&mut self, request: &mut Request<'_>, path: &Path) -> Result<Outcome> {
+        if let Some(entry) = path.canonicalize().ok().and_then(|it| self.entry(&it))
             && let Some(metadata) = &entry.metadata
         {
             let change = Change::Mode(metadata.mode());

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
-use std::io;
 
 use super::backups::Backup;
 use super::inventory::{Catalog, Marker, Recovery, remove_mounted_directories};
-use super::{Change, FileId, Files, Location, Record, Root, Snapshot, nfs};
-use crate::error::{Context as _, Result};
-use crate::tracer::Host;
-use crate::{Image, PageSource, Replay};
+use super::{Change, FileId, Files, Location, Root, Snapshot, nfs};
+use crate::Host;
+use crate::error::Result;
+use crate::record::decode;
+use crate::{LoadPages, Replay};
 
 type Previous<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 
@@ -18,10 +18,16 @@ type Previous<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 /// location of the file, and the bytes.
 pub(super) type Remaining = BTreeMap<FileId, Vec<(u64, Location, Vec<u8>)>>;
 
-pub(super) fn decode(bytes: &[u8]) -> Result<Record> {
-    postcard::from_bytes(bytes)
-        .map_err(io::Error::other)
-        .context("decode an undo record")
+/// The checkpoint that a rollback returns to.
+pub struct Checkpoint<'a> {
+    /// The result of [`Files::checkpoint`].
+    pub snapshot: &'a Snapshot,
+    /// The named files that the program has open or mapped, and its working directory.
+    pub open: &'a [&'a Location],
+    /// The files that the program can change through a mapping.
+    pub writable: &'a [&'a Location],
+    /// The source of the pages that [`crate::Inventory::take_pages`] has reported.
+    pub pages: &'a mut LoadPages<'a>,
 }
 
 impl Files {
@@ -33,45 +39,43 @@ impl Files {
     pub fn roll_back(
         root: Root,
         host: &mut dyn Host,
-        checkpoint: Option<(&Image, &mut dyn PageSource)>,
+        checkpoint: Option<Checkpoint<'_>>,
         environment: &[OsString],
     ) -> Result<Self> {
-        let (image, source) = checkpoint.unzip();
-        let snapshot = match image {
-            Some(image) => image.files(),
+        let is_start = checkpoint.is_none();
+        let used = checkpoint.as_ref().map(|it| (it.open, it.writable));
+        let (open, writable) = used.unwrap_or_default();
+        let snapshot = match &checkpoint {
+            Some(it) => it.snapshot,
             None => &Snapshot {
                 catalog: Catalog::new(&root, environment),
                 ..Snapshot::default()
             },
         };
         let (marker, mut files) = (root.history.marker(), Self::new(root));
-        let open = || image.into_iter().flat_map(Image::open_files);
+        let open = || open.iter().copied();
         files.revalidate(open().chain(snapshot.catalog.files()).chain([&marker]));
-        (files.places, files.marker) = (snapshot.catalog.places.clone(), Marker::read(&files.root));
+        (files.places, files.marker) =
+            (snapshot.catalog.places.clone(), Marker::read(&files.root)?);
         let mut recovery = Recovery::new(&files.root, host, snapshot)?;
         recovery.check_before(&files.root, host, open())?;
         recovery.adopt_copies(&mut files, host)?;
         recovery.change_host(&mut files, host)?;
         let remaining = files.undo_all(host, snapshot)?;
         recovery.check_after(&files.root, host)?;
-        if let Some(source) = source {
-            recovery.restore_missing(&mut files, host, source)?;
+        if let Some(checkpoint) = checkpoint {
+            recovery.restore_missing(&mut files, host, checkpoint.pages)?;
         }
         recovery.finish(&mut files, &snapshot.catalog)?;
         files.publish_root(host)?;
         files.adopt(snapshot, remaining);
         files.former_paths = snapshot.paths.iter().map(Into::into).collect();
         (files.former_paths).retain(|it| files.root_path.as_ref().is_some_and(|root| it != root));
-        if image.is_none() {
+        if is_start {
             files.inventory.lock().add_staged(host);
         }
-        if image.is_some_and(Image::has_locks) {
-            let text = "the program's file locks were released by the failure, so other processes \
-                        may have held them since";
-            host.warn(text.to_owned());
-        }
         files.find_backups(&mut |end| host.last_record(0..end), snapshot.log_position)?;
-        let mapped = image.into_iter().flat_map(Image::writable_files);
+        let mapped = writable.iter().copied();
         let present: Vec<_> = mapped
             .filter(|it| files.root.resolve(it).exists())
             .collect();

@@ -12,8 +12,8 @@ use rustix::fs::OFlags;
 
 use super::access::{create_private, open_as_owner};
 use super::{Backup, Change, FileId, Files, Location, Unsynced, backups};
+use crate::Host;
 use crate::error::Result;
-use crate::tracer::Host;
 
 impl Files {
     /// Makes spares of `from` and its descendants if renaming it `to` moves it into scratch space.

@@ -12,10 +12,9 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{fstatvfs, statvfs};
 
-use super::{Change, Files, Outcome, Request, Write};
+use super::{Change, Files, Operation, Outcome, Request};
+use crate::Host;
 use crate::error::{Error, Result};
-use crate::sys::Pid;
-use crate::tracer::Host;
 
 /// Number of written bytes between two checks of the free space.
 const CHECK_BYTES: u64 = 1 << 20;
@@ -36,7 +35,7 @@ pub(super) struct Space {
     /// While changes wait for a checkpoint, the number of backups when it was requested.
     reclaiming: Option<usize>,
     /// The thread whose call has failed, until it has repeated the call.
-    starved: Option<Pid>,
+    starved: Option<i32>,
     /// Whether the call's backup has failed, and not the call itself. It is then attempted again.
     was_saving: bool,
     released_at: Option<Instant>,
@@ -87,18 +86,19 @@ pub(super) fn is_full_result(result: i64) -> bool {
 }
 
 impl Files {
-    /// Handles a system call that may change files. `write` is set if the call is a write.
-    pub(crate) fn on_request(
+    /// Logs how to undo `operation`, and returns how the requesting thread continues.
+    pub fn on_request(
         &mut self,
         request: &mut Request<'_>,
-        write: Option<&Write>,
+        operation: &Operation<'_>,
     ) -> Result<Outcome> {
-        let wanted = match write {
-            Some(it) if !it.metadata.is_file() => return Ok(Outcome::Proceed),
-            Some(it) => it.length(),
+        let is_write = matches!(operation, Operation::Write(_));
+        let wanted = match operation {
+            Operation::Write(it) if !it.metadata.is_file() => return Ok(Outcome::Proceed),
+            Operation::Write(it) => it.length,
             // A store to a mapping cannot be repeated.
-            None if request.call.number == libc::SYS_mmap => request.call.arguments[1],
-            None => 0,
+            Operation::Map { length, .. } => *length,
+            _ => 0,
         };
         if !self.space.is_reclaiming() && self.is_short_of_space(wanted) {
             self.begin_reclaim(request.host);
@@ -107,23 +107,20 @@ impl Files {
             return Ok(Outcome::Retry);
         }
         let is_releasing = self.space.is_releasing();
-        let outcome = match write {
-            Some(it) => self.on_write(request, it, is_releasing),
-            None => self.on_syscall(request),
-        };
+        let outcome = self.on_operation(request, operation, is_releasing);
         let can_retry = self.can_reclaim() || is_releasing;
         let must_retry = match &outcome {
             Ok(Outcome::Retry) => true,
-            Ok(_) => can_retry && write.is_none() && request.result.is_some_and(is_full_result),
+            Ok(_) => can_retry && !is_write && request.result.is_some_and(is_full_result),
             Err(Error::System { source, .. }) => can_retry && is_full(source),
             Err(_) => false,
         };
         if !must_retry {
-            self.space.starved.take_if(|it| *it == request.tracee.tid);
+            self.space.starved.take_if(|it| *it == request.thread);
             return outcome;
         }
         if self.can_reclaim() {
-            self.space.starved = Some(request.tracee.tid);
+            self.space.starved = Some(request.thread);
             self.space.was_saving = outcome.is_err();
             self.begin_reclaim(request.host);
         } else {

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use plurix_jobs::native::tag;
 use plurix_process::{Host, Library, Result, Writer};
+use plurix_undo as undo;
 
 use super::{BACKLOG_BYTES, Shared};
 use crate::bundle::Bundle;
@@ -19,16 +20,18 @@ pub(super) struct JobHost {
     pub(super) bundle: Bundle,
 }
 
-impl Host for JobHost {
-    fn log(&mut self, record: &[u8]) -> Result<u64> {
-        self.shared
+impl undo::Host for JobHost {
+    fn log(&mut self, record: &[u8]) -> undo::Result<u64> {
+        Ok(self
+            .shared
             .heap
-            .update(|tx, state| state.undo.push(tx, record))
+            .update(|tx, state| state.undo.push(tx, record))?)
     }
 
-    fn sync_log(&mut self) -> Result<()> {
-        self.log_generation()
-            .map_or(Ok(()), |_| self.shared.heap.sync())
+    fn sync_log(&mut self) -> undo::Result<()> {
+        Ok(self
+            .log_generation()
+            .map_or(Ok(()), |_| self.shared.heap.sync())?)
     }
 
     fn log_generation(&self) -> Option<u32> {
@@ -39,24 +42,43 @@ impl Host for JobHost {
         self.shared.needs_space.store(true, Ordering::Relaxed);
     }
 
+    fn last_record(&mut self, range: Range<u64>) -> undo::Result<Option<(u64, Vec<u8>)>> {
+        Ok(self
+            .shared
+            .heap
+            .read(|tx, state| state.undo.last(tx, range.clone()))?)
+    }
+
+    fn remove_record(&mut self, position: u64) -> undo::Result<()> {
+        Ok(self
+            .shared
+            .heap
+            .read(|tx, state| state.undo.remove(tx, position))?)
+    }
+
+    fn check_lease(&mut self) -> undo::Result<()> {
+        Ok(self.shared.heap.check_lease()?)
+    }
+
+    fn set_directory(&mut self, path: &Path) -> undo::Result<()> {
+        self.shared
+            .heap
+            .update(|tx, state| state.set_directory(tx, path))?;
+        self.sync_log()
+    }
+
+    fn warn(&mut self, text: String) {
+        // If the session has failed, the next operation ends the worker.
+        let _ = self
+            .shared
+            .heap
+            .notify(tag::WARNING, &format!("warning: {text}"));
+    }
+}
+
+impl Host for JobHost {
     fn set_waiting(&mut self, is_waiting: bool) {
         self.shared.watchdog.set_waiting(is_waiting);
-    }
-
-    fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
-        self.shared
-            .heap
-            .read(|tx, state| state.undo.last(tx, range.clone()))
-    }
-
-    fn remove_record(&mut self, position: u64) -> Result<()> {
-        self.shared
-            .heap
-            .read(|tx, state| state.undo.remove(tx, position))
-    }
-
-    fn check_lease(&mut self) -> Result<()> {
-        self.shared.heap.check_lease()
     }
 
     fn is_congested(&mut self) -> bool {
@@ -75,20 +97,5 @@ impl Host for JobHost {
 
     fn library(&mut self, path: &Path) -> Result<Library> {
         self.bundle.library(&mut self.shared.heap.station(), path)
-    }
-
-    fn set_directory(&mut self, path: &Path) -> Result<()> {
-        self.shared
-            .heap
-            .update(|tx, state| state.set_directory(tx, path))?;
-        self.sync_log()
-    }
-
-    fn warn(&mut self, text: String) {
-        // If the session has failed, the next operation ends the worker.
-        let _ = self
-            .shared
-            .heap
-            .notify(tag::WARNING, &format!("warning: {text}"));
     }
 }

@@ -7,12 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use libc::*;
 use rustix::process::{getegid, geteuid, getgroups};
 
-use super::names::translate;
-use super::{Files, Outcome};
+use super::decode::translate;
+use super::{FileCalls, Outcome};
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{Host, Tracee};
 
-impl Files {
+impl FileCalls {
     /// Lets a `chown` to an unmapped group succeed if the file evidently has that group.
     pub(crate) fn on_chown(&mut self, host: &mut dyn Host, by: Tracee, call: &Syscall) -> Outcome {
         let ([a, b, c, d, e, _], number) = (call.arguments, call.number);

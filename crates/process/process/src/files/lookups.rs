@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use libc::*;
 
 use super::Files;
-use super::names::{LINKS_MAX, translate};
+use super::decode::translate;
 use crate::error::Result;
 use crate::sys::ptrace::Syscall;
 use crate::tracer::{Host, Tracee};
@@ -33,69 +33,37 @@ const CALLS: &[(Option<usize>, usize, &[c_long])] = &[
     (Some(2), 3, &[SYS_renameat, SYS_renameat2, SYS_linkat]),
 ];
 
-impl Files {
-    fn checks_paths(&self) -> bool {
-        !self.former_paths.is_empty() || !self.lost.is_empty()
-    }
-
-    /// Returns the system calls that [`check_paths`](Self::check_paths) must see.
-    pub(crate) fn path_calls(&self) -> impl Iterator<Item = &c_long> {
-        (CALLS.iter().flat_map(|it| it.2)).filter(|_| self.checks_paths())
-    }
-
-    /// Checks the paths that `call` uses. The call must not proceed after an error.
-    pub(crate) fn check_paths(
-        &self,
-        host: &mut dyn Host,
-        by: Tracee,
-        call: &Syscall,
-    ) -> Result<()> {
-        if !self.checks_paths() {
-            return Ok(());
-        }
-        let calls = CALLS.iter().filter(|it| it.2.contains(&call.number));
-        let paths = calls.filter_map(|(directory, path, _)| {
-            let directory = directory.map_or(AT_FDCWD as u64, |it| call.arguments[it]);
-            translate(by, directory, call.arguments[*path])
-        });
-        for path in paths {
-            self.check_path(host, &path)?;
-            if matches!(call.number, SYS_execve | SYS_execveat) {
-                interpreter(&path).map_or(Ok(()), |it| self.check_path(host, &it))?;
-            }
-        }
-        if matches!(call.number, SYS_getdents | SYS_getdents64) {
-            let link = format!("/proc/{}/fd/{}", by.tid, call.arguments[0] as c_int);
-            fs::read_link(link).map_or(Ok(()), |it| self.check_listing(&it))?;
-        }
-        Ok(())
-    }
-
-    fn check_path(&self, host: &mut dyn Host, path: &Path) -> Result<()> {
-        self.link_former_paths(host, path)?;
-        lookups(path).try_for_each(|(entry, _)| self.check_staged(&entry))
-    }
+/// Returns the system calls that [`check_paths`] must see.
+pub(crate) fn path_calls(files: &Files) -> impl Iterator<Item = &c_long> {
+    (CALLS.iter().flat_map(|it| it.2)).filter(|_| files.checks_paths())
 }
 
-/// Resolves an absolute `path` as the kernel does. Yields each directory entry before following it,
-/// together with the part of the path that remains.
-pub(super) fn lookups(path: &Path) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    let (mut entry, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0..LINKS_MAX);
-    std::iter::from_fn(move || {
-        if let Ok(target) = fs::read_link(&entry) {
-            links.next()?;
-            entry.pop();
-            rest = target.join(&rest);
+/// Checks the paths that `call` uses. The call must not proceed after an error.
+pub(crate) fn check_paths(
+    files: &Files,
+    host: &mut dyn Host,
+    by: Tracee,
+    call: &Syscall,
+) -> Result<()> {
+    if !files.checks_paths() {
+        return Ok(());
+    }
+    let calls = CALLS.iter().filter(|it| it.2.contains(&call.number));
+    let paths = calls.filter_map(|(directory, path, _)| {
+        let directory = directory.map_or(AT_FDCWD as u64, |it| call.arguments[it]);
+        translate(by, directory, call.arguments[*path])
+    });
+    for path in paths {
+        files.check_path(host, &path)?;
+        if matches!(call.number, SYS_execve | SYS_execveat) {
+            interpreter(&path).map_or(Ok(()), |it| files.check_path(host, &it))?;
         }
-        let mut names = rest.iter();
-        match names.next()? {
-            name if name == ".." => _ = entry.pop(),
-            name if name == "." => {}
-            name => entry.push(name),
-        }
-        rest = names.as_path().to_owned();
-        Some((entry.clone(), rest.clone()))
-    })
+    }
+    if matches!(call.number, SYS_getdents | SYS_getdents64) {
+        let link = format!("/proc/{}/fd/{}", by.tid, call.arguments[0] as c_int);
+        fs::read_link(link).map_or(Ok(()), |it| files.check_listing(&it))?;
+    }
+    Ok(())
 }
 
 /// Returns the path in the `#!` line of a script.

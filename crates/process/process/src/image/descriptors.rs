@@ -281,7 +281,7 @@ impl Descriptors {
             } else {
                 Object::Named(NamedFile::new(process.files.root().locate(target)))
             };
-            process.files.uses_direct_io |= flags & O_DIRECT != 0;
+            process.file_calls.uses_direct_io |= flags & O_DIRECT != 0;
             all.descriptors.push(Descriptor {
                 number: *number,
                 flags,

@@ -195,14 +195,14 @@ impl Process {
         } = self.describe()?;
         let layout = Layout::capture(self)?;
         let clocks = Clocks::capture(self)?;
-        let listings = self.files.listings.capture(self.pid)?;
+        let listings = self.file_calls.listings.capture(self.pid)?;
         let directory = std::fs::read_link(format!("/proc/{}/cwd", self.pid));
         let directory = directory.context("read the program's working directory")?;
         let status = procfs::read_text(self.pid, "status")?;
         let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
         let limits = sys::limits_of(self.pid).context("read the program's resource limits")?;
 
-        self.files.inspect(self.pid, &unnamed)?;
+        files::inspect(&mut self.files, self.pid, &unnamed)?;
         let updated = self.track_mappings(tracker.take(), &mappings)?;
         let tracker = tracker.insert(updated);
         let is_mapped = |index| mappings.iter().any(|it| it.maps_unnamed(index));
@@ -285,7 +285,7 @@ impl Process {
             .try_for_each(|it| process.events.wait_for(it.tid).map(drop))?;
         image.descriptors.restore_flags(&mut process)?;
         image.tunables.restore(pid);
-        process.files.listings.restore(pid, &image.listings)?;
+        process.file_calls.listings.restore(pid, &image.listings)?;
         image.signals.restore(&mut process)?;
         image.clocks.restore(&mut process);
         image

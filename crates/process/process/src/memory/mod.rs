@@ -11,6 +11,8 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use bytes::Bytes;
+pub use plurix_undo::PAGE_BYTES;
+pub(crate) use plurix_undo::{NAMED_FILES, data_pages, whole_pages};
 
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
@@ -20,14 +22,10 @@ pub use loader::Loader;
 pub(crate) use loader::{Progress, load};
 pub use tracker::Tracker;
 
-/// Size of a page in bytes.
-pub const PAGE_BYTES: u64 = 4096;
 /// Size of the address range of each unnamed file.
 const FILE_BYTES_MAX: u64 = 1 << 44;
 /// The address of the first unnamed file. It is above every address of a process.
 const FIRST_FILE: u64 = 1 << 57;
-/// The first address of the contents of named files.
-pub(crate) const NAMED_FILES: u64 = 1 << 62;
 
 /// Returns the address of the contents of unnamed file `index`.
 pub(crate) fn file_address(index: usize) -> u64 {
@@ -38,30 +36,6 @@ pub(crate) fn file_address(index: usize) -> u64 {
 pub(crate) fn file_position(address: u64) -> Option<(usize, u64)> {
     let offset = address.checked_sub(FIRST_FILE)?;
     Some(((offset / FILE_BYTES_MAX) as usize, offset % FILE_BYTES_MAX))
-}
-
-/// Extends `range` to whole pages.
-pub(crate) fn whole_pages(range: Range<u64>) -> Range<u64> {
-    range.start & !(PAGE_BYTES - 1)..range.end.saturating_add(PAGE_BYTES - 1) & !(PAGE_BYTES - 1)
-}
-
-/// Returns the offsets of the pages in the first `size` bytes of a file that are not holes. Changes
-/// the file's offset.
-pub(crate) fn data_pages(file: &std::fs::File, size: u64) -> crate::RangeSet {
-    use rustix::fs::{SeekFrom, seek};
-    let (mut pages, mut end) = (crate::RangeSet::default(), 0);
-    while end < size {
-        let start = match seek(file, SeekFrom::Data(end)) {
-            Err(rustix::io::Errno::NXIO) => break,
-            start => start.unwrap_or(end),
-        };
-        end = seek(file, SeekFrom::Hole(start))
-            .ok()
-            .filter(|it| *it > start)
-            .unwrap_or(size);
-        pages.insert(whole_pages(start..end.min(size)));
-    }
-    pages
 }
 
 /// The pages of the checkpoint that is being restored.

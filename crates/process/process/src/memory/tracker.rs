@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use super::{NAMED_FILES, PAGE_BYTES, data_pages, file_address, file_position, whole_pages};
 use crate::RangeSet;
 use crate::error::{Context as _, Result};
-use crate::files::SharedInventory;
+use crate::files::{self, SharedInventory};
 use crate::image::{Contents, Mapping};
 use crate::sys::userfault::{self, Query, Userfault, category};
 use crate::sys::{self, Pid};
@@ -104,9 +104,9 @@ impl Process {
                 can_precopy: false,
             },
         };
-        self.files.update_inventory(self.pid, mappings);
+        files::update_inventory(&mut self.files, self.pid, mappings);
         // A device may still write to a page after it has been protected.
-        tracker.can_precopy = tracker.userfault.is_some() && !self.files.uses_direct_io;
+        tracker.can_precopy = tracker.userfault.is_some() && !self.file_calls.uses_direct_io;
         tracker
             .register(mappings)
             .context("track the program's memory")?;

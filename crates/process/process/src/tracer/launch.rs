@@ -132,6 +132,7 @@ impl Process {
             events: Events::default(),
             tasks: Default::default(),
             files,
+            file_calls: Default::default(),
             executable: Executable::default(),
             observed: Default::default(),
             mapping_flags: None,

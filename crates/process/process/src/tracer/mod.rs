@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result};
-use crate::files::{FileId, Files};
+use crate::files::{FileCalls, FileId, Files};
 use crate::image::{CpuTime, MappingFlags, Vdso};
 use crate::memory::Progress;
 use crate::sys::namespaces::Namespaces;
@@ -51,33 +51,9 @@ const ORPHAN_GRACE: Duration = Duration::from_secs(1);
 const EVENTS_PER_POLL: u32 = 32;
 
 /// The storage and the surroundings of a [`Process`].
-pub trait Host {
-    /// Appends a record to the undo log, and returns its position. Positions increase. The record
-    /// must survive the failure of this process.
-    fn log(&mut self, record: &[u8]) -> Result<u64>;
-
-    /// Waits until all changes to the undo log would survive a power failure of all hosts.
-    fn sync_log(&mut self) -> Result<()>;
-
-    /// Returns a number that changes whenever the log may have lost records that were not synced,
-    /// or `None` if the job would not be resumed after that.
-    fn log_generation(&self) -> Option<u32>;
-
-    /// Requests a checkpoint and the deletion of all older backups. Changes to files wait until
-    /// [`Files::end_reclaim`] is called.
-    fn request_space(&mut self);
-
+pub trait Host: plurix_undo::Host {
     /// Marks the start or the end of an operation that a file server can delay.
     fn set_waiting(&mut self, is_waiting: bool);
-
-    /// Returns the last record of the undo log whose position is in `range`.
-    fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>>;
-
-    /// Removes a record from the undo log.
-    fn remove_record(&mut self, position: u64) -> Result<()>;
-
-    /// Called before every change to a file. Fails if the program may be running elsewhere.
-    fn check_lease(&mut self) -> Result<()>;
 
     /// Returns whether [`write_output`](Self::write_output) should be delayed.
     fn is_congested(&mut self) -> bool;
@@ -87,12 +63,6 @@ pub trait Host {
 
     /// Decides what the dynamic loader finds at `path`.
     fn library(&mut self, path: &Path) -> Result<Library>;
-
-    /// Records that the directory in which the job was started has moved to `path`.
-    fn set_directory(&mut self, path: &Path) -> Result<()>;
-
-    /// Shows a warning to the user.
-    fn warn(&mut self, text: String);
 }
 
 /// The thread that has written some output.
@@ -172,6 +142,7 @@ pub struct Process {
     pub(crate) events: Events,
     pub(crate) tasks: BTreeMap<Pid, Task>,
     pub(crate) files: Files,
+    pub(crate) file_calls: FileCalls,
     pub(crate) executable: Executable,
     pub(crate) observed: Observed,
     /// See [`set_mapping_flags`](Self::set_mapping_flags).

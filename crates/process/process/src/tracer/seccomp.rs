@@ -5,7 +5,7 @@ use libc::*;
 
 use super::stop_signals::{SEND_CALLS, signal_argument};
 use super::{Allocations, Executable, Launch, observed};
-use crate::files::{Files, InodeNumbers};
+use crate::files::{self, Files, stat};
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -163,11 +163,9 @@ pub(super) fn filter(
     if executable.xsave.len() > 1 {
         program.trace(SYS_rt_sigreturn, &[]);
     }
-    files
-        .path_calls()
-        .for_each(|call| program.trace(*call, &[]));
+    files::path_calls(files).for_each(|call| program.trace(*call, &[]));
     if !files.numbers.is_empty() {
-        (InodeNumbers::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
+        (stat::CALLS.iter()).for_each(|call| program.trace(*call, &[]));
     }
     if launch.is_profiling {
         (Allocations::CALLS.iter()).for_each(|call| program.trace(*call, &[]));

@@ -8,7 +8,7 @@ use super::inject::DATA;
 use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait};
 use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer, observed};
 use crate::error::{Context as _, Result};
-use crate::files::{FileId, InodeNumbers, Outcome, Request, Write};
+use crate::files::{self, FileId, Operation, Outcome, Request, stat};
 use crate::procfs;
 use crate::sys::ptrace::{self, Syscall};
 use crate::sys::stub;
@@ -31,10 +31,10 @@ impl Process {
         self.observed.memory.has_flags |= is_program
             && call.number == libc::SYS_mmap
             && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
-        self.files.check_paths(host, tracee, &call)?;
+        files::check_paths(&self.files, host, tracee, &call)?;
         let outcome = match call.number {
             _ if !call.is_64_bit() => {
-                self.files.warn_unlogged(host, "runs 32-bit code");
+                self.file_calls.warn_unlogged(host, "runs 32-bit code");
                 Outcome::Proceed
             }
             libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
@@ -48,7 +48,7 @@ impl Process {
             libc::SYS_chown..=libc::SYS_lchown | libc::SYS_fchownat
                 if self.namespaces.is_unprivileged =>
             {
-                self.files.on_chown(host, tracee, &call)
+                self.file_calls.on_chown(host, tracee, &call)
             }
             libc::SYS_rt_sigreturn => return self.return_from_handler(tracee),
             libc::SYS_exit if is_program => self.exit_thread(tracee)?,
@@ -72,17 +72,20 @@ impl Process {
                 self.task(tracee.tid).pending = needs_result.then_some(call);
                 Outcome::Proceed
             }
-            number if InodeNumbers::CALLS.contains(&number) => {
+            number if stat::CALLS.contains(&number) => {
                 self.task(tracee.tid).pending = (!self.files.numbers.is_empty()).then_some(call);
                 Outcome::Proceed
             }
             libc::SYS_getdents | libc::SYS_getdents64 => {
                 let processes = self.tasks.values().map(|it| it.pid);
-                self.files.listings.on_syscall(tracee, &call, processes)
+                self.file_calls
+                    .listings
+                    .on_syscall(tracee, &call, processes)
             }
             libc::SYS_mprotect | libc::SYS_pkey_mprotect => {
                 let [start, length, ..] = call.arguments;
-                self.files.before_unprotect(
+                files::before_unprotect(
+                    &mut self.files,
                     host,
                     tracee.pid,
                     start..start.saturating_add(length),
@@ -115,34 +118,34 @@ impl Process {
         tracee: Tracee,
         call: Syscall,
     ) -> Result<Outcome> {
-        let is_alone = self.tasks.len() == 1;
+        let Some(operation) = files::decode(tracee, &call)? else {
+            return Ok(Outcome::Proceed);
+        };
+        let (thread, is_alone) = (tracee.tid, self.tasks.len() == 1);
+        if let Operation::Write(write) = &operation
+            && let id = Some(FileId::of(&write.metadata))
+            && let Some(stream) = self.streams[1..].iter().position(|it| *it == id)
+        {
+            // The kernel rejects a write at an offset, because the stream is a pipe or a terminal.
+            if write.offset.is_some() {
+                return Ok(Outcome::Proceed);
+            }
+            if host.is_congested() {
+                return Ok(Outcome::Retry);
+            }
+            return Ok(write.emulate(|bytes| {
+                host.write_output(stream, bytes, Writer { thread, is_alone })?;
+                Ok(Ok(bytes.len()))
+            })?);
+        }
         let mut request = Request {
-            tracee,
-            call,
+            thread,
             is_alone,
-            events: &mut self.events,
             host,
+            execute: &mut || Ok(self.events.complete_syscall(thread)?),
             result: None,
         };
-        let Some(write) = Write::decode(tracee, &call)? else {
-            return self.files.on_request(&mut request, None);
-        };
-        let id = Some(FileId::of(&write.metadata));
-        let Some(stream) = self.streams[1..].iter().position(|it| *it == id) else {
-            return self.files.on_request(&mut request, Some(&write));
-        };
-        // The kernel rejects a write at an offset, because the stream is a pipe or a terminal.
-        if write.offset.is_some() {
-            return Ok(Outcome::Proceed);
-        }
-        if host.is_congested() {
-            return Ok(Outcome::Retry);
-        }
-        let thread = tracee.tid;
-        write.emulate(tracee, |bytes| {
-            host.write_output(stream, bytes, Writer { thread, is_alone })?;
-            Ok(Ok(bytes.len()))
-        })
+        Ok(self.files.on_request(&mut request, &operation)?)
     }
 
     /// Lets the [`Host`] decide what the dynamic loader finds at a path.
@@ -222,8 +225,8 @@ impl Process {
         match call.number {
             libc::SYS_rt_sigtimedwait => return after_sigtimedwait(tracee, &call, result),
             _ if result < 0 => return Ok(()),
-            number if InodeNumbers::CALLS.contains(&number) => {
-                return self.files.numbers.adjust(tracee, &call).context(ACTION);
+            number if stat::CALLS.contains(&number) => {
+                return stat::adjust(&self.files.numbers, tracee, &call).context(ACTION);
             }
             libc::SYS_rt_sigpending => return after_sigpending(tracee, &call),
             libc::SYS_signalfd | libc::SYS_signalfd4 => {

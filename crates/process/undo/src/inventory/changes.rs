@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use super::{Entry, Inventory, Role, Status, Usage, Written, places};
-use crate::files::{FileId, Files, Location, is_unlinked};
-use crate::image::Mapping;
-use crate::sys::Pid;
-use crate::{RangeSet, procfs};
+use crate::RangeSet;
+use crate::{FileId, Files, Location, is_unlinked};
 
 #[derive(Debug)]
 enum Event {
@@ -19,53 +18,58 @@ enum Event {
 
 /// The program's changes that the [`Inventory`] does not know yet.
 #[derive(Debug, Default)]
-pub(in crate::files) struct Changes {
+pub(crate) struct Changes {
     events: Vec<Event>,
-    pub(in crate::files) backed_up: BTreeSet<u64>,
+    pub(crate) backed_up: BTreeSet<u64>,
     /// The bytes that may have changed.
     dirty: BTreeMap<FileId, RangeSet>,
     written: BTreeMap<FileId, Written>,
 }
 
 impl Changes {
-    pub(in crate::files) fn on_changed(&mut self, file: &Location, role: Role) {
+    pub(crate) fn on_changed(&mut self, file: &Location, role: Role) {
         self.events.push(Event::Changed(file.clone(), role));
     }
 
-    pub(in crate::files) fn on_renamed(&mut self, from: &Location, to: &Location) {
+    pub(crate) fn on_renamed(&mut self, from: &Location, to: &Location) {
         self.events.push(Event::Renamed(from.clone(), to.clone()));
     }
 
-    pub(in crate::files) fn on_dirty(&mut self, id: FileId, bytes: Range<u64>) {
-        let pages = crate::memory::whole_pages(bytes);
+    pub(crate) fn on_dirty(&mut self, id: FileId, bytes: Range<u64>) {
+        let pages = crate::pages::whole_pages(bytes);
         self.dirty.entry(id).or_default().insert(pages);
     }
 
-    pub(in crate::files) fn on_written(&mut self, id: FileId, bytes: Range<u64>) {
+    pub(crate) fn on_written(&mut self, id: FileId, bytes: Range<u64>) {
         self.written.entry(id).or_default().bytes.insert(bytes);
     }
 
-    pub(in crate::files) fn on_appended(&mut self, id: FileId, end: u64) {
+    pub(crate) fn on_appended(&mut self, id: FileId, end: u64) {
         self.on_written(id, 0..end);
         self.written.entry(id).or_default().is_log = true;
     }
 }
 
 impl Files {
-    /// Updates the inventory while process `pid`, which has `mappings`, is paused.
-    pub(crate) fn update_inventory(&mut self, pid: Pid, mappings: &[Mapping]) {
-        let locate = |link: &std::path::Path| match fs::read_link(link).ok()? {
+    /// Updates the inventory while the program is paused. `descriptors` and `directory` are links
+    /// to its open files and its working directory. `writable` is a subset of the `mapped` files.
+    pub fn update_inventory<'a>(
+        &mut self,
+        descriptors: impl Iterator<Item = fs::DirEntry>,
+        directory: &Path,
+        mapped: impl Iterator<Item = &'a Location>,
+        writable: impl Iterator<Item = &'a Location>,
+    ) {
+        let locate = |link: &Path| match fs::read_link(link).ok()? {
             path if is_unlinked(&path) => self.other_name(fs::metadata(link).ok()?.ino()).cloned(),
             path => path.is_absolute().then(|| self.root.locate(&path)),
         };
-        let open = procfs::descriptors(pid)
+        let open = descriptors
             .filter_map(|it| Some((locate(&it.path())?, Usage::Open, it.metadata().ok()?.mode())));
-        let mapped = mappings.iter().filter_map(Mapping::named_file);
         let mapped = mapped.map(|it| (it.clone(), Usage::Open, libc::S_IRUSR));
         let mut used: Vec<_> = open.chain(mapped).collect();
-        let writable = mappings.iter().filter_map(Mapping::writable_file);
         used.extend(writable.map(|it| (it.clone(), Usage::MappedForWriting, libc::S_IRWXU)));
-        let directory = locate(format!("/proc/{pid}/cwd").as_ref());
+        let directory = locate(directory);
         let changes = std::mem::take(&mut self.changes);
         self.inventory.lock().apply(changes, used, directory);
     }

@@ -9,13 +9,16 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
+use plurix_wire::envelope::{Format, FormatError};
 use serde::{Deserialize, Serialize};
 
 use super::{Status, is_own, open};
+use crate::Host;
+use crate::access::create_private;
 use crate::error::Result;
-use crate::files::access::create_private;
-use crate::files::{BACKUP_PREFIX, Files, Location, Root};
-use crate::tracer::Host;
+use crate::{BACKUP_PREFIX, Files, Location, Root};
+
+const FORMAT: Format = Format::new("undo marker", 1);
 
 /// The identity of a job, and how far its undo log reaches.
 #[derive(Debug, Clone, Copy, Default)]
@@ -32,14 +35,14 @@ impl History {
         format!("{BACKUP_PREFIX}{:016x}-{suffix}", self.job)
     }
 
-    pub(in crate::files) fn marker(&self) -> Location {
+    pub(crate) fn marker(&self) -> Location {
         Location::default().sibling(&self.hidden_name("position"))
     }
 }
 
 /// The position that was last written to the hidden file, if any.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(in crate::files) struct Marker(pub(in crate::files) Option<u64>);
+pub(crate) struct Marker(pub(crate) Option<u64>);
 
 impl Marker {
     fn open(root: &Root) -> io::Result<File> {
@@ -48,10 +51,19 @@ impl Marker {
         open(&path, status.ok_or(io::ErrorKind::NotFound)?.id, true)
     }
 
-    pub(in crate::files) fn read(root: &Root) -> Self {
-        let mut bytes = [0; 8];
-        let read = Self::open(root).and_then(|it| it.read_at(&mut bytes, 0));
-        Self(read.ok().map(|_| u64::from_le_bytes(bytes)))
+    pub(crate) fn read(root: &Root) -> Result<Self> {
+        let mut bytes = [0; 64];
+        if Self::open(root)
+            .and_then(|it| it.read_at(&mut bytes, 0))
+            .is_err()
+        {
+            return Ok(Self(None));
+        }
+        match FORMAT.decode(&bytes) {
+            // A crash or a full disk has prevented the first write.
+            Err(FormatError::Damaged(_)) => Ok(Self(Some(0))),
+            position => Ok(Self(Some(u64::from_le_bytes(position?)))),
+        }
     }
 
     /// Records `position`, unless the job's directory is read-only or full.
@@ -60,7 +72,7 @@ impl Marker {
             let path = root.resolve(&root.history.marker());
             create_private(&path)
         });
-        let written = file.and_then(|it| it.write_all_at(&position.to_le_bytes(), 0));
+        let written = file.and_then(|it| it.write_all_at(&FORMAT.wrap(&position.to_le_bytes()), 0));
         Self(
             written
                 .and_then(|()| Self::open(root))
@@ -69,7 +81,7 @@ impl Marker {
         )
     }
 
-    pub(in crate::files) fn remove(root: &Root) {
+    pub(crate) fn remove(root: &Root) {
         // A job that has not changed any file has no marker.
         let _ = fs::remove_file(root.resolve(&root.history.marker()));
     }
@@ -77,7 +89,7 @@ impl Marker {
 
 impl Files {
     /// Makes an existing marker cover all changes before a checkpoint.
-    pub(in crate::files) fn complete_marker(&mut self, host: &mut dyn Host) -> Result<()> {
+    pub(crate) fn complete_marker(&mut self, host: &mut dyn Host) -> Result<()> {
         if self.marker.0.is_some_and(|it| it < self.log_position) {
             self.marked_at = None;
             self.advance_marker(host)?;
@@ -86,7 +98,7 @@ impl Files {
     }
 
     /// Updates the marker before a change to a file. It never gets ahead of the durable log.
-    pub(in crate::files) fn advance_marker(&mut self, host: &mut dyn Host) -> Result<()> {
+    pub(crate) fn advance_marker(&mut self, host: &mut dyn Host) -> Result<()> {
         let period = self.sync_period();
         if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= period) {
             self.needs_flush = true;

@@ -30,13 +30,13 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::{FileId, Location, Root};
+use crate::Host;
 use crate::RangeSet;
-use crate::tracer::Host;
 pub(super) use changes::Changes;
 use checksums::{Checksums, Written};
 pub use marker::History;
 pub(super) use marker::Marker;
-pub(crate) use numbers::InodeNumbers;
+pub use numbers::InodeNumbers;
 pub(super) use places::Places;
 pub(super) use recreate::{Relocation, remove_mounted_directories};
 pub(super) use staged::Names;
@@ -230,7 +230,7 @@ impl Catalog {
 /// An [`Inventory`] that the main thread uses only during pauses, so that the program never waits
 /// for the checkpoint thread.
 #[derive(Debug, Clone)]
-pub(crate) struct SharedInventory(Arc<Mutex<Inventory>>);
+pub struct SharedInventory(Arc<Mutex<Inventory>>);
 
 impl SharedInventory {
     pub(super) fn new(root: Root) -> Self {
@@ -242,13 +242,15 @@ impl SharedInventory {
         })))
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Inventory> {
+    /// Locks the inventory.
+    pub fn lock(&self) -> MutexGuard<'_, Inventory> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
+/// The files that the program has written, opened or mapped.
 #[derive(Debug)]
-pub(crate) struct Inventory {
+pub struct Inventory {
     root: Root,
     catalog: Catalog,
     /// The bytes that the program has written since the last checkpoint.
@@ -258,8 +260,8 @@ pub(crate) struct Inventory {
 
 impl Inventory {
     /// Examines the files while the program runs. The program's concurrent changes invalidate the
-    /// results later, in [`apply`](Self::apply).
-    pub(crate) fn survey(&mut self) {
+    /// results later, in [`crate::Files::update_inventory`].
+    pub fn survey(&mut self) {
         for (file, entry) in &mut self.catalog.entries {
             entry.is_suspect = match entry.is_touched {
                 true => !entry.refresh(&self.root, &self.catalog.places, file),

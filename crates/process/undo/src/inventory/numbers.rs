@@ -2,15 +2,11 @@
 //! SQLite and `tar` compare them to detect that a file was replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 
-use libc::*;
 use serde::{Deserialize, Serialize};
 
 use super::Catalog;
-use crate::files::FileId;
-use crate::sys::ptrace::Syscall;
-use crate::tracer::Tracee;
+use crate::FileId;
 
 /// A device number and an inode number, as at the start of `struct stat`.
 type Number = [u64; 2];
@@ -19,16 +15,13 @@ const DISPLACEMENT: u64 = 1 << 56;
 
 /// Translates the real numbers of files to those that the program sees.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct InodeNumbers {
+pub struct InodeNumbers {
     visible: BTreeMap<Number, Number>,
     /// The values of `visible`.
     taken: BTreeSet<Number>,
 }
 
 impl InodeNumbers {
-    pub(crate) const CALLS: [c_long; 5] =
-        [SYS_stat, SYS_fstat, SYS_lstat, SYS_newfstatat, SYS_statx];
-
     /// Compares the files at a checkpoint with the restored ones.
     pub(super) fn new(saved: &Catalog, restored: &Catalog) -> Self {
         let number = |id: FileId| [id.device, id.inode];
@@ -43,11 +36,13 @@ impl InodeNumbers {
         Self { visible, taken }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns whether the program sees the real numbers of all files.
+    pub fn is_empty(&self) -> bool {
         self.visible.is_empty()
     }
 
-    fn translate(&self, mut number: Number) -> Number {
+    /// Returns the device and inode number that the program sees instead of the real `number`.
+    pub fn translate(&self, mut number: Number) -> Number {
         if let Some(visible) = self.visible.get(&number) {
             return *visible;
         }
@@ -55,19 +50,5 @@ impl InodeNumbers {
             number[1] = number[1].wrapping_add(DISPLACEMENT);
         }
         number
-    }
-
-    /// Adjusts the result of one of the [`CALLS`](Self::CALLS), which has succeeded.
-    pub(crate) fn adjust(&self, tracee: Tracee, call: &Syscall) -> io::Result<()> {
-        if call.number != SYS_statx {
-            let address = call.arguments[1 + usize::from(call.number == SYS_newfstatat)];
-            return tracee.write(address, &self.translate(tracee.read(address)?));
-        }
-        let inode_at = call.arguments[4] + std::mem::offset_of!(statx, stx_ino) as u64;
-        let device_at = call.arguments[4] + std::mem::offset_of!(statx, stx_dev_major) as u64;
-        let [high, low]: [u32; 2] = tracee.read(device_at)?;
-        let [device, inode] = self.translate([makedev(high, low), tracee.read(inode_at)?]);
-        tracee.write(device_at, &[major(device), minor(device)])?;
-        tracee.write(inode_at, &inode)
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::{Location, Root};
+use crate::{Location, Root};
 
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
 const VARIABLES: [&str; 4] = ["TMPDIR=", "TMP=", "TEMP=", "SLURM_TMPDIR="];
@@ -35,7 +35,7 @@ fn has_type(path: &Path, types: &[i64]) -> bool {
 
 /// The *scratch space* of a job: the directories whose files move between hosts with the job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(in crate::files) struct Places {
+pub(crate) struct Places {
     /// The temporary directories that the program's environment names.
     pub(super) named: Vec<Location>,
     pub(super) standard: Vec<Location>,
@@ -75,7 +75,7 @@ impl Places {
 
     /// Returns whether `file` is in a temporary directory. A job's directory below a temporary
     /// directory does not count, because it holds the results.
-    pub(in crate::files) fn is_temporary(&self, file: &Location) -> bool {
+    pub(crate) fn is_temporary(&self, file: &Location) -> bool {
         let mut directories = self.named.iter().chain(&self.standard);
         directories.any(|it| {
             file.path().starts_with(it.path()) && file.path().has_root() == it.path().has_root()
@@ -83,7 +83,7 @@ impl Places {
     }
 
     /// Returns whether `file` is in scratch space.
-    pub(in crate::files) fn is_scratch(&self, file: &Location) -> bool {
+    pub(crate) fn is_scratch(&self, file: &Location) -> bool {
         let is_local = || {
             let existing = file.path().ancestors().skip(1).find(|it| it.exists());
             existing.is_some_and(|it| has_type(it, &LOCAL_TYPES))

@@ -16,13 +16,12 @@ use serde::{Deserialize, Serialize};
 
 use super::verify::{Name, OVERRIDE};
 use super::{Catalog, Entry, InodeNumbers, Recovery, Role, Status, is_own};
+use crate::Host;
+use crate::LoadPages;
+use crate::access::{Inode, create_private};
 use crate::error::{Context as _, Error, Result};
-use crate::files::access::{Inode, create_private};
-use crate::files::location::has_name_prefix;
-use crate::files::{Change, FileId, Files, Location, Root};
-use crate::memory::{self, PageSource};
-use crate::sys::namespaces;
-use crate::tracer::Host;
+use crate::location::has_name_prefix;
+use crate::{Change, FileId, Files, Location, Root};
 
 /// Maximum number of files that are remembered from before the latest move.
 const ABANDONED_MAX: usize = 1 << 14;
@@ -34,7 +33,7 @@ pub(super) type Abandoned = BTreeMap<Location, Vec<(FileId, SystemTime)>>;
 
 /// A change of the inodes that the job owns. It stays in the undo log until a checkpoint has it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in crate::files) enum Relocation {
+pub(crate) enum Relocation {
     /// The files were not rolled back, because they are on another host.
     Abandoned(Vec<(Location, FileId)>, SystemTime),
     Recreated(Vec<(Location, FileId)>),
@@ -100,7 +99,7 @@ impl Entry {
     }
 
     /// Creates this regular file, symbolic link or named pipe at an unused `path`.
-    fn create(&self, path: &Path, name: &str, source: &mut dyn PageSource) -> Result<()> {
+    fn create(&self, path: &Path, name: &str, source: &mut LoadPages<'_>) -> Result<()> {
         let action = format!("re-create {name}");
         match self.status.kind() {
             libc::S_IFLNK => std::os::unix::fs::symlink(&self.target, path).context(action),
@@ -115,7 +114,7 @@ impl Entry {
     }
 
     /// Gives an empty file the stored contents and metadata.
-    fn fill(&self, file: &File, action: &str, source: &mut dyn PageSource) -> Result<()> {
+    fn fill(&self, file: &File, action: &str, source: &mut LoadPages<'_>) -> Result<()> {
         let Status {
             size,
             mode,
@@ -124,13 +123,12 @@ impl Entry {
         } = self.status;
         let mut written = file.set_len(size);
         if let Some(stored) = &self.stored {
-            memory::load(source, &stored.pages(), |range, bytes| {
+            source(&stored.pages(), &mut |range, bytes| {
                 let offset = range.start - stored.addresses.start;
                 let bytes = &bytes[..bytes.len().min(size.saturating_sub(offset) as usize)];
                 if written.is_ok() {
                     written = file.write_all_at(bytes, offset);
                 }
-                Ok(())
             })?;
         }
         written
@@ -158,7 +156,7 @@ pub(super) fn mounted_directories(root: &Root) -> impl Iterator<Item = PathBuf> 
 }
 
 /// Removes the directories that were mounted for a job that has ended, except for its files.
-pub(in crate::files) fn remove_mounted_directories(root: &Root) {
+pub(crate) fn remove_mounted_directories(root: &Root) {
     fn prune(path: PathBuf) {
         if !path.is_symlink()
             && let Ok(entries) = fs::read_dir(&path)
@@ -186,8 +184,9 @@ fn provide_directory(root: &Root, location: &Location) -> Result<()> {
             let mut spares = parents.iter().map(|it| it.join(format!("{prefix}{crc:x}")));
             let spare =
                 spares.find(|it| create_directory(it).is_ok() || (!it.is_symlink() && is_own(it)));
-            let is_mounted =
-                spare.is_some_and(|it| namespaces::graft(&it, location.path()).is_ok());
+            let is_mounted = spare
+                .zip(root.graft)
+                .is_some_and(|(it, graft)| graft(&it, location.path()).is_ok());
             if is_mounted { Ok(()) } else { Err(error) }
         }
         created => created,
@@ -253,11 +252,7 @@ impl Recovery {
     }
 
     /// Lets the undo log apply to the files that the user has replaced with copies.
-    pub(in crate::files) fn adopt_copies(
-        &self,
-        files: &mut Files,
-        host: &mut dyn Host,
-    ) -> Result<()> {
+    pub(crate) fn adopt_copies(&self, files: &mut Files, host: &mut dyn Host) -> Result<()> {
         for (file, is_unchecked) in &self.copies {
             if *is_unchecked && let Ok(Some(inode)) = Inode::at(&files.root.resolve(file)) {
                 files.preserve(host, file, &inode)?;
@@ -293,11 +288,7 @@ impl Recovery {
 
     /// Removes the scratch files that the job has left on this host earlier, and records those that
     /// it now leaves on another host. The rollback then discards their undo records.
-    pub(in crate::files) fn change_host(
-        &mut self,
-        files: &mut Files,
-        host: &mut dyn Host,
-    ) -> Result<()> {
+    pub(crate) fn change_host(&mut self, files: &mut Files, host: &mut dyn Host) -> Result<()> {
         for file in self.catalog.abandoned.keys().rev() {
             let path = files.root.resolve(file);
             let is_stale = |it| self.catalog.is_abandoned(file, &it) == Some(true);
@@ -350,11 +341,11 @@ impl Recovery {
     }
 
     /// Re-creates the files that are missing after the rollback.
-    pub(in crate::files) fn restore_missing(
+    pub(crate) fn restore_missing(
         &mut self,
         files: &mut Files,
         host: &mut dyn Host,
-        source: &mut dyn PageSource,
+        source: &mut LoadPages<'_>,
     ) -> Result<()> {
         let mut created = Vec::new();
         for (location, entry) in self.directories() {
@@ -395,7 +386,7 @@ impl Recovery {
     }
 
     /// Hands the inventory to `files`.
-    pub(in crate::files) fn finish(mut self, files: &mut Files, saved: &Catalog) -> Result<()> {
+    pub(crate) fn finish(mut self, files: &mut Files, saved: &Catalog) -> Result<()> {
         let root = &files.root;
         for (file, entry) in &mut self.catalog.entries {
             entry.status.id = Status::at(&root.resolve(file)).unwrap_or_default().id;
@@ -419,7 +410,7 @@ impl Recovery {
         &mut self,
         files: &mut Files,
         host: &mut dyn Host,
-        source: &mut dyn PageSource,
+        source: &mut LoadPages<'_>,
         drafts: &mut Vec<PathBuf>,
     ) -> Result<()> {
         let (mut inodes, mut links) = (Vec::new(), BTreeMap::<FileId, PathBuf>::new());

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::verify::OVERRIDE;
 use super::{Entry, Inventory, Recovery, Role, Status, Usage, is_own};
+use crate::Host;
 use crate::error::{Error, Result};
-use crate::files::{Files, Location, Root, location::has_name_prefix};
-use crate::tracer::Host;
+use crate::{Files, Location, Root, location::has_name_prefix};
 
 const FILES_MAX: usize = 1000;
 pub(super) const BYTES_MAX: u64 = 256 << 20;
@@ -20,7 +20,7 @@ const NAMES_MAX: usize = 200_000;
 
 /// A compact set of files: the checksums of their names, by directory.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(in crate::files) struct Names(BTreeMap<Location, BTreeSet<u32>>);
+pub(crate) struct Names(BTreeMap<Location, BTreeSet<u32>>);
 
 fn checksum(file: &Path) -> u32 {
     crc32fast::hash(file.file_name().unwrap_or_default().as_encoded_bytes())
@@ -31,7 +31,7 @@ fn parent(file: &Location) -> Location {
 }
 
 impl Names {
-    pub(in crate::files) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -41,7 +41,7 @@ impl Names {
     }
 
     /// Removes `from`, which the program has renamed or deleted, and moves the files below it.
-    pub(in crate::files) fn on_rename(&mut self, from: &Location, to: &Location) {
+    pub(crate) fn on_rename(&mut self, from: &Location, to: &Location) {
         if let Some(names) = self.0.get_mut(&parent(from)) {
             names.remove(&checksum(from.path()));
         }
@@ -66,7 +66,7 @@ impl Names {
 
 impl Files {
     /// Fails if `entry` is a lost staged file.
-    pub(in crate::files) fn check_staged(&self, entry: &Path) -> Result<()> {
+    pub(crate) fn check_staged(&self, entry: &Path) -> Result<()> {
         let names = self.lost.0.get(&parent(&self.root.locate(entry)));
         if names.is_some_and(|it| it.contains(&checksum(entry))) && Status::at(entry).is_none() {
             return Err(refusal(entry, "is missing"));
@@ -75,7 +75,7 @@ impl Files {
     }
 
     /// Fails if `directory` has lost staged files.
-    pub(in crate::files) fn check_listing(&self, directory: &Path) -> Result<()> {
+    pub fn check_listing(&self, directory: &Path) -> Result<()> {
         let names = self.lost.0.get(&self.root.locate(directory));
         names.map_or(Ok(()), |_| Err(refusal(directory, "is incomplete")))
     }
@@ -104,7 +104,7 @@ fn is_internal(file: &Path) -> bool {
 
 impl Inventory {
     /// Adds the staged files of a program that is about to start.
-    pub(in crate::files) fn add_staged(&mut self, host: &mut dyn Host) {
+    pub(crate) fn add_staged(&mut self, host: &mut dyn Host) {
         let (catalog, job) = (&mut self.catalog, self.root.path().unwrap_or_default());
         let mut pending = VecDeque::from(catalog.places.named.clone());
         pending.retain(|it| it.path().has_root() && !job.starts_with(it.path()));

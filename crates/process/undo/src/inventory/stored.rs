@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, Inventory, Usage, open, staged};
-use crate::files::{FileId, Location};
-use crate::memory::{NAMED_FILES, data_pages, whole_pages};
-use crate::tracer::Host;
+use crate::Host;
+use crate::pages::{NAMED_FILES, data_pages, whole_pages};
+use crate::{FileId, Location};
 use crate::{PAGE_BYTES, RangeSet};
 
 /// Maximum size of an open file that is stored wherever it is.
@@ -200,7 +200,7 @@ impl Inventory {
     }
 
     /// Returns the pages that a checkpoint needs, and those that have changed since the last call.
-    pub(crate) fn take_pages(&mut self) -> (RangeSet, RangeSet) {
+    pub fn take_pages(&mut self) -> (RangeSet, RangeSet) {
         let pages = &mut self.pages;
         let needed: RangeSet = pages
             .sources
@@ -224,7 +224,7 @@ impl Inventory {
 
     /// Reads some pages from `address` on in order to store them. Returns the number of bytes,
     /// which is zero if the running program has moved the file.
-    pub(crate) fn read(&mut self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
+    pub fn read(&mut self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let pages = &mut self.pages;
         let (count, is_mapped) = match pages.read(address, buffer) {
             Err(_) if !pages.is_paused => return Ok(0),

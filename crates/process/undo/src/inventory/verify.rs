@@ -11,11 +11,11 @@ use std::time::UNIX_EPOCH;
 
 use super::checksums::Likeness;
 use super::{Catalog, Entry, Marker, Role, Status, Usage, is_own, open};
+use crate::Host;
 use crate::RangeSet;
 use crate::error::{Context as _, Error, Result};
-use crate::files::rollback::decode;
-use crate::files::{Change, FileId, Location, Record, Root, Snapshot};
-use crate::tracer::Host;
+use crate::record::decode;
+use crate::{Change, FileId, Location, Record, Root, Snapshot};
 
 /// The user creates this file in the job's directory to resume although files have changed.
 pub(super) const OVERRIDE: &str = "plurix-accept-changes";
@@ -57,7 +57,7 @@ enum Verdict {
 
 /// The state of the inventory during a restore.
 #[derive(Debug, Default)]
-pub(in crate::files) struct Recovery {
+pub(crate) struct Recovery {
     pub(super) catalog: Catalog,
     logged: BTreeMap<Location, Logged>,
     /// The names that the program has renamed or deleted since the checkpoint.
@@ -87,11 +87,7 @@ pub(in crate::files) struct Recovery {
 
 impl Recovery {
     /// Reads the undo records that follow `snapshot`.
-    pub(in crate::files) fn new(
-        root: &Root,
-        host: &mut dyn Host,
-        snapshot: &Snapshot,
-    ) -> Result<Self> {
+    pub(crate) fn new(root: &Root, host: &mut dyn Host, snapshot: &Snapshot) -> Result<Self> {
         let catalog = snapshot.catalog.clone();
         let is_result = |(file, it): (&Location, &Entry)| {
             file.path().is_relative() && it.role >= Role::Changed && !it.is_scratch
@@ -99,7 +95,7 @@ impl Recovery {
         let mut recovery = Self {
             uses_root: catalog.entries.iter().any(is_result),
             catalog,
-            has_lost_marker: snapshot.marker.0.is_some() && Marker::read(root).0.is_none(),
+            has_lost_marker: snapshot.marker.0.is_some() && Marker::read(root)?.0.is_none(),
             accepts_changes: is_own(&root.resolve(&Location::default()).join(OVERRIDE)),
             ..Self::default()
         };
@@ -172,7 +168,7 @@ impl Recovery {
     }
 
     /// Checks the files before the rollback. `open` are the files that the program has open.
-    pub(in crate::files) fn check_before<'a>(
+    pub(crate) fn check_before<'a>(
         &mut self,
         root: &Root,
         host: &mut dyn Host,
@@ -186,7 +182,7 @@ impl Recovery {
                     .to_owned(),
             ));
         }
-        if Marker::read(root).0 > Some(root.history.log_end) && !self.accepts_changes {
+        if Marker::read(root)?.0 > Some(root.history.log_end) && !self.accepts_changes {
             return Err(self.older_heap(root));
         }
         self.forget_staged(root);
@@ -200,7 +196,7 @@ impl Recovery {
     }
 
     /// Checks the remaining files after the rollback.
-    pub(in crate::files) fn check_after(&mut self, root: &Root, host: &mut dyn Host) -> Result<()> {
+    pub(crate) fn check_after(&mut self, root: &Root, host: &mut dyn Host) -> Result<()> {
         self.logged.clear();
         self.check(root, host, true)?;
         if self.has_lost_marker && !root.is_unrelated {

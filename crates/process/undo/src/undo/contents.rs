@@ -8,11 +8,11 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::OFlags;
 
 use super::Undo;
+use crate::access::Inode;
+use crate::backups::{Purpose, has_bytes};
 use crate::error::{Context as _, Result};
-use crate::files::access::Inode;
-use crate::files::backups::{Purpose, has_bytes};
-use crate::files::{Change, Record, nfs};
 use crate::sys;
+use crate::{Change, Record, nfs};
 
 /// Maximum number of bytes that other processes may have appended between a record and its write.
 const SEARCH_BYTES: u64 = 1 << 20;

@@ -6,8 +6,6 @@
 
 mod contents;
 mod names;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,10 +14,11 @@ use std::time::SystemTime;
 
 use super::access::Inode;
 use super::durability::Window;
-use super::rollback::{Remaining, decode};
+use super::record::decode;
+use super::rollback::Remaining;
 use super::{Change, FileId, Files, Location, Record, Snapshot, backups, nfs};
+use crate::Host;
 use crate::error::{Context as _, Error, Result};
-use crate::tracer::Host;
 use crate::{procfs, sys};
 
 /// What the records say about one inode number.

@@ -9,10 +9,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 
 use super::Undo;
+use crate::Host;
+use crate::access::{Inode, create_private};
 use crate::error::{Context as _, Error, Result};
-use crate::files::access::{Inode, create_private};
-use crate::files::{Change, FileId, Files, Location, Record, backups, random};
-use crate::tracer::Host;
+use crate::{Change, FileId, Files, Location, Record, backups, random};
 
 /// Maximum length of a file name to which the suffix of a conflict copy is added.
 const STEM_BYTES_MAX: usize = 230;
@@ -203,7 +203,7 @@ impl Undo<'_> {
 
 impl Files {
     /// Copies a file that has data of other processes, before the program destroys it.
-    pub(in crate::files) fn protect_foreign_data(
+    pub(crate) fn protect_foreign_data(
         &mut self,
         host: &mut dyn Host,
         file: &Location,
@@ -220,7 +220,7 @@ impl Files {
     }
 
     /// Makes a durable conflict copy of a regular file.
-    pub(in crate::files) fn preserve(
+    pub(crate) fn preserve(
         &mut self,
         host: &mut dyn Host,
         file: &Location,

@@ -1,0 +1,127 @@
+//! Connects a traced process to the [undo log](plurix_undo), and emulates the system calls through
+//! which it could notice that its files were rolled back or re-created.
+
+mod decode;
+mod groups;
+mod listings;
+mod lookups;
+pub(crate) mod stat;
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+
+use plurix_undo::{BACKUP_PREFIX, Checkpoint};
+pub(crate) use plurix_undo::{
+    FileId, Files, Location, NamedFile, Operation, Outcome, Request, Root, SharedInventory,
+    Snapshot, Unsynced, is_unlinked,
+};
+
+use crate::image::Mapping;
+use crate::procfs::{self, Vma};
+use crate::sys::{Pid, namespaces};
+use crate::{Host, Image, PageSource, Result, memory};
+pub(crate) use decode::decode;
+pub(crate) use listings::SavedListing;
+pub(crate) use lookups::{check_paths, path_calls};
+
+/// The state of the program's file system calls, apart from the undo log.
+#[derive(Debug, Default)]
+pub(crate) struct FileCalls {
+    pub(crate) listings: listings::Listings,
+    pub(crate) uses_direct_io: bool,
+    has_warned_unlogged: bool,
+    has_warned_of_group: bool,
+}
+
+impl FileCalls {
+    /// Warns once that some changes bypass the log. `reason` is phrased to follow "the program".
+    pub(crate) fn warn_unlogged(&mut self, host: &mut dyn Host, reason: &str) {
+        if !std::mem::replace(&mut self.has_warned_unlogged, true) {
+            host.warn(format!(
+                "the program {reason}, whose output is lost and whose changes to files cannot be \
+                 rolled back"
+            ));
+        }
+    }
+}
+
+/// Calls [`Files::roll_back`] for the process in `checkpoint`, or for the start of the job.
+pub fn roll_back_files(
+    root: Root,
+    host: &mut dyn Host,
+    checkpoint: Option<(&Image, &mut dyn PageSource)>,
+    environment: &[OsString],
+) -> Result<Files> {
+    let root = root.with_graft(namespaces::graft);
+    let Some((image, source)) = checkpoint else {
+        return Ok(Files::roll_back(root, host, None, environment)?);
+    };
+    let checkpoint = Checkpoint {
+        snapshot: image.files(),
+        open: &Vec::from_iter(image.open_files()),
+        writable: &Vec::from_iter(image.writable_files()),
+        pages: &mut |pages, write| {
+            Ok(memory::load(source, pages, |range, bytes| {
+                write(range, bytes);
+                Ok(())
+            })?)
+        },
+    };
+    let files = Files::roll_back(root, host, Some(checkpoint), environment)?;
+    if image.has_locks() {
+        let text = "the program's file locks were released by the failure, so other processes \
+                    may have held them since";
+        host.warn(text.to_owned());
+    }
+    Ok(files)
+}
+
+/// Returns whether `mprotect` can make a mapping of a file writable.
+fn is_protected(files: &Files, vma: &Vma) -> bool {
+    vma.is_shared
+        && vma.protection & libc::PROT_WRITE == 0
+        && files.is_mapped_for_writing(vma.inode)
+}
+
+/// Saves the files whose mappings in `range` are about to become writable.
+pub(crate) fn before_unprotect(
+    files: &mut Files,
+    host: &mut dyn Host,
+    pid: Pid,
+    range: Range<u64>,
+) -> Result<()> {
+    if !files.has_protected_mapping {
+        return Ok(());
+    }
+    for vma in procfs::maps(pid)? {
+        if vma.range.start < range.end && range.start < vma.range.end && is_protected(files, &vma) {
+            files.before_unprotect(host, vma.inode, &vma.name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Notes the protected mappings and the deleted files of the paused process `pid`, which has the
+/// `unnamed` files open.
+pub(crate) fn inspect(files: &mut Files, pid: Pid, unnamed: &[(usize, File)]) -> Result<()> {
+    let maps = procfs::maps(pid)?;
+    files.has_protected_mapping = maps.iter().any(|it| is_protected(files, it));
+    let open = unnamed.iter().filter_map(|(_, it)| {
+        let path = fs::read_link(procfs::path_of(it)).ok()?;
+        Some((it.metadata().ok()?.ino(), path))
+    });
+    files.note_deleted(open.chain(maps.into_iter().map(|it| (it.inode, it.name))));
+    Ok(())
+}
+
+/// Updates the inventory while process `pid`, which has `mappings`, is paused.
+pub(crate) fn update_inventory(files: &mut Files, pid: Pid, mappings: &[Mapping]) {
+    files.update_inventory(
+        procfs::descriptors(pid),
+        format!("/proc/{pid}/cwd").as_ref(),
+        mappings.iter().filter_map(Mapping::named_file),
+        mappings.iter().filter_map(Mapping::writable_file),
+    );
+}

@@ -1,0 +1,39 @@
+//! The storage of the undo log.
+
+use std::ops::Range;
+use std::path::Path;
+
+use crate::Result;
+
+/// Stores the records of the undo log, and connects it to the job.
+pub trait Host {
+    /// Appends a record to the undo log, and returns its position. Positions increase. The record
+    /// must survive the failure of this process.
+    fn log(&mut self, record: &[u8]) -> Result<u64>;
+
+    /// Waits until all changes to the undo log would survive a power failure of all hosts.
+    fn sync_log(&mut self) -> Result<()>;
+
+    /// Returns a number that changes whenever the log may have lost records that were not synced,
+    /// or `None` if the job would not be resumed after that.
+    fn log_generation(&self) -> Option<u32>;
+
+    /// Requests a checkpoint and the deletion of all older backups. Changes to files wait until
+    /// [`crate::Files::end_reclaim`] is called.
+    fn request_space(&mut self);
+
+    /// Returns the last record of the undo log whose position is in `range`.
+    fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>>;
+
+    /// Removes a record from the undo log.
+    fn remove_record(&mut self, position: u64) -> Result<()>;
+
+    /// Called before every change to a file. Fails if the program may be running elsewhere.
+    fn check_lease(&mut self) -> Result<()>;
+
+    /// Records that the directory in which the job was started has moved to `path`.
+    fn set_directory(&mut self, path: &Path) -> Result<()>;
+
+    /// Shows a warning to the user.
+    fn warn(&mut self, text: String);
+}

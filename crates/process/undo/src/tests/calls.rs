@@ -1,0 +1,137 @@
+//! Random system calls, which run with or without the undo log.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
+use std::path::Path;
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use rustix::fs::{CWD, FallocateFlags, OFlags, RenameFlags, fallocate, fcntl_setfl, renameat_with};
+
+use crate::{Operation, Write};
+
+const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
+
+type Name = &'static str;
+
+/// A call without a name applies to the file that was opened last.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Call {
+    Open(Name, i32),
+    /// An offset, or `None` to append, a length, and the first byte.
+    Write(Option<u64>, u64, u8),
+    Resize(u64),
+    PunchHole(u64, u64),
+    /// Stores the first byte through a mapping.
+    Store(u8),
+    Chmod(Name, u32),
+    Mkdir(Name),
+    Symlink(Name, Name),
+    Link(Name, Name),
+    Unlink(Name),
+    Rmdir(Name),
+    Rename(Name, Name, u32),
+}
+
+pub(super) fn call() -> impl Strategy<Value = Call> {
+    // With few names, calls often concern the same file.
+    let name = || select(&["a", "a", "b", "b", "c", "d", "d/a", "d/b", "c/a"][..]);
+    let flags = select(&[0, libc::O_CREAT, libc::O_CREAT | libc::O_TRUNC][..]);
+    let rename = select(&[0, 0, 0, libc::RENAME_EXCHANGE, libc::RENAME_NOREPLACE][..]);
+    let write = (prop::option::of(0..40_u64), 1..40_u64, any::<u8>());
+    prop_oneof![
+        5 => (name(), flags).prop_map(|it| Call::Open(it.0, it.1)),
+        6 => write.prop_map(|it| Call::Write(it.0, it.1, it.2)),
+        3 => (0..5_u64).prop_map(|it| Call::Resize(it * 10)),
+        1 => (0..40_u64, 1..20_u64).prop_map(|it| Call::PunchHole(it.0, it.1)),
+        1 => any::<u8>().prop_map(Call::Store),
+        1 => (name(), 0o700..0o777_u32).prop_map(|it| Call::Chmod(it.0, it.1)),
+        1 => name().prop_map(Call::Mkdir),
+        1 => (name(), name()).prop_map(|it| Call::Symlink(it.0, it.1)),
+        2 => (name(), name()).prop_map(|it| Call::Link(it.0, it.1)),
+        3 => name().prop_map(Call::Unlink),
+        1 => name().prop_map(Call::Rmdir),
+        6 => (name(), name(), rename).prop_map(|it| Call::Rename(it.0, it.1, it.2)),
+    ]
+}
+
+fn pattern(length: u64, first: u8) -> Vec<u8> {
+    (0..length).map(|it| first.wrapping_add(it as u8)).collect()
+}
+
+impl Call {
+    /// Describes the call, and sets the flags of the `open` file for it. Returns `None` if the call
+    /// needs an open file, and there is none.
+    pub(super) fn prepare(self, root: &Path, open: Option<&File>) -> Option<Operation<'static>> {
+        let (path, file) = (|name| root.join(name), || open?.try_clone().ok());
+        let mut flags = OFlags::empty();
+        flags.set(OFlags::APPEND, matches!(self, Self::Write(None, ..)));
+        open.inspect(|it| fcntl_setfl(it, flags).unwrap());
+        Some(match self {
+            Self::Open(name, flags) => Operation::Open(path(name), flags),
+            Self::Write(offset, length, first) => Operation::Write(Write {
+                file: file()?,
+                metadata: open?.metadata().unwrap(),
+                length,
+                read: Box::new(move |_, bytes| {
+                    bytes.copy_from_slice(&pattern(length, first));
+                    Ok(())
+                }),
+                offset,
+                flags: 0,
+                size_limit: u64::MAX,
+            }),
+            Self::Resize(size) => Operation::Resize(file()?, size),
+            Self::PunchHole(at, length) => {
+                Operation::Allocate(file()?, at..at + length, PUNCH.bits() as i32)
+            }
+            Self::Store(_) => Operation::Map {
+                file: file()?,
+                length: 1,
+                is_writable: true,
+            },
+            Self::Chmod(name, _) => Operation::ChangeMode(path(name)),
+            Self::Mkdir(name) => Operation::Create(path(name), libc::S_IFDIR),
+            Self::Symlink(_, name) => Operation::Create(path(name), libc::S_IFLNK),
+            Self::Link(from, to) => Operation::Link(path(from), path(to)),
+            Self::Unlink(name) => Operation::Unlink(path(name)),
+            Self::Rmdir(name) => Operation::RemoveDirectory(path(name)),
+            Self::Rename(from, to, flags) => Operation::Rename(path(from), path(to), flags),
+        })
+    }
+
+    /// Makes the prepared call.
+    pub(super) fn execute(self, root: &Path, open: &mut Option<File>) -> io::Result<()> {
+        let (path, file) = (|name| root.join(name), || open.as_ref().unwrap());
+        match self {
+            Self::Open(name, flags) => {
+                let flags = OFlags::from_bits_retain(flags as u32) | OFlags::RDWR;
+                *open = Some(rustix::fs::open(path(name), flags, 0o644.into())?.into());
+            }
+            Self::Write(offset, length, first) => {
+                file().write_all_at(&pattern(length, first), offset.unwrap_or(0))?
+            }
+            Self::Resize(size) => file().set_len(size)?,
+            Self::PunchHole(at, length) => fallocate(file(), PUNCH, at, length)?,
+            Self::Store(_) if file().metadata()?.len() == 0 => {}
+            Self::Store(byte) => file().write_all_at(&[byte], 0)?,
+            Self::Chmod(name, mode) => {
+                fs::set_permissions(path(name), PermissionsExt::from_mode(mode))?
+            }
+            Self::Mkdir(name) => fs::create_dir(path(name))?,
+            Self::Symlink(target, name) => symlink(target, path(name))?,
+            Self::Link(from, to) => fs::hard_link(path(from), path(to))?,
+            Self::Unlink(name) => fs::remove_file(path(name))?,
+            Self::Rmdir(name) => fs::remove_dir(path(name))?,
+            Self::Rename(from, to, flags) => renameat_with(
+                CWD,
+                path(from),
+                CWD,
+                path(to),
+                RenameFlags::from_bits_retain(flags),
+            )?,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,257 @@
+//! Compares a job that crashes with a model: a second directory, in which the calls that have not
+//! been rolled back run without an undo log.
+//!
+//! A power failure loses unsynced changes to the log, while all changes to files have reached the
+//! disk. `PROPTEST_CASES` sets the number of jobs.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::iter::empty;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use proptest::collection::vec;
+use proptest::option::weighted;
+use proptest::prelude::*;
+use tempfile::TempDir;
+
+use super::calls::{Call, call};
+use super::log::Log;
+use crate::location::has_name_prefix;
+use crate::{
+    BACKUP_PREFIX, Checkpoint, Error, Files, History, Host as _, Outcome, Request, Result, Root,
+    Snapshot,
+};
+
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    Call(Call),
+    /// This many consecutive writes of one byte. They lead to reserve copies and to slack.
+    Burst(u64),
+    /// A checkpoint that is captured, but never commits.
+    Capture,
+    Commit {
+        trims_log: bool,
+    },
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Crash {
+    /// Number of crash points that are passed.
+    after: Option<u32>,
+    /// Number of changes to the log that are lost, if the power fails.
+    lost: Option<usize>,
+}
+
+/// The events of one execution, the crash that ends it, and the crashes during the rollback.
+type Execution = (Vec<Event>, Crash, Vec<Crash>);
+
+fn execution() -> impl Strategy<Value = Execution> {
+    let event = prop_oneof![
+        80 => call().prop_map(Event::Call),
+        1 => prop_oneof![9 => Just(20), 1 => Just(330)].prop_map(Event::Burst),
+        3 => Just(Event::Capture),
+        5 => any::<bool>().prop_map(|trims_log| Event::Commit { trims_log }),
+    ];
+    let crash = |probability, points| {
+        (weighted(probability, 0..points), weighted(0.4, 0..20_usize))
+            .prop_map(|(after, lost)| Crash { after, lost })
+    };
+    (
+        vec(event, 0..30),
+        crash(0.6, 80_u32),
+        vec(crash(0.99, 40), 0..4),
+    )
+}
+
+/// The mode, size, checksum and first name of each entry.
+type Tree = BTreeMap<PathBuf, (u32, usize, u32, PathBuf)>;
+
+fn tree(root: &Path, shows_backups: bool) -> Tree {
+    let (mut tree, mut inodes, mut pending) = (Tree::new(), BTreeMap::new(), vec![root.to_owned()]);
+    while let Some(path) = pending.pop() {
+        let metadata = path.symlink_metadata().unwrap();
+        let bytes = if metadata.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|it| it.unwrap().path()));
+            pending.retain(|it| shows_backups || !has_name_prefix(it, BACKUP_PREFIX));
+            pending.sort();
+            Vec::new()
+        } else if let Ok(target) = path.read_link() {
+            target.into_os_string().into_encoded_bytes()
+        } else {
+            fs::read(&path).unwrap()
+        };
+        let name = path.strip_prefix(root).unwrap().to_owned();
+        let first = inodes.entry(metadata.ino()).or_insert(name.clone()).clone();
+        tree.insert(
+            name,
+            (metadata.mode(), bytes.len(), crc32fast::hash(&bytes), first),
+        );
+    }
+    tree
+}
+
+/// Returns a new directory in which `calls` have run without an undo log. `None` closes the file.
+fn replay(calls: &[Option<Call>]) -> TempDir {
+    let (directory, mut open) = (super::directory(), None);
+    for call in calls {
+        match call {
+            Some(it) if it.prepare(directory.path(), open.as_ref()).is_none() => {}
+            Some(it) => _ = it.execute(directory.path(), &mut open),
+            None => open = None,
+        }
+    }
+    directory
+}
+
+struct Job {
+    directory: TempDir,
+    log: Log,
+    calls: Vec<Option<Call>>,
+    /// The latest checkpoint, and the number of `calls` before it.
+    checkpoint: (Option<Snapshot>, usize),
+}
+
+impl Job {
+    fn new(size: u64) -> Self {
+        let create = |name, size| {
+            [
+                Call::Open(name, libc::O_CREAT),
+                Call::Write(Some(0), size, 1),
+            ]
+        };
+        let calls = [
+            &[Call::Mkdir("d")][..],
+            &create("a", 30),
+            &create("d/a", size),
+        ]
+        .concat();
+        let calls = Vec::from_iter(calls.into_iter().map(Some).chain([None]));
+        Self {
+            directory: replay(&calls),
+            log: Log::default(),
+            checkpoint: (None, calls.len()),
+            calls,
+        }
+    }
+
+    fn root(&self) -> Root {
+        let log_end = self.log.end;
+        super::root(self.directory.path()).with_history(History { job: 1, log_end })
+    }
+
+    #[track_caller]
+    fn assert_matches_model(&self, shows_backups: bool) {
+        let model = tree(replay(&self.calls).path(), true);
+        assert_eq!(tree(self.directory.path(), shows_backups), model);
+    }
+
+    fn run(&mut self, mut files: Files, events: &[Event]) -> Result<()> {
+        let (files, open) = (&mut files, &mut None);
+        for event in events {
+            match *event {
+                Event::Call(call) => self.call(files, open, call)?,
+                Event::Burst(count) => (0..count)
+                    .try_for_each(|it| self.call(files, open, Call::Write(Some(it), 1, 0xff)))?,
+                Event::Capture => _ = self.capture(files)?,
+                Event::Commit { trims_log } => {
+                    *open = None;
+                    self.commit(files, trims_log)?;
+                }
+            }
+        }
+        self.assert_matches_model(false);
+        Ok(())
+    }
+
+    fn call(&mut self, files: &mut Files, open: &mut Option<File>, call: Call) -> Result<()> {
+        let root = self.directory.path();
+        let Some(operation) = call.prepare(root, open.as_ref()) else {
+            return Ok(());
+        };
+        let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap());
+        let mut request = Request {
+            thread: 1,
+            is_alone: true,
+            host: &mut self.log,
+            execute: &mut || Ok(call.execute(root, open).map_or_else(code, |()| 0)),
+            result: None,
+        };
+        if let (Outcome::Proceed, None) =
+            (files.on_request(&mut request, &operation)?, request.result)
+        {
+            request.complete()?;
+        }
+        self.calls.push(Some(call));
+        self.log.crash_point()
+    }
+
+    fn capture(&mut self, files: &mut Files) -> Result<Snapshot> {
+        files.update_inventory(empty(), Path::new(""), empty(), empty());
+        Ok(files.checkpoint(&mut self.log, empty())?.0)
+    }
+
+    fn commit(&mut self, files: &mut Files, trims_log: bool) -> Result<()> {
+        let snapshot = self.capture(files)?;
+        self.log.sync_log()?;
+        if trims_log {
+            Files::delete_backups(files.take_backups(snapshot.log_position));
+            self.log.records = self.log.records.split_off(&snapshot.log_position);
+        }
+        self.calls.push(None);
+        self.checkpoint = (Some(snapshot), self.calls.len());
+        Ok(())
+    }
+
+    fn roll_back(&mut self) -> Result<Files> {
+        let checkpoint = match &self.checkpoint.0 {
+            Some(snapshot) => Some(Checkpoint {
+                snapshot,
+                open: &[],
+                writable: &[],
+                pages: &mut |_, _| panic!("the rollback has lost a file"),
+            }),
+            None => None,
+        };
+        let files = Files::roll_back(self.root(), &mut self.log, checkpoint, &[])?;
+        self.calls.truncate(self.checkpoint.1);
+        self.assert_matches_model(false);
+        Ok(files)
+    }
+
+    fn crash_in(&mut self, crash: Crash, action: impl FnOnce(&mut Self) -> Result<()>) {
+        self.log.crash_after = crash.after;
+        let result = action(self);
+        assert!(matches!(result, Ok(()) | Err(Error::Host(_))), "{result:?}");
+        self.log.crash_after = None;
+        if let Some(count) = crash.lost {
+            self.log.lose_power(count);
+        }
+    }
+}
+
+/// Runs a job whose file `d/a` initially has `size` bytes.
+fn check(size: u64, executions: &[Execution]) {
+    let mut job = Job::new(size);
+    let mut files = job.roll_back().unwrap();
+    for (events, crash, later_crashes) in executions {
+        job.crash_in(*crash, |job| job.run(files, events));
+        for crash in later_crashes {
+            job.crash_in(*crash, |job| job.roll_back().map(drop));
+        }
+        files = job.roll_back().unwrap();
+    }
+    Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end)).unwrap();
+    job.assert_matches_model(true);
+}
+
+proptest! {
+    #[test]
+    fn files_match_the_model_after_any_crashes(
+        // The old contents of a large file are saved in a backup instead of the log.
+        size in prop_oneof![7 => Just(20), 1 => Just(1_100_000)],
+        executions in vec(execution(), 1..4),
+    ) {
+        check(size, &executions);
+    }
+}
