@@ -171,6 +171,8 @@ impl Files {
                 request.host.sync_log()?;
                 self.new_names
                     .insert(metadata.ino(), (self.log_position, entry.location.clone()));
+                // The inventory must read the link count of the other names again.
+                self.changes.on_dirty(id, 0..0);
                 self.links.insert(metadata.ino(), entry.location);
             } else if metadata.is_file() && metadata.len() == 0 {
                 self.changed

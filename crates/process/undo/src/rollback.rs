@@ -141,17 +141,20 @@ impl Files {
         let mut directories = BTreeSet::new();
         for (position, record) in records.into_iter().rev() {
             // Only the rename of a directory moves backups.
-            if let Change::Renamed { from, .. } = &record.change
-                && directories.contains(from)
+            if let Change::Renamed { from, is_exchange } = &record.change
+                && (directories.contains(from)
+                    || (*is_exchange && directories.contains(&record.file)))
             {
-                self.backups
-                    .iter_mut()
-                    .for_each(|it| it.location.on_rename(from, &record.file));
-                let moved = self
-                    .backups
-                    .iter()
-                    .filter(|it| it.location.path().starts_with(record.file.path()));
-                directories.extend(moved.flat_map(|it| it.location.ancestors()));
+                for Backup { location, .. } in &mut self.backups {
+                    if location.path().starts_with(from.path()) {
+                        location.on_rename(from, &record.file);
+                    } else if *is_exchange {
+                        location.on_rename(&record.file, from);
+                    } else {
+                        continue;
+                    }
+                    directories.extend(location.ancestors());
+                }
             }
             let location = match record.change {
                 Change::Copied { extract, .. } => {

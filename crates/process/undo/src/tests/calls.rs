@@ -37,27 +37,34 @@ pub(super) enum Call {
 pub(super) fn call() -> impl Strategy<Value = Call> {
     // With few names, calls often concern the same file.
     let name = || select(&["a", "a", "b", "b", "c", "d", "d/a", "d/b", "c/a"][..]);
-    let flags = select(&[0, libc::O_CREAT, libc::O_CREAT | libc::O_TRUNC][..]);
-    let rename = select(&[0, 0, 0, libc::RENAME_EXCHANGE, libc::RENAME_NOREPLACE][..]);
-    let write = (prop::option::of(0..40_u64), 1..40_u64, any::<u8>());
-    prop_oneof![
-        5 => (name(), flags).prop_map(|it| Call::Open(it.0, it.1)),
-        6 => write.prop_map(|it| Call::Write(it.0, it.1, it.2)),
-        3 => (0..5_u64).prop_map(|it| Call::Resize(it * 10)),
-        1 => (0..40_u64, 1..20_u64).prop_map(|it| Call::PunchHole(it.0, it.1)),
-        1 => any::<u8>().prop_map(Call::Store),
-        1 => (name(), 0o700..0o777_u32).prop_map(|it| Call::Chmod(it.0, it.1)),
-        1 => name().prop_map(Call::Mkdir),
-        1 => (name(), name()).prop_map(|it| Call::Symlink(it.0, it.1)),
-        2 => (name(), name()).prop_map(|it| Call::Link(it.0, it.1)),
-        3 => name().prop_map(Call::Unlink),
-        1 => name().prop_map(Call::Rmdir),
-        6 => (name(), name(), rename).prop_map(|it| Call::Rename(it.0, it.1, it.2)),
-    ]
+    // `prop_oneof!` would take longer to generate a call than the test takes to check it.
+    let arguments = (0..32, name(), name(), 0..40_u64, 1..40_u64, any::<u8>());
+    arguments.prop_map(|(kind, name, other, offset, length, byte)| match kind {
+        0..2 => Call::Open(name, 0),
+        2..4 => Call::Open(name, libc::O_CREAT),
+        4..6 => Call::Open(name, libc::O_CREAT | libc::O_TRUNC),
+        6..9 => Call::Write(Some(offset), length, byte),
+        9..12 => Call::Write(None, length, byte),
+        12..15 => Call::Resize(offset.next_multiple_of(10)),
+        15 => Call::PunchHole(offset, length),
+        16 => Call::Store(byte),
+        17 => Call::Chmod(name, 0o700 | u32::from(byte)),
+        18 => Call::Mkdir(name),
+        19 => Call::Symlink(name, other),
+        20..22 => Call::Link(name, other),
+        22..25 => Call::Unlink(name),
+        25 => Call::Rmdir(name),
+        26..30 => Call::Rename(name, other, 0),
+        30 => Call::Rename(name, other, libc::RENAME_EXCHANGE),
+        _ => Call::Rename(name, other, libc::RENAME_NOREPLACE),
+    })
 }
 
 fn pattern(length: u64, first: u8) -> Vec<u8> {
-    (0..length).map(|it| first.wrapping_add(it as u8)).collect()
+    let period = Vec::from_iter(first..=u8::MAX);
+    let mut bytes = period.repeat(length as usize / period.len() + 1);
+    bytes.truncate(length as usize);
+    bytes
 }
 
 impl Call {

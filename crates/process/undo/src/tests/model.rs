@@ -47,12 +47,15 @@ struct Crash {
 type Execution = (Vec<Event>, Crash, Vec<Crash>);
 
 fn execution() -> impl Strategy<Value = Execution> {
-    let event = prop_oneof![
-        80 => call().prop_map(Event::Call),
-        1 => prop_oneof![9 => Just(20), 1 => Just(330)].prop_map(Event::Burst),
-        3 => Just(Event::Capture),
-        5 => any::<bool>().prop_map(|trims_log| Event::Commit { trims_log }),
-    ];
+    let event = (0..1000, call()).prop_map(|(kind, call)| match kind {
+        0..900 => Event::Call(call),
+        900..930 => Event::Capture,
+        930..985 => Event::Commit {
+            trims_log: kind > 960,
+        },
+        985..999 => Event::Burst(20),
+        _ => Event::Burst(330),
+    });
     let crash = |probability, points| {
         (weighted(probability, 0..points), weighted(0.4, 0..20_usize))
             .prop_map(|(after, lost)| Crash { after, lost })
@@ -246,10 +249,15 @@ fn check(size: u64, executions: &[Execution]) {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_algorithm: prop::test_runner::RngAlgorithm::XorShift,
+        ..ProptestConfig::default()
+    })]
+
     #[test]
     fn files_match_the_model_after_any_crashes(
         // The old contents of a large file are saved in a backup instead of the log.
-        size in prop_oneof![7 => Just(20), 1 => Just(1_100_000)],
+        size in prop_oneof![15 => Just(20), 1 => Just(1_100_000)],
         executions in vec(execution(), 1..4),
     ) {
         check(size, &executions);

@@ -151,6 +151,9 @@ impl Undo<'_> {
                 return self.cut(record, inode, old).map(|()| true);
             }
             self.files.foreign.insert(inode.id(), record.file.clone());
+        } else if size == old {
+            // After an interrupted rollback, the records of later epochs find the file too short.
+            self.files.foreign.remove(&inode.id());
         }
         Ok(size == old)
     }

@@ -90,12 +90,18 @@ impl Files {
             renamed: BTreeSet::new(),
             remaining: Remaining::new(),
         };
+        // A power failure must not change the records after some of them have been undone.
+        undo.host.sync_log()?;
         let mut last = undo.survey(snapshot.log_position)?;
         let mut end = u64::MAX;
         while let Some((position, bytes)) = undo.host.last_record(snapshot.log_position..end)? {
             let record = decode(&bytes)?;
             if !matches!(record.change, Change::Window(_) | Change::Relocated(_)) {
                 let is_undone = undo.undo(position, &record)?;
+                if let Change::Renamed { .. } = record.change {
+                    // A rename that has not happened could also apply to an older state.
+                    undo.renamed.extend(record.inode);
+                }
                 match record.change {
                     // The older records need this one in order to recognize their file.
                     Change::Spare { .. } => last.push(position),

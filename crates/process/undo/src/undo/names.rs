@@ -76,7 +76,10 @@ impl Undo<'_> {
         let is_reused = record
             .inode
             .is_some_and(|it| id.matches(it, record.created));
-        if self.is_known(id) && !is_reused {
+        // If an exchange has not happened, the name still belongs to the program's other file.
+        let is_exchange =
+            matches!(record.change, Change::Renamed { is_exchange, .. } if is_exchange);
+        if is_exchange || (self.is_known(id) && !is_reused) {
             return Ok(());
         }
         // The program needs the name again. A sticky directory prevents the move.
