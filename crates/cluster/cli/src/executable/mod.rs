@@ -12,6 +12,7 @@ mod stdin;
 
 use std::io::{self, Write};
 
+use plurix::envelope::Format;
 use plurix::{Ptr, Station, Transaction, plain};
 use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
 use plurix_jobs::native::{make_resumable, suspension};
@@ -19,6 +20,7 @@ use plurix_jobs::{
     JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,
     submit_with,
 };
+use serde::{Serialize, de::DeserializeOwned};
 
 use delivery::Delivery;
 use inputs::Inputs;
@@ -36,9 +38,24 @@ struct JobRecord {
     inputs: Ptr<[u8]>,
 }
 
-fn store_inputs(tx: &mut Transaction<'_>, inputs: &Inputs) -> plurix::Result<Ptr<[u8]>> {
-    let json = serde_json::to_vec(inputs).map_err(|error| tx.abort(error))?;
-    tx.alloc_slice_from(&json)
+const INPUTS: Format = Format::new("job description", 1);
+
+fn store_json(
+    tx: &mut Transaction<'_>,
+    format: Format,
+    value: &impl Serialize,
+) -> plurix::Result<Ptr<[u8]>> {
+    let json = serde_json::to_vec(value).map_err(|error| tx.abort(error))?;
+    tx.alloc_slice_from(&format.wrap(&json))
+}
+
+fn load_json<T: DeserializeOwned>(
+    tx: &Transaction<'_>,
+    format: Format,
+    stored: Ptr<[u8]>,
+) -> plurix::Result<T> {
+    let json = format.payload(tx.get(stored)?).map_err(|it| tx.abort(it))?;
+    serde_json::from_slice(json).map_err(|error| tx.abort(error))
 }
 
 /// The [`App`] that submits an executable as a job and monitors it.
@@ -111,8 +128,7 @@ impl App for JobApp {
                 return Ok(None);
             };
             let record = tx.get(record)?;
-            let inputs = serde_json::from_slice::<Inputs>(tx.get(record.inputs)?);
-            let inputs = inputs.map_err(|error| tx.abort(error))?;
+            let inputs: Inputs = load_json(tx, INPUTS, record.inputs)?;
             Ok(Some((record.number, inputs)))
         })?;
         self.number = match existing {
@@ -157,7 +173,7 @@ impl App for JobApp {
                     self.native
                         .iter()
                         .try_for_each(|it| it.on_create(tx, number))?;
-                    let inputs = store_inputs(tx, &self.stored)?;
+                    let inputs = store_json(tx, INPUTS, &self.stored)?;
                     let record = tx.alloc(JobRecord { number, inputs })?;
                     tx.set_root(NAME, record)
                 };
@@ -200,8 +216,10 @@ impl App for JobApp {
         }
         if self.inputs.forget_outputs(&mut self.stored) {
             station.transaction(|tx| {
-                let (record, inputs) =
-                    (tx.root::<JobRecord>(NAME)?, store_inputs(tx, &self.stored)?);
+                let (record, inputs) = (
+                    tx.root::<JobRecord>(NAME)?,
+                    store_json(tx, INPUTS, &self.stored)?,
+                );
                 let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
                 tx.free(old)
             })?;

@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
+use plurix::envelope::Format;
 use plurix::{ErrorKind, Station, Transaction};
 use plurix_jobs::app::AppError;
 use plurix_jobs::native::NativeState;
@@ -22,6 +23,7 @@ use destination::{Destination, History, Position};
 
 /// The heap root of the [`Record`], encoded as JSON.
 const ROOT: &str = "program/delivered";
+const FORMAT: Format = Format::new("delivery record", 1);
 /// Time after which writing yields, so that a slow reader cannot delay a shutdown.
 const WRITE_SLICE: Duration = Duration::from_millis(100);
 /// Files are synced after this time or this many bytes. The latter is below the backlog at which
@@ -48,7 +50,7 @@ impl Record {
         let Some(json) = tx.find_root::<[u8]>(ROOT)? else {
             return Ok(Self::default());
         };
-        serde_json::from_slice(tx.get(json)?).map_err(|error| tx.abort(error))
+        super::load_json(tx, FORMAT, json)
     }
 
     fn store(&self, tx: &mut Transaction<'_>) -> plurix::Result<()> {
@@ -56,8 +58,7 @@ impl Record {
             tx.free(old)?;
             tx.remove_root(ROOT)?;
         }
-        let json = serde_json::to_vec(self).map_err(|error| tx.abort(error))?;
-        let json = tx.alloc_slice_from(&json)?;
+        let json = super::store_json(tx, FORMAT, self)?;
         tx.set_root(ROOT, json)
     }
 }
