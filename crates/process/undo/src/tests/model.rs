@@ -19,8 +19,8 @@ use super::calls::{Call, call};
 use super::log::Log;
 use crate::location::has_name_prefix;
 use crate::{
-    BACKUP_PREFIX, Checkpoint, Error, Files, History, Host as _, Outcome, Request, Result, Root,
-    Snapshot,
+    BACKUP_PREFIX, Checkpoint, Error, Files, History, Host as _, LoadPages, Outcome, Request,
+    Result, Root, Snapshot,
 };
 
 #[derive(Debug, Clone, Copy)]
@@ -207,15 +207,13 @@ impl Job {
     }
 
     fn roll_back(&mut self) -> Result<Files> {
-        let checkpoint = match &self.checkpoint.0 {
-            Some(snapshot) => Some(Checkpoint {
-                snapshot,
-                open: &[],
-                writable: &[],
-                pages: &mut |_, _| panic!("the rollback has lost a file"),
-            }),
-            None => None,
-        };
+        let pages: &mut LoadPages<'_> = &mut |_, _| panic!("the rollback has lost a file");
+        let checkpoint = self.checkpoint.0.as_ref().map(|snapshot| Checkpoint {
+            snapshot,
+            open: &[],
+            writable: &[],
+            pages,
+        });
         let files = Files::roll_back(self.root(), &mut self.log, checkpoint, &[])?;
         self.calls.truncate(self.checkpoint.1);
         self.assert_matches_model(false);
@@ -246,6 +244,39 @@ fn check(size: u64, executions: &[Execution]) {
     }
     Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end)).unwrap();
     job.assert_matches_model(true);
+}
+
+/// Sequences that random jobs rarely contain, with a crash at each point of their rollback.
+#[test]
+fn rare_sequences_are_rolled_back() {
+    let (capture, commit) = (Event::Capture, Event::Commit { trims_log: false });
+    let open = |name| Event::Call(Call::Open(name, 0));
+    let unlink = |name| Event::Call(Call::Unlink(name));
+    let rename = |from, to| Event::Call(Call::Rename(from, to, 0));
+    let exchange = |from, to| Event::Call(Call::Rename(from, to, libc::RENAME_EXCHANGE));
+    let link = Event::Call(Call::Link("b", "a"));
+    let write = Event::Call(Call::Write(Some(20), 20, 0));
+    let cut = Event::Call(Call::Resize(9));
+    let [first, second, third] = [rename("a", "c"), rename("b", "a"), rename("c", "b")];
+    for events in [
+        vec![exchange("a", "b")],
+        vec![rename("a", "b"), exchange("b", "a")],
+        vec![unlink("d/a"), exchange("a", "d"), commit],
+        vec![rename("a", "b"), capture, link, commit, open("a"), cut],
+        vec![open("a"), write, capture, write],
+        vec![open("a"), first, cut, write, second, third, cut, write],
+    ] {
+        for (after, lost) in (0..40).flat_map(|it| [(Some(it), None), (Some(it), Some(9))]) {
+            let kill = Crash {
+                after: None,
+                lost: None,
+            };
+            // Deleting a file reveals whether the rollback took it for that of another process.
+            let deletions = (vec![unlink("a"), unlink("b")], kill, vec![]);
+            let crashes = vec![Crash { after, lost }, kill];
+            check(20, &[(events.clone(), kill, crashes), deletions]);
+        }
+    }
 }
 
 proptest! {

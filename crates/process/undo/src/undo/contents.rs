@@ -29,6 +29,11 @@ impl Undo<'_> {
         let open = |flags| inode.open(flags).context(&action);
         match &record.change {
             Change::Modified { size: old, time } => {
+                let is_later_epoch = |it| self.histories[&it].first_size < position;
+                if size < *old && record.inode.is_some_and(is_later_epoch) {
+                    // An interrupted rollback may have undone the earlier epoch as well.
+                    return Ok(true);
+                }
                 if !self.restore_size(record, inode, *old)? {
                     return Ok(false);
                 }
@@ -151,9 +156,6 @@ impl Undo<'_> {
                 return self.cut(record, inode, old).map(|()| true);
             }
             self.files.foreign.insert(inode.id(), record.file.clone());
-        } else if size == old {
-            // After an interrupted rollback, the records of later epochs find the file too short.
-            self.files.foreign.remove(&inode.id());
         }
         Ok(size == old)
     }

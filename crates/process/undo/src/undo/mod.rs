@@ -34,6 +34,8 @@ struct History {
     handles: BTreeSet<u32>,
     /// The position of the newest record that bounds the size.
     last_bound: u64,
+    /// The position of the oldest record that has the exact size.
+    first_size: u64,
     /// The inode numbers of the file's spares.
     spares: Vec<u64>,
 }
@@ -152,6 +154,11 @@ impl Undo<'_> {
                 history.size_max = history.size_max.max(size);
                 history.is_shared |= record.is_shared;
                 history.handles.extend(record.handle);
+                if let Change::Modified { .. } | Change::Created { is_link: false, .. } =
+                    record.change
+                {
+                    history.first_size = position;
+                }
                 match record.change {
                     Change::Spare { spare, .. } => history.spares.push(spare.inode),
                     Change::Modified { .. } | Change::Extended { .. } => {
