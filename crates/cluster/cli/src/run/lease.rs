@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use plurix::checkpoints::{LEASE_PREFIX, LOCK_FILE};
+use plurix::envelope::{Format, FormatError};
 use plurix::private::{self, is_gone};
 use plurix_jobs::LEASE_VARIABLE;
 use rustix::fs::{OFlags, major, minor};
@@ -45,7 +46,8 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
 /// The start of a lease file whose holder is running its job.
 const ACTIVE: &str = "active";
 /// The offset of a byte in a lease file that is 1 while a scheduler has suspended its holder.
-const SUSPENDED: usize = 32;
+const SUSPENDED: usize = 64;
+const FORMAT: Format = Format::new("lease", 1);
 
 /// The file of the latest lease that this process has acquired.
 static ACQUIRED: Mutex<Option<PathBuf>> = Mutex::new(None);
@@ -202,7 +204,8 @@ pub(crate) fn renew_inherited() -> anyhow::Result<()> {
         while getppid() == parent {
             let (file, text) = (File::options().write(true).open(path), random().to_string());
             // Keep the state, which only the parent knows.
-            let renewed = file.and_then(|it| it.write_all_at(text.as_bytes(), ACTIVE.len() as u64));
+            let offset = FORMAT.wrap(ACTIVE.as_bytes()).len() as u64;
+            let renewed = file.and_then(|it| it.write_all_at(text.as_bytes(), offset));
             if renewed.is_err_and(|it| is_gone(&it)) {
                 abort_run(path.parent().unwrap_or(path));
             }
@@ -274,7 +277,8 @@ fn renew(file: &File, is_active: bool) -> io::Result<()> {
     let state = if is_active { ACTIVE } else { "ending" };
     let text = format!("{state} {:016x}\n", random());
     // Closing a descriptor sends the data to an NFS server, and is free on a local disk.
-    file.try_clone()?.write_all_at(text.as_bytes(), 0)
+    file.try_clone()?
+        .write_all_at(&FORMAT.wrap(text.as_bytes()), 0)
 }
 
 /// What has been observed of a lease of another run. Durations count polls, so that a stalled file
@@ -306,8 +310,13 @@ impl Holder {
         self.waited += POLL_PERIOD;
         let (mut file, mut contents) = (private::open_with(path, OFlags::NONBLOCK)?, Vec::new());
         file.read_to_end(&mut contents)?;
+        let state = match FORMAT.payload(&contents) {
+            // The holder has not written the file yet.
+            Err(FormatError::Damaged(_)) => &[],
+            state => state.map_err(io::Error::other)?,
+        };
         if self.contents.as_ref().is_some_and(|it| *it != contents) {
-            let is_active = contents.starts_with(ACTIVE.as_bytes());
+            let is_active = state.starts_with(ACTIVE.as_bytes());
             self.renewals = if is_active { self.renewals + 1 } else { 0 };
             self.renewed_at = self.waited;
         }
@@ -359,6 +368,14 @@ fn kernel_id() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lease_of_another_version_is_an_error() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, Format::new("lease", 99).wrap(&[])).unwrap();
+        let observed = Holder::default().observe(file.path(), || false);
+        assert!(observed.unwrap_err().downcast::<FormatError>().is_ok());
+    }
 
     #[test]
     fn lease_of_another_host_expires_only_if_unlocked_and_not_renewed() {

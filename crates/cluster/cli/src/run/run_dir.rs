@@ -15,6 +15,7 @@ use crate::output;
 pub(super) const SERVERS_MAX: u32 = 9;
 /// The file that lists the addresses with which the replicated page servers were last started.
 const PEERS_FILE: &str = "peers";
+const PEERS: plurix::envelope::Format = plurix::envelope::Format::new("peer list", 1);
 
 /// The data directory of a run. A temporary directory is removed on drop.
 #[derive(Debug)]
@@ -78,8 +79,10 @@ impl RunDir {
     /// The run would otherwise start over, miss parts of its checkpoint, or never have a leader.
     pub(super) fn check_layout(&self) -> anyhow::Result<()> {
         let is_heap = |server: &u32| self.dir(*server).join("cluster").exists();
-        let recorded = std::fs::read_to_string(self.heap.join(PEERS_FILE)).ok();
-        let recorded = recorded.and_then(|text| text.parse().ok());
+        let bytes = std::fs::read(self.heap.join(PEERS_FILE)).unwrap_or_default();
+        let recorded = (!bytes.is_empty()).then(|| PEERS.payload(&bytes));
+        let recorded = recorded.transpose().map_err(std::io::Error::other)?;
+        let recorded = recorded.and_then(|it| str::from_utf8(it).ok()?.parse().ok());
         let peers = recorded.map_or_else(Vec::new, Address::into_vec);
         let mut entries = std::fs::read_dir(&self.heap)
             .into_iter()
@@ -147,7 +150,7 @@ impl RunDir {
         };
         let path = self.heap.join(PEERS_FILE);
         private::create(&path)
-            .and_then(|mut file| file.write_all(peers.to_string().as_bytes()))
+            .and_then(|mut file| file.write_all(&PEERS.wrap(peers.to_string().as_bytes())))
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
