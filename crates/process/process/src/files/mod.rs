@@ -1,426 +1,41 @@
-//! Keeps files consistent with the checkpoints, by logging how to undo each change before it takes
-//! effect (Wang et al., "Checkpointing and its applications", FTCS 1995).
-//!
-//! The changes themselves happen immediately, so other processes see them as usual. An *epoch* is
-//! the time since the last checkpoint was captured.
-//!
-//! | change | undo information |
-//! |---|---|
-//! | extending a file | its old size, and a bound for its new size |
-//! | appending (`O_APPEND`) | the position and checksum of each write, as others may append too |
-//! | overwriting, truncating | the old bytes, once per epoch |
-//! | deleting, replacing | the file itself, under a hidden name in its directory |
-//! | creating, renaming, `chmod` | the names or the old mode |
+//! Connects a traced process to the [undo log](plurix_undo), and emulates the system calls through
+//! which it could notice that its files were rolled back or re-created.
 
-mod access;
-mod backups;
-mod contents;
-mod durability;
-mod former_paths;
+mod decode;
 mod groups;
-mod inventory;
 mod listings;
-mod location;
 mod lookups;
-mod mapped;
-mod names;
-mod nfs;
-mod rollback;
-mod scratch;
-mod space;
-mod sync;
-mod undo;
+pub(crate) mod stat;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use plurix_undo::{BACKUP_PREFIX, Checkpoint};
+pub(crate) use plurix_undo::{
+    FileId, Files, Location, NamedFile, Operation, Outcome, Request, Root, SharedInventory,
+    Snapshot, Unsynced, is_unlinked,
+};
 
-use crate::error::{Context as _, Result};
-use crate::sys::ptrace::Syscall;
-use crate::tracer::{Events, Host, Tracee};
-use crate::{RangeSet, Replay, sys};
-use backups::{Backup, Extract, Purpose};
-pub(crate) use contents::Write;
-pub use inventory::History;
-use inventory::{Catalog, Marker, Role};
-pub(crate) use inventory::{InodeNumbers, SharedInventory};
+use crate::image::Mapping;
+use crate::procfs::{self, Vma};
+use crate::sys::{Pid, namespaces};
+use crate::{Host, Image, PageSource, Result, memory};
+pub(crate) use decode::decode;
 pub(crate) use listings::SavedListing;
-use location::BACKUP_PREFIX;
-pub use location::Root;
-pub(crate) use location::{FileId, Location, NamedFile, is_unlinked};
-pub use sync::Unsynced;
+pub(crate) use lookups::{check_paths, path_calls};
 
-/// A record of the undo log. The change that it describes may not have happened, so undoing it
-/// checks the file first.
-#[derive(Debug, Serialize, Deserialize)]
-struct Record {
-    file: Location,
-    /// The file's inode number, if it already exists.
-    inode: Option<u64>,
-    /// When the file was created, unless an overlay file system may still copy it up.
-    created: Option<SystemTime>,
-    /// Detects the reuse of an inode on NFS, which reports no creation times.
-    handle: Option<u32>,
-    /// Whether another process is known to extend the file.
-    is_shared: bool,
-    change: Change,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Change {
-    /// An entry with this file type is about to be created, or else a hard link.
-    Creating {
-        kind: Option<u32>,
-    },
-    /// Follows `Creating`, and identifies the entry. `is_link` is set if the file has other names.
-    Created {
-        kind: u32,
-        size: u64,
-        is_link: bool,
-    },
-    /// A file that was created in the same epoch has been deleted.
-    Deleted,
-    /// The file is moved here from `from`. A backup may be linked instead.
-    Renamed {
-        from: Location,
-        is_exchange: bool,
-    },
-    /// The first change to the contents in an epoch.
-    Modified {
-        size: u64,
-        time: SystemTime,
-    },
-    /// The file grows from `from` to at most `to` bytes.
-    Extended {
-        from: u64,
-        to: u64,
-        /// Set if `to` has slack: a later modification time, in seconds, is not the program's.
-        deadline: Option<i64>,
-    },
-    /// Bytes that start with `head` are appended, at `offset` unless another process is faster.
-    Appended {
-        offset: u64,
-        length: u64,
-        head: Bytes,
-        crc: u32,
-    },
-    Truncated {
-        from: u64,
-        to: u64,
-    },
-    Overwritten {
-        offset: u64,
-        bytes: Bytes,
-        purpose: Purpose,
-    },
-    /// The backup that the record names is about to be written.
-    Copying,
-    /// The old bytes are in a backup, because they are large.
-    Copied {
-        extract: Extract,
-        purpose: Purpose,
-    },
-    Mode(u32),
-    /// The file is about to be moved into [scratch] space, and `backup` is its copy.
-    Spare {
-        backup: Location,
-        spare: FileId,
-    },
-    /// The file is deleted, although no backup could be made.
-    Lost {
-        mode: u32,
-    },
-    Window(durability::Window),
-    /// The backups of the earlier records are deleted for lack of [space].
-    Forfeited,
-    Relocated(inventory::Relocation),
-}
-
-/// A system call of the program that has not taken effect yet.
-pub(crate) struct Request<'a> {
-    pub(crate) tracee: Tracee,
-    pub(crate) call: Syscall,
-    /// Whether the program has no other threads and no child processes.
-    pub(crate) is_alone: bool,
-    pub(crate) events: &'a mut Events,
-    pub(crate) host: &'a mut dyn Host,
-    /// The result of the call, once the kernel has executed it.
-    pub(crate) result: Option<i64>,
-}
-
-impl Request<'_> {
-    /// Lets the kernel execute the call, and returns its result.
-    fn complete(&mut self) -> Result<i64> {
-        Ok(*self
-            .result
-            .insert(self.events.complete_syscall(self.tracee.tid)?))
-    }
-}
-
-/// What happens to a system call that the companion has handled.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Outcome {
-    /// The kernel executes the call, unless it already has.
-    Proceed,
-    /// The call is skipped, and has this result.
-    Return(i64),
-    /// The thread makes the call again after a short pause.
-    Retry,
-}
-
-/// What the undo log of the current epoch records about one regular file.
-#[derive(Debug)]
-struct Changed {
-    location: Location,
-    /// Whether the program has created the file in this epoch.
-    is_new: bool,
-    /// A rollback cuts the file at this size or less, so only earlier bytes must be saved.
-    floor: u64,
-    /// The size up to which the log attributes the file's growth to the program.
-    claimed: u64,
-    /// Number of times that `claimed` was raised.
-    claims: u32,
-    /// The part of `claimed` that the program has used.
-    end: u64,
-    /// Whether `claimed` was raised further than necessary.
-    has_slack: bool,
-    /// The bytes whose old contents are in the log.
-    saved: RangeSet,
-    /// The bytes that have a [reserve](durability) copy.
-    reserved: RangeSet,
-    /// Number of overwrites in each block that has no reserve copy.
-    overwrites: BTreeMap<u64, u32>,
-}
-
-/// The part of a checkpoint that describes the program's changes to files.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Snapshot {
-    pub(crate) log_position: u64,
-    hidden: BTreeMap<u64, Location>,
-    has_protected_mapping: bool,
-    replays: Vec<(Location, Replay)>,
-    foreign: Vec<Location>,
-    anchors: Vec<Location>,
-    retained_directories: BTreeSet<Location>,
-    /// The current and the former paths of the job's directory.
-    paths: BTreeSet<OsString>,
-    catalog: Catalog,
-    marker: Marker,
-}
-
-/// The program's changes to files.
-#[derive(Debug)]
-pub struct Files {
-    root: Root,
-    /// The path of `root` that the [`Host`] knows.
-    root_path: Option<PathBuf>,
-    /// The [former paths](former_paths) of `root`.
-    former_paths: Vec<PathBuf>,
-    /// The files that were in `TMPDIR` at the job's start, and were missing at the restore.
-    lost: inventory::Names,
-    /// The [anchor](scratch) of each inode that also has a name in scratch space.
-    anchors: BTreeMap<u64, Location>,
-    last_write: Instant,
-    /// When the oldest unreleased slack was claimed.
-    slack_since: Option<Instant>,
-    /// The position that follows the last record.
-    log_position: u64,
-    /// The position at which this execution of the program has started.
-    first_position: u64,
-    /// Whether the log has records that must be durable before the next change.
-    needs_flush: bool,
-    /// The durations of the last two syncs of the log.
-    sync_times: [Duration; 2],
-    /// The end and the times of the current [window](durability::Window).
-    window: Option<(Instant, Range<i64>)>,
-    /// The log position and the new name of each inode whose rename or link may not be durable.
-    new_names: BTreeMap<u64, (u64, Location)>,
-    /// Files that other processes have extended while the program was writing them.
-    shared: BTreeSet<FileId>,
-    /// The inodes of deleted files that are in use, and have a hidden name.
-    hidden: BTreeMap<u64, Location>,
-    /// Whether `mprotect` could make a mapping of a file writable.
-    has_protected_mapping: bool,
-    /// Caches [`nfs::is_remote`] for each device.
-    remote_devices: BTreeMap<u64, bool>,
-    space: space::Space,
-    changed: BTreeMap<FileId, Changed>,
-    /// Files and directories to sync for the next checkpoint, in addition to those in `changed`.
-    unsynced: BTreeSet<Location>,
-    backups: Vec<Backup>,
-    /// The latest hard link that the program has made to each inode.
-    links: BTreeMap<u64, Location>,
-    /// For each file whose appended bytes the rollback could not remove, a filter that drops them.
-    replays: BTreeMap<FileId, (Location, Replay)>,
-    /// Files in which the rollback has found data of other processes.
-    foreign: BTreeMap<FileId, Location>,
-    /// Directories that the rollback could not remove, because other processes use them.
-    retained_directories: BTreeSet<Location>,
-    pub(crate) inventory: SharedInventory,
-    pub(crate) numbers: InodeNumbers,
-    changes: inventory::Changes,
-    places: inventory::Places,
-    marker: Marker,
-    /// When `marker` was last written.
-    marked_at: Option<Instant>,
-    /// The index of each unnamed file, and the bytes written since the last checkpoint.
-    unnamed: BTreeMap<FileId, (usize, RangeSet)>,
-    /// The inodes that the program has mapped shared from a writable descriptor.
-    mapped: BTreeSet<u64>,
+/// The state of the program's file system calls, apart from the undo log.
+#[derive(Debug, Default)]
+pub(crate) struct FileCalls {
     pub(crate) listings: listings::Listings,
     pub(crate) uses_direct_io: bool,
     has_warned_unlogged: bool,
     has_warned_of_group: bool,
 }
 
-impl Files {
-    fn new(root: Root) -> Self {
-        Self {
-            root_path: root.path(),
-            former_paths: Vec::new(),
-            lost: Default::default(),
-            anchors: BTreeMap::new(),
-            last_write: Instant::now(),
-            slack_since: None,
-            inventory: SharedInventory::new(root.clone()),
-            root,
-            log_position: 0,
-            first_position: 0,
-            needs_flush: false,
-            sync_times: Default::default(),
-            window: None,
-            new_names: BTreeMap::new(),
-            shared: BTreeSet::new(),
-            hidden: BTreeMap::new(),
-            has_protected_mapping: false,
-            remote_devices: BTreeMap::new(),
-            space: space::Space::default(),
-            changed: BTreeMap::new(),
-            unsynced: BTreeSet::new(),
-            backups: Vec::new(),
-            links: BTreeMap::new(),
-            replays: BTreeMap::new(),
-            foreign: BTreeMap::new(),
-            retained_directories: BTreeSet::new(),
-            numbers: InodeNumbers::default(),
-            changes: Default::default(),
-            places: Default::default(),
-            marker: Marker::default(),
-            marked_at: None,
-            unnamed: BTreeMap::new(),
-            mapped: BTreeSet::new(),
-            listings: Default::default(),
-            uses_direct_io: false,
-            has_warned_unlogged: false,
-            has_warned_of_group: false,
-        }
-    }
-
-    /// Returns the directory in which the job was started.
-    #[must_use]
-    pub fn root(&self) -> &Root {
-        &self.root
-    }
-
-    /// Appends a record about the file `id` at `file` to the undo log.
-    fn log(
-        &mut self,
-        host: &mut dyn Host,
-        file: &Location,
-        id: Option<FileId>,
-        change: Change,
-    ) -> Result<u64> {
-        let changed = id.and_then(|it| self.changed.get(&it));
-        let is_shared = id.is_some_and(|it| self.shared.contains(&it));
-        let is_lazy = match &change {
-            Change::Created { .. }
-            | Change::Deleted
-            | Change::Extended { .. }
-            | Change::Appended { .. } => true,
-            Change::Mode(_) => changed.is_some_and(|it| it.is_new),
-            Change::Overwritten { offset, bytes, .. } => changed.is_some_and(|it| {
-                let range = *offset..offset + bytes.len() as u64;
-                it.is_new || it.reserved.within(range.clone()).eq([range])
-            }),
-            _ => false,
-        };
-        self.needs_flush |= is_shared || !is_lazy;
-        let is_copied_up =
-            changed.is_some() || !matches!(change, Change::Renamed { .. } | Change::Mode(_));
-        let needs_handle = id.is_some_and(|it| it.created.is_none())
-            && matches!(change, Change::Created { .. } | Change::Modified { .. });
-        let inode = needs_handle.then(|| access::Inode::at(&self.root.resolve(file)).ok()?);
-        let record = Record {
-            handle: inode
-                .flatten()
-                .and_then(|it| sys::handle_checksum(&it.handle)),
-            file: file.clone(),
-            inode: id.map(|it| it.inode),
-            created: id.filter(|_| is_copied_up).and_then(|it| it.created),
-            is_shared,
-            change,
-        };
-        let bytes = postcard::to_allocvec(&record).map_err(io::Error::other);
-        let position = host.log(&bytes.context("encode an undo record")?)?;
-        self.log_position = position + 1;
-        // Scratch files are restored from the checkpoint, unless they are logs that others share.
-        let is_append = matches!(record.change, Change::Appended { .. });
-        if id.is_some() && (is_append || !self.places.is_temporary(file)) {
-            self.advance_marker(host)?;
-        }
-        match record.change {
-            Change::Created { .. } => self.changes.on_changed(file, Role::Created),
-            Change::Modified { .. } | Change::Mode(_) => {
-                self.changes.on_changed(file, Role::Changed)
-            }
-            _ => {}
-        }
-        Ok(position)
-    }
-
-    /// Returns an unused name for a backup in the directory of `file`.
-    fn backup_name(file: &Location) -> Location {
-        file.sibling(&format!("{BACKUP_PREFIX}{:016x}", random()))
-    }
-
-    /// Returns a remaining name of a file that was opened under a name which has been deleted.
-    pub(crate) fn other_name(&self, inode: u64) -> Option<&Location> {
-        let is_current = |it: &&Location| {
-            fs::symlink_metadata(self.root.resolve(it)).is_ok_and(|it| it.ino() == inode)
-        };
-        self.links
-            .get(&inode)
-            .filter(|it| !it.is_backup())
-            .filter(is_current)
-    }
-
-    /// Returns whether a file has a name other than those of backups.
-    pub(crate) fn has_name(&self, metadata: &fs::Metadata) -> bool {
-        let id = Some(FileId::of(metadata));
-        metadata.nlink() > self.backups.iter().filter(|it| it.id == id).count() as u64
-    }
-
-    fn backup_of(&self, id: FileId) -> Option<&Location> {
-        let backup = self.backups.iter().rfind(|it| it.id == Some(id));
-        backup.map(|it| &it.location)
-    }
-
-    pub(crate) fn is_mapped_for_writing(&self, inode: u64) -> bool {
-        self.mapped.contains(&inode)
-    }
-
-    pub(crate) fn on_mapped_for_writing(&mut self, inode: u64) {
-        self.mapped.insert(inode);
-    }
-
+impl FileCalls {
     /// Warns once that some changes bypass the log. `reason` is phrased to follow "the program".
     pub(crate) fn warn_unlogged(&mut self, host: &mut dyn Host, reason: &str) {
         if !std::mem::replace(&mut self.has_warned_unlogged, true) {
@@ -430,129 +45,83 @@ impl Files {
             ));
         }
     }
-
-    /// Returns the index under which the contents of an unnamed file are stored.
-    pub(crate) fn unnamed_index(&mut self, id: FileId) -> usize {
-        let used: BTreeSet<_> = self.unnamed.values().map(|it| it.0).collect();
-        let free = (0..used.len())
-            .find(|it| !used.contains(it))
-            .unwrap_or(used.len());
-        self.unnamed
-            .entry(id)
-            .or_insert((free, (0..u64::MAX).into()))
-            .0
-    }
-
-    /// Returns the `open` unnamed files with the bytes that have changed since the last call, and
-    /// forgets all others.
-    pub(crate) fn take_unnamed(
-        &mut self,
-        open: Vec<(usize, File)>,
-        is_mapped: impl Fn(usize) -> bool,
-    ) -> Vec<(usize, File, RangeSet)> {
-        self.unnamed
-            .retain(|_, (index, _)| open.iter().any(|it| it.0 == *index));
-        let mut written: BTreeMap<_, _> = self
-            .unnamed
-            .values_mut()
-            .map(|(index, written)| {
-                // Stores to a mapping are not observed, so assume that they change everything.
-                let next = if is_mapped(*index) { 0..u64::MAX } else { 0..0 };
-                (*index, std::mem::replace(written, next.into()))
-            })
-            .collect();
-        let with_changes =
-            |(index, file)| (index, file, written.remove(&index).unwrap_or_default());
-        open.into_iter().map(with_changes).collect()
-    }
-
-    /// Starts a new epoch while the program is paused. It has the `mapped` files mapped for
-    /// writing.
-    pub(crate) fn checkpoint<'a>(
-        &mut self,
-        host: &mut dyn Host,
-        mapped: impl Iterator<Item = &'a Location>,
-    ) -> Result<(Snapshot, Unsynced)> {
-        self.complete_marker(host)?;
-        self.end_epoch();
-        let paths = self.former_paths.iter().cloned().chain(self.root.path());
-        let snapshot = Snapshot {
-            paths: paths.map(Into::into).collect(),
-            log_position: self.log_position,
-            hidden: self.hidden.clone(),
-            anchors: self.anchors.values().cloned().collect(),
-            has_protected_mapping: self.has_protected_mapping,
-            replays: self.replays.values().cloned().collect(),
-            foreign: self.foreign.values().cloned().collect(),
-            retained_directories: self.retained_directories.clone(),
-            catalog: self.inventory.lock().capture(host),
-            marker: self.marker,
-        };
-        self.window = None;
-        self.space.on_checkpoint();
-        self.save_mapped(host, mapped)?;
-        self.publish_root(host)?;
-        Ok((snapshot, self.take_unsynced()))
-    }
-
-    fn end_epoch(&mut self) {
-        self.anchors.retain(|_, it| !it.is_backup());
-        let changed = std::mem::take(&mut self.changed).into_values();
-        self.unsynced
-            .extend(changed.map(|it| it.location).filter(|it| !it.is_backup()));
-    }
-
-    fn take_unsynced(&mut self) -> Unsynced {
-        let locations = std::mem::take(&mut self.unsynced);
-        Unsynced::new(locations.iter().map(|it| self.root.resolve(it)))
-    }
-
-    /// Reports the new path of the job's directory to `host` if the directory has moved.
-    fn publish_root(&mut self, host: &mut dyn Host) -> Result<()> {
-        match self
-            .root
-            .path()
-            .filter(|it| Some(it) != self.root_path.as_ref())
-        {
-            Some(path) => host.set_directory(self.root_path.insert(path)),
-            None => Ok(()),
-        }
-    }
-
-    /// Writes the last appended bytes of a program that has ended.
-    pub fn finish(&mut self, host: &mut dyn Host) -> Result<Unsynced> {
-        for (location, mut replay) in std::mem::take(&mut self.replays).into_values() {
-            let mut rest = Vec::new();
-            if replay.finish(&mut rest).is_err() || replay.take_difference() {
-                self.warn_different_appends(host, &location);
-            }
-            let file = File::options()
-                .append(true)
-                .open(self.root.resolve(&location));
-            if !rest.is_empty() {
-                let written = file.and_then(|mut it| it.write_all(&rest));
-                written.context(format_args!("append to {}", self.root.describe(&location)))?;
-            }
-        }
-        (self.former_paths.iter()).for_each(|it| former_paths::remove_link(it));
-        let changes = std::mem::take(&mut self.changes);
-        self.inventory.lock().report_remaining(host, changes);
-        self.end_epoch();
-        self.publish_root(host)?;
-        Ok(self.take_unsynced())
-    }
-
-    fn warn_different_appends(&self, host: &mut dyn Host, file: &Location) {
-        host.warn(format!(
-            "after the rollback, the program appended different data to {} than before; the \
-             earlier data remains, because other processes also write to the file",
-            self.root.describe(file)
-        ));
-    }
 }
 
-/// Returns a random number that is not suitable for secrets.
-fn random() -> u64 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(())
+/// Calls [`Files::roll_back`] for the process in `checkpoint`, or for the start of the job.
+pub fn roll_back_files(
+    root: Root,
+    host: &mut dyn Host,
+    checkpoint: Option<(&Image, &mut dyn PageSource)>,
+    environment: &[OsString],
+) -> Result<Files> {
+    let root = root.with_graft(namespaces::graft);
+    let Some((image, source)) = checkpoint else {
+        return Ok(Files::roll_back(root, host, None, environment)?);
+    };
+    let checkpoint = Checkpoint {
+        snapshot: image.files(),
+        open: &Vec::from_iter(image.open_files()),
+        writable: &Vec::from_iter(image.writable_files()),
+        pages: &mut |pages, write| {
+            Ok(memory::load(source, pages, |range, bytes| {
+                write(range, bytes);
+                Ok(())
+            })?)
+        },
+    };
+    let files = Files::roll_back(root, host, Some(checkpoint), environment)?;
+    if image.has_locks() {
+        let text = "the program's file locks were released by the failure, so other processes \
+                    may have held them since";
+        host.warn(text.to_owned());
+    }
+    Ok(files)
+}
+
+/// Returns whether `mprotect` can make a mapping of a file writable.
+fn is_protected(files: &Files, vma: &Vma) -> bool {
+    vma.is_shared
+        && vma.protection & libc::PROT_WRITE == 0
+        && files.is_mapped_for_writing(vma.inode)
+}
+
+/// Saves the files whose mappings in `range` are about to become writable.
+pub(crate) fn before_unprotect(
+    files: &mut Files,
+    host: &mut dyn Host,
+    pid: Pid,
+    range: Range<u64>,
+) -> Result<()> {
+    if !files.has_protected_mapping {
+        return Ok(());
+    }
+    for vma in procfs::maps(pid)? {
+        if vma.range.start < range.end && range.start < vma.range.end && is_protected(files, &vma) {
+            files.before_unprotect(host, vma.inode, &vma.name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Notes the protected mappings and the deleted files of the paused process `pid`, which has the
+/// `unnamed` files open.
+pub(crate) fn inspect(files: &mut Files, pid: Pid, unnamed: &[(usize, File)]) -> Result<()> {
+    let maps = procfs::maps(pid)?;
+    files.has_protected_mapping = maps.iter().any(|it| is_protected(files, it));
+    let open = unnamed.iter().filter_map(|(_, it)| {
+        let path = fs::read_link(procfs::path_of(it)).ok()?;
+        Some((it.metadata().ok()?.ino(), path))
+    });
+    files.note_deleted(open.chain(maps.into_iter().map(|it| (it.inode, it.name))));
+    Ok(())
+}
+
+/// Updates the inventory while process `pid`, which has `mappings`, is paused.
+pub(crate) fn update_inventory(files: &mut Files, pid: Pid, mappings: &[Mapping]) {
+    files.update_inventory(
+        procfs::descriptors(pid),
+        format!("/proc/{pid}/cwd").as_ref(),
+        mappings.iter().filter_map(Mapping::named_file),
+        mappings.iter().filter_map(Mapping::writable_file),
+    );
 }

@@ -1,0 +1,470 @@
+//! Logs the changes to the contents of regular files.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Seek as _, SeekFrom, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use bytes::Bytes;
+use libc::*;
+use rustix::fs::{OFlags, fcntl_getfl};
+
+use super::durability::MARGIN_SECONDS;
+use super::{
+    Change, Changed, FileId, Files, Location, Outcome, Purpose, Request, is_unlinked, nfs, space,
+};
+use crate::Host;
+use crate::error::{Context as _, Result};
+use crate::{RangeSet, procfs};
+
+/// A write is emulated in parts of this size.
+const PART_BYTES: u64 = 16 << 20;
+/// A larger write is not worth copying in order to save one stop of the program.
+const EMULATED_BYTES_MAX: u64 = 64 << 10;
+/// A block of this size gets a [reserve](super::durability) copy after this many overwrites, whose
+/// syncs have cost about as much as the copy.
+const RESERVE_BYTES: u64 = 4 << 20;
+const RESERVE_AFTER: u32 = 16;
+/// After this many extensions in an epoch, a write that follows another within `SLACK_GAP` claims
+/// more than it needs. The program may use this *slack* for `SLACK_PERIOD`.
+const EXACT_CLAIMS: u32 = 256;
+const SLACK_GAP: Duration = Duration::from_millis(1);
+const SLACK_PERIOD: Duration = Duration::from_millis(100);
+/// Number of bytes by which an append is searched for.
+const HEAD_BYTES: usize = 32;
+
+type ReadBytes<'a> = dyn Fn(u64, &mut [u8]) -> io::Result<()> + 'a;
+
+/// A write whose bytes are fetched only if they are needed.
+pub struct Write<'a> {
+    /// Shares the offset and the status flags of the program's descriptor.
+    pub file: File,
+    /// The current metadata of `file`.
+    pub metadata: Metadata,
+    /// Number of bytes.
+    pub length: u64,
+    /// Fills a buffer with the bytes from the given index on.
+    pub read: Box<ReadBytes<'a>>,
+    /// The explicit file offset, if there is one.
+    pub offset: Option<u64>,
+    /// The flags of `pwritev2`.
+    pub flags: c_int,
+    /// The program's `RLIMIT_FSIZE`, in bytes.
+    pub size_limit: u64,
+}
+
+impl Write<'_> {
+    /// Passes the bytes to `write`, which returns how many it has accepted or the error for the
+    /// program.
+    pub fn emulate(
+        &self,
+        mut write: impl FnMut(&[u8]) -> Result<io::Result<usize>>,
+    ) -> Result<Outcome> {
+        let mut done = 0;
+        while done < self.length {
+            let mut part = vec![0; PART_BYTES.min(self.length - done) as usize];
+            let read = (self.read)(done, &mut part);
+            match read.map_or_else(|error| Ok(Err(error)), |()| write(&part))? {
+                Ok(count) if count == part.len() => done += count as u64,
+                Ok(count) => return Ok(Outcome::Return(done as i64 + count as i64)),
+                Err(_) if done > 0 => break,
+                Err(error) => {
+                    return Ok(Outcome::Return(-i64::from(
+                        error.raw_os_error().unwrap_or(EIO),
+                    )));
+                }
+            }
+        }
+        Ok(Outcome::Return(done as i64))
+    }
+}
+
+/// A regular file that the program is about to change.
+#[derive(Debug)]
+pub(super) struct Target<'a> {
+    /// A link in `/proc` to an open descriptor of the file.
+    pub(super) link: PathBuf,
+    pub(super) metadata: &'a Metadata,
+    pub(super) id: FileId,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn new(file: &File, metadata: &'a Metadata) -> Option<Self> {
+        metadata.is_file().then(|| Self {
+            link: procfs::path_of(file),
+            metadata,
+            id: FileId::of(metadata),
+        })
+    }
+}
+
+impl Files {
+    /// Logs a write, and performs it if its position could change before the program does.
+    /// Withdraws a write that backups may have cut short, or whose disk `is_releasing` space.
+    pub(super) fn on_write(
+        &mut self,
+        request: &mut Request<'_>,
+        write: &Write<'_>,
+        is_releasing: bool,
+    ) -> Result<Outcome> {
+        const ACTION: &str = "inspect a file of the program";
+        let (mut file, length) = (&write.file, write.length);
+        let Some(target) = Target::new(file, &write.metadata) else {
+            return Ok(Outcome::Proceed);
+        };
+        let mut flags = fcntl_getfl(file).context(ACTION)?;
+        if write.flags & RWF_NOAPPEND != 0 {
+            flags.remove(OFlags::APPEND);
+        }
+        if flags & OFlags::RWMODE == OFlags::RDONLY || length == 0 {
+            return Ok(Outcome::Proceed);
+        }
+        let is_append = write.flags & RWF_APPEND != 0 || flags.contains(OFlags::APPEND);
+        let position = file.stream_position().unwrap_or(0);
+        let offset = if is_append {
+            write.metadata.len()
+        } else {
+            write.offset.unwrap_or(position)
+        };
+        let end = offset.saturating_add(length);
+        // This process has neither the alignment for direct I/O nor the program's size limit.
+        let can_emulate = !flags.contains(OFlags::DIRECT) && end <= write.size_limit;
+        let is_logged_append = flags.contains(OFlags::APPEND) && can_emulate;
+        if !is_logged_append {
+            self.before_write(request.host, &target, offset..end)?;
+            self.changes.on_written(target.id, offset..end);
+        }
+        let mut devices = self
+            .backups
+            .iter()
+            .rev()
+            .filter_map(|it| Some(it.id?.device));
+        let is_watched = (is_releasing
+            || (self.can_reclaim() && devices.any(|it| it == target.id.device)))
+            && end <= write.size_limit
+            && !self.replays.contains_key(&target.id);
+        // Another thread could move the file offset before this one continues.
+        let is_racy = !request.is_alone && write.offset.is_none();
+        let outcome = if is_logged_append {
+            write.emulate(|bytes| self.append(request, file, bytes))?
+        } else if !is_racy && !is_watched {
+            Outcome::Proceed
+        } else if length <= EMULATED_BYTES_MAX && can_emulate && write.flags == 0 {
+            write.emulate(|bytes| {
+                Ok(match write.offset {
+                    Some(offset) => file.write_at(bytes, offset),
+                    None => file.write(bytes),
+                })
+            })?
+        } else {
+            request.complete().map(|_| Outcome::Proceed)?
+        };
+        let result = match outcome {
+            Outcome::Return(result) => result,
+            _ => request.result.unwrap_or(0),
+        };
+        match is_watched.then(|| self.check_write(write, result)) {
+            None | Some(Ok(())) => return Ok(outcome),
+            Some(Err(error)) if space::is_full(&error) => {}
+            Some(Err(error)) => {
+                return Ok(Outcome::Return(-i64::from(
+                    error.raw_os_error().unwrap_or(EIO),
+                )));
+            }
+        }
+        if is_append && result > 0 {
+            if file.metadata().context(ACTION)?.len() > offset + result as u64 {
+                // Another process has appended as well.
+                return Ok(outcome);
+            }
+            file.set_len(offset).context(ACTION)?;
+        }
+        file.seek(SeekFrom::Start(position)).context(ACTION)?;
+        Ok(Outcome::Retry)
+    }
+
+    /// Fails if a write with `result` has run out of space, or if a file server rejects it.
+    fn check_write(&mut self, write: &Write<'_>, result: i64) -> io::Result<()> {
+        // A write is also short if a part of its buffer is inaccessible.
+        let length = write.length as i64;
+        let read = || write.emulate(|it| Ok(Ok(it.len())));
+        let is_cut = (0..length).contains(&result)
+            && matches!(read(), Ok(Outcome::Return(it)) if it == length);
+        if space::is_full_result(result) || is_cut {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let remote = self.remote_devices.entry(write.metadata.dev());
+        match remote.or_insert_with(|| nfs::is_remote(&write.file)) {
+            // Closing the duplicated descriptor would flush the write too, but drop the error.
+            true => write.file.sync_data(),
+            false => Ok(()),
+        }
+    }
+
+    /// Appends `bytes`, except for those that the file still has from before a rollback.
+    fn append(
+        &mut self,
+        request: &mut Request<'_>,
+        mut file: &File,
+        bytes: &[u8],
+    ) -> Result<io::Result<usize>> {
+        let metadata = file.metadata().context("inspect a file of the program")?;
+        let (id, offset, mut filtered) = (FileId::of(&metadata), metadata.len(), Vec::new());
+        let mut new = bytes;
+        if let Some((location, mut replay)) = self.replays.remove(&id) {
+            let is_usable = replay
+                .filter(bytes, request.is_alone, &mut filtered)
+                .is_ok();
+            if !is_usable || replay.take_difference() {
+                self.warn_different_appends(request.host, &location);
+            }
+            new = if is_usable { &filtered } else { bytes };
+            if is_usable && !replay.is_idle() {
+                self.replays.insert(id, (location, replay));
+            }
+        }
+        let length = new.len() as u64;
+        if let Some(target) = Target::new(file, &metadata).filter(|_| length > 0)
+            && let Some(changed) = self.touch(request.host, &target, offset..offset + length)?
+        {
+            changed.end = offset + length;
+            // The record identifies these bytes, so they must be restored if they are overwritten.
+            (changed.floor, changed.claimed) = (offset + length, offset + length);
+            let (location, crc) = (changed.location.clone(), crc32fast::hash(new));
+            let head = Bytes::copy_from_slice(&new[..new.len().min(HEAD_BYTES)]);
+            let change = Change::Appended {
+                offset,
+                length,
+                head,
+                crc,
+            };
+            self.log(request.host, &location, Some(id), change)?;
+            self.forget_saved(id, offset);
+            self.changes.on_appended(id, offset + length);
+            self.flush(request.host)?;
+        }
+        Ok(match new.len() == bytes.len() {
+            true => file.write(new),
+            false => file.write_all(new).map(|()| bytes.len()),
+        })
+    }
+
+    /// Makes the bytes from `offset` on be saved again before they change.
+    fn forget_saved(&mut self, id: FileId, offset: u64) {
+        if let Some(changed) = self.changed.get_mut(&id) {
+            changed.saved.remove(offset..u64::MAX);
+        }
+    }
+
+    /// Records that the bytes in `range` are about to change. Returns the state of the file, unless
+    /// it has no name.
+    fn touch(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        range: Range<u64>,
+    ) -> Result<Option<&mut Changed>> {
+        let (id, size) = (target.id, target.metadata.len());
+        if let Some((_, written)) = self.unnamed.get_mut(&id) {
+            // A write beyond the end also changes the bytes in between.
+            written.insert(range.start.min(size)..range.end);
+        }
+        if target.metadata.nlink() == 0 {
+            return Ok(None);
+        }
+        self.changes.on_dirty(id, range.start.min(size)..range.end);
+        self.sync_name(Some(id))?;
+        self.renew_window(host, target.metadata)?;
+        let is_overgrown = self
+            .changed
+            .get(&id)
+            .is_some_and(|it| it.has_slack && size > it.end);
+        self.release_slack(host, is_overgrown)?;
+        if self.changed.get(&id).is_some_and(|it| size > it.claimed) {
+            self.shared.insert(id);
+        }
+        if !self.changed.contains_key(&id) {
+            let path = fs::read_link(&target.link).context("find a file of the program")?;
+            let location = match is_unlinked(&path) {
+                _ if path.starts_with("/proc") || path.starts_with("/sys") => None,
+                true => self.other_name(id.inode).or(self.backup_of(id)).cloned(),
+                false => Some(self.root.locate(&path)),
+            };
+            let Some(location) = self.anchor(id).cloned().or(location) else {
+                return Ok(None);
+            };
+            let time = target
+                .metadata
+                .modified()
+                .context("inspect a file of the program")?;
+            self.log(host, &location, Some(id), Change::Modified { size, time })?;
+            self.changed.insert(id, Changed::new(location, size, false));
+        }
+        Ok(self.changed.get_mut(&id))
+    }
+
+    /// Returns the time until [`release_slack`](Self::release_slack) is due.
+    pub fn slack_delay(&self) -> Option<Duration> {
+        Some(SLACK_PERIOD.saturating_sub(self.slack_since?.elapsed()))
+    }
+
+    /// Logs the exact sizes of the files with slack, if that is due or `is_forced`. Until then, a
+    /// rollback may take another process's append for the program's data.
+    pub fn release_slack(&mut self, host: &mut dyn Host, is_forced: bool) -> Result<()> {
+        if self
+            .slack_delay()
+            .is_some_and(|it| is_forced || it.is_zero())
+        {
+            self.slack_since = None;
+            let files = self.changed.iter_mut().filter(|it| it.1.has_slack);
+            let records = Vec::from_iter(files.map(|(id, it)| {
+                (it.claimed, it.has_slack) = (it.end, false);
+                (*id, it.location.clone(), it.extension(None))
+            }));
+            for (id, file, change) in records {
+                self.log(host, &file, Some(id), change)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs that the bytes in `range` are about to be overwritten or added.
+    pub(super) fn before_write(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        range: Range<u64>,
+    ) -> Result<()> {
+        self.log_write(host, target, range, Purpose::Write)?;
+        self.flush(host).map(|()| self.last_write = Instant::now())
+    }
+
+    /// Like [`before_write`](Self::before_write), without flushing the log.
+    pub(super) fn log_write(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        range: Range<u64>,
+        purpose: Purpose,
+    ) -> Result<()> {
+        let (size, is_fast) = (target.metadata.len(), self.last_write.elapsed() < SLACK_GAP);
+        let Some(changed) = self.touch(host, target, range.clone())? else {
+            return Ok(());
+        };
+        if size > changed.claimed {
+            // Another process has extended the file.
+            (changed.floor, changed.claimed) = (size, size);
+        }
+        let old = RangeSet::from(range.start..range.end.min(changed.floor).min(size));
+        let unsaved = old.difference(&changed.saved.within(range.clone()).collect());
+        let is_synced = !unsaved.is_empty() && host.log_generation().is_some();
+        let reserve = is_synced
+            .then(|| changed.count_overwrite(range.start, size))
+            .flatten();
+        let (location, from) = (changed.location.clone(), changed.floor);
+        changed.end = changed.end.max(range.end).max(size);
+        if range.end > changed.claimed {
+            changed.claims += 1;
+            let has_slack = is_fast && changed.claims > EXACT_CLAIMS;
+            let slack = if has_slack { (range.end - from) / 4 } else { 0 };
+            changed.has_slack = has_slack;
+            let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
+            let deadline = has_slack.then(|| now.max(target.metadata.mtime()) + MARGIN_SECONDS);
+            changed.claimed = range.end.saturating_add(slack);
+            let change = changed.extension(deadline);
+            self.slack_since = self.slack_since.or(has_slack.then(Instant::now));
+            self.log(host, &location, Some(target.id), change)?;
+        }
+        let reserve = reserve.map(|it| (it, Purpose::Reserve));
+        for (range, purpose) in reserve
+            .into_iter()
+            .chain(unsaved.iter().map(|it| (it, purpose)))
+        {
+            self.save(host, (target, &location), range.clone(), purpose)?;
+            self.changed
+                .entry(target.id)
+                .and_modify(|it| match purpose {
+                    Purpose::Reserve => it.reserved.insert(range),
+                    _ => it.saved.insert(range),
+                });
+        }
+        Ok(())
+    }
+
+    /// Logs that the file is about to get `new_size`.
+    pub(super) fn before_truncate(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        new_size: u64,
+    ) -> Result<()> {
+        let (id, size) = (target.id, target.metadata.len());
+        if new_size < size
+            && let Ok(path) = fs::read_link(&target.link)
+        {
+            self.protect_foreign_data(host, &self.root.locate(&path), id)?;
+            // The bytes that an earlier execution has appended disappear.
+            self.replays.remove(&id);
+        }
+        let range = new_size.min(size)..new_size.max(size);
+        self.log_write(host, target, range, Purpose::Write)?;
+        if let Some(changed) = self
+            .changed
+            .get(&id)
+            .filter(|it| new_size < size.min(it.floor))
+        {
+            let change = Change::Truncated {
+                from: size,
+                to: new_size,
+            };
+            self.log(host, &changed.location.clone(), Some(id), change)?;
+            // The program's next writes extend the file again, and are undone before this record.
+            if let Some(changed) = self.changed.get_mut(&id) {
+                (changed.floor, changed.claimed) = (new_size, new_size);
+                changed.end = new_size;
+            }
+        }
+        self.flush(host)
+    }
+}
+
+impl Changed {
+    pub(super) fn new(location: Location, size: u64, is_new: bool) -> Self {
+        Self {
+            location,
+            is_new,
+            floor: size,
+            claimed: size,
+            claims: 0,
+            end: size,
+            has_slack: false,
+            saved: RangeSet::default(),
+            reserved: RangeSet::default(),
+            overwrites: BTreeMap::new(),
+        }
+    }
+
+    fn extension(&self, deadline: Option<i64>) -> Change {
+        let (from, to) = (self.floor, self.claimed);
+        Change::Extended { from, to, deadline }
+    }
+
+    /// Counts an overwrite at `offset` of a file with `size` bytes. Returns the block to reserve.
+    fn count_overwrite(&mut self, offset: u64, size: u64) -> Option<Range<u64>> {
+        let start = offset - offset % RESERVE_BYTES;
+        let count = self.overwrites.entry(start).or_default();
+        *count += 1;
+        let block = start..(start + RESERVE_BYTES).min(self.floor).min(size);
+        let saved: u64 = (*count == RESERVE_AFTER && !self.is_new).then(|| {
+            self.saved
+                .within(block.clone())
+                .map(|it| it.end - it.start)
+                .sum()
+        })?;
+        // A few more large writes would complete the block.
+        (saved < RESERVE_BYTES / 2).then_some(block)
+    }
+}

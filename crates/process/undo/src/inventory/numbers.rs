@@ -1,0 +1,54 @@
+//! Preserves the inode numbers that the program has seen of files that were re-created or copied.
+//! SQLite and `tar` compare them to detect that a file was replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::Catalog;
+use crate::FileId;
+
+/// A device number and an inode number, as at the start of `struct stat`.
+type Number = [u64; 2];
+/// Added to the inode number of a file whose real number stands for another file.
+const DISPLACEMENT: u64 = 1 << 56;
+
+/// Translates the real numbers of files to those that the program sees.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct InodeNumbers {
+    visible: BTreeMap<Number, Number>,
+    /// The values of `visible`.
+    taken: BTreeSet<Number>,
+}
+
+impl InodeNumbers {
+    /// Compares the files at a checkpoint with the restored ones.
+    pub(super) fn new(saved: &Catalog, restored: &Catalog) -> Self {
+        let number = |id: FileId| [id.device, id.inode];
+        let changed = saved.entries.iter().filter_map(|(file, entry)| {
+            let real = number(restored.entries.get(file)?.status.id);
+            let visible = saved.numbers.translate(number(entry.status.id));
+            (![0, visible[1]].contains(&real[1]) && !entry.is_system(file))
+                .then_some((real, visible))
+        });
+        let visible: BTreeMap<_, _> = changed.collect();
+        let taken = visible.values().copied().collect();
+        Self { visible, taken }
+    }
+
+    /// Returns whether the program sees the real numbers of all files.
+    pub fn is_empty(&self) -> bool {
+        self.visible.is_empty()
+    }
+
+    /// Returns the device and inode number that the program sees instead of the real `number`.
+    pub fn translate(&self, mut number: Number) -> Number {
+        if let Some(visible) = self.visible.get(&number) {
+            return *visible;
+        }
+        while self.taken.contains(&number) {
+            number[1] = number[1].wrapping_add(DISPLACEMENT);
+        }
+        number
+    }
+}

@@ -1,0 +1,282 @@
+//! Names and identities of files, in a form that is valid on other hosts and after the job's
+//! directory has been moved.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use super::History;
+use crate::error::{Context as _, Error, Result};
+use crate::procfs;
+
+/// Prefix of the names of backups: deleted or overwritten files that a rollback may need.
+pub const BACKUP_PREFIX: &str = ".plurix-undo-";
+
+/// A path that is relative to the [`Root`] if it is below it, and absolute otherwise.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Location(OsString);
+
+impl Location {
+    pub(super) fn path(&self) -> &Path {
+        Path::new(&self.0)
+    }
+
+    /// Returns the entry `name` in the same directory.
+    pub(super) fn sibling(&self, name: &str) -> Self {
+        Self(self.path().with_file_name(name).into())
+    }
+
+    pub(super) fn child(&self, name: &std::ffi::OsStr) -> Self {
+        Self(self.path().join(name).into())
+    }
+
+    /// Iterates over this location and the directories above it.
+    pub(super) fn ancestors(&self) -> impl Iterator<Item = Self> {
+        self.path().ancestors().map(|it| Self(it.into()))
+    }
+
+    /// Returns the range of the locations below this directory.
+    pub(super) fn descendants(&self) -> std::ops::Range<Self> {
+        // "0" follows "/" in ASCII.
+        let [start, end] = ["/", "0"].map(|it| Self([&*self.0, it.as_ref()].into_iter().collect()));
+        start..end
+    }
+
+    /// Returns whether this is the job's directory.
+    pub fn is_root(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn is_backup(&self) -> bool {
+        has_name_prefix(self.path(), BACKUP_PREFIX)
+    }
+
+    /// Updates the location after `from` has been renamed to `to`.
+    pub(super) fn on_rename(&mut self, from: &Self, to: &Self) {
+        if let Ok(rest) = self.path().strip_prefix(from.path()) {
+            self.0 = to.path().iter().chain(rest).collect::<PathBuf>().into();
+        }
+    }
+}
+
+pub(super) fn has_name_prefix(path: &Path, prefix: &str) -> bool {
+    path.file_name()
+        .is_some_and(|it| it.as_bytes().starts_with(prefix.as_bytes()))
+}
+
+/// Returns whether a path from `/proc` belongs to a file that the program considers deleted. NFS
+/// renames a file that is deleted while it is open.
+pub fn is_unlinked(path: &Path) -> bool {
+    procfs::strip_deleted(path).is_some()
+        || has_name_prefix(path, BACKUP_PREFIX)
+        || super::nfs::silly_renamed_inode(path).is_some()
+}
+
+/// Identifies a file on this host. The time of creation distinguishes files that reuse an inode.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FileId {
+    pub(super) device: u64,
+    pub(super) inode: u64,
+    pub(super) created: Option<SystemTime>,
+}
+
+impl FileId {
+    /// Returns the identity of the file with `metadata`.
+    pub fn of(metadata: &Metadata) -> Self {
+        Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            created: metadata.created().ok(),
+        }
+    }
+
+    /// Compares the parts that are the same on all hosts. Not all hosts know the time of creation.
+    pub(super) fn matches(self, inode: u64, created: Option<SystemTime>) -> bool {
+        self.inode == inode
+            && self
+                .created
+                .zip(created)
+                .is_none_or(|(now, then)| now == then)
+    }
+
+    pub(super) fn is_same_inode(self, other: Self) -> bool {
+        self.matches(other.inode, other.created)
+    }
+
+    /// Returns `false` if the file may be on a file server.
+    pub(super) fn is_on_block_device(self) -> bool {
+        rustix::fs::major(self.device) != 0
+    }
+}
+
+type Graft = fn(&Path, &Path) -> std::io::Result<()>;
+
+/// The directory in which a job was started.
+#[derive(Debug, Clone)]
+pub struct Root {
+    directory: Arc<File>,
+    pub(super) history: History,
+    pub(super) graft: Option<Graft>,
+    /// Files that the user has replaced with copies, which have other inodes.
+    pub(super) copies: BTreeSet<Location>,
+    /// Private copies of open files that this host lacks, or has in another version.
+    pub(super) substitutes: BTreeMap<Location, Arc<File>>,
+    /// Whether the files have the inode numbers that they had when the job started.
+    pub(super) has_original_inodes: bool,
+    /// Whether this is another directory with the same path, for example on a host's own disk.
+    pub(super) is_unrelated: bool,
+}
+
+impl Root {
+    fn new(directory: File) -> Self {
+        Self {
+            directory: directory.into(),
+            history: History::default(),
+            graft: None,
+            copies: BTreeSet::new(),
+            substitutes: BTreeMap::new(),
+            has_original_inodes: true,
+            is_unrelated: true,
+        }
+    }
+
+    /// Sets the job that uses the directory.
+    #[must_use]
+    pub fn with_history(self, history: History) -> Self {
+        Self { history, ..self }
+    }
+
+    /// Lets a rollback re-create a directory whose parent is read-only. `graft` must mount its
+    /// first argument at the second.
+    #[must_use]
+    pub fn with_graft(mut self, graft: Graft) -> Self {
+        self.graft = Some(graft);
+        self
+    }
+
+    /// Opens the directory at `path`. `inodes` are its inode numbers when the job started, and when
+    /// the user last resumed the job. They differ if the user has copied the directory.
+    pub fn open(path: &Path, inodes: [u64; 2]) -> std::io::Result<Self> {
+        let directory = open_directory(path)?;
+        let inode = directory.metadata()?.ino();
+        Ok(Self {
+            has_original_inodes: inode == inodes[0] || !inodes.contains(&inode),
+            is_unrelated: !inodes.contains(&inode),
+            ..Self::new(directory)
+        })
+    }
+
+    /// Returns a directory that has been deleted, in which every relative path fails.
+    pub fn deleted() -> Result<Self> {
+        let name = format!("{BACKUP_PREFIX}{:x}", super::random());
+        let parents = [std::env::temp_dir(), "/tmp".into(), "/dev/shm".into()];
+        let paths = parents.map(|it| it.join(&name));
+        let created = paths.iter().find(|it| fs::create_dir(it).is_ok());
+        let path = created.unwrap_or(&paths[0]);
+        let directory = open_directory(path);
+        let directory = fs::remove_dir(path).and(directory);
+        directory
+            .context(format_args!("create {}", path.display()))
+            .map(Self::new)
+    }
+
+    /// Returns the current path of the directory, unless it has been deleted.
+    #[must_use]
+    pub fn path(&self) -> Option<PathBuf> {
+        let path = fs::read_link(procfs::path_of(&self.directory)).ok();
+        path.filter(|it| procfs::strip_deleted(it).is_none())
+    }
+
+    /// Returns another descriptor of the directory.
+    pub fn duplicate(&self) -> Result<File> {
+        self.directory
+            .try_clone()
+            .context("open the working directory")
+    }
+
+    /// Converts a canonical path.
+    pub fn locate(&self, path: &Path) -> Location {
+        let relative = self.path().and_then(|root| path.strip_prefix(root).ok());
+        Location(relative.unwrap_or(path).into())
+    }
+
+    /// Like [`locate`](Self::locate), for an entry that may be renamed. The root's own entry has an
+    /// absolute location, because it is not inside the root.
+    pub(super) fn locate_entry(&self, path: &Path) -> Location {
+        Some(self.locate(path))
+            .filter(|it| !it.is_root())
+            .unwrap_or_else(|| Location(path.into()))
+    }
+
+    /// Returns a path through which this process can access `location`.
+    pub fn resolve(&self, location: &Location) -> PathBuf {
+        procfs::path_of(&self.directory).join(location.path())
+    }
+
+    /// Returns the path of `location` for messages.
+    pub(super) fn describe(&self, location: &Location) -> String {
+        self.path()
+            .unwrap_or_default()
+            .join(location.path())
+            .display()
+            .to_string()
+    }
+
+    /// Opens the directory at `location`, or a deleted one.
+    pub fn open_directory(&self, location: Option<&Location>) -> Result<File> {
+        match location {
+            Some(it) => {
+                open_directory(&self.resolve(it)).map_err(|error| self.unavailable(it, error))
+            }
+            None => Self::deleted()?.duplicate(),
+        }
+    }
+
+    pub(super) fn unavailable(&self, location: &Location, reason: impl std::fmt::Display) -> Error {
+        Error::Incompatible(format!(
+            "cannot reopen {}, which the program had open at its checkpoint: {reason}; put it \
+             back, and keep the job's files on a file system that all hosts share",
+            self.describe(location)
+        ))
+    }
+}
+
+fn open_directory(path: &Path) -> std::io::Result<File> {
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_PATH | libc::O_DIRECTORY)
+        .open(path)
+}
+
+/// A file that the process has open or mapped at a checkpoint.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NamedFile {
+    /// The name of the file.
+    pub location: Location,
+}
+
+impl NamedFile {
+    /// Refers to the file at `location`.
+    pub fn new(location: Location) -> Self {
+        Self { location }
+    }
+
+    /// Opens the file with the `flags` of `open(2)`. The rollback has checked its contents.
+    pub fn open(&self, root: &Root, flags: i32) -> Result<File> {
+        let path = match root.substitutes.get(&self.location) {
+            None => root.resolve(&self.location),
+            Some(copy) if flags & libc::O_ACCMODE == libc::O_RDONLY => procfs::path_of(copy),
+            Some(_) => return Err(root.unavailable(&self.location, "it is missing or has changed")),
+        };
+        let file = super::access::open_as_owner(&path, OFlags::from_bits_retain(flags as u32));
+        file.map_err(|error| root.unavailable(&self.location, error))
+    }
+}

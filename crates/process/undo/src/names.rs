@@ -1,0 +1,457 @@
+//! Logs the operations that create, rename, delete or resize files, or that change their modes.
+//!
+//! Each such call completes before the next event is handled, so the order of the log is the order
+//! of the changes. A call that is bound to fail is not logged.
+
+use std::fs::{self, File, Metadata};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use libc::*;
+use rustix::fs::{OFlags, fcntl_getfl};
+
+use super::contents::Target;
+use super::{
+    BACKUP_PREFIX, Backup, Change, Changed, FileId, Files, Location, Operation, Outcome, Request,
+    space,
+};
+use crate::Host;
+use crate::error::{Context as _, Result};
+
+/// Maximum number of dangling symbolic links that are followed.
+pub(super) const LINKS_MAX: usize = 40;
+
+/// A directory entry that may or may not exist.
+#[derive(Debug)]
+struct Entry {
+    path: PathBuf,
+    location: Location,
+    metadata: Option<Metadata>,
+}
+
+impl Entry {
+    fn id(&self) -> Option<FileId> {
+        self.metadata.as_ref().map(FileId::of)
+    }
+
+    fn is_directory(&self) -> bool {
+        self.metadata.as_ref().is_some_and(Metadata::is_dir)
+    }
+
+    /// Returns whether this is a directory that the program sees as empty.
+    fn is_empty_directory(&self) -> bool {
+        let is_backup = |it: fs::DirEntry| {
+            it.file_name()
+                .as_bytes()
+                .starts_with(BACKUP_PREFIX.as_bytes())
+        };
+        self.is_directory()
+            && fs::read_dir(&self.path).is_ok_and(|mut all| all.all(|it| it.is_ok_and(is_backup)))
+    }
+}
+
+impl Files {
+    /// Logs `operation`. `is_releasing` is set while deleted backups may still occupy space.
+    pub(super) fn on_operation(
+        &mut self,
+        request: &mut Request<'_>,
+        operation: &Operation<'_>,
+        is_releasing: bool,
+    ) -> Result<Outcome> {
+        let entry = |path| self.entry(path);
+        match operation {
+            Operation::Write(write) => self.on_write(request, write, is_releasing),
+            Operation::Open(path, flags) => self.open(request, path.clone(), *flags),
+            Operation::Truncate(path, size) => self.truncate(request, path, *size),
+            Operation::Resize(file, _)
+            | Operation::Allocate(file, ..)
+            | Operation::Map { file, .. } => self.change_open_file(request, file, operation),
+            Operation::ChangeMode(path) => self.change_mode(request, path),
+            Operation::Create(path, kind) => self.create(request, entry(path), Some(*kind)),
+            Operation::Link(from, to) => self.link(request, entry(from), entry(to)),
+            Operation::Unlink(path) => self.delete(request, entry(path), false),
+            Operation::RemoveDirectory(path) => self.delete(request, entry(path), true),
+            Operation::Rename(from, to, flags) => {
+                self.rename(request, entry(from).zip(entry(to)), *flags)
+            }
+        }
+    }
+
+    /// Looks up `path` without following a final symbolic link.
+    fn entry(&self, path: &Path) -> Option<Entry> {
+        let has_slash = path.as_os_str().as_bytes().ends_with(b"/");
+        let has_dot = path.as_os_str().as_bytes().ends_with(b"/.");
+        let path = path
+            .parent()?
+            .canonicalize()
+            .ok()?
+            .join(path.file_name().filter(|_| !has_dot)?);
+        let metadata = fs::symlink_metadata(&path).ok();
+        if has_slash && metadata.as_ref().is_some_and(|it| !it.is_dir()) {
+            return None;
+        }
+        let location = self.root.locate_entry(&path);
+        Some(Entry {
+            path,
+            location,
+            metadata,
+        })
+    }
+
+    /// Lets the program make its call, and returns whether it succeeded.
+    fn complete(&mut self, request: &mut Request<'_>, entry: &Entry) -> Result<bool> {
+        self.unsynced.insert(entry.location.sibling(""));
+        self.flush(request.host)?;
+        Ok(request.complete()? >= 0)
+    }
+
+    fn open(
+        &mut self,
+        request: &mut Request<'_>,
+        mut path: PathBuf,
+        flags: c_int,
+    ) -> Result<Outcome> {
+        if path.exists() {
+            let truncates = flags & O_TRUNC != 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL;
+            return if truncates {
+                self.truncate(request, &path, 0)
+            } else {
+                Ok(Outcome::Proceed)
+            };
+        }
+        for _ in 0..LINKS_MAX {
+            match fs::read_link(&path) {
+                Ok(target) => path.set_file_name(target),
+                Err(_) => break,
+            }
+        }
+        let entry = self.entry(&path).filter(|_| flags & O_CREAT != 0);
+        self.create(request, entry, Some(S_IFREG))
+    }
+
+    /// Handles a call that creates an entry with the file type `kind`, or else a hard link.
+    fn create(
+        &mut self,
+        request: &mut Request<'_>,
+        entry: Option<Entry>,
+        kind: Option<u32>,
+    ) -> Result<Outcome> {
+        let Some(entry) = entry else {
+            return Ok(Outcome::Proceed);
+        };
+        let (is_mkdir, change) = (kind == Some(S_IFDIR), Change::Creating { kind });
+        if is_mkdir && self.retained_directories.remove(&entry.location) && entry.is_directory() {
+            self.log(request.host, &entry.location, None, change)?;
+            self.flush(request.host)?;
+            return Ok(Outcome::Return(0));
+        }
+        if entry.metadata.is_some() {
+            return Ok(Outcome::Proceed);
+        }
+        let position = self.log(request.host, &entry.location, None, change)?;
+        if !self.complete(request, &entry)? {
+            // Another process may have created the entry, which a rollback must not delete.
+            request.host.remove_record(position)?;
+            request.host.sync_log()?;
+        } else if let Ok(metadata) = fs::symlink_metadata(&entry.path) {
+            let change = Change::Created {
+                kind: metadata.mode() & S_IFMT,
+                size: if kind == Some(S_IFREG) {
+                    0
+                } else {
+                    metadata.len()
+                },
+                is_link: kind.is_none() && metadata.nlink() > 1,
+            };
+            let id = FileId::of(&metadata);
+            self.log(request.host, &entry.location, Some(id), change)?;
+            if metadata.is_file() && kind.is_none() {
+                // The rollback cannot tell a file that was unnamed from that of another process.
+                request.host.sync_log()?;
+                self.new_names
+                    .insert(metadata.ino(), (self.log_position, entry.location.clone()));
+                // The inventory must read the link count of the other names again.
+                self.changes.on_dirty(id, 0..0);
+                self.links.insert(metadata.ino(), entry.location);
+            } else if metadata.is_file() && metadata.len() == 0 {
+                self.changed
+                    .insert(id, Changed::new(entry.location, 0, true));
+            }
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    fn link(
+        &mut self,
+        request: &mut Request<'_>,
+        from: Option<Entry>,
+        to: Option<Entry>,
+    ) -> Result<Outcome> {
+        let names = from.iter().chain(&to).map(|it| it.location.clone());
+        let (scratch, permanent): (Vec<_>, _) = names.partition(|it| self.places.is_scratch(it));
+        let outcome = self.create(request, to, None)?;
+        if let Some(from) = from.filter(|_| request.result == Some(0) && !scratch.is_empty()) {
+            // A restore that knows both names can link them again.
+            self.changes
+                .on_changed(&from.location, super::Role::Changed);
+            let inode = from.id().map(|it| it.inode);
+            self.anchors.extend(inode.into_iter().zip(permanent));
+        }
+        Ok(outcome)
+    }
+
+    fn truncate(&mut self, request: &mut Request<'_>, path: &Path, size: u64) -> Result<Outcome> {
+        // Opening the file for writing checks the permission, and lets an overlay copy it up.
+        if path.is_file()
+            && let Ok(file) = File::options()
+                .write(true)
+                .custom_flags(O_NONBLOCK)
+                .open(path)
+            && let Ok(metadata) = file.metadata()
+            && let Some(target) = Target::new(&file, &metadata).filter(|_| metadata.len() != size)
+        {
+            self.before_truncate(request.host, &target, size)?;
+            request.complete()?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Handles an `operation` that resizes, allocates or maps `file`.
+    fn change_open_file(
+        &mut self,
+        request: &mut Request<'_>,
+        file: &File,
+        operation: &Operation<'_>,
+    ) -> Result<Outcome> {
+        let metadata = file.metadata().context("inspect a file of the program")?;
+        let is_writable = fcntl_getfl(file).is_ok_and(|it| it & OFlags::RWMODE != OFlags::RDONLY);
+        let Some(target) = Target::new(file, &metadata).filter(|_| is_writable) else {
+            return Ok(Outcome::Proceed);
+        };
+        let (host, size) = (&mut *request.host, metadata.len());
+        match operation {
+            Operation::Resize(_, size) => self.before_truncate(host, &target, *size)?,
+            Operation::Allocate(_, range, mode) => match *mode {
+                0 => self.before_write(host, &target, size..range.end.max(size))?,
+                FALLOC_FL_KEEP_SIZE => {}
+                _ if mode & (FALLOC_FL_COLLAPSE_RANGE | FALLOC_FL_INSERT_RANGE) != 0 => {
+                    return Ok(Outcome::Return(-i64::from(EOPNOTSUPP)));
+                }
+                _ => self.before_write(host, &target, range.clone())?,
+            },
+            Operation::Map { is_writable, .. } => self.before_map(host, &target, *is_writable)?,
+            _ => {}
+        }
+        request.complete()?;
+        Ok(Outcome::Proceed)
+    }
+
+    fn change_mode(&mut self, request: &mut Request<'_>, path: &Path) -> Result<Outcome> {
+        if let Some(entry) = path.canonicalize().ok().and_then(|it| self.entry(&it))
+            && let Some(metadata) = &entry.metadata
+        {
+            let change = Change::Mode(metadata.mode());
+            self.log(request.host, &entry.location, entry.id(), change)?;
+            self.complete(request, &entry)?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Returns whether a rollback does not need the file, because it was created in this epoch.
+    fn is_disposable(&self, entry: &Entry) -> bool {
+        let changed = entry.id().and_then(|id| self.changed.get(&id));
+        changed.is_some_and(|it| it.is_new)
+            && entry.metadata.as_ref().is_some_and(|it| it.nlink() == 1)
+    }
+
+    /// Moves an entry to a backup, or links it there if it `must_remain`. Returns the location of
+    /// the backup, or `None` if that fails.
+    fn back_up(
+        &mut self,
+        host: &mut dyn Host,
+        entry: &Entry,
+        must_remain: bool,
+    ) -> Result<Option<Location>> {
+        if let Some(id) = entry.id() {
+            self.protect_foreign_data(host, &entry.location, id)?;
+            self.replays.remove(&id);
+            self.changes.backed_up.insert(id.inode);
+        }
+        let (backup, from) = (Self::backup_name(&entry.location), entry.location.clone());
+        let change = Change::Renamed {
+            from,
+            is_exchange: false,
+        };
+        let position = self.log(host, &backup, entry.id(), change)?;
+        self.flush(host)?;
+        let path = self.root.resolve(&backup);
+        let is_linked = must_remain && fs::hard_link(&entry.path, &path).is_ok();
+        if !is_linked && let Err(error) = fs::rename(&entry.path, &path) {
+            host.remove_record(position)?;
+            if space::is_full(&error) && self.can_reclaim() {
+                return Err(error).context("back up a file");
+            }
+            // With these errors, the program's own call fails as well.
+            if !matches!(
+                error.raw_os_error(),
+                Some(ENOENT | EACCES | EPERM | EROFS | EBUSY)
+            ) {
+                let mode = entry.metadata.as_ref().map_or(0, MetadataExt::mode);
+                self.log(host, &entry.location, None, Change::Lost { mode })?;
+            }
+            return Ok(None);
+        }
+        let saved = Backup::new(position, backup.clone(), entry.metadata.as_ref());
+        self.backups.push(saved);
+        self.unsynced.insert(backup.sibling(""));
+        self.on_renamed(entry, &entry.location, &backup);
+        self.publish_root(host)?;
+        Ok(Some(backup))
+    }
+
+    fn delete(
+        &mut self,
+        request: &mut Request<'_>,
+        entry: Option<Entry>,
+        is_directory: bool,
+    ) -> Result<Outcome> {
+        let is_valid = |it: &Entry| match is_directory {
+            true => it.is_empty_directory(),
+            false => it.metadata.is_some() && !it.is_directory(),
+        };
+        let Some(entry) = entry.filter(is_valid) else {
+            return Ok(Outcome::Proceed);
+        };
+        request.host.check_lease()?;
+        if !self.is_disposable(&entry) && self.back_up(request.host, &entry, false)?.is_some() {
+            return Ok(Outcome::Return(0));
+        }
+        if self.complete(request, &entry)? {
+            self.on_deleted(request.host, &entry)?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Logs that a file was deleted without a backup, so another process may reuse its name.
+    fn on_deleted(&mut self, host: &mut dyn Host, entry: &Entry) -> Result<()> {
+        if let Some(id) = entry.id() {
+            self.log(host, &entry.location, Some(id), Change::Deleted)?;
+            self.new_names.remove(&id.inode);
+            self.shared.remove(&id);
+        }
+        self.forget(entry);
+        Ok(())
+    }
+
+    /// Forgets a file that no longer exists.
+    fn forget(&mut self, entry: &Entry) {
+        self.changes
+            .on_changed(&entry.location, super::Role::Changed);
+        entry.id().and_then(|id| self.changed.remove(&id));
+    }
+
+    fn rename(
+        &mut self,
+        request: &mut Request<'_>,
+        entries: Option<(Entry, Entry)>,
+        flags: c_uint,
+    ) -> Result<Outcome> {
+        let Some((from, to)) =
+            entries.filter(|(from, to)| from.metadata.is_some() && from.id() != to.id())
+        else {
+            return Ok(Outcome::Proceed);
+        };
+        let is_exchange = flags & RENAME_EXCHANGE != 0;
+        self.sync_name(from.id())?;
+        self.sync_name(to.id().filter(|_| is_exchange))?;
+        self.make_spares(request.host, &from.location, &to.location)?;
+        let mut backup = None;
+        if to.metadata.is_some() && !is_exchange {
+            let is_replaceable = if from.is_directory() {
+                to.is_empty_directory()
+            } else {
+                !to.is_directory()
+            };
+            if flags & RENAME_NOREPLACE != 0 || !is_replaceable {
+                return Ok(Outcome::Proceed);
+            }
+            if !self.is_disposable(&to) {
+                // A link lets the program's call replace the entry atomically.
+                backup = self.back_up(request.host, &to, true)?;
+            }
+        }
+        let change = Change::Renamed {
+            from: from.location.clone(),
+            is_exchange,
+        };
+        let position = self.log(request.host, &to.location, from.id(), change)?;
+        self.unsynced.insert(from.location.sibling(""));
+        if !self.complete(request, &to)? {
+            request.host.remove_record(position)?;
+            if let Some(backup) = backup {
+                // Renaming a link onto another link of the same file does nothing.
+                let path = self.root.resolve(&backup);
+                let _ = fs::rename(&path, &to.path).and_then(|()| fs::remove_file(&path));
+                self.on_renamed(&to, &backup, &to.location);
+                self.backups.pop();
+            }
+        } else if is_exchange {
+            let spare = Self::backup_name(&to.location);
+            self.on_renamed(&to, &to.location, &spare);
+            self.on_renamed(&from, &from.location, &to.location);
+            self.on_renamed(&to, &spare, &from.location);
+            // Undoing the exchange needs both files.
+            for id in [from.id(), to.id()].iter().flatten() {
+                self.changed.entry(*id).and_modify(|it| it.is_new = false);
+            }
+        } else {
+            if backup.is_none() {
+                self.on_deleted(request.host, &to)?;
+            }
+            self.on_renamed(&from, &from.location, &to.location);
+        }
+        if from.is_directory() || to.is_directory() {
+            // Later records name the files in the directory by their new paths.
+            self.sync_directory_of(&to.location)?;
+        }
+        self.publish_root(request.host)?;
+        Ok(Outcome::Proceed)
+    }
+
+    /// Updates the locations of the file or directory `entry`, which has moved.
+    fn on_renamed(&mut self, entry: &Entry, from: &Location, to: &Location) {
+        self.changes.on_renamed(from, to);
+        self.lost.on_rename(from, to);
+        let replays = self
+            .replays
+            .values_mut()
+            .map(|it| &mut it.0)
+            .chain(self.foreign.values_mut());
+        if entry.is_directory() {
+            let changed = self.changed.values_mut().map(|it| &mut it.location);
+            let is_inside = |it: &Location| it.path().starts_with(from.path());
+            let inside = Vec::from_iter(self.unsynced.extract_if(from.clone().., is_inside));
+            self.unsynced.extend(inside.into_iter().map(|mut it| {
+                it.on_rename(from, to);
+                it
+            }));
+            let backups = self.backups.iter_mut().map(|it| &mut it.location);
+            replays
+                .chain(self.links.values_mut())
+                .chain(self.anchors.values_mut())
+                .chain(changed)
+                .chain(backups)
+                .for_each(|it| it.on_rename(from, to));
+        } else {
+            let name = (self.log_position, to.clone());
+            self.new_names.extend(entry.id().map(|it| (it.inode, name)));
+            let changed = entry.id().and_then(|id| self.changed.get_mut(&id));
+            replays
+                .chain(entry.id().and_then(|id| self.links.get_mut(&id.inode)))
+                .chain(entry.id().and_then(|id| self.anchors.get_mut(&id.inode)))
+                .chain(changed.map(|it| &mut it.location))
+                .for_each(|it| it.on_rename(from, to));
+        }
+    }
+}
