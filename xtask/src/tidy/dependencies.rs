@@ -28,7 +28,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("server", "sys wire protocol memory store net"),
     ("coherence", "wire prefetch"),
     ("undo", "wire"),
-    ("process", "wire net coherence undo"),
+    ("process", "sys wire net coherence undo"),
     ("derive", ""),
     (
         "plurix",

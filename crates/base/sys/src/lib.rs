@@ -4,6 +4,7 @@
 //! - [`MappedFile`]: a memory-mapped segment of a page server's write-ahead log.
 //! - [`Rings`]: shared-memory ring buffers between two processes on one host.
 //! - [`mapping`]: the raw memory beneath both, and beneath a station's heap and views.
+//! - [`userfault`]: page fault handling in user space.
 //! - [`peer_uid`]: the user at the other end of a Unix socket.
 //! - [`private`]: files and directories that are protected from other users.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
@@ -24,6 +25,8 @@ mod promiscuous;
 mod ring;
 mod scheduler;
 mod stop_signals;
+#[cfg(target_os = "linux")]
+pub mod userfault;
 
 pub use error::Error;
 pub use exit::exit_immediately;

@@ -27,7 +27,7 @@ use plurix_process::{CpuFeatures, Library, Limit, Result};
 use rustix::fs::{MemfdFlags, Mode, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use crate::host_error;
+use crate::{WorkerError, host_error};
 
 /// Raise the version when any type in a [`Manifest`] changes.
 const FORMAT: Format = Format::new("bundle manifest", 1);
@@ -221,7 +221,7 @@ pub(crate) struct Bundle {
 
 impl Bundle {
     pub(crate) fn open(station: &mut Station, bundle: Ptr<[u8]>) -> Result<Self> {
-        let damaged = || host_error("the job's bundle is truncated; submit the job again");
+        let damaged = || host_error(WorkerError::TruncatedBundle);
         let mut read = |range| {
             let bytes = bundle.range(range).ok_or_else(damaged)?;
             station
@@ -252,7 +252,7 @@ impl Bundle {
         let bytes = self
             .files
             .range(range)
-            .ok_or_else(|| host_error("the job's bundle is truncated"))?;
+            .ok_or_else(|| host_error(WorkerError::TruncatedBundle))?;
         memory_file(station, name.file_name().unwrap_or_default(), bytes)
     }
 

@@ -24,6 +24,7 @@ use plurix_process::{
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
+use crate::error::CheckpointError::{self, NotStored, Process};
 use crate::fallback::Fallback;
 use crate::output::Output;
 use crate::page_map::{PageMap, STATE, Source, TABLE, encode};
@@ -109,17 +110,12 @@ pub(crate) struct Checkpointer {
     warn_after: Duration,
 }
 
-/// Why no checkpoint has been possible since some time.
+/// A period in which no checkpoint has been possible.
 struct Obstacle {
-    reason: String,
+    /// Whether to try again before the next checkpoint is due.
+    is_retried: bool,
     since: Instant,
     is_reported: bool,
-}
-
-/// Marks a checkpoint that the page servers could not store.
-fn not_stored() -> Error {
-    let reason = "cannot be stored; check the page servers' disk space and their connections";
-    Error::Unsupported(reason.to_owned())
 }
 
 impl Checkpointer {
@@ -164,7 +160,7 @@ impl Checkpointer {
     /// Makes the next checkpoints retain the one that was restored. All pages must be loaded.
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored {
-            let execution = self.shared.heap.read(|_, state| Ok(state.starts))?;
+            let execution = self.shared.heap.state()?.starts;
             let pages = (&mut self.map, self.store.capacity());
             self.fallback =
                 Fallback::retain(self.fallback, (number, self.positions), execution, pages);
@@ -187,13 +183,13 @@ impl Checkpointer {
             let state = self
                 .shared
                 .heap
-                .read(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
+                .transaction(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
             let resident =
                 resident_pages(pid).max(self.shared.modified_pages.load(Ordering::Relaxed));
             if self.shared.needs_space.swap(false, Ordering::Relaxed) {
                 // An obstacle makes the checkpoint follow as soon as it is possible.
                 if let Some(error) = self.free_space(resident, is_enabled)? {
-                    self.on_obstacle(&mut obstacle, error.to_string())?;
+                    self.on_obstacle(&mut obstacle, &error)?;
                 }
                 continue;
             }
@@ -206,9 +202,7 @@ impl Checkpointer {
             let is_full = journal_bytes
                 > self.journal_bytes + JOURNAL_BYTES_BASE + resident * PAGE_BYTES / 10;
             let is_urgent = is_enabled && (is_full || self.shared.has_much_held_output());
-            let is_retry = obstacle
-                .as_ref()
-                .is_some_and(|it| it.reason != not_stored().to_string());
+            let is_retry = obstacle.as_ref().is_some_and(|it| it.is_retried);
             if !self.store.is_due(expected.min(resident), is_overdue) && !is_retry && !is_urgent {
                 continue;
             }
@@ -219,7 +213,7 @@ impl Checkpointer {
                 self.drop_fallback();
             }
             let result = self.checkpoint(resident);
-            if !matches!(result, Err(Error::NodeLost(_))) {
+            if !matches!(result, Err(Process(Error::NodeLost(_)))) {
                 self.main.call(|process, _| process.resume())?;
             }
             match result {
@@ -230,22 +224,26 @@ impl Checkpointer {
                             .notify(tag::WARNING, "checkpoints have resumed")?;
                     }
                 }
-                Err(Error::Gone) => {}
-                Err(error @ (Error::Host(_) | Error::NodeLost(_))) => return Err(error),
-                Err(error) => self.on_obstacle(&mut obstacle, error.to_string())?,
+                Err(Process(Error::Gone)) => {}
+                Err(Process(error @ (Error::Host { .. } | Error::NodeLost(_)))) => {
+                    return Err(error);
+                }
+                Err(error) => self.on_obstacle(&mut obstacle, &error)?,
             }
         }
     }
 
     /// Takes a checkpoint if that is possible soon, and deletes the backups of all but the latest.
     /// Returns the error that has prevented the checkpoint.
-    fn free_space(&mut self, resident: u64, is_enabled: bool) -> Result<Option<Error>> {
+    fn free_space(&mut self, resident: u64, is_enabled: bool) -> Result<Option<CheckpointError>> {
         self.drop_fallback();
         let (start, mut has_checkpoint, mut failure) = (Instant::now(), false, None);
         while is_enabled && !has_checkpoint && start.elapsed() < WARN_AFTER {
             match self.checkpoint(resident) {
                 Ok(()) => has_checkpoint = true,
-                Err(error @ (Error::Host(_) | Error::NodeLost(_))) => return Err(error),
+                Err(Process(error @ (Error::Host { .. } | Error::NodeLost(_)))) => {
+                    return Err(error);
+                }
                 Err(error) => {
                     failure = Some(error);
                     self.main.call(|process, _| process.resume())?;
@@ -259,19 +257,23 @@ impl Checkpointer {
         Ok(failure.filter(|_| !has_checkpoint))
     }
 
-    fn on_obstacle(&mut self, obstacle: &mut Option<Obstacle>, reason: String) -> Result<()> {
+    fn on_obstacle(
+        &mut self,
+        obstacle: &mut Option<Obstacle>,
+        cause: &CheckpointError,
+    ) -> Result<()> {
         let since = Instant::now();
         let obstacle = obstacle.get_or_insert(Obstacle {
-            reason: String::new(),
+            is_retried: false,
             since,
             is_reported: false,
         });
-        obstacle.reason = reason;
+        obstacle.is_retried = !matches!(cause, NotStored);
         if !obstacle.is_reported && obstacle.since.elapsed() >= self.warn_after {
             // A program that starts long child processes in a loop must not flood its output.
             self.warn_after *= 4;
             obstacle.is_reported = true;
-            let text = format!("warning: checkpoints are paused: {}", obstacle.reason);
+            let text = format!("warning: checkpoints are paused: {cause}");
             self.shared.heap.notify(tag::WARNING, &text)?;
         }
         if self.shared.has_much_held_output() && obstacle.since.elapsed() >= WARN_AFTER {
@@ -288,7 +290,7 @@ impl Checkpointer {
     }
 
     /// Takes one checkpoint. The program may still be paused afterwards.
-    fn checkpoint(&mut self, resident: u64) -> Result<()> {
+    fn checkpoint(&mut self, resident: u64) -> Result<(), CheckpointError> {
         let tracker = self.tracker.take();
         let (tracker, registered) = self.main.call(|process, host| {
             if process.is_distributed() {
@@ -297,14 +299,14 @@ impl Checkpointer {
             if let Err(error) = process.pause(host) {
                 return Ok((tracker, Err(error)));
             }
-            let tracker = process.track(tracker)?;
+            let tracker = Image::prepare(process, tracker)?;
             Ok((Some(tracker), process.resume().map(|()| false)))
         })?;
         self.tracker = tracker;
         let is_distributed = registered?;
         // Abandoned checkpoints must not accumulate descriptors.
         if self.unsynced.is_full() {
-            self.unsynced.sync()?;
+            self.unsynced.sync().map_err(Error::from)?;
         }
         self.store.begin();
         let uploaded = self.upload(is_distributed);
@@ -319,7 +321,7 @@ impl Checkpointer {
     }
 
     /// Uploads and commits a checkpoint. Returns the number of bytes that changed.
-    fn upload(&mut self, is_distributed: bool) -> Result<u64> {
+    fn upload(&mut self, is_distributed: bool) -> Result<u64, CheckpointError> {
         let start = Instant::now();
         let is_blocking = self.policy.is_blocking();
         self.tracker.iter().for_each(Tracker::survey_files);
@@ -376,7 +378,7 @@ impl Checkpointer {
 
     /// Uploads dirty pages while the program runs. Returns their size, and a suitable size of the
     /// buffer for the rest.
-    fn precopy(&mut self) -> Result<(u64, u64)> {
+    fn precopy(&mut self) -> Result<(u64, u64), CheckpointError> {
         let tracker = self.tracker.as_mut().ok_or(Error::Gone)?;
         let mut total = 0;
         let (mut needed, mut dirty) = tracker.scan(true)?;
@@ -418,12 +420,12 @@ impl Checkpointer {
     fn capture(&mut self, flags: MappingFlags) -> Result<(State, Tracker)> {
         let (mut tracker, shared) = (self.tracker.take(), Arc::clone(&self.shared));
         // Only output that is published before the pause is certain to precede the checkpoint.
-        let output_position = shared.heap.read(|_, state| Ok(state.output.end))?;
+        let output_position = shared.heap.state()?.output.end;
         let (tracker, captured) = self.main.call(move |process, host| {
             process.set_mapping_flags(flags);
             let captured = process
                 .pause(host)
-                .and_then(|()| process.capture(host, &mut tracker));
+                .and_then(|()| Image::capture(process, host, &mut tracker));
             Ok((tracker, captured))
         })?;
         self.tracker = tracker;
@@ -451,7 +453,7 @@ impl Checkpointer {
     }
 
     /// Uploads `state`, commits the checkpoint, and frees what only older checkpoints need.
-    fn commit(&mut self, state: State) -> Result<()> {
+    fn commit(&mut self, state: State) -> Result<(), CheckpointError> {
         // Zero pages take no space, and let the page servers delete old shards.
         for pages in self
             .stored
@@ -484,12 +486,8 @@ impl Checkpointer {
                 )?;
             }
         }
-        self.unsynced.sync()?;
-        let rewrite = self
-            .store
-            .commit()
-            .map_err(host_error)?
-            .ok_or_else(not_stored)?;
+        self.unsynced.sync().map_err(Error::from)?;
+        let rewrite = self.store.commit().map_err(host_error)?.ok_or(NotStored)?;
         self.main.call(|process, _| process.resume())?;
         lock(&self.shared.output).release(state.output.accepted());
         self.stored = state.pages;
@@ -497,7 +495,7 @@ impl Checkpointer {
         self.schedule_rewrite(rewrite);
         // The page servers fall back to the previous checkpoint if the latest one is damaged.
         let previous = std::mem::replace(&mut self.positions, state.positions);
-        self.retire(self.fallback.map_or(previous, |it| it.positions))
+        Ok(self.retire(self.fallback.map_or(previous, |it| it.positions))?)
     }
 
     /// Makes the next checkpoint include the given page numbers.
@@ -529,8 +527,8 @@ impl Checkpointer {
             heap.sync()?;
             Files::delete_backups(backups);
         }
-        let state =
-            heap.read(|tx, state| tx.set(self.progress, self.store.count()).map(|()| *state))?;
+        let state = heap
+            .transaction(|tx, state| tx.set(self.progress, self.store.count()).map(|()| *state))?;
         heap.trim(|it| &mut it.undo, positions.undo)?;
         heap.trim(|it| &mut it.input, positions.input)?;
         if state.output.end > RETAINED_OUTPUT_BYTES[usize::from(state.is_resumable != 0)] {
@@ -548,10 +546,10 @@ fn send(
     map: &mut PageMap,
     pages: &RangeSet,
     bytes: Bytes,
-) -> Result<()> {
+) -> Result<(), CheckpointError> {
     let extents = map.extents(pages, bytes, store.capacity())?;
     let is_sent = extents.is_empty() || store.send(extents).map_err(host_error)?;
-    is_sent.then_some(()).ok_or_else(not_stored)
+    is_sent.then_some(()).ok_or(NotStored)
 }
 
 /// Copies `pages` of the paused program, using the cores that it has vacated.

@@ -102,7 +102,7 @@ pub(crate) fn is_suspect(exit: Exit, restored: Instant) -> bool {
 
 /// Returns whether the disk or the quota of a resumable job's directory is nearly exhausted.
 pub(crate) fn is_disk_full(heap: &Heap) -> Result<bool> {
-    let (dir, job) = heap.read(|tx, state| Ok((state.directory(tx)?, *state)))?;
+    let (dir, job) = heap.transaction(|tx, state| Ok((state.directory(tx)?, *state)))?;
     // Only a write reveals a quota.
     let write = || {
         let path = dir.join(format!(".plurix-space-{:x}", job.team));

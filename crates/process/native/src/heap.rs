@@ -9,7 +9,7 @@ use plurix_jobs::native::{Journal, NativeState};
 use plurix_jobs::{LEASE_VARIABLE, is_registered};
 use plurix_process::Result;
 
-use crate::{host_error, lock};
+use crate::{WorkerError, host_error, lock};
 
 /// Access to the state of one job, which all threads of its worker share.
 ///
@@ -42,8 +42,13 @@ impl Heap {
         lock(&self.station)
     }
 
+    /// Returns the job's state.
+    pub(crate) fn state(&self) -> Result<NativeState> {
+        self.transaction(|_, state| Ok(*state))
+    }
+
     /// Runs a transaction that gets the job's state, and may change other parts of the heap.
-    pub(crate) fn read<T>(
+    pub(crate) fn transaction<T>(
         &self,
         mut body: impl FnMut(&mut Transaction<'_>, &NativeState) -> plurix::Result<T>,
     ) -> Result<T> {
@@ -62,12 +67,12 @@ impl Heap {
         &self,
         mut body: impl FnMut(&mut Transaction<'_>, &mut NativeState) -> plurix::Result<T>,
     ) -> Result<T> {
-        self.read(|tx, _| NativeState::update(tx, self.number, &mut body))
+        self.transaction(|tx, _| NativeState::update(tx, self.number, &mut body))
     }
 
     /// Waits until all commits so far would survive a power failure of all page servers.
     pub(crate) fn sync(&self) -> Result<()> {
-        self.read(|tx, _| {
+        self.transaction(|tx, _| {
             tx.durable();
             Ok(())
         })
@@ -91,10 +96,10 @@ impl Heap {
             if let Some(Err(error)) = std::env::var_os(LEASE_VARIABLE).map(std::fs::File::open)
                 && plurix::private::is_gone(&error)
             {
-                return Err(host_error("another run has taken over --dir"));
+                return Err(host_error(WorkerError::TakenOver));
             }
             self.station().latest().map_err(host_error)?;
-            self.read(|_, _| Ok(()))?;
+            self.state()?;
             *start = now;
         }
         Ok(())

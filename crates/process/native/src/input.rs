@@ -10,7 +10,7 @@ use plurix_process::Result;
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::heap::Heap;
-use crate::host_error;
+use crate::{WorkerError, host_error};
 
 /// The pipe from which the program reads its input.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Feeder {
                 continue;
             }
             let position = self.position;
-            let state = heap.read(|_, state| Ok(*state))?;
+            let state = heap.state()?;
             if position >= state.input.end {
                 self.writer.take_if(|_| state.is_input_complete != 0);
                 break;
@@ -70,7 +70,7 @@ impl Feeder {
                 state.input.last(tx, 0..position + 1)
             })?;
             let (start, bytes) =
-                entry.ok_or_else(|| host_error("the job's input is no longer stored"))?;
+                entry.ok_or_else(|| host_error(WorkerError::Lost("the job's input")))?;
             (self.fetched, self.offset) = (bytes, (position - start) as usize);
         }
         Ok(None)

@@ -18,6 +18,7 @@
 mod bundle;
 mod checkpoint;
 mod client;
+mod error;
 mod fallback;
 mod heap;
 mod input;
@@ -38,15 +39,12 @@ pub use worker::run_worker;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use error::{WorkerError, host_error};
+
 /// An executable that checks whether it is restored correctly. It creates the file `ready`, and
 /// waits for the file `resumed`. It exits with 0 only if it was started before that file existed.
 pub const TEST_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/test_program"));
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Converts an error of the cluster to one that [`plurix_process`] can pass on.
-fn host_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> plurix_process::Error {
-    plurix_process::Error::Host(error.into())
 }

@@ -11,13 +11,13 @@ use plurix_process::{Replay, Result, Writer};
 use serde::{Deserialize, Serialize};
 
 use crate::heap::Heap;
-use crate::{host_error, lock};
+use crate::{WorkerError, host_error, lock};
 
 /// Maximum size of an entry in the heap.
 pub(crate) const ENTRY_BYTES: usize = 1 << 20;
 /// A write of a multiple of this size is assumed to flush a full stdio buffer.
 const BUFFER_BYTES: usize = 1024;
-const REMEDY: &str = "use --hold-output for a program whose output is not reproducible";
+pub(crate) const REMEDY: &str = "use --hold-output for a program whose output is not reproducible";
 
 /// The output of a job, as far as it is not in the heap yet. It is part of each checkpoint.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ struct Stream {
 impl Output {
     /// Continues after the output that is in the heap, for a program that is at this state.
     pub(crate) fn resume(mut self, heap: &Heap, holds_output: bool) -> Result<Self> {
-        let state = heap.read(|_, state| Ok(*state))?;
+        let state = heap.state()?;
         // Drop the queued bytes that were published after the checkpoint.
         for entry in &mut self.queue {
             if let Some(stream) = self.streams.get_mut(usize::from(entry[0])) {
@@ -63,9 +63,9 @@ impl Output {
             .map(|it| state.output_bytes[it].saturating_sub(self.streams[it].accepted) as usize);
         let (mut end, mut repeated) = (state.output.end, Vec::new());
         while missing != [0, 0] {
-            let entry = heap.read(|tx, state| state.output.last(tx, 0..end))?;
+            let entry = heap.transaction(|tx, state| state.output.last(tx, 0..end))?;
             let (position, mut bytes) =
-                entry.ok_or_else(|| host_error("the job's output is no longer stored"))?;
+                entry.ok_or_else(|| host_error(WorkerError::Lost("the job's output")))?;
             let index = usize::from(bytes[0]);
             if let Some(missing) = missing.get_mut(index) {
                 let part = bytes.split_off(bytes.len().saturating_sub(*missing).max(1));
@@ -154,7 +154,7 @@ impl Output {
     ) -> Result<()> {
         let (stream, mut new) = (&mut self.streams[index], Vec::new());
         if let Err(error) = apply(&mut stream.replay, !stream.is_concurrent, &mut new) {
-            return Err(host_error(Irreproducible(error)));
+            return Err(host_error(error));
         }
         stream.accepted += new.len() as u64;
         // Standard error usually has timings, which always differ.
@@ -249,8 +249,3 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<
         }
     }
 }
-
-/// The program's output cannot be continued after a rollback.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}, so its output is unusable; {REMEDY}")]
-pub(crate) struct Irreproducible(plurix_process::Diverged);

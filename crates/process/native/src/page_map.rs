@@ -13,7 +13,7 @@ use plurix::envelope::Format;
 use plurix_process::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::host_error;
+use crate::{WorkerError, host_error};
 
 const CHUNK_PAGES: u32 = 512;
 const CHUNK_BYTES: u64 = CHUNK_PAGES as u64 * PAGE_BYTES;
@@ -239,7 +239,7 @@ impl PageSource for Source<'_> {
             let numbers = self
                 .map
                 .numbers(part)
-                .ok_or_else(|| host_error("the checkpoint lacks a page"))?;
+                .ok_or_else(|| host_error(WorkerError::Lost("a page of the checkpoint")))?;
             self.store.request(&numbers);
         }
         Ok(())
@@ -261,9 +261,7 @@ type Length = [u8; 8];
 
 /// Encodes `value` as whole pages at `address`.
 pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, Bytes)> {
-    let mut bytes = FORMAT
-        .encode(&(Length::default(), value))
-        .map_err(host_error)?;
+    let mut bytes = FORMAT.encode(&(Length::default(), value))?;
     let length = (bytes.len() as u64).next_multiple_of(PAGE_BYTES);
     if address == TABLE && length > STATE - TABLE {
         return Err(Error::Unsupported(

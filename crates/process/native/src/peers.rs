@@ -138,7 +138,7 @@ pub(crate) fn connect(
                     .map(|slot| Contact::find(tx, number, slot))
                     .collect()
             };
-            let contacts: Vec<_> = heap.read(find)?;
+            let contacts: Vec<_> = heap.transaction(find)?;
             for contact in contacts
                 .into_iter()
                 .flatten()
@@ -181,7 +181,7 @@ impl Connector {
     fn is_alive(&self, incarnation: Incarnation) -> bool {
         self.shared
             .heap
-            .read(|tx, _| Ok(tx.is_alive(incarnation)))
+            .transaction(|tx, _| Ok(tx.is_alive(incarnation)))
             .unwrap_or(false)
     }
 

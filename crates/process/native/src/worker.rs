@@ -5,6 +5,7 @@
 //! station starts a new worker.
 
 mod host;
+mod startup;
 
 use std::io::Write as _;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,27 +14,24 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use plurix::checkpoint::CheckpointStore;
-use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, WorkerEnvironment};
+use plurix::team::job::{EXIT_RETRY, WorkerEnvironment};
 use plurix::{Options, Station};
-use plurix_jobs::native::{NativeState, Program, RESTORED, tag};
+use plurix_jobs::native::{NativeState, Program};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
-use plurix_process::distributed::{Home, HomeOptions, Link};
-use plurix_process::{Error, Exit, Host, Namespaces, Process, Result, Root, roll_back_files};
+use plurix_process::distributed::{Home, Link};
+use plurix_process::{Error, Exit, Host, Namespaces, Process, Result};
 use plurix_undo::Host as _;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::process::{Resource, Signal, getrlimit, setrlimit};
 use tracing::debug;
 
 use self::host::JobHost;
-use crate::bundle::Bundle;
-use crate::checkpoint::{Checkpointer, State};
+use self::startup::Startup;
 use crate::heap::Heap;
 use crate::input::Feeder;
-use crate::output::{self, Irreproducible, Output};
-use crate::page_map::{PageMap, Source};
+use crate::output::{self, Output};
 use crate::watchdog::Watchdog;
-use crate::{fallback, host_error, launch, lock, peers, profile};
+use crate::{WorkerError, fallback, host_error, launch, lock, peers, profile};
 
 /// Maximum delay of output, input and signals.
 const STREAM_PERIOD: Duration = Duration::from_millis(20);
@@ -131,7 +129,7 @@ pub fn run_worker() -> ! {
     plurix::report_stop_signals();
     // The keys may be links into `/proc`, which the namespaces replace.
     let environment = WorkerEnvironment::read()
-        .map_err(|error| host_error(format!("invalid environment of a worker: {error}")));
+        .map_err(|error| host_error(WorkerError::Environment(error.to_string())));
     let result = environment.and_then(|it| {
         let namespaces = plurix_process::enter_namespaces(it.parent)?;
         run(it, namespaces, &mut is_running)
@@ -144,26 +142,10 @@ pub fn run_worker() -> ! {
 
 /// Reports `error` to the station, and exits with the code that selects the station's reaction.
 fn fail(error: &Error, is_running: bool) -> ! {
-    let code = match error {
-        Error::Gone => Namespaces::EXIT_KILLED,
-        Error::NodeLost(_) => EXIT_RESTART,
-        Error::Host(error) if error.is::<Irreproducible>() || error.is::<TooMuchOutput>() => 1,
-        Error::Host(error) => error
-            .downcast_ref()
-            .and_then(WorkerEnvironment::restart_code)
-            .unwrap_or(EXIT_RETRY),
-        Error::System { .. } if is_running => EXIT_RETRY,
-        // The job remains resumable, on another host or after the user has removed the cause.
-        _ => EXIT_EXCLUDED,
-    };
     // `eprintln!` would panic, and end only this thread, if the station has closed the pipe.
     let _ = writeln!(std::io::stderr(), "{error}");
-    std::process::exit(code)
+    std::process::exit(crate::error::exit_code(error, is_running))
 }
-
-#[derive(Debug, thiserror::Error)]
-#[error("the program printed more than 1 GiB; write large results to a file")]
-struct TooMuchOutput;
 
 /// Joins the cluster as the job's worker. Returns `None` if the job has ended.
 fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Option<(Station, u64)>> {
@@ -208,7 +190,6 @@ fn run(
         let Err(error) = peers::run_threads(station, &namespaces, (number, slot));
         return Err(error);
     }
-    let job = plurix_jobs::poll(&mut station, number).map_err(host_error)?;
     let state = station
         .transaction(|tx| NativeState::get(tx, number))
         .map_err(host_error)?;
@@ -218,107 +199,43 @@ fn run(
     let program = NativeState::program(&mut station, number)
         .map_err(host_error)?
         .ok_or(Error::Gone)?;
-    let mut store = CheckpointStore::open(&mut station, state.team, job.checkpoint_policy)
-        .map_err(host_error)?;
-    let bundle = Bundle::open(&mut station, program.bundle)?;
-    let heap = Heap::new(station, number, store.failure_timeout());
-    let latest = load_latest(&mut store, &state)?;
-    let saved = latest.as_ref().map(|(_, state)| state);
-    let output = saved.map_or_else(Output::default, |it| it.output.clone());
-    let shared = Arc::new(Shared {
-        output: Mutex::new(output.resume(
-            &heap,
-            bundle.manifest.options.holds_output && job.checkpoint_policy.is_some(),
-        )?),
-        heap,
-        input: Mutex::default(),
-        modified_pages: Arc::default(),
-        needs_space: AtomicBool::new(false),
-        watchdog: Watchdog::default(),
-        publisher: Mutex::default(),
-        is_backlogged: AtomicBool::new(false),
-        wake_streams: Waker::new()?,
-    });
-    let mut host = JobHost {
-        shared: Arc::clone(&shared),
-        bundle,
-    };
+    let startup = Startup::load(station, number, state, &program)?;
+    run_program(startup, program, namespaces, || {
+        *is_running = true;
+        debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "the program is running");
+    })
+}
+
+/// Starts or restores the program, calls `on_started`, and follows the program until it ends.
+fn run_program(
+    mut startup: Startup,
+    program: Program,
+    namespaces: Namespaces,
+    on_started: impl FnOnce(),
+) -> Result<()> {
+    let (shared, workers) = (Arc::clone(&startup.host.shared), startup.job.workers);
     let (sender, calls) = channel();
     let main = MainThread(sender, Arc::new(Waker::new()?));
-    let home = match job.workers {
+    let saved = startup.latest.as_ref().map(|(_, state)| state);
+    let home = match workers {
         1 => None,
-        _ => create_home(&mut host, &program, saved)?,
+        _ => startup::create_home(&mut startup.host, &program, saved)?,
     };
-    let connect = |home: &Home| peers::connect(&shared, &main, home.offer(), job.workers);
+    let connect = |home: &Home| peers::connect(&shared, &main, home.offer(), workers);
     let links = home.as_ref().map_or_else(|| Ok(channel().1), connect)?;
-    let (launch, _other_ends) =
-        launch::prepare(&shared, &mut host.bundle, program, saved, home.is_some())?;
-    let connected = match home.is_some() && state.starts == 0 {
-        true => peers::wait_for_all(&shared, &links, job.workers)?,
+    let bundle = &mut startup.host.bundle;
+    let (launch, _other_ends) = launch::prepare(&shared, bundle, program, saved, home.is_some())?;
+    let connected = match home.is_some() && startup.state.starts == 0 {
+        true => peers::wait_for_all(&shared, &links, workers)?,
         false => Vec::new(),
     };
-    let warnings = saved.map_or(Ok(Vec::new()), |it| it.image.check_limits())?;
-    warnings.into_iter().for_each(|it| host.warn(it));
-    let watched = Arc::clone(&shared);
-    spawn("plurix-watchdog", move || {
-        watched.watchdog.run(&watched.heap)
-    })?;
-    host.set_waiting(true);
-    let root = open_root(&mut host)?.with_history(crate::client::history(&job, &state));
-    let source = &mut Source {
-        store: &mut store,
-        map: match &latest {
-            Some((map, _)) => map,
-            None => &PageMap::default(),
-        },
-    };
-    let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
-    let files = roll_back_files(root, &mut host, checkpoint, &launch.environment)?;
-    let (mut process, loader) = match saved {
-        None => (Process::start(namespaces, &launch, files)?, None),
-        Some(it) => Process::restore(namespaces, &launch, files, (&it.image, &it.pages), source)?,
-    };
-    *is_running = true;
-    host.set_waiting(false);
+    let (mut process, loader) = startup.start_program(namespaces, &launch)?;
+    on_started();
     home.into_iter().for_each(|it| process.set_home(it));
     connected.into_iter().for_each(|it| process.attach(it));
-    debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "the program is running");
-    shared.heap.update(|_, state| {
-        let _: () = state.starts += 1;
-        Ok(())
-    })?;
-    if state.starts > 0 {
-        store.on_restart();
-        let text = match saved.map_or(0, |it| it.number) {
-            0 => "restarted the program, which had no checkpoint yet".to_owned(),
-            count => format!("{RESTORED} {count}"),
-        };
-        shared.heap.notify(tag::RECOVERY, &text)?;
-    }
-
-    let restored = saved.map(|_| Instant::now());
-    let mut checkpointer =
-        Checkpointer::new(Arc::clone(&shared), main.clone(), store, &job, latest);
-    let (pid, is_enabled) = (process.id(), job.checkpoint_policy.is_some());
-    spawn("plurix-checkpoint", move || {
-        // A failure must end the process while the loader exists, or missing pages become zero.
-        if let Some(mut loader) = loader
-            && let Err(error) = checkpointer.load(&mut loader)
-            && !matches!(error, Error::Gone)
-        {
-            fail(&error, true);
-        }
-        checkpointer.run(pid, is_enabled)
-    })?;
-    let (streams, signals, is_attached) = (
-        Arc::clone(&shared),
-        main.clone(),
-        host.bundle.manifest.options.is_attached,
-    );
-    spawn("plurix-streams", move || {
-        run_streams(&streams, &signals, is_attached)
-    })?;
-    crate::signals::watch_blocked(main.clone())?;
+    startup.record_start()?;
+    let restored = startup.latest.is_some().then(Instant::now);
+    let mut host = startup.spawn_threads(&main, process.id(), loader)?;
     let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
     let suspicion = if !matches!(exit, Exit::Code(0) | Exit::Killed(_))
         && (process.files().was_short_of_space() || fallback::is_disk_full(&shared.heap)?)
@@ -330,66 +247,6 @@ fn run(
             .map(|_| "after it was restored from a checkpoint")
     };
     finish(&mut process, &mut host, exit, suspicion)
-}
-
-/// Prepares to distribute the program's threads. Warns and returns `None` if this host cannot.
-fn create_home(
-    host: &mut JobHost,
-    program: &Program,
-    saved: Option<&State>,
-) -> Result<Option<Home>> {
-    let team_size = program.environment.iter().find_map(|it| {
-        let sizes = it.to_str()?.strip_prefix("OMP_NUM_THREADS=")?;
-        sizes.split(',').next()?.trim().parse().ok()
-    });
-    let options = HomeOptions {
-        name: peers::name(0),
-        team_size,
-        modified_pages: Arc::clone(&host.shared.modified_pages),
-        is_profiling: host.bundle.manifest.options.is_profiling,
-        always_distributes: host.bundle.manifest.options.always_distributes,
-        invalidation: host.bundle.manifest.options.invalidation,
-    };
-    match Home::new(options, saved.map(|it| &it.image)) {
-        Err(Error::Incompatible(reason)) => {
-            host.warn(format!("the program runs on one station: {reason}"));
-            Ok(None)
-        }
-        home => home.map(Some),
-    }
-}
-
-/// Loads everything but the program's pages from the latest checkpoint, if there is one.
-fn load_latest(store: &mut CheckpointStore, job: &NativeState) -> Result<Option<(PageMap, State)>> {
-    let mut latest = None;
-    if store.count() > 0 {
-        let (map, state) = fallback::load(store, job)?;
-        state.image.check_cpu()?;
-        latest = Some((map, state));
-    }
-    let positions = latest
-        .as_ref()
-        .map(|(_, it)| it.positions)
-        .unwrap_or_default();
-    if job.undo.start > positions.undo || job.input.start > positions.input {
-        let text = "the job's latest checkpoints are lost, and its files and input cannot be \
-                    rolled back to an earlier one; start over with a new --dir";
-        return Err(Error::Incompatible(text.to_owned()));
-    }
-    Ok(latest)
-}
-
-fn open_root(host: &mut JobHost) -> Result<Root> {
-    let heap = &host.shared.heap;
-    let (path, inode) = heap.read(|tx, state| Ok((state.directory(tx)?, state.directory_inode)))?;
-    Root::open(&path, [host.bundle.manifest.directory_inode, inode]).or_else(|error| {
-        host.warn(format!(
-            "cannot open the working directory {} on this host, so relative paths will fail: \
-             {error}",
-            path.display()
-        ));
-        Ok(Root::deleted()?)
-    })
 }
 
 /// Starts a thread whose failure ends the worker.
@@ -427,20 +284,20 @@ fn follow(
 
 /// Moves output, input and signals between the program and the heap.
 fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<()> {
-    let timeout = Timespec::try_from(STREAM_PERIOD).map_err(host_error)?;
+    let timeout = Timespec::try_from(STREAM_PERIOD).expect("the period is short");
     loop {
         shared.wake_streams.reset();
         shared.publish()?;
         let full_pipe = lock(&shared.input)
             .as_mut()
             .map_or(Ok(None), |it| it.feed(&shared.heap))?;
-        let state = shared.heap.read(|_, state| Ok(*state))?;
+        let state = shared.heap.state()?;
         let unprinted = state.output.end - state.output_printed;
         shared
             .is_backlogged
             .store(is_attached && unprinted >= BACKLOG_BYTES, Ordering::Relaxed);
         if !is_attached && unprinted > RETAINED_BYTES {
-            return Err(host_error(TooMuchOutput));
+            return Err(host_error(WorkerError::TooMuchOutput));
         }
         if state.signals != [0, 0] {
             let counts = shared

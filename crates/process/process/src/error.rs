@@ -34,8 +34,13 @@ pub enum Error {
         source: io::Error,
     },
     /// An operation of the [`Host`](crate::Host) or [`PageSource`](crate::PageSource) failed.
-    #[error(transparent)]
-    Host(Box<dyn std::error::Error + Send + Sync>),
+    #[error("{message}")]
+    Host {
+        /// The description of the failure.
+        message: String,
+        /// The code with which the companion should exit.
+        exit_code: i32,
+    },
 }
 
 impl From<FormatError> for Error {
@@ -50,7 +55,10 @@ impl From<plurix_undo::Error> for Error {
             plurix_undo::Error::Incompatible(text) => Self::Incompatible(text),
             plurix_undo::Error::Format(error) => error.into(),
             plurix_undo::Error::System { action, source } => Self::System { action, source },
-            plurix_undo::Error::Host(error) => error.downcast().map_or_else(Self::Host, |it| *it),
+            plurix_undo::Error::Host(error) => match error.downcast() {
+                Ok(own) => *own,
+                Err(other) => Self::Incompatible(other.to_string()),
+            },
         }
     }
 }
@@ -60,6 +68,11 @@ impl From<Error> for plurix_undo::Error {
     fn from(error: Error) -> Self {
         Self::Host(error.into())
     }
+}
+
+/// Refuses a checkpoint. `reason` is phrased to follow "the program".
+pub(crate) fn unsupported<T>(reason: impl Into<String>) -> Result<T> {
+    Err(Error::Unsupported(reason.into()))
 }
 
 /// Converts the error of a system call to an [`Error`].

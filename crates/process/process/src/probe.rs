@@ -6,6 +6,7 @@ use crate::distributed::check_host;
 use crate::enter_namespaces;
 use crate::error::{Error, Result};
 use crate::sys::Pid;
+use crate::sys::abi::BpfInstruction;
 use crate::tracer::{Events, FIRST_PID, check_descriptors, install_filter};
 
 const PID: Pid = FIRST_PID as Pid;
@@ -64,7 +65,11 @@ fn try_tracking(events: &mut Events) -> Result<()> {
 }
 
 fn try_seccomp(events: &mut Events) -> Result<()> {
-    let allow_all = u64::from(libc::BPF_RET) | u64::from(libc::SECCOMP_RET_ALLOW) << 32;
+    let allow_all = BpfInstruction {
+        code: libc::BPF_RET as u16,
+        jumps: [0; 2],
+        operand: libc::SECCOMP_RET_ALLOW,
+    };
     install_filter(events, PID, &[allow_all]).map_err(|error| {
         Error::Incompatible(format!(
             "{error}; use a kernel with CONFIG_SECCOMP_FILTER, and a container that allows seccomp"

@@ -1,4 +1,8 @@
 //! Parsers for the files in `/proc` that describe a process.
+//!
+//! `procfs-core` parses the files that it can. It has no parser for `fdinfo` and `timers`. Its
+//! parser for `maps` and `smaps` rejects paths that are not UTF-8, trims the others, and drops
+//! unknown `VmFlags`, which must prevent a checkpoint.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -9,6 +13,9 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 pub(crate) use plurix_undo::strip_deleted;
+
+use procfs_core::FromRead;
+use procfs_core::process::{Stat, Status};
 
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
@@ -26,6 +33,20 @@ pub(crate) fn read(pid: Pid, name: &str) -> Result<Vec<u8>> {
 /// Reads `/proc/PID/NAME` as text.
 pub(crate) fn read_text(pid: Pid, name: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&read(pid, name)?).into_owned())
+}
+
+fn parse<T: FromRead>(pid: Pid, name: &str) -> Result<T> {
+    // The name of a thread need not be UTF-8.
+    let parsed = T::from_read(read_text(pid, name)?.as_bytes()).map_err(std::io::Error::other);
+    parsed.context(format_args!("parse /proc/{pid}/{name}"))
+}
+
+pub(crate) fn status(tid: Pid) -> Result<Status> {
+    parse(tid, "status")
+}
+
+pub(crate) fn stat(tid: Pid) -> Result<Stat> {
+    parse(tid, "stat")
 }
 
 /// Parses the number in the first line of the form `name: number`.

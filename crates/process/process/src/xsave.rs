@@ -4,7 +4,7 @@
 //! - The trampolines of glibc for lazy binding and for TLS descriptors measure the area at startup,
 //!   but save every component that the current CPU has. [`restrict_trampolines`] prevents that.
 //! - An alternate signal stack must have room for the area. See [`reserve_signal_stack`].
-//! - The frame of a running signal handler contains the area. [`Process::return_from_handler`]
+//! - The frame of a running signal handler contains the area. [`return_from_handler`]
 //!   converts a frame that another CPU has written.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::error::{Context as _, Result};
 use crate::image::Context;
 use crate::procfs;
 use crate::sys::{self, ptrace};
-use crate::tracer::{Process, Tracee};
+use crate::tracer::{Events, Tracee};
 
 /// Size of the x87 and SSE registers and the header, with which every area starts.
 pub(crate) const BASE_BYTES: usize = 576;
@@ -122,34 +122,35 @@ fn reserve_signal_stack(tracee: Tracee, stack: u64) -> io::Result<()> {
     Ok(())
 }
 
-impl Process {
-    /// Handles `rt_sigreturn`. Given the frame of another CPU, the kernel would load components
-    /// from the wrong offsets, or silently clear all but the x87 and SSE registers.
-    pub(crate) fn return_from_handler(&mut self, tracee: Tracee) -> Result<()> {
-        const ACTION: &str = "return from a signal handler";
-        let pointer = ptrace::registers(tracee.tid).context(ACTION)?.rsp + AREA_POINTER;
-        let Some((layout, area)) = self.foreign_area(tracee, pointer) else {
-            return Ok(());
-        };
-        tracee.write(pointer, &0_u64).context(ACTION)?;
-        self.events.complete_syscall(tracee.tid)?;
-        let registers = ptrace::registers(tracee.tid).context(ACTION)?;
-        Context::decode(registers, &area, &layout).write(tracee.tid)
-    }
+/// Handles `rt_sigreturn`. Given the frame of another CPU, the kernel would load components
+/// from the wrong offsets, or silently clear all but the x87 and SSE registers.
+pub(crate) fn return_from_handler(
+    events: &mut Events,
+    tracee: Tracee,
+    layouts: &[Layout],
+) -> Result<()> {
+    const ACTION: &str = "return from a signal handler";
+    let pointer = ptrace::registers(tracee.tid).context(ACTION)?.rsp + AREA_POINTER;
+    let Some((layout, area)) = foreign_area(layouts, tracee, pointer) else {
+        return Ok(());
+    };
+    tracee.write(pointer, &0_u64).context(ACTION)?;
+    events.complete_syscall(tracee.tid)?;
+    let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+    Context::decode(registers, &area, &layout).write(tracee.tid)
+}
 
-    /// Reads the area that `pointer` refers to, if one of the earlier CPUs has written it.
-    fn foreign_area(&self, tracee: Tracee, pointer: u64) -> Option<(Layout, Vec<u8>)> {
-        let address: u64 = tracee.read(pointer).ok()?;
-        let [_, bitmap, size]: [u64; 3] =
-            tracee.read(address.checked_add(FRAME_DESCRIPTION)?).ok()?;
-        // The area of a CPU without XSAVE has no header.
-        let size = BASE_BYTES.max(size as u32 as usize);
-        let mut others = self.executable.xsave.iter().filter(|it| **it != *HOST);
-        let layout = others.find(|it| it.matches(bitmap, size))?;
-        let mut area = vec![0; size];
-        tracee.read_bytes(address, &mut area).ok()?;
-        Some((layout.clone(), area))
-    }
+/// Reads the area that `pointer` refers to, if one of the earlier CPUs has written it.
+fn foreign_area(layouts: &[Layout], tracee: Tracee, pointer: u64) -> Option<(Layout, Vec<u8>)> {
+    let address: u64 = tracee.read(pointer).ok()?;
+    let [_, bitmap, size]: [u64; 3] = tracee.read(address.checked_add(FRAME_DESCRIPTION)?).ok()?;
+    // The area of a CPU without XSAVE has no header.
+    let size = BASE_BYTES.max(size as u32 as usize);
+    let mut others = layouts.iter().filter(|it| **it != *HOST);
+    let layout = others.find(|it| it.matches(bitmap, size))?;
+    let mut area = vec![0; size];
+    tracee.read_bytes(address, &mut area).ok()?;
+    Some((layout.clone(), area))
 }
 
 #[cfg(test)]

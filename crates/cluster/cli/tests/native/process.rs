@@ -4,23 +4,33 @@ use std::fs;
 
 use rustix::process::Signal;
 
-use super::{RUN, Sandbox};
-use crate::common::{assert_contains, concurrently};
+use super::{RESTORED, RUN, Sandbox};
+use crate::common::assert_contains;
 
 #[test]
-fn threads_signals_clocks_and_memory_are_restored() {
-    concurrently(
-        [("", ""), ("", "main-exits"), ("-static", "")],
-        |(flags, mode)| {
-            let Some(sandbox) = Sandbox::with_program("process.c", flags) else {
-                return;
-            };
-            let outcome = sandbox
-                .start(&format!("{RUN} ../process {mode}"))
-                .roll_back();
-            outcome.assert_equals(&sandbox.native(&format!("../process {mode}")));
-        },
-    );
+fn static_executable_is_restored() {
+    let Some(sandbox) = Sandbox::with_program("process.c", "-static") else {
+        return;
+    };
+    let outcome = sandbox.start(&format!("{RUN} ../process")).roll_back();
+    outcome.assert_equals(&sandbox.native("../process"));
+}
+
+#[test]
+fn host_with_a_lower_hard_limit_is_refused_and_the_job_remains() {
+    let Some(sandbox) = Sandbox::with_program("high_descriptor.c", "") else {
+        return;
+    };
+    let start = |limit| sandbox.start(&format!("ulimit -n {limit}; exec {RUN} ../high_descriptor"));
+    let mut run = start(256);
+    run.wait_for_log("point 1");
+    run.signal(Signal::TERM);
+    run.finish().assert_fails(85, "");
+    (1..=2).for_each(|point| sandbox.release(point));
+    start(200).finish().assert_fails(1, "'ulimit -Hn' is 200");
+    let outcome = start(256).finish();
+    assert_eq!(outcome.code, Some(0), "{}", outcome.log);
+    assert_contains(&outcome.log, RESTORED);
 }
 
 #[test]

@@ -46,14 +46,14 @@ impl undo::Host for JobHost {
         Ok(self
             .shared
             .heap
-            .read(|tx, state| state.undo.last(tx, range.clone()))?)
+            .transaction(|tx, state| state.undo.last(tx, range.clone()))?)
     }
 
     fn remove_record(&mut self, position: u64) -> undo::Result<()> {
         Ok(self
             .shared
             .heap
-            .read(|tx, state| state.undo.remove(tx, position))?)
+            .transaction(|tx, state| state.undo.remove(tx, position))?)
     }
 
     fn check_lease(&mut self) -> undo::Result<()> {

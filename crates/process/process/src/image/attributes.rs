@@ -13,7 +13,7 @@ use super::Mapping;
 use super::settings::{NODE_BITS, NodeMask};
 use crate::error::{Context as _, Error, Result};
 use crate::sys::{Pid, abi};
-use crate::tracer::{Batch, Process, Tracee};
+use crate::tracer::{Batch, Target};
 use crate::{PAGE_BYTES, RangeSet, procfs};
 
 /// Flags that follow from a mapping's protection and backing, or from write tracking.
@@ -127,7 +127,7 @@ impl Attributes {
 }
 
 /// The flags of a process's mappings. Reading them walks all page tables, so it should be done
-/// [before the pause](Process::set_mapping_flags).
+/// [before the pause](crate::Process::set_mapping_flags).
 #[derive(Debug)]
 pub struct MappingFlags(Vec<Entry>);
 
@@ -188,100 +188,96 @@ fn find_guards(pid: Pid, candidates: &RangeSet) -> io::Result<RangeSet> {
     Ok(guards)
 }
 
-impl Process {
-    /// Shortens the next [`capture`](Self::capture) with `flags` that have just been read. They are
-    /// used only if the program has set nothing but performance hints, which may be out of date.
-    pub fn set_mapping_flags(&mut self, flags: MappingFlags) {
-        self.mapping_flags = Some(flags);
+/// Adds the attributes to the `mappings` of the paused program.
+pub(super) fn capture(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
+    let memory = &process.program.observed.memory;
+    let recent = process
+        .program
+        .mapping_flags
+        .take()
+        .filter(|_| !memory.has_flags);
+    let all = recent.map_or_else(|| MappingFlags::read(process.pid), Ok)?;
+    let new = Entry::default();
+    for mapping in mappings
+        .iter_mut()
+        .filter(|it| it.range != process.program.kernel_code)
+    {
+        let range = mapping.range.clone();
+        let Entry { key, flags, .. } = all.find(&range).unwrap_or(&new);
+        let refuse = |what: &str| {
+            Error::Unsupported(format!("has a mapping at {:#x} with {what}", range.start))
+        };
+        let mut it = Attributes::parse(flags)
+            .map_err(|flag| refuse(&format!("the VmFlags entry '{flag}'")))?;
+        if range.end - range.start > RESERVED_BYTES_MAX {
+            it.flags |= MAP_NORESERVE;
+        }
+        // The kernel has a key of its own for execute-only memory.
+        if memory.keys.contains(key) {
+            it.key = *key;
+        } else if *key != 0 && mapping.protection != PROT_EXEC {
+            return Err(refuse("a protection key that it has freed"));
+        }
+        let mut candidates: RangeSet = memory.guards.within(range.clone()).collect();
+        if candidates.is_empty() && flags.contains("gu") {
+            candidates = range.into();
+        }
+        it.guards = find_guards(process.pid, &candidates).context("find guard regions")?;
+        mapping.attributes = it;
     }
+    if memory.has_policies {
+        mappings
+            .chunks_mut(MAPPINGS_PER_BATCH)
+            .try_for_each(|it| capture_policies(process, it))?;
+    }
+    Ok(())
+}
 
-    /// Adds the attributes to the `mappings` of the paused program.
-    pub(super) fn capture_attributes(&mut self, mappings: &mut [Mapping]) -> Result<()> {
-        let memory = &self.observed.memory;
-        let recent = self.mapping_flags.take().filter(|_| !memory.has_flags);
-        let all = recent.map_or_else(|| MappingFlags::read(self.pid), Ok)?;
-        let new = Entry::default();
-        for mapping in mappings
-            .iter_mut()
-            .filter(|it| it.range != self.kernel_code)
-        {
-            let range = mapping.range.clone();
-            let Entry { key, flags, .. } = all.find(&range).unwrap_or(&new);
-            let refuse = |what: &str| {
-                Error::Unsupported(format!("has a mapping at {:#x} with {what}", range.start))
-            };
-            let mut it = Attributes::parse(flags)
-                .map_err(|flag| refuse(&format!("the VmFlags entry '{flag}'")))?;
-            if range.end - range.start > RESERVED_BYTES_MAX {
-                it.flags |= MAP_NORESERVE;
-            }
-            // The kernel has a key of its own for execute-only memory.
-            if memory.keys.contains(key) {
-                it.key = *key;
-            } else if *key != 0 && mapping.protection != PROT_EXEC {
-                return Err(refuse("a protection key that it has freed"));
-            }
-            let mut candidates: RangeSet = memory.guards.within(range.clone()).collect();
-            if candidates.is_empty() && flags.contains("gu") {
-                candidates = range.into();
-            }
-            it.guards = find_guards(self.pid, &candidates).context("find guard regions")?;
-            mapping.attributes = it;
-        }
-        if memory.has_policies {
-            mappings
-                .chunks_mut(MAPPINGS_PER_BATCH)
-                .try_for_each(|it| self.capture_policies(it))?;
-        }
-        Ok(())
+fn capture_policies(process: &mut Target<'_>, mappings: &mut [Mapping]) -> Result<()> {
+    let mut batch = Batch::default();
+    let queries = Vec::from_iter(mappings.iter().map(|it| {
+        let (mode, nodes) = (batch.put(&0_u64), batch.put(&NodeMask::default()));
+        let arguments = [
+            mode,
+            nodes,
+            NODE_BITS,
+            it.range.start,
+            abi::MPOL_F_ADDR as u64,
+        ];
+        batch.try_call(SYS_get_mempolicy, &arguments);
+        (mode, nodes)
+    }));
+    process.run(&mut batch)?;
+    for (mapping, (mode, nodes)) in mappings.iter_mut().zip(queries) {
+        let policy = (batch.get::<u64>(mode), batch.get(nodes));
+        mapping.attributes.policy = (policy.0 != 0).then(|| Box::new(policy));
     }
+    Ok(())
+}
 
-    fn capture_policies(&mut self, mappings: &mut [Mapping]) -> Result<()> {
-        let mut batch = Batch::default();
-        let queries = Vec::from_iter(mappings.iter().map(|it| {
-            let (mode, nodes) = (batch.put(&0_u64), batch.put(&NodeMask::default()));
-            let arguments = [
-                mode,
-                nodes,
-                NODE_BITS,
-                it.range.start,
-                abi::MPOL_F_ADDR as u64,
-            ];
-            batch.try_call(SYS_get_mempolicy, &arguments);
-            (mode, nodes)
-        }));
-        self.events.run(Tracee::main(self.pid), &mut batch)?;
-        for (mapping, (mode, nodes)) in mappings.iter_mut().zip(queries) {
-            let policy = (batch.get::<u64>(mode), batch.get(nodes));
-            mapping.attributes.policy = (policy.0 != 0).then(|| Box::new(policy));
-        }
-        Ok(())
+/// Adds the calls that repeat the program's registrations in an empty address space.
+pub(super) fn restore_registrations(process: &Target<'_>, batch: &mut Batch) {
+    const ACTION: &str = "allocate the program's protection keys, which need a CPU with PKU";
+    let memory = &process.program.observed.memory;
+    let keys = 1..=memory.keys.last().copied().unwrap_or(0);
+    for _ in keys.clone() {
+        batch.call(ACTION, SYS_pkey_alloc, &[]);
     }
+    for key in keys.filter(|it| !memory.keys.contains(it)) {
+        batch.call(ACTION, SYS_pkey_free, &[key]);
+    }
+    for command in &memory.barriers {
+        batch.call("register for membarrier", SYS_membarrier, &[*command]);
+    }
+}
 
-    /// Adds the calls that repeat the program's registrations in an empty address space.
-    pub(super) fn restore_registrations(&self, batch: &mut Batch) {
-        const ACTION: &str = "allocate the program's protection keys, which need a CPU with PKU";
-        let memory = &self.observed.memory;
-        let keys = 1..=memory.keys.last().copied().unwrap_or(0);
-        for _ in keys.clone() {
-            batch.call(ACTION, SYS_pkey_alloc, &[]);
-        }
-        for key in keys.filter(|it| !memory.keys.contains(it)) {
-            batch.call(ACTION, SYS_pkey_free, &[key]);
-        }
-        for command in &memory.barriers {
-            batch.call("register for membarrier", SYS_membarrier, &[*command]);
-        }
+/// Locks future mappings if the program has asked for that.
+pub(super) fn restore_future_locks(process: &mut Target<'_>) -> Result<()> {
+    let (flags, mut batch) = (process.program.observed.memory.lock_flags, Batch::default());
+    if flags & MCL_FUTURE != 0 {
+        batch.try_call(SYS_mlockall, &[(flags & !MCL_CURRENT) as u64]);
     }
-
-    /// Locks future mappings if the program has asked for that.
-    pub(super) fn restore_future_locks(&mut self) -> Result<()> {
-        let (flags, mut batch) = (self.observed.memory.lock_flags, Batch::default());
-        if flags & MCL_FUTURE != 0 {
-            batch.try_call(SYS_mlockall, &[(flags & !MCL_CURRENT) as u64]);
-        }
-        self.events.run(Tracee::main(self.pid), &mut batch)
-    }
+    process.run(&mut batch)
 }
 
 #[cfg(test)]

@@ -2,15 +2,16 @@
 //! process needs many more descriptors than the program had.
 
 use std::io::IoSlice;
-use std::mem::{MaybeUninit, offset_of};
+use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixDatagram;
 
-use libc::{SYS_close, SYS_dup2, SYS_recvmsg, cmsghdr, msghdr};
+use libc::{SYS_close, SYS_dup2, SYS_recvmsg, cmsghdr};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use crate::error::{Context as _, Result};
-use crate::tracer::{Batch, Process, Tracee};
+use crate::sys::abi::MessageHeader;
+use crate::tracer::{Batch, Target};
 
 const ACTION: &str = "pass a file to the program";
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
@@ -25,17 +26,17 @@ pub(super) struct Channel {
 
 impl Channel {
     /// Takes a `socket` whose peer is descriptor 0 of `process`, and moves the peer to `number`.
-    pub(super) fn new(process: &mut Process, socket: UnixDatagram, number: u64) -> Result<Self> {
+    pub(super) fn new(process: &mut Target<'_>, socket: UnixDatagram, number: u64) -> Result<Self> {
         let mut batch = Batch::default();
         renumber(&mut batch, 0, number);
-        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        process.run(&mut batch)?;
         Ok(Self { socket, number })
     }
 
     /// Runs and empties `batch`, then gives `file` to the process. Returns its descriptor number.
     pub(super) fn pass(
         &self,
-        process: &mut Process,
+        process: &mut Target<'_>,
         batch: &mut Batch,
         file: BorrowedFd<'_>,
     ) -> Result<u64> {
@@ -52,16 +53,17 @@ impl Channel {
 
         let mut batch = std::mem::take(batch);
         let control = batch.put(&[u8::MAX; CONTROL_BYTES]);
-        let mut header = [0_u64; size_of::<msghdr>() / 8];
-        header[offset_of!(msghdr, msg_control) / 8] = control;
-        header[offset_of!(msghdr, msg_controllen) / 8] = CONTROL_BYTES as u64;
-        let header = batch.put(&header);
+        let header = batch.put(&MessageHeader {
+            control,
+            control_length: CONTROL_BYTES as u64,
+            ..MessageHeader::default()
+        });
         batch.call(
             ACTION,
             SYS_recvmsg,
             &[self.number, header, libc::MSG_DONTWAIT as u64],
         );
-        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        process.run(&mut batch)?;
         let number: i32 = batch.get(control + size_of::<cmsghdr>() as u64);
         u64::try_from(number)
             .map_err(|_| rustix::io::Errno::MFILE)

@@ -11,10 +11,12 @@ use libc::*;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
+use super::Resource;
 use crate::error::Result;
 use crate::sys::Pid;
+use crate::sys::abi::Time;
 use crate::sys::ptrace::Syscall;
-use crate::tracer::{Batch, Process, Tracee};
+use crate::tracer::{Batch, Target, Tracee};
 
 const SECOND: i64 = 1_000_000_000;
 const MICROSECOND: i64 = 1000;
@@ -35,8 +37,8 @@ impl CpuTime {
     pub(super) fn query(batch: &mut Batch, who: c_int) -> impl Fn(&Batch) -> Self + use<> {
         let address = batch.query::<rusage>(SYS_getrusage, &[who as u64], 1);
         move |batch| {
-            let times: [[i64; 2]; 2] = batch.get(address);
-            Self(times.map(|[seconds, fraction]| seconds * SECOND + fraction * MICROSECOND))
+            let times: [Time; 2] = batch.get(address);
+            Self(times.map(|it| it.seconds * SECOND + it.fraction * MICROSECOND))
         }
     }
 }
@@ -70,81 +72,83 @@ pub(crate) fn monotonic_clocks() -> [i64; 2] {
 }
 
 impl Clocks {
-    pub(super) fn capture(process: &mut Process) -> Result<Self> {
-        let mut batch = Batch::default();
-        let clocks = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME];
-        let clocks = clocks.map(|it| batch.query::<timespec>(SYS_clock_gettime, &[it as u64], 1));
-        let usage = [RUSAGE_SELF, RUSAGE_CHILDREN].map(|who| CpuTime::query(&mut batch, who));
-        process.events.run(Tracee::main(process.pid), &mut batch)?;
-        let clocks = clocks.map(|it| batch.get::<[i64; 2]>(it));
-        let [realtime, monotonic @ ..] =
-            clocks.map(|[seconds, fraction]| seconds * SECOND + fraction);
-        Ok(Self {
-            realtime,
-            monotonic,
-            cpu_time: [0, 1].map(|it| usage[it](&batch) + process.cpu_time[it]),
-        })
-    }
-
     /// Returns by how much the restored process's monotonic clocks are ahead of the companion's.
     pub(super) fn shifts(&self) -> [i64; 2] {
         let elapsed = (now(ClockId::Realtime) - self.realtime).max(0);
         let own = monotonic_clocks();
         [0, 1].map(|it| self.monotonic[it] + elapsed - own[it])
     }
+}
 
-    pub(super) fn restore(&self, process: &mut Process) {
-        process.cpu_time = self.cpu_time;
+impl Resource for Clocks {
+    fn capture(process: &mut Target<'_>) -> Result<Self> {
+        let mut batch = Batch::default();
+        let clocks = [CLOCK_REALTIME, CLOCK_MONOTONIC, CLOCK_BOOTTIME];
+        let clocks = clocks.map(|it| batch.query::<timespec>(SYS_clock_gettime, &[it as u64], 1));
+        let usage = [RUSAGE_SELF, RUSAGE_CHILDREN].map(|who| CpuTime::query(&mut batch, who));
+        process.run(&mut batch)?;
+        let clocks = clocks.map(|it| batch.get::<Time>(it));
+        let [realtime, monotonic @ ..] = clocks.map(|it| it.seconds * SECOND + it.fraction);
+        Ok(Self {
+            realtime,
+            monotonic,
+            cpu_time: [0, 1].map(|it| usage[it](&batch) + process.program.cpu_time[it]),
+        })
+    }
+
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
+        process.program.cpu_time = self.cpu_time;
+        Ok(())
     }
 }
 
-impl Process {
-    /// Adds the CPU time before the restore to the output of a successful system `call`.
-    pub(crate) fn add_cpu_time(&self, tracee: Tracee, call: &Syscall) -> io::Result<()> {
-        let [which, address, ..] = call.arguments;
-        let [own, children] = self.cpu_time;
-        let of_thread = |tid: Pid| {
-            self.tasks
-                .get(&tid)
-                .map(|it| it.cpu_time)
-                .unwrap_or_default()
-        };
-        let advance = |address: u64, unit: i64, nanoseconds: i64| {
-            let [seconds, fraction]: [i64; 2] = tracee.read(address)?;
-            let total = seconds * SECOND + fraction * unit + nanoseconds;
-            tracee.write(address, &[total / SECOND, total % SECOND / unit])
-        };
-        match (call.number, which as c_int) {
-            (SYS_times, _) if which == 0 => Ok(()),
-            (SYS_times, _) => {
-                let mut ticks: [i64; 4] = tracee.read(which)?;
-                let earlier = own.0.into_iter().chain(children.0);
-                ticks
-                    .iter_mut()
-                    .zip(earlier)
-                    .for_each(|(it, time)| *it += (time + TICK - 1) / TICK);
-                tracee.write(which, &ticks)
-            }
-            (SYS_getrusage, who) => {
-                let CpuTime([user, system]) = match who {
-                    RUSAGE_SELF => own,
-                    RUSAGE_CHILDREN => children,
-                    _ => of_thread(tracee.tid),
-                };
-                advance(address, MICROSECOND, user)?;
-                advance(address + 16, MICROSECOND, system)
-            }
-            (_, clock) => {
-                // A negative id has the complement of a process or thread id, and a thread flag.
-                let CpuTime([user, system]) = match (clock, !(clock >> 3), clock & 4 != 0) {
-                    (CLOCK_PROCESS_CPUTIME_ID, ..) | (_, 0, false) => own,
-                    (CLOCK_THREAD_CPUTIME_ID, ..) | (_, 0, true) => of_thread(tracee.tid),
-                    (_, tid, true) => of_thread(tid),
-                    (_, pid, false) if pid == self.pid => own,
-                    _ => CpuTime::default(),
-                };
-                advance(address, 1, user + system)
-            }
+/// Adds the CPU time before the restore to the output of a successful system `call`.
+pub(crate) fn add_cpu_time(process: &Target<'_>, tracee: Tracee, call: &Syscall) -> io::Result<()> {
+    let [which, address, ..] = call.arguments;
+    let [own, children] = process.program.cpu_time;
+    let of_thread = |tid: Pid| {
+        process
+            .tasks
+            .by_id
+            .get(&tid)
+            .map(|it| it.cpu_time)
+            .unwrap_or_default()
+    };
+    let advance = |address: u64, unit: i64, nanoseconds: i64| {
+        let Time { seconds, fraction } = tracee.read(address)?;
+        let total = seconds * SECOND + fraction * unit + nanoseconds;
+        tracee.write(address, &[total / SECOND, total % SECOND / unit])
+    };
+    match (call.number, which as c_int) {
+        (SYS_times, _) if which == 0 => Ok(()),
+        (SYS_times, _) => {
+            let mut ticks: [i64; 4] = tracee.read(which)?;
+            let earlier = own.0.into_iter().chain(children.0);
+            ticks
+                .iter_mut()
+                .zip(earlier)
+                .for_each(|(it, time)| *it += (time + TICK - 1) / TICK);
+            tracee.write(which, &ticks)
+        }
+        (SYS_getrusage, who) => {
+            let CpuTime([user, system]) = match who {
+                RUSAGE_SELF => own,
+                RUSAGE_CHILDREN => children,
+                _ => of_thread(tracee.tid),
+            };
+            advance(address, MICROSECOND, user)?;
+            advance(address + 16, MICROSECOND, system)
+        }
+        (_, clock) => {
+            // A negative id has the complement of a process or thread id, and a thread flag.
+            let CpuTime([user, system]) = match (clock, !(clock >> 3), clock & 4 != 0) {
+                (CLOCK_PROCESS_CPUTIME_ID, ..) | (_, 0, false) => own,
+                (CLOCK_THREAD_CPUTIME_ID, ..) | (_, 0, true) => of_thread(tracee.tid),
+                (_, tid, true) => of_thread(tid),
+                (_, pid, false) if pid == process.pid => own,
+                _ => CpuTime::default(),
+            };
+            advance(address, 1, user + system)
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use libc::*;
 
-use super::Image;
-use crate::error::{Context as _, Error, Result};
+use super::ProcessImage;
+use crate::error::{Context as _, Result, unsupported};
 use crate::sys::{self, Limit};
 
 /// Number of mappings that a restore needs in addition to those of the program.
@@ -23,26 +23,22 @@ const ACTION: &str = "read the resource limits";
 pub(super) fn check(descriptors: u64, mappings: usize) -> Result<()> {
     let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(ACTION)?.hard;
     if descriptors > limit {
-        return Err(Error::Unsupported(format!(
+        return unsupported(format!(
             "needs a limit of {descriptors} open files to be restored, but 'ulimit -Hn' is {limit}"
-        )));
+        ));
     }
     let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
     match limit.trim().parse::<usize>() {
-        Ok(limit) if mappings + SPARE_MAPPINGS > limit => Err(Error::Unsupported(format!(
+        Ok(limit) if mappings + SPARE_MAPPINGS > limit => unsupported(format!(
             "has {mappings} mappings, too many to restore while vm.max_map_count is {limit}"
-        ))),
+        )),
         _ => Ok(()),
     }
 }
 
-impl Image {
-    /// Checks that this host's hard limits permit a restore. Returns a warning for each limit that
-    /// will be lower than before.
-    ///
-    /// # Errors
-    /// [`Error::Unsupported`] if the program already uses more than a limit.
-    pub fn check_limits(&self) -> Result<Vec<String>> {
+impl ProcessImage {
+    /// See [`Image::check_limits`](super::Image::check_limits).
+    pub(super) fn check_limits(&self) -> Result<Vec<String>> {
         check(self.descriptors.required_limit(), self.mappings.len())?;
         let own = sys::limits().context(ACTION)?;
         let size: u64 = self
@@ -52,7 +48,7 @@ impl Image {
             .sum();
         if size > own[RLIMIT_AS as usize].hard {
             let text = format!("has mapped {} KiB, which exceeds 'ulimit -Hv'", size >> 10);
-            return Err(Error::Unsupported(text));
+            return unsupported(text);
         }
         let lower = NAMES
             .iter()

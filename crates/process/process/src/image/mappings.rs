@@ -14,14 +14,14 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::Vdso;
-use super::attributes::{Attributes, MAPPINGS_PER_BATCH};
+use super::attributes::{self, Attributes, MAPPINGS_PER_BATCH};
 use super::channel::Channel;
-use super::unnamed::is_write_sealed;
-use crate::error::{Context as _, Error, Result};
+use super::open_files::unnamed::is_write_sealed;
+use crate::error::{Context as _, Result, unsupported};
 use crate::files::{Files, Location, NamedFile, is_unlinked};
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
-use crate::tracer::{Batch, OVERFLOW, Process, RESERVED, Tracee, VDSO};
+use crate::tracer::{Batch, OVERFLOW, RESERVED, Target, VDSO};
 
 /// The end of the address space that a process uses unless it asks for more.
 pub(crate) const ADDRESS_END: u64 = 0x7fff_ffff_f000;
@@ -138,111 +138,113 @@ impl Mapping {
     }
 }
 
-impl Process {
-    /// Describes the mappings of the paused process, which has the `unnamed` files open.
-    pub(crate) fn mappings(&self, unnamed: &[(usize, File)]) -> Result<Vec<Mapping>> {
-        let mut maps = procfs::maps(self.pid)?;
-        let is_kernel = |it: &Vma| {
-            ["[vvar", "[vsyscall]", "[uprobes]"]
-                .iter()
-                .any(|name| it.is_named(name))
-        };
-        if maps
+/// Describes the mappings of the paused process, which has the `unnamed` files open.
+pub(super) fn capture(process: &Target<'_>, unnamed: &[(usize, File)]) -> Result<Vec<Mapping>> {
+    let mut maps = procfs::maps(process.pid)?;
+    let is_kernel = |it: &Vma| {
+        ["[vvar", "[vsyscall]", "[uprobes]"]
             .iter()
-            .any(|it| it.range.start < OVERFLOW.end && OVERFLOW.start < it.range.end)
-        {
-            let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
-            return Err(Error::Unsupported(text));
-        }
-        maps.retain(|it| !RESERVED.contains(&it.range.start) && !is_kernel(it));
-        let code = maps
-            .iter()
-            .filter(|it| it.protection & libc::PROT_EXEC != 0);
-        let code: BTreeSet<_> = code.map(|it| it.inode).collect();
-        // Other shared mappings cannot change, so a private copy is stored, and only once.
-        let can_change = |it: &&Vma| {
-            it.is_shared
-                && (it.protection & libc::PROT_WRITE != 0
-                    || self.files.is_mapped_for_writing(it.inode)
-                    || SHARED_MEMORY_NAMES.iter().any(|name| it.is_named(name)))
-        };
-        let objects = maps
-            .iter()
-            .filter(can_change)
-            .map(|it| (it.inode, &it.name));
-        let objects: BTreeMap<_, _> = objects.zip(0..).collect();
-        let describe = |vma: &Vma| {
-            let mut backing = self.backing(vma, code.contains(&vma.inode), unnamed)?;
-            if let (Backing::Copy, Some(object)) = (&backing, objects.get(&(vma.inode, &vma.name)))
-            {
-                backing = Backing::Shared(*object);
-            }
-            let is_shared = vma.is_shared && !matches!(backing, Backing::Copy);
-            Ok(Mapping {
-                range: vma.range.clone(),
-                protection: vma.protection,
-                is_shared,
-                offset: vma.offset,
-                backing,
-                attributes: Attributes::default(),
-            })
-        };
-        maps.iter().map(describe).collect()
-    }
-
-    fn backing(&self, vma: &Vma, is_code: bool, unnamed: &[(usize, File)]) -> Result<Backing> {
-        let unsupported = || Err(Error::Unsupported(format!("maps {}", vma.name.display())));
-        if [
-            "/SYSV",
-            "anon_inode:",
-            "socket:",
-            "/secretmem (",
-            "/dmabuf:",
-        ]
+            .any(|name| it.is_named(name))
+    };
+    if maps
         .iter()
-        .any(|it| vma.is_named(it))
-        {
-            return unsupported();
+        .any(|it| it.range.start < OVERFLOW.end && OVERFLOW.start < it.range.end)
+    {
+        let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
+        return unsupported(text);
+    }
+    maps.retain(|it| !RESERVED.contains(&it.range.start) && !is_kernel(it));
+    let code = maps
+        .iter()
+        .filter(|it| it.protection & libc::PROT_EXEC != 0);
+    let code: BTreeSet<_> = code.map(|it| it.inode).collect();
+    // Other shared mappings cannot change, so a private copy is stored, and only once.
+    let can_change = |it: &&Vma| {
+        it.is_shared
+            && (it.protection & libc::PROT_WRITE != 0
+                || process.files.is_mapped_for_writing(it.inode)
+                || SHARED_MEMORY_NAMES.iter().any(|name| it.is_named(name)))
+    };
+    let objects = maps
+        .iter()
+        .filter(can_change)
+        .map(|it| (it.inode, &it.name));
+    let objects: BTreeMap<_, _> = objects.zip(0..).collect();
+    let describe = |vma: &Vma| {
+        let mut backing = backing(process, vma, code.contains(&vma.inode), unnamed)?;
+        if let (Backing::Copy, Some(object)) = (&backing, objects.get(&(vma.inode, &vma.name))) {
+            backing = Backing::Shared(*object);
         }
-        // Libraries reserve the gaps between their segments with inaccessible mappings.
-        let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
-        if vma.inode == 0 || is_gap || (vma.is_named("/dev/zero") && !vma.is_shared) {
-            return Ok(match () {
-                () if vma.is_named("[stack]") => Backing::Stack,
-                () if vma.is_named("[vdso]") => Backing::Copy,
-                () => Backing::Anonymous,
-            });
+        let is_shared = vma.is_shared && !matches!(backing, Backing::Copy);
+        Ok(Mapping {
+            range: vma.range.clone(),
+            protection: vma.protection,
+            is_shared,
+            offset: vma.offset,
+            backing,
+            attributes: Attributes::default(),
+        })
+    };
+    maps.iter().map(describe).collect()
+}
+
+fn backing(
+    process: &Target<'_>,
+    vma: &Vma,
+    is_code: bool,
+    unnamed: &[(usize, File)],
+) -> Result<Backing> {
+    let refuse = || unsupported(format!("maps {}", vma.name.display()));
+    if [
+        "/SYSV",
+        "anon_inode:",
+        "socket:",
+        "/secretmem (",
+        "/dmabuf:",
+    ]
+    .iter()
+    .any(|it| vma.is_named(it))
+    {
+        return refuse();
+    }
+    // Libraries reserve the gaps between their segments with inaccessible mappings.
+    let is_gap = is_code && vma.protection == libc::PROT_NONE && !vma.is_shared;
+    if vma.inode == 0 || is_gap || (vma.is_named("/dev/zero") && !vma.is_shared) {
+        return Ok(match () {
+            () if vma.is_named("[stack]") => Backing::Stack,
+            () if vma.is_named("[vdso]") => Backing::Copy,
+            () => Backing::Anonymous,
+        });
+    }
+    let other_name = process
+        .files
+        .other_name(vma.inode)
+        .filter(|_| is_unlinked(&vma.name));
+    if other_name.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name)) {
+        let is_mapped = |file: &File| file.metadata().is_ok_and(|it| it.ino() == vma.inode);
+        let open = unnamed.iter().find(|(_, file)| is_mapped(file));
+        return Ok(
+            open.map_or(Backing::Copy, |(index, file)| Backing::Unnamed {
+                index: *index,
+                is_write_sealed: is_write_sealed(file),
+            }),
+        );
+    }
+    let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
+    let is_system = is_system_file(vma);
+    if !is_writable && (is_code || is_system) {
+        return Ok(Backing::Copy);
+    }
+    let location = other_name
+        .cloned()
+        .unwrap_or_else(|| process.files.root().locate(&vma.name));
+    match fs::metadata(process.files.root().resolve(&location)) {
+        Ok(metadata) if metadata.is_file() => {
+            let file = NamedFile::new(location);
+            Ok(Backing::File { file, is_writable })
         }
-        let other_name = self
-            .files
-            .other_name(vma.inode)
-            .filter(|_| is_unlinked(&vma.name));
-        if other_name.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name)) {
-            let is_mapped = |file: &File| file.metadata().is_ok_and(|it| it.ino() == vma.inode);
-            let open = unnamed.iter().find(|(_, file)| is_mapped(file));
-            return Ok(
-                open.map_or(Backing::Copy, |(index, file)| Backing::Unnamed {
-                    index: *index,
-                    is_write_sealed: is_write_sealed(file),
-                }),
-            );
-        }
-        let is_writable = vma.is_shared && self.files.is_mapped_for_writing(vma.inode);
-        let is_system = is_system_file(vma);
-        if !is_writable && (is_code || is_system) {
-            return Ok(Backing::Copy);
-        }
-        let location = other_name
-            .cloned()
-            .unwrap_or_else(|| self.files.root().locate(&vma.name));
-        match fs::metadata(self.files.root().resolve(&location)) {
-            Ok(metadata) if metadata.is_file() => {
-                let file = NamedFile::new(location);
-                Ok(Backing::File { file, is_writable })
-            }
-            Ok(_) => unsupported(),
-            Err(_) => Ok(Backing::Copy),
-        }
+        Ok(_) => refuse(),
+        Err(_) => Ok(Backing::Copy),
     }
 }
 
@@ -260,7 +262,7 @@ pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
             }
             true => continue,
         };
-        return Err(Error::Unsupported(text.to_owned()));
+        return unsupported(text);
     }
     Ok(())
 }
@@ -336,13 +338,13 @@ pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
 
 /// Replaces all mappings of a new process. Returns the kernel's `vdso` at its new place.
 pub(super) fn replace(
-    process: &mut Process,
+    process: &mut Target<'_>,
     mappings: &[Mapping],
     (channel, unnamed): (&Channel, &[(usize, File)]),
     mut vdso: Vdso,
 ) -> Result<Vdso> {
     let mut batch = clear_address_space(process.pid, &mut vdso)?;
-    process.restore_registrations(&mut batch);
+    attributes::restore_registrations(process, &mut batch);
     let object = |it: &&Mapping| match it.backing {
         Backing::Shared(object) => Some(object),
         _ => None,
@@ -352,7 +354,7 @@ pub(super) fn replace(
     let groups = sorted.chunk_by(|one, next| object(one).is_some() && object(one) == object(next));
     for groups in Vec::from_iter(groups).chunks(MAPPINGS_PER_BATCH) {
         for group in groups {
-            let file = open(group, &mut process.files, unnamed)?;
+            let file = open(group, process.files, unnamed)?;
             let file = file
                 .map(|it| channel.pass(process, &mut batch, it.as_fd()))
                 .transpose()?;
@@ -361,11 +363,9 @@ pub(super) fn replace(
                 batch.call(ACTION, libc::SYS_close, &[file]);
             }
         }
-        process
-            .events
-            .run(Tracee::main(process.pid), &mut std::mem::take(&mut batch))?;
+        process.run(&mut std::mem::take(&mut batch))?;
     }
-    process.kernel_code = vdso.range.clone();
+    process.program.kernel_code = vdso.range.clone();
     Ok(vdso)
 }
 
@@ -394,7 +394,7 @@ fn map(batch: &mut Batch, mapping: &Mapping, file: Option<u64>) {
 }
 
 /// Restricts the access to mappings after their pages have been written.
-pub(super) fn protect(process: &mut Process, mappings: &[Mapping]) -> Result<()> {
+pub(super) fn protect(process: &mut Target<'_>, mappings: &[Mapping]) -> Result<()> {
     for mappings in mappings.chunks(MAPPINGS_PER_BATCH) {
         let mut batch = Batch::default();
         for it in mappings {
@@ -405,47 +405,7 @@ pub(super) fn protect(process: &mut Process, mappings: &[Mapping]) -> Result<()>
             it.attributes
                 .restore_access(&mut batch, it.span(), protection);
         }
-        process.events.run(Tracee::main(process.pid), &mut batch)?;
+        process.run(&mut batch)?;
     }
     Ok(())
-}
-
-/// What the kernel records about the address space: the bounds of the heap, the arguments and so
-/// on.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Layout {
-    /// The first fields of `struct prctl_mm_map`.
-    addresses: [u64; 11],
-    auxv: Vec<u8>,
-}
-
-impl Layout {
-    pub(super) fn capture(process: &mut Process) -> Result<Self> {
-        let mut batch = Batch::default();
-        let call = batch.try_call(libc::SYS_brk, &[0]);
-        process.events.run(Tracee::main(process.pid), &mut batch)?;
-        let stat = procfs::read_text(process.pid, "stat")?;
-        let fields: Vec<_> = stat
-            .rsplit(')')
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-            .collect();
-        // The numbers are those of proc_pid_stat(5), in which the third field follows the name.
-        let field = |number: usize| fields.get(number - 3).and_then(|it| it.parse().ok());
-        let mut addresses =
-            [26, 27, 45, 46, 47, 47, 28, 48, 49, 50, 51].map(|it| field(it).unwrap_or(0));
-        addresses[5] = batch.result(call).context("read the program break")?;
-        let auxv = procfs::read(process.pid, "auxv")?;
-        Ok(Self { addresses, auxv })
-    }
-
-    pub(super) fn restore(&self, batch: &mut Batch) {
-        // The last word has the size of the vector, and -1 to leave `/proc/self/exe` unchanged.
-        let rest = [batch.put(&self.auxv[..]), self.auxv.len() as u64 | !0 << 32];
-        let map = [&self.addresses[..], &rest].concat();
-        let (option, size) = (libc::PR_SET_MM_MAP as u64, size_of_val(&map[..]) as u64);
-        let arguments = [libc::PR_SET_MM as u64, option, batch.put(&map[..]), size];
-        batch.call("restore the program break", libc::SYS_prctl, &arguments);
-    }
 }

@@ -6,9 +6,8 @@ use libc::*;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
-use crate::procfs;
+use crate::sys::abi;
 use crate::sys::ptrace::Syscall;
-use crate::sys::{Pid, abi};
 use crate::tracer::{Batch, Events, Tracee};
 
 /// Options of `prctl(2)`, each with its query, and whether that stores the value at an address.
@@ -23,10 +22,8 @@ const OPTIONS: [(c_int, c_int, bool); 9] = [
     (abi::PR_SET_MDWE, abi::PR_GET_MDWE, false),
     (abi::PR_SET_MEMORY_MERGE, abi::PR_GET_MEMORY_MERGE, false),
 ];
-/// Settings in `/proc/PID`, each with the prefix that its value needs when it is written.
-const FILES: [(&str, &str); 2] = [("oom_score_adj", ""), ("coredump_filter", "0x")];
 const IOPRIO_WHO_PROCESS: u64 = 1;
-const SCHED_ATTR_BYTES: u64 = 48;
+const SCHED_ATTR_BYTES: u64 = size_of::<sched_attr>() as u64;
 /// The `maxnode` argument for a [`NodeMask`].
 pub(super) const NODE_BITS: u64 = 1025;
 
@@ -143,28 +140,5 @@ impl Value {
             ),
             _ => batch.try_call(call, &arguments),
         };
-    }
-}
-
-/// The values of those [`FILES`] in which the program differs from the companion.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Tunables([Option<String>; FILES.len()]);
-
-impl Tunables {
-    pub(super) fn capture(pid: Pid) -> Self {
-        Self(FILES.map(|(name, _)| {
-            let [program, own] =
-                [pid, std::process::id() as Pid].map(|it| procfs::read_text(it, name).ok());
-            program.filter(|it| Some(it) != own.as_ref())
-        }))
-    }
-
-    pub(super) fn restore(&self, pid: Pid) {
-        for ((name, prefix), value) in FILES.iter().zip(&self.0) {
-            if let Some(value) = value {
-                // This host may enforce a higher OOM score.
-                let _ = std::fs::write(format!("/proc/{pid}/{name}"), format!("{prefix}{value}"));
-            }
-        }
     }
 }

@@ -3,21 +3,51 @@
 use libc::*;
 use serde::{Deserialize, Serialize};
 
-use super::CpuTime;
 use super::context::{Context, XSAVE_TILE_DATA};
 use super::settings::Value;
 use super::signals::pending_signals;
-use crate::error::{Context as _, Error, Result};
+use super::{CpuTime, Resource};
+use crate::error::{Context as _, Result, unsupported};
 use crate::sys::Pid;
-use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, SignalInfo};
+use crate::sys::abi::{CapabilityHeader, CloneArguments, Rseq, SignalInfo, SignalStack};
+use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
 use crate::sys::stop_signals::is_external;
-use crate::tracer::{Batch, Process, Tracee};
+use crate::tracer::{Batch, Target, Tracee};
 
 const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
 const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
 /// The header of `capset(2)` for the calling thread.
-const CAPABILITY_HEADER: [u32; 2] = [0x2008_0522, 0];
+const CAPABILITY_HEADER: CapabilityHeader = CapabilityHeader {
+    version: linux_raw_sys::general::_LINUX_CAPABILITY_VERSION_3,
+    thread: 0,
+};
 const ACTION: &str = "restore a thread";
+
+/// The threads of a process. The main thread is first.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Threads(pub(super) Vec<Thread>);
+
+impl Threads {
+    /// Creates all threads but the main thread, and waits until they have stopped.
+    pub(super) fn create(&self, process: &mut Target<'_>) -> Result<()> {
+        let (mut others, mut batch) = (self.0[1..].iter(), Batch::default());
+        others.clone().for_each(|it| it.create(&mut batch));
+        process.run(&mut batch)?;
+        others.try_for_each(|it| process.events.wait_for(it.tid).map(drop))
+    }
+}
+
+impl Resource for Threads {
+    fn capture(process: &mut Target<'_>) -> Result<Self> {
+        let ids = process.tasks.threads(process.pid).into_iter();
+        let threads = ids.map(|tid| Thread::capture(process, tid));
+        threads.collect::<Result<_>>().map(Self)
+    }
+
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
+        self.0.iter().try_for_each(|it| it.restore(process))
+    }
+}
 
 /// The state of one thread.
 #[derive(Debug, Serialize, Deserialize)]
@@ -28,14 +58,12 @@ pub(super) struct Thread {
     may_use_tiles: bool,
     signal_mask: u64,
     pending_signals: Vec<SignalInfo>,
-    /// A `stack_t`.
-    signal_stack: [u64; 3],
+    signal_stack: SignalStack,
     /// The word that the kernel clears when the thread exits.
     clear_tid: u64,
     /// The address and size of the head of the list of robust mutexes.
     robust_list: [u64; 2],
-    /// The address, size and signature of the restartable-sequence area.
-    rseq: [u64; 3],
+    rseq: Rseq,
     /// The CPU mask, if it differs from that of the companion.
     affinity: Option<Vec<usize>>,
     /// The result of `getpriority(2)`, which is 20 minus the nice value.
@@ -54,7 +82,7 @@ fn affinity(tid: Pid) -> Option<Vec<usize>> {
 }
 
 impl Thread {
-    pub(super) fn capture(process: &mut Process, tid: Pid) -> Result<Self> {
+    fn capture(process: &mut Target<'_>, tid: Pid) -> Result<Self> {
         const ACTION: &str = "read the state of a thread";
         let tracee = Tracee {
             tid,
@@ -62,26 +90,24 @@ impl Thread {
         };
         let rseq = ptrace::rseq(tid).context(ACTION)?;
         let mut registers = ptrace::registers(tid).context(ACTION)?;
-        if let Some(abort) = rseq_abort(tracee, rseq[0], registers.rip) {
+        if let Some(abort) = rseq_abort(tracee, rseq.address, registers.rip) {
             registers.rip = abort;
             ptrace::set_registers(tid, registers).context(ACTION)?;
         }
         // The kernel's state for continuing a call is lost, so the call starts again.
         if registers.orig_rax >= 0 && registers.rax == -ERESTART_RESTARTBLOCK {
             (registers.orig_rax, registers.rax) =
-                (process.task(tid).interrupted_call, -ERESTARTNOHAND);
+                (process.tasks.get(tid).interrupted_call, -ERESTARTNOHAND);
         }
         let context = Context::read(tid, registers)?;
         if context.uses_tiles() {
-            return Err(Error::Unsupported(
-                "is using the AMX tile registers".to_owned(),
-            ));
+            return unsupported("is using the AMX tile registers");
         }
 
         let mut batch = Batch::default();
         let name = batch.query::<[u8; 16]>(SYS_prctl, &[PR_GET_NAME as u64], 1);
         let clear_tid = batch.query::<u64>(SYS_prctl, &[PR_GET_TID_ADDRESS as u64], 1);
-        let signal_stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
+        let signal_stack = batch.query::<SignalStack>(SYS_sigaltstack, &[], 1);
         let cpu_time = CpuTime::query(&mut batch, RUSAGE_THREAD);
         let (robust_list, permitted) = (batch.put(&[0_u64; 2]), batch.put(&0_u64));
         batch.call(
@@ -104,49 +130,52 @@ impl Thread {
             clear_tid: batch.get(clear_tid),
             robust_list: batch.get(robust_list),
             rseq,
-            settings: Value::capture(&mut process.events, tracee, &process.observed.settings)?,
+            settings: Value::capture(process.events, tracee, &process.program.observed.settings)?,
             affinity: affinity(tid).filter(|it| Some(it) != affinity(0).as_ref()),
-            cpu_time: cpu_time(&batch) + process.task(tid).cpu_time,
+            cpu_time: cpu_time(&batch) + process.tasks.get(tid).cpu_time,
         })
     }
 
     /// Returns the addresses that the kernel accesses without a system call.
     pub(super) fn kernel_addresses(&self) -> [u64; 2] {
-        [self.rseq[0], self.clear_tid]
+        [self.rseq.address, self.clear_tid]
     }
 
     /// Adds the call that creates this thread. The thread starts stopped.
-    pub(super) fn create(&self, batch: &mut Batch) {
+    fn create(&self, batch: &mut Batch) {
         let flags =
             CLONE_VM | CLONE_FS | CLONE_FILES | CLONE_SIGHAND | CLONE_THREAD | CLONE_SYSVSEM;
-        // In `struct clone_args`, these are the flags and an array of one thread id.
-        let mut options = [0_u64; 10];
-        (options[0], options[8], options[9]) = (flags as u64, batch.put(&self.tid), 1);
+        let options = CloneArguments {
+            flags: flags as u64,
+            ids: batch.put(&self.tid),
+            id_count: 1,
+            ..CloneArguments::default()
+        };
         let arguments = [batch.put(&options), size_of_val(&options) as u64];
         batch.call("create a thread", SYS_clone3, &arguments);
     }
 
     /// Restores the settings of the main thread that affect how pages are allocated.
-    pub(super) fn prepare_loading(&self, process: &mut Process) -> Result<()> {
+    pub(super) fn prepare_loading(&self, process: &mut Target<'_>) -> Result<()> {
         let mut batch = Batch::default();
         let early = self.settings.iter().filter(|it| it.precedes_loading());
         early.for_each(|it| it.restore(&mut batch));
-        process.events.run(Tracee::main(process.pid), &mut batch)
+        process.run(&mut batch)
     }
 
     /// Gives the stopped thread its saved state.
-    pub(super) fn restore(&self, process: &mut Process) -> Result<()> {
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         let (tid, pid, mut batch) = (self.tid, process.pid, Batch::default());
         let mut signal_stack = self.signal_stack;
-        signal_stack[1] &= !(SS_ONSTACK as u64);
+        signal_stack.flags &= !SS_ONSTACK;
         let (name, signal_stack) = (batch.put(&self.name), batch.put(&signal_stack));
         batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
         batch.call(ACTION, SYS_sigaltstack, &[signal_stack]);
         batch.call(ACTION, SYS_set_tid_address, &[self.clear_tid]);
         batch.call(ACTION, SYS_set_robust_list, &self.robust_list);
-        let [address, size, signature] = self.rseq;
-        if address != 0 {
-            batch.call(ACTION, SYS_rseq, &[address, size, 0, signature]);
+        if self.rseq.address != 0 {
+            let (size, signature) = (self.rseq.size.into(), self.rseq.signature.into());
+            batch.call(ACTION, SYS_rseq, &[self.rseq.address, size, 0, signature]);
         }
         self.settings.iter().for_each(|it| it.restore(&mut batch));
         // This fails if the station runs with a lower priority.
@@ -159,14 +188,14 @@ impl Thread {
             );
         }
         for info in self.pending_signals.iter().filter(|it| !is_external(it)) {
-            let arguments = [pid as u64, tid as u64, info[0] as u64, batch.put(info)];
+            let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(info)];
             batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
         }
-        if process.namespaces.is_unprivileged {
+        if process.is_unprivileged {
             let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&[0_u32; 6])];
             batch.call(ACTION, SYS_capset, &arguments);
         }
-        process.task(tid).cpu_time = self.cpu_time;
+        process.tasks.get(tid).cpu_time = self.cpu_time;
         process.events.run(Tracee { tid, pid }, &mut batch)?;
         if let Some(cpus) = &self.affinity {
             let mut set = rustix::thread::CpuSet::new();

@@ -11,13 +11,14 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+use linux_raw_sys::general::UFFDIO_REGISTER_MODE_MISSING;
+use plurix_sys::userfault::{Fill, Userfault};
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::{PAGE_BYTES, PageSource, whole_pages};
 use crate::RangeSet;
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::Syscall;
-use crate::sys::userfault::{MODE_MISSING, Userfault};
 
 /// Number of bytes that are requested together.
 const BLOCK_BYTES: u64 = 256 << 10;
@@ -142,7 +143,9 @@ impl Loader {
         stored: &RangeSet,
     ) -> Result<Self> {
         for range in &mappings {
-            userfault.register(range, MODE_MISSING).context(ACTION)?;
+            userfault
+                .register(range, UFFDIO_REGISTER_MODE_MISSING)
+                .context(ACTION)?;
         }
         let state = State {
             missing: mappings.iter().cloned().collect(),
@@ -261,13 +264,44 @@ impl Loader {
             .filter(|it| it.start < range.end && range.start < it.end);
         for part in overlapping.map(|it| it.start.max(range.start)..it.end.min(range.end)) {
             let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
-            match bytes.get(offsets) {
-                Some(bytes) => self.userfault.copy(part.start, bytes, false)?,
-                None => self.userfault.zero(&part)?,
-            }
+            let fill = bytes.get(offsets).map_or(Fill::Zeros, Fill::Bytes);
+            self.userfault.fill_all(part, fill, false)?;
         }
         self.progress.state().missing.remove(range);
         self.progress.changed.notify_all();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zerocopy::FromZeros as _;
+
+    use super::*;
+
+    #[test]
+    fn a_system_call_waits_for_its_buffer_or_for_all_pages() {
+        let progress = Progress {
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            wake: eventfd(0, EventfdFlags::CLOEXEC).unwrap(),
+        };
+        progress.state().missing = (0x18000..0x30000).into();
+        let mut call = Syscall::new_zeroed();
+        (call.number, call.arguments) = (libc::SYS_read, [3, 0x10000, 0x8001, 0, 0, 0]);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                rustix::io::read(&progress.wake, &mut [0; 8]).unwrap();
+                let mut state = progress.state();
+                state.missing = state
+                    .missing
+                    .difference(&state.wanted.iter().cloned().collect());
+                progress.changed.notify_all();
+            });
+            assert!(progress.admit(&call));
+            assert_eq!(progress.state().missing, (0x19000..0x30000).into());
+        });
+        call.number = libc::SYS_munmap;
+        assert!(!progress.admit(&call));
     }
 }

@@ -11,12 +11,12 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use bytes::Bytes;
+use plurix_sys::userfault::{self, Userfault};
 pub use plurix_undo::PAGE_BYTES;
 pub(crate) use plurix_undo::{NAMED_FILES, data_pages, whole_pages};
 
 use crate::error::{Context as _, Result};
-use crate::sys::Pid;
-use crate::sys::userfault::{self, Userfault};
+use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, Tracee};
 pub use loader::Loader;
 pub(crate) use loader::{Progress, load};
@@ -51,9 +51,9 @@ pub trait PageSource {
 impl Events {
     /// Creates a userfaultfd for a stopped process. Returns `None` if the system forbids that, or
     /// lacks `features`.
-    pub(crate) fn userfault(&mut self, pid: Pid, features: u64) -> Result<Option<Userfault>> {
+    pub(crate) fn userfault(&mut self, pid: Pid, features: u32) -> Result<Option<Userfault>> {
         let (main, mut batch) = (Tracee::main(pid), Batch::default());
-        let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS]);
+        let call = batch.try_call(libc::SYS_userfaultfd, &[userfault::FLAGS.into()]);
         self.run(main, &mut batch)?;
         let Ok(number) = batch.result(call) else {
             return Ok(None);
@@ -61,6 +61,30 @@ impl Events {
         let (file, mut batch) = (main.descriptor(number as i32), Batch::default());
         batch.try_call(libc::SYS_close, &[number]);
         self.run(main, &mut batch)?;
-        Ok(Userfault::new(file.context("take a userfaultfd")?, features).ok())
+        Ok(sys::userfault(pid, file.context("take a userfaultfd")?, features).ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use rustix::fs::{MemfdFlags, memfd_create};
+
+    use super::*;
+
+    #[test]
+    fn unnamed_files_have_addresses_above_the_process() {
+        assert_eq!(file_position(file_address(3) + 5), Some((3, 5)));
+        assert_eq!(file_position(crate::image::ADDRESS_END), None);
+    }
+
+    #[test]
+    fn holes_of_a_file_are_not_stored() {
+        const OFFSET: u64 = 1 << 30;
+        let file = std::fs::File::from(memfd_create("sparse", MemfdFlags::CLOEXEC).unwrap());
+        file.write_all_at(b"x", OFFSET).unwrap();
+        let last_page = OFFSET..OFFSET + PAGE_BYTES;
+        assert_eq!(data_pages(&file, OFFSET + 1), last_page.into());
     }
 }

@@ -15,14 +15,18 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use linux_raw_sys::general::*;
+use plurix_sys::userfault::Userfault;
+use procfs_core::process::MemoryPageFlags as Page;
+
 use super::{NAMED_FILES, PAGE_BYTES, data_pages, file_address, file_position, whole_pages};
 use crate::RangeSet;
 use crate::error::{Context as _, Result};
 use crate::files::{self, SharedInventory};
 use crate::image::{Contents, Mapping};
-use crate::sys::userfault::{self, Query, Userfault, category};
+use crate::sys::pagemap::{self, Query};
 use crate::sys::{self, Pid};
-use crate::tracer::{Events, Process};
+use crate::tracer::{Events, Target};
 
 /// Maximum number of ranges in one `process_vm_readv` call.
 const RANGES_PER_READ: usize = 1024;
@@ -37,7 +41,7 @@ const PAGEMAP_BATCH: u64 = 1 << 14;
 #[derive(Debug)]
 pub struct Tracker {
     pid: Pid,
-    /// The value of [`Process::executions`] that the address space belongs to.
+    /// Identifies the address space by the number of programs that the process has executed.
     execution: u64,
     pagemap: File,
     memory: File,
@@ -61,60 +65,48 @@ impl Events {
     /// Returns a userfaultfd with which the kernel tracks the writes of a process, if it can.
     pub(crate) fn write_tracking(&mut self, pid: Pid) -> Result<Option<Userfault>> {
         let pagemap = File::open(format!("/proc/{pid}/pagemap")).context("open /proc")?;
-        match userfault::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}) {
-            Ok(()) => self.userfault(pid, userfault::ASYNC_WRITE_PROTECTION),
+        match pagemap::scan(&pagemap, 0..PAGE_BYTES, Query::default(), |_, _| {}) {
+            Ok(()) => self.userfault(pid, UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED),
             Err(_) => Ok(None),
         }
     }
 }
 
-impl Process {
-    /// Starts to track the writes to the current mappings of the paused program. Pass the tracker
-    /// of the previous checkpoint, if there is one.
-    pub fn track(&mut self, tracker: Option<Tracker>) -> Result<Tracker> {
-        // Do not copy pages again and again for checkpoints that will be refused.
-        if self.was_refused {
-            self.describe()?;
-        }
-        let mappings = self.mappings(&[])?;
-        self.track_mappings(tracker, &mappings)
-    }
-
-    pub(crate) fn track_mappings(
-        &mut self,
-        old: Option<Tracker>,
+impl Tracker {
+    /// Tracks the `mappings` of a paused process. `old` is reused unless its address space is gone.
+    pub(crate) fn update(
+        old: Option<Self>,
+        process: &mut Target<'_>,
         mappings: &[Mapping],
-    ) -> Result<Tracker> {
-        let open = |name| File::open(format!("/proc/{}/{name}", self.pid)).context("open /proc");
-        let mut tracker = match old.filter(|it| it.execution == self.executions) {
+    ) -> Result<Self> {
+        let open = |name| File::open(format!("/proc/{}/{name}", process.pid)).context("open /proc");
+        let mut tracker = match old.filter(|it| it.execution == process.program.executions) {
             Some(tracker) => tracker,
-            None => Tracker {
-                pid: self.pid,
-                execution: self.executions,
+            None => Self {
+                pid: process.pid,
+                execution: process.program.executions,
                 pagemap: open("pagemap")?,
                 memory: open("mem")?,
-                userfault: self.events.write_tracking(self.pid)?,
+                userfault: process.events.write_tracking(process.pid)?,
                 mappings: Vec::new(),
                 files: Vec::new(),
                 file_pages: RangeSet::default(),
-                inventory: self.files.inventory.clone(),
+                inventory: process.files.inventory.clone(),
                 of_files: RangeSet::default(),
                 private: RangeSet::default(),
                 clean: RangeSet::default(),
                 can_precopy: false,
             },
         };
-        files::update_inventory(&mut self.files, self.pid, mappings);
+        files::update_inventory(process.files, process.pid, mappings);
         // A device may still write to a page after it has been protected.
-        tracker.can_precopy = tracker.userfault.is_some() && !self.file_calls.uses_direct_io;
+        tracker.can_precopy = tracker.userfault.is_some() && !process.file_calls.uses_direct_io;
         tracker
             .register(mappings)
             .context("track the program's memory")?;
         Ok(tracker)
     }
-}
 
-impl Tracker {
     /// Registers the mappings that are new or were moved. The program must be paused, because a
     /// mapping that grows meanwhile would be split, and `mremap` would then fail.
     fn register(&mut self, mappings: &[Mapping]) -> io::Result<()> {
@@ -127,19 +119,17 @@ impl Tracker {
                 && matches!(contents, Contents::Modified | Contents::All)
             {
                 let query = Query {
-                    none_of: category::TRACKED,
+                    none_of: PAGE_IS_WPALLOWED,
                     pages_max: 1,
                     ..Query::default()
                 };
                 is_tracked = true;
-                userfault::scan(&self.pagemap, range.clone(), query, |_, _| {
+                pagemap::scan(&self.pagemap, range.clone(), query, |_, _| {
                     is_tracked = false
                 })?;
                 if !is_tracked {
                     unknown.insert(range.clone());
-                    is_tracked = userfault
-                        .register(&range, userfault::MODE_WRITE_PROTECT)
-                        .is_ok();
+                    is_tracked = userfault.register(&range, UFFDIO_REGISTER_MODE_WP).is_ok();
                 }
             }
             if contents == Contents::All || mapping.is_restored_from_file() {
@@ -198,7 +188,7 @@ impl Tracker {
             let scanned = match (is_tracked, contents) {
                 // A discarded page of a file leaves a marker that looks like a swapped page.
                 (true, _) if self.of_files.within(range.clone()).next().is_some() => {
-                    self.scan_private(range.clone(), category::SWAPPED, visit)
+                    self.scan_private(range.clone(), PAGE_IS_SWAPPED, visit)
                 }
                 (true, _) if is_running => self.scan_private(range.clone(), 0, visit),
                 (true, _) => self.scan_quickly(range, visit),
@@ -231,17 +221,17 @@ impl Tracker {
     fn scan_private(
         &self,
         range: Range<u64>,
-        suspect: u64,
+        suspect: u32,
         visit: impl FnMut(Range<u64>, bool),
     ) -> io::Result<()> {
         let query = Query {
-            none_of: category::FILE | category::ZERO,
-            any_of: category::PRESENT | category::SWAPPED,
+            none_of: PAGE_IS_FILE | PAGE_IS_PFNZERO,
+            any_of: PAGE_IS_PRESENT | PAGE_IS_SWAPPED,
             suspect,
             protects: true,
             ..Query::default()
         };
-        userfault::scan(&self.pagemap, range, query, visit)
+        pagemap::scan(&self.pagemap, range, query, visit)
     }
 
     /// Like [`scan_private`](Self::scan_private), but asks only for the written pages where the
@@ -253,7 +243,7 @@ impl Tracker {
         mut visit: impl FnMut(Range<u64>, bool),
     ) -> io::Result<()> {
         let query = Query {
-            all_of: category::WRITTEN,
+            all_of: PAGE_IS_WRITTEN,
             protects: true,
             ..Query::default()
         };
@@ -274,7 +264,7 @@ impl Tracker {
                     visit(start..dense.end.min((table + 1) * TABLE_BYTES), true);
                 }
             }
-            userfault::scan(&self.pagemap, dense, query, &mut visit)?;
+            pagemap::scan(&self.pagemap, dense, query, &mut visit)?;
         }
         self.scan_private(next..range.end, 0, visit)
     }
@@ -290,8 +280,8 @@ impl Tracker {
             let mut entries = vec![0; 8 * PAGEMAP_BATCH.min(end - start) as usize];
             self.pagemap.read_exact_at(&mut entries, 8 * start)?;
             for (page, entry) in (start..).zip(entries.as_chunks().0) {
-                // The highest bits mean: present, swapped, and backed by a file.
-                if matches!(u64::from_ne_bytes(*entry) >> 61, 0b100 | 0b010) {
+                let flags = Page::from_bits_retain(u64::from_ne_bytes(*entry));
+                if flags.intersects(Page::PRESENT | Page::SWAP) && !flags.contains(Page::FILE) {
                     visit(page * PAGE_BYTES..(page + 1) * PAGE_BYTES, true);
                 }
             }
@@ -304,8 +294,8 @@ impl Tracker {
     pub fn without_written(&self, pages: &RangeSet) -> Result<RangeSet> {
         let span = pages.iter().reduce(|first, last| first.start..last.end);
         let query = Query {
-            none_of: category::FILE,
-            any_of: category::WRITTEN,
+            none_of: PAGE_IS_FILE,
+            any_of: PAGE_IS_WRITTEN,
             ..Query::default()
         };
         let (mut written, span) = (RangeSet::default(), span.unwrap_or_default());
@@ -313,7 +303,7 @@ impl Tracker {
         let modified = self.mappings.iter().filter(|it| it.1 == Contents::Modified);
         for (range, ..) in modified.filter(|it| it.0.start < span.end && span.start < it.0.end) {
             let range = range.start.max(span.start)..range.end.min(span.end);
-            userfault::scan(&self.pagemap, range, query, |it, _| written.insert(it))
+            pagemap::scan(&self.pagemap, range, query, |it, _| written.insert(it))
                 .context("scan the program's memory")?;
         }
         Ok(pages.difference(&written))

@@ -3,10 +3,10 @@
 
 pub(crate) mod abi;
 pub(crate) mod namespaces;
+pub(crate) mod pagemap;
 pub(crate) mod ptrace;
 pub(crate) mod stop_signals;
 pub(crate) mod stub;
-pub(crate) mod userfault;
 
 use std::fs::File;
 use std::io;
@@ -15,6 +15,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 use libc::{c_int, c_long};
+use plurix_sys::userfault::Userfault;
 use serde::{Deserialize, Serialize};
 
 /// A process or thread id in the companion's PID namespace.
@@ -101,6 +102,13 @@ pub(crate) fn write_memory(pid: Pid, address: u64, bytes: &[u8]) -> io::Result<u
     check(copied as c_long).map(|it| it as usize)
 }
 
+/// Enables `features` on a userfaultfd that was taken from process `creator`.
+pub(crate) fn userfault(creator: Pid, file: File, features: u32) -> io::Result<Userfault> {
+    assert_ne!(creator as u32, std::process::id());
+    // SAFETY: the userfaultfd controls another address space.
+    Ok(unsafe { Userfault::new(file.into(), features) }?)
+}
+
 fn iovec(address: u64, length: u64) -> libc::iovec {
     libc::iovec {
         iov_base: address as *mut _,
@@ -147,21 +155,21 @@ pub(crate) fn is_shared(
 /// spinning thread half of the CPU, and page faults would wait for the timer tick.
 pub(crate) fn prefer_low_latency() -> i32 {
     const NICE_DISTANCE: i32 = 20;
-    const RESET_ON_FORK: u64 = 1;
     const SLICE_NANOSECONDS: u64 = 100_000;
     // This requires `CAP_SYS_NICE` or `RLIMIT_NICE`.
     let _ = rustix::process::nice(-NICE_DISTANCE);
     let nice = rustix::process::getpriority_process(None).unwrap_or(0);
-    // `struct sched_attr`: size and policy, flags, nice value, runtime, deadline and period.
-    let attributes = [
-        48,
-        RESET_ON_FORK,
-        (nice as u32).into(),
-        SLICE_NANOSECONDS,
-        0,
-        0,
-    ];
-    // SAFETY: the kernel reads 48 bytes. A failure only costs speed.
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: libc::SCHED_OTHER as u32,
+        sched_flags: libc::SCHED_FLAG_RESET_ON_FORK as u64,
+        sched_nice: nice,
+        sched_priority: 0,
+        sched_runtime: SLICE_NANOSECONDS,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+    // SAFETY: the kernel only reads `attributes`. A failure only costs speed.
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
     let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZero::<u64>::MIN));
     (nice + NICE_DISTANCE).min(19)

@@ -19,6 +19,7 @@ use rustix::process::{self, PidfdFlags, Signal, WaitOptions};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use zerocopy::IntoBytes as _;
 
+use super::abi::CloneArguments;
 use super::{Pid, adopt, check, stop_signals};
 use crate::error::{Context as _, Error, Result};
 
@@ -281,12 +282,15 @@ impl Spawn<'_> {
         };
         let (arguments, environment) = (pointers(&self.arguments), pointers(&self.environment));
         let (gate, opener) = io::pipe()?;
-        // In `struct clone_args`, these are the exit signal and an array of one PID.
-        let mut options = [0_u64; 10];
-        (options[4], options[8], options[9]) =
-            (libc::SIGCHLD as u64, &raw const self.pid as u64, 1);
+        let options = CloneArguments {
+            exit_signal: libc::SIGCHLD as u64,
+            ids: &raw const self.pid as u64,
+            id_count: 1,
+            ..CloneArguments::default()
+        };
+        let size = size_of_val(&options);
         // SAFETY: the child gets a copy of the address space, and only makes system calls.
-        if check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, 80_usize) })? != 0 {
+        if check(unsafe { libc::syscall(libc::SYS_clone3, &raw const options, size) })? != 0 {
             return Ok(opener);
         }
         drop(opener);

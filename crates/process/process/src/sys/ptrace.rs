@@ -6,6 +6,7 @@ use libc::{c_long, c_uint};
 use serde::{Deserialize, Serialize};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
+use super::abi::{Rseq, SignalInfo};
 use super::{Pid, check};
 
 pub(crate) const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
@@ -13,8 +14,6 @@ const NT_X86_XSTATE: u64 = 0x202;
 /// Upper bound of the size of the XSAVE area.
 const XSAVE_BYTES_MAX: usize = 16 << 10;
 const SYSCALL_STOP: i32 = libc::SIGTRAP | 0x80;
-const GET_SYSCALL_INFO: c_uint = 0x420e;
-const GET_RSEQ_CONFIGURATION: c_uint = 0x420f;
 
 /// Kernel-internal results of an interrupted system call, which is repeated afterwards. If a signal
 /// handler runs, the first repeats it only with `SA_RESTART`, the second always, and the others
@@ -92,9 +91,6 @@ impl Syscall {
         self.operation[4..] == AUDIT_ARCH_X86_64.to_ne_bytes()
     }
 }
-
-/// A `siginfo_t`. Its first words are the signal number, the error number and the code.
-pub(crate) type SignalInfo = [i32; 32];
 
 /// A change of a traced thread's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -212,7 +208,7 @@ pub(crate) fn child(tid: Pid) -> io::Result<Pid> {
 }
 
 pub(crate) fn syscall(tid: Pid) -> io::Result<Syscall> {
-    get(GET_SYSCALL_INFO, tid)
+    get(libc::PTRACE_GET_SYSCALL_INFO, tid)
 }
 
 pub(crate) fn registers(tid: Pid) -> io::Result<Registers> {
@@ -240,25 +236,21 @@ pub(crate) fn signal_info(tid: Pid) -> io::Result<SignalInfo> {
 pub(crate) fn pending_signals(tid: Pid, of_process: bool) -> io::Result<Vec<SignalInfo>> {
     let mut signals = Vec::new();
     loop {
-        // The offset, followed by the flags and a count of one.
-        let query = [signals.len() as u64, u64::from(of_process) | 1 << 32];
-        let mut info = [0; 32];
-        match transfer(
-            libc::PTRACE_PEEKSIGINFO,
-            tid,
-            query.as_ptr() as u64,
-            &mut info,
-        )? {
+        let query = libc::ptrace_peeksiginfo_args {
+            off: signals.len() as u64,
+            flags: of_process.into(),
+            nr: 1,
+        };
+        let (query, mut info) = (&raw const query as u64, SignalInfo::default());
+        match transfer(libc::PTRACE_PEEKSIGINFO, tid, query, &mut info)? {
             0 => return Ok(signals),
             _ => signals.push(info),
         }
     }
 }
 
-/// Returns the address, size and signature of a thread's restartable-sequence area.
-pub(crate) fn rseq(tid: Pid) -> io::Result<[u64; 3]> {
-    let [address, words, _]: [u64; 3] = get(GET_RSEQ_CONFIGURATION, tid)?;
-    Ok([address, words & 0xffff_ffff, words >> 32])
+pub(crate) fn rseq(tid: Pid) -> io::Result<Rseq> {
+    get(libc::PTRACE_GET_RSEQ_CONFIGURATION, tid)
 }
 
 /// Returns a thread's floating-point and vector registers, as an uncompacted XSAVE area.

@@ -1,10 +1,10 @@
 //! Records the call stacks at which a profiled program gets memory from the kernel. An allocator
 //! does that for each large block, so the program needs no instrumentation.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use libc::*;
+use rangemap::RangeMap;
 
 use super::{RESERVED, Tracee};
 use crate::sys::ptrace::{self, Registers, Syscall};
@@ -18,7 +18,7 @@ const COUNT_MAX: usize = 1 << 16;
 const TOP_PAD: u64 = (128 << 10) + PAGE_BYTES;
 
 /// Why a range of memory was allocated.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     /// It is the stack of the thread with this number. Stacks are numbered from 1, in the order of
     /// their allocation.
@@ -35,8 +35,7 @@ pub enum Origin {
 /// The most recent allocation at each address.
 #[derive(Debug, Default)]
 pub struct Allocations {
-    /// The end and the origin of each range, by its start.
-    ranges: BTreeMap<u64, (u64, Origin)>,
+    ranges: RangeMap<u64, Origin>,
     stacks: usize,
     /// The end of the heap, once it is known.
     program_break: Option<u64>,
@@ -54,8 +53,7 @@ impl Allocations {
     /// Returns the origin of the allocation that contains `address`.
     #[must_use]
     pub fn find(&self, address: u64) -> Option<&Origin> {
-        let (_, (end, origin)) = self.ranges.range(..=address).next_back()?;
-        (address < *end).then_some(origin)
+        self.ranges.get(&address)
     }
 
     /// Records one of the [`CALLS`](Self::CALLS), which has returned `result`.
@@ -69,7 +67,7 @@ impl Allocations {
         if range.is_empty() {
             return;
         }
-        self.forget(range.clone());
+        self.ranges.remove(range.clone());
         let (end, origin) = match call.number {
             SYS_brk => (range.end.saturating_sub(TOP_PAD), block(tracee)),
             SYS_mmap if flags as c_int & MAP_STACK != 0 => {
@@ -82,7 +80,7 @@ impl Allocations {
         };
         if let Some(origin) = origin.filter(|_| end > range.start && self.ranges.len() < COUNT_MAX)
         {
-            self.ranges.insert(range.start, (end, origin));
+            self.ranges.insert(range.start..end, origin);
         }
     }
 
@@ -91,19 +89,17 @@ impl Allocations {
     pub(crate) fn set_caller(&mut self, result: u64, caller: Registers) {
         // `brk` returns the end of the new memory, and the other calls return its start.
         let address = result.saturating_sub(u64::from(caller.orig_rax == SYS_brk));
-        let found = self.ranges.range_mut(..=address).next_back();
-        if let Some((_, (_, Origin::Block { registers, .. }))) = found
+        let found = self
+            .ranges
+            .overlapping(0..address.saturating_add(1))
+            .next_back();
+        if let Some((range, Origin::Block { registers, stack })) = found
             && RESERVED.contains(&registers[0])
         {
-            *registers = [caller.rip, caller.rsp, caller.rbp];
+            let (registers, stack) = ([caller.rip, caller.rsp, caller.rbp], stack.clone());
+            self.ranges
+                .insert(range.clone(), Origin::Block { registers, stack });
         }
-    }
-
-    fn forget(&mut self, range: Range<u64>) {
-        if let Some((_, (end, _))) = self.ranges.range_mut(..range.start).next_back() {
-            *end = range.start.min(*end);
-        }
-        self.ranges.extract_if(range, |_, _| true).for_each(drop);
     }
 }
 

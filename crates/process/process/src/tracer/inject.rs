@@ -16,7 +16,7 @@ use libc::c_long;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::Tracee;
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Error, Result, unsupported};
 use crate::memory::PAGE_BYTES;
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid, stub};
@@ -191,7 +191,7 @@ impl Events {
         } else if end <= OVERFLOW.start {
             return run(batch);
         } else if end > OVERFLOW.end {
-            return Err(Error::Unsupported("has too many kernel objects".to_owned()));
+            return unsupported("has too many kernel objects");
         }
         let (mut before, mut after) = (Batch::default(), Batch::default());
         before.map(ACTION, OVERFLOW.start..end, libc::PROT_WRITE);
@@ -247,7 +247,7 @@ impl Events {
                     if ptrace::registers(tid).context(ACTION)?.rip == code + stub::END =>
                 {
                     let pending = ptrace::pending_signals(tid, false).context(ACTION)?;
-                    if pending.iter().all(|it| it[0] != libc::SIGSTOP) {
+                    if pending.iter().all(|it| it.signal != libc::SIGSTOP) {
                         break;
                     }
                 }

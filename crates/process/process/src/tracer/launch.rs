@@ -9,20 +9,19 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::{Batch, Events, Executable, Process, Tracee, observed, seccomp};
+use super::{Batch, Events, Process, Program, StopSignals, Tracee, observed, seccomp};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
-use crate::image::Vdso;
+use crate::sys::abi::{BpfInstruction, BpfProgram};
 use crate::sys::namespaces::{self, Namespaces, Spawn};
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Limit, Pid};
-use crate::{CpuFeatures, procfs, xsave};
+use crate::{procfs, xsave};
 
 /// The range of process ids for a new program. The companion's threads use lower ids, and every
 /// host permits these.
 pub(crate) const FIRST_PID: u32 = 1000;
 const PID_COUNT: u32 = 30_000;
-const AT_BASE: u64 = 7;
 
 /// The command with which a program is started.
 #[derive(Debug)]
@@ -81,33 +80,20 @@ impl Process {
             clock_shifts: None,
         };
         let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
-        let auxv = procfs::read(process.pid, "auxv")?;
-        let words: Vec<_> = auxv
-            .as_chunks()
-            .0
-            .iter()
-            .map(|it| u64::from_ne_bytes(*it))
-            .collect();
-        let base = words.chunks_exact(2).find(|it| it[0] == AT_BASE);
-        let maps = procfs::maps(process.pid)?;
-        if let Some(first) = maps
-            .iter()
-            .find(|it| Some(it.range.start) == base.map(|it| it[1]))
-        {
-            let last = maps
-                .iter()
-                .rfind(|it| it.inode == first.inode)
-                .unwrap_or(first);
-            process.executable.loader = first.range.start..last.range.end;
-        }
-        process.executable.path = launch.path.clone().into();
-        let name = Path::new(launch.arguments.first().unwrap_or(&process.executable.path));
+        process.program.find_loader()?;
+        process.program.executable.path = launch.path.clone().into();
+        let name = Path::new(
+            launch
+                .arguments
+                .first()
+                .unwrap_or(&process.program.executable.path),
+        );
         let mut batch = Batch::default();
         let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
         batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
-        process.events.run(Tracee::main(process.pid), &mut batch)?;
-        process.confine(launch, false, process.pid)?;
-        process.resume_task(process.pid, 0)?;
+        process.target().run(&mut batch)?;
+        process.confine(launch, false, skeleton.pid)?;
+        process.tasks.resume(process.program.pid, 0)?;
         Ok(process)
     }
 
@@ -127,27 +113,18 @@ impl Process {
             (metadata.file_type().is_fifo() || stream.is_terminal()).then(|| FileId::of(&metadata))
         };
         let mut process = Self {
-            pid,
+            program: Program {
+                pid,
+                ..Program::default()
+            },
             namespaces,
             events: Events::default(),
             tasks: Default::default(),
             files,
             file_calls: Default::default(),
-            executable: Executable::default(),
-            observed: Default::default(),
-            mapping_flags: None,
-            was_refused: false,
-            executions: 0,
-            kernel_code: 0..0,
             streams: launch.streams.each_ref().map(id),
-            cpu_time: Default::default(),
-            loading: None,
             home: None,
-            allocations: Default::default(),
-            held: Vec::new(),
-            last_signal: (0, false),
-            is_pending_examined: None,
-            signalfds: [].into(),
+            stop_signals: StopSignals::new(pid),
             exit: None,
             report_orphans_at: None,
             spin_after: Instant::now(),
@@ -160,33 +137,12 @@ impl Process {
                     return Err(io::Error::from_raw_os_error(code)).context(action);
                 }
                 Some((_, Stop::Killed(_))) => return Err(Error::Gone),
-                _ => process.resume_task(pid, 0)?,
+                _ => process.tasks.resume(pid, 0)?,
             }
         }
-        process.task(pid);
-        process.on_executed()?;
+        process.tasks.get(pid);
+        process.program.on_executed(&mut process.events)?;
         Ok(process)
-    }
-
-    /// Prepares the new address space after the process has executed a program.
-    pub(super) fn on_executed(&mut self) -> Result<()> {
-        let main = Tracee::main(self.pid);
-        self.events.install_stub(main)?;
-        xsave::make_portable(main)?;
-        let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
-        let vdso = Vdso::find(main)?;
-        self.kernel_code = vdso.range.clone();
-        self.executable = Executable {
-            path: path.unwrap_or_default().into(),
-            vdso,
-            cpu: CpuFeatures::of_host(),
-            xsave: vec![xsave::HOST.clone()],
-            ..Executable::default()
-        };
-        self.allocations = Default::default();
-        (self.observed.memory, self.mapping_flags) = Default::default();
-        self.executions += 1;
-        Ok(())
     }
 
     /// Installs the seccomp filter in all threads, and drops the companion's capabilities. New
@@ -197,29 +153,41 @@ impl Process {
         adjusts_cpu_time: bool,
         last_pid: Pid,
     ) -> Result<()> {
-        if !self.executable.xsave.contains(&xsave::HOST) {
-            self.executable.xsave.push(xsave::HOST.clone());
+        if !self.program.executable.xsave.contains(&xsave::HOST) {
+            self.program.executable.xsave.push(xsave::HOST.clone());
         }
         if launch.is_distributed {
             self.files.numbers = Default::default();
         }
-        let filter = seccomp::filter(&self.executable, adjusts_cpu_time, &self.files, launch);
-        install_filter(&mut self.events, self.pid, &filter)?;
-        self.observed.credentials = observed::credentials(self.pid)?;
+        let filter = seccomp::filter(
+            &self.program.executable,
+            adjusts_cpu_time,
+            &self.files,
+            launch,
+        );
+        install_filter(&mut self.events, self.program.pid, &filter)?;
+        self.program.observed.credentials = observed::credentials(self.program.pid)?;
         let path = "/proc/sys/kernel/ns_last_pid";
         std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;
         // The companion changes files on the program's behalf, so it must have the same rights.
         if self.namespaces.is_unprivileged {
             namespaces::drop_capabilities().context("drop capabilities")?;
         }
-        check_descriptors(self.pid)
+        check_descriptors(self.program.pid)
     }
 }
 
 /// Installs a seccomp filter in all threads of a stopped process.
-pub(crate) fn install_filter(events: &mut Events, pid: Pid, filter: &[u64]) -> Result<()> {
+pub(crate) fn install_filter(
+    events: &mut Events,
+    pid: Pid,
+    filter: &[BpfInstruction],
+) -> Result<()> {
     let mut batch = Batch::default();
-    let program = [filter.len() as u64, batch.put(filter)];
+    let program = BpfProgram {
+        length: filter.len() as u64,
+        address: batch.put(filter),
+    };
     let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let arguments = [
         libc::SECCOMP_SET_MODE_FILTER.into(),

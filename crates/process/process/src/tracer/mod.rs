@@ -4,38 +4,37 @@ mod allocations;
 mod inject;
 mod launch;
 mod observed;
-mod pause;
+mod program;
 mod seccomp;
 mod stop_signals;
 mod syscalls;
+mod task;
+mod tasks;
 mod tracee;
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, poll};
-use serde::{Deserialize, Serialize};
 
 use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileCalls, FileId, Files};
-use crate::image::{CpuTime, MappingFlags, Vdso};
-use crate::memory::Progress;
+use crate::image::{self, MappingFlags};
+use crate::procfs;
 use crate::sys::namespaces::Namespaces;
-use crate::sys::ptrace::{self, Stop, Syscall};
+use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid};
-use crate::{CpuFeatures, procfs};
 pub use allocations::{Allocations, Origin};
 pub(crate) use inject::{Batch, Events, OVERFLOW, RESERVED, VDSO};
 pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
 pub(crate) use observed::Observed;
-pub(crate) use pause::TimedWait;
+pub(crate) use program::{Executable, Program, Target};
+use stop_signals::StopSignals;
+pub(crate) use task::TimedWait;
+pub(crate) use tasks::Tasks;
 pub(crate) use tracee::Tracee;
 
 /// If events follow each other within this time, the companion polls for the next one instead of
@@ -98,79 +97,20 @@ pub enum Exit {
     Killed(i32),
 }
 
-/// The facts about a program that are fixed when it is executed.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Executable {
-    /// The target of `/proc/self/exe`.
-    pub(crate) path: OsString,
-    /// The code of the dynamic loader, if its files come from the [`Host`].
-    pub(crate) loader: Range<u64>,
-    pub(crate) vdso: Vdso,
-    pub(crate) cpu: CpuFeatures,
-    /// The distinct XSAVE layouts of the hosts that the process has been on.
-    pub(crate) xsave: Vec<crate::xsave::Layout>,
-    /// Whether the main thread has exited and is only kept for the other threads.
-    pub(crate) has_main_exited: bool,
-}
-
-/// A traced thread of the program or of one of its descendants.
-#[derive(Debug, Default)]
-pub(crate) struct Task {
-    pid: Pid,
-    /// Whether the thread is stopped for a checkpoint.
-    pub(crate) is_paused: bool,
-    /// Whether a signal such as SIGSTOP has stopped the thread.
-    is_suspended: bool,
-    /// A system call whose result must be adjusted when it returns.
-    pending: Option<Syscall>,
-    /// A signal that has interrupted the vDSO, until its handler has ended.
-    vdso_signal: Option<i32>,
-    /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
-    obstacle: Option<String>,
-    pub(crate) timed_wait: Option<TimedWait>,
-    /// The system call that `restart_syscall` would continue.
-    pub(crate) interrupted_call: i64,
-    /// The CPU time that the thread has used before it was restored.
-    pub(crate) cpu_time: CpuTime,
-}
-
 /// A running program. All methods must be called on the companion's main thread.
 #[derive(Debug)]
 pub struct Process {
-    pub(crate) pid: Pid,
+    pub(crate) program: Program,
     pub(crate) namespaces: Namespaces,
     pub(crate) events: Events,
-    pub(crate) tasks: BTreeMap<Pid, Task>,
+    pub(crate) tasks: Tasks,
     pub(crate) files: Files,
-    pub(crate) file_calls: FileCalls,
-    pub(crate) executable: Executable,
-    pub(crate) observed: Observed,
-    /// See [`set_mapping_flags`](Self::set_mapping_flags).
-    pub(crate) mapping_flags: Option<MappingFlags>,
-    /// Whether the last capture has failed.
-    pub(crate) was_refused: bool,
-    /// Number of programs that the process has executed. Each has its own address space.
-    pub(crate) executions: u64,
-    /// The code of the kernel's vDSO, in which no thread may be paused.
-    pub(crate) kernel_code: Range<u64>,
+    file_calls: FileCalls,
     /// The standard streams that the [`Host`] serves.
-    pub(crate) streams: [Option<FileId>; 3],
-    /// The CPU time that the process and its children have used before it was restored.
-    pub(crate) cpu_time: [CpuTime; 2],
-    /// Set until all pages of a restored process are loaded.
-    pub(crate) loading: Option<Arc<Progress>>,
+    streams: [Option<FileId>; 3],
     /// Set if the threads may run on other hosts.
     pub(crate) home: Option<Box<Home>>,
-    /// Recorded only if the program is [profiled](Launch::is_profiling).
-    pub(crate) allocations: Allocations,
-    /// Threads that wait until all pages are loaded, each with a signal to deliver or zero.
-    held: Vec<(Pid, i32)>,
-    /// The latest signal that the process has received, and whether it came from outside.
-    last_signal: (i32, bool),
-    /// Set while a stop signal is pending: whether its sender has been examined.
-    is_pending_examined: Option<bool>,
-    /// The mask that was requested for each signalfd, by process and descriptor.
-    signalfds: BTreeMap<(Pid, i32), u64>,
+    stop_signals: StopSignals,
     exit: Option<Exit>,
     /// When to warn that the job waits for processes which outlive the program.
     report_orphans_at: Option<Instant>,
@@ -195,7 +135,7 @@ impl Process {
                 .report_orphans_at
                 .take_if(|at| Instant::now() >= *at)
                 .is_some()
-                && let Some(tid) = self.tasks.keys().next()
+                && let Some(tid) = self.tasks.by_id.keys().next()
             {
                 let name = procfs::read_text(*tid, "comm").unwrap_or_default();
                 host.warn(format!(
@@ -204,11 +144,7 @@ impl Process {
                     name.trim_end()
                 ));
             }
-            if self.loading.take_if(|it| it.is_complete()).is_some() {
-                for (tid, signal) in std::mem::take(&mut self.held) {
-                    ignore_gone(self.resume_task(tid, signal))?;
-                }
-            }
+            self.tasks.release_held()?;
             let has_event = match self.events.next(false)? {
                 Some((tid, stop)) => {
                     is_busy = last_event.elapsed() < 4 * SPIN;
@@ -236,7 +172,7 @@ impl Process {
     /// The descendants die with the companion, so they get to finish after a normal exit.
     fn has_ended(&self) -> bool {
         self.exit
-            .is_some_and(|it| self.tasks.is_empty() || !matches!(it, Exit::Code(_)))
+            .is_some_and(|it| self.tasks.by_id.is_empty() || !matches!(it, Exit::Code(_)))
     }
 
     /// Returns whether `wake` is readable. If `should_block` is set, first waits until it is, or
@@ -259,7 +195,7 @@ impl Process {
     /// Sends `signal` to the program.
     pub fn signal(&self, signal: i32) {
         // The program may have exited.
-        let _ = sys::kill(self.pid, signal);
+        let _ = sys::kill(self.program.pid, signal);
     }
 
     /// Returns the program's changes to files.
@@ -270,18 +206,33 @@ impl Process {
     /// Returns the program's process id in the companion's namespace.
     #[must_use]
     pub fn id(&self) -> i32 {
-        self.pid
+        self.program.pid
     }
 
-    /// Returns the state of thread `tid`, which may be new.
-    pub(crate) fn task(&mut self, tid: Pid) -> &mut Task {
-        self.tasks.entry(tid).or_insert_with(|| {
-            let status = procfs::read_text(tid, "status").unwrap_or_default();
-            Task {
-                pid: procfs::field(&status, "Tgid", 10).map_or(tid, |it| it as Pid),
-                ..Task::default()
-            }
-        })
+    /// Looks for a stop signal that causes no event, because the program blocks it. Call this
+    /// periodically.
+    pub fn poll_blocked_signals(&mut self) {
+        self.stop_signals.poll_blocked();
+    }
+
+    /// Shortens the next [capture](crate::Image::capture) with `flags` that have just been read.
+    /// They are used only if the program has set nothing but performance hints, which may be out of
+    /// date.
+    pub fn set_mapping_flags(&mut self, flags: MappingFlags) {
+        self.program.mapping_flags = Some(flags);
+    }
+
+    pub(crate) fn target(&mut self) -> Target<'_> {
+        Target {
+            pid: self.program.pid,
+            program: &mut self.program,
+            tasks: &mut self.tasks,
+            events: &mut self.events,
+            files: &mut self.files,
+            file_calls: &mut self.file_calls,
+            streams: self.streams,
+            is_unprivileged: self.namespaces.is_unprivileged,
+        }
     }
 
     /// Handles an event, and resumes the thread unless it must wait.
@@ -290,10 +241,10 @@ impl Process {
             self.on_exit(tid, stop);
             return Ok(());
         }
-        let task = self.task(tid);
+        let task = self.tasks.get(tid);
         task.is_suspended = stop == Stop::Suspended;
-        let tracee = Tracee { tid, pid: task.pid };
-        self.follow_vdso_signal(tracee, stop)?;
+        task.follow_vdso_signal(stop, &self.program.kernel_code)?;
+        let tracee = task.id;
         let mut signal = 0;
         match stop {
             Stop::Suspended => return ptrace::listen(tid).context("suspend the program"),
@@ -305,15 +256,23 @@ impl Process {
             }
             Stop::Syscall => {
                 let call = ptrace::syscall(tid).context("read a system call")?;
-                self.task(tid).timed_wait.take_if(|it| it.is_over(&call));
+                self.tasks
+                    .get(tid)
+                    .timed_wait
+                    .take_if(|it| it.is_over(&call));
                 if call.has_returned() {
                     // This stop has canceled the interrupt, at which the call would be restarted.
-                    if self.task(tid).timed_wait.is_some() {
+                    if self.tasks.get(tid).timed_wait.is_some() {
                         ptrace::interrupt(tid).context("stop the program")?;
                     }
                     self.on_syscall_return(tracee, call.number)?;
-                } else if self.loading.as_ref().is_some_and(|it| !it.admit(&call)) {
-                    self.held.push((tid, 0));
+                } else if self
+                    .tasks
+                    .loading
+                    .as_ref()
+                    .is_some_and(|it| !it.admit(&call))
+                {
+                    self.tasks.held.push((tid, 0));
                     return Ok(());
                 }
             }
@@ -321,15 +280,12 @@ impl Process {
                 self.hide_interruption(tracee)?;
                 let info = ptrace::signal_info(tid).context("read a signal")?;
                 if sys::stop_signals::intercept(&info) {
-                    return self.resume_task(tid, 0);
+                    return self.tasks.resume(tid, 0);
                 }
-                if tracee.pid == self.pid {
-                    // A sender outside the PID namespace has no id.
-                    self.last_signal = (number, info[2] == libc::SI_USER && info[4] == 0);
-                }
+                self.stop_signals.on_delivery(tracee, &info);
                 // The kernel cannot write a signal frame to a page that is not loaded.
-                if self.loading.is_some() {
-                    self.held.push((tid, number));
+                if self.tasks.loading.is_some() {
+                    self.tasks.held.push((tid, number));
                     return Ok(());
                 }
                 signal = number;
@@ -338,67 +294,158 @@ impl Process {
             Stop::Executed => {
                 let former =
                     ptrace::child(tid).context("find the thread that has called execve")?;
-                let obstacle = self.task(former).obstacle.take();
-                self.tasks
-                    .retain(|id, task| task.pid != tid && *id != former);
-                self.task(tid).obstacle = obstacle;
-                if tid == self.pid {
-                    self.on_executed()?;
+                self.tasks.on_executed(tid, former);
+                if tid == self.program.pid {
+                    self.program.on_executed(&mut self.events)?;
                 }
             }
             Stop::Spawned => {
-                // The child counts from now on, although its first event may come much later.
                 let child = ptrace::child(tid).context("find a new thread")?;
-                if procfs::read(child, "stat").is_ok_and(|it| !is_zombie(&it)) {
-                    let inherited = self.task(tid).obstacle.clone();
-                    let child = self.task(child);
-                    child.obstacle = child.obstacle.take().or(inherited);
+                if procfs::stat(child).is_ok_and(|it| !matches!(it.state, 'Z' | 'X')) {
+                    self.tasks.on_spawned(tid, child);
                 }
             }
             Stop::Exited(_) | Stop::Killed(_) => {}
         }
-        self.resume_task(tid, signal)
+        self.tasks.resume(tid, signal)
     }
 
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
-        self.tasks.remove(&tid);
-        self.signalfds.retain(|(pid, _), _| *pid != tid);
-        if tid != self.pid {
-            return;
+        self.tasks.by_id.remove(&tid);
+        if let Some(exit) = self.stop_signals.on_exit(tid, stop) {
+            self.exit = Some(exit);
+            self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
         }
-        self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
-        self.exit = match stop {
-            Stop::Killed(signal) if self.last_signal == (signal, false) => {
-                Some(Exit::Signal(signal))
-            }
-            Stop::Killed(libc::SIGKILL) => Some(Exit::Killed(libc::SIGKILL)),
-            Stop::Killed(signal) => Some(Exit::Signal(signal)),
-            Stop::Exited(code) => Some(Exit::Code(code)),
-            _ => None,
-        };
-    }
-
-    pub(crate) fn resume_task(&mut self, tid: Pid, signal: i32) -> Result<()> {
-        let is_watched = |task: &Task| {
-            task.pending.is_some() || task.timed_wait.is_some() || task.vdso_signal.is_some()
-        };
-        let stops = self.loading.is_some() || self.tasks.get(&tid).is_some_and(is_watched);
-        ptrace::resume(tid, signal, stops).context("resume the program")
     }
 
     /// Returns the ids of the program's threads. The main thread is first.
     pub(crate) fn threads(&self) -> Vec<Pid> {
-        let is_other = |(tid, task): &(&Pid, &Task)| task.pid == self.pid && **tid != self.pid;
-        let others = self.tasks.iter().filter(is_other).map(|(tid, _)| *tid);
-        std::iter::once(self.pid).chain(others).collect()
+        self.tasks.threads(self.program.pid)
     }
-}
 
-/// Returns whether the contents of `/proc/PID/stat` describe a thread that has exited.
-fn is_zombie(stat: &[u8]) -> bool {
-    stat.rsplit(|it| *it == b')')
-        .next()
-        .is_some_and(|it| it.starts_with(b" Z") || it.starts_with(b" X"))
+    /// Stops all threads of the program until [`resume`](Self::resume) is called.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if no checkpoint can be taken now. The program then keeps running.
+    pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
+        // Check first, because a stop cuts a blocking write to a pipe or a socket short.
+        self.check_obstacles()?;
+        image::check_running(&self.target())?;
+        if self.with_home(|home, process| home.pause(process, host))? {
+            return Ok(());
+        }
+        self.pause_locally(host)
+    }
+
+    /// Stops the threads while all of them run in this process.
+    pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
+        let paused = self
+            .stop_threads(host)
+            .and_then(|()| self.check_obstacles());
+        let paused = paused.and_then(|()| self.check_threads());
+        if paused.is_err() {
+            self.resume()?;
+        }
+        paused
+    }
+
+    /// Checks that the paused program has not been killed. Otherwise, memory that was read during
+    /// the pause may be incomplete.
+    pub fn check_paused(&self) -> Result<()> {
+        ptrace::registers(self.program.pid)
+            .map(drop)
+            .context("inspect the program")
+    }
+
+    /// Resumes the threads after [`pause`](Self::pause). Does nothing if they are running.
+    pub fn resume(&mut self) -> Result<()> {
+        if self.is_distributed() {
+            return self.with_home(Home::resume);
+        }
+        for tid in self.threads() {
+            let task = self.tasks.by_id.get_mut(&tid);
+            if task.is_some_and(|it| std::mem::take(&mut it.is_paused)) {
+                ignore_gone(self.tasks.resume(tid, 0))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the program has ended, or has state that prevents a checkpoint. No system calls may
+    /// then be injected, because a seccomp filter could kill the program for them.
+    pub(crate) fn check_obstacles(&self) -> Result<()> {
+        if self.exit.is_some() {
+            return Err(Error::Gone);
+        }
+        self.program.observed.check_objects(self.program.pid)?;
+        self.tasks.check(self.program.pid)
+    }
+
+    /// Checks that each paused thread can be restored.
+    fn check_threads(&mut self) -> Result<()> {
+        let threads = self.threads();
+        for tid in &threads {
+            self.tasks.get(*tid).check_vdso_signal()?;
+        }
+        self.program
+            .observed
+            .check_threads(self.program.pid, &threads)
+    }
+
+    fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
+        let interrupt = |tid| ignore_gone(ptrace::interrupt(tid).context("stop the program"));
+        self.threads().into_iter().try_for_each(interrupt)?;
+        let pid = self.program.pid;
+        loop {
+            if self.exit.is_some()
+                || self
+                    .tasks
+                    .iter()
+                    .any(|it| it.id.pid != pid || it.is_suspended)
+            {
+                // A thread may wait for its new child, and would not stop until the child exits.
+                return self.check_obstacles();
+            }
+            if self.tasks.iter().all(|task| task.is_paused) {
+                // A thread that was just created is unknown until its first event.
+                if procfs::status(pid)?.threads == self.tasks.by_id.len() as u64 {
+                    return Ok(());
+                }
+            }
+            let Some((tid, stop)) = self.events.next(true)? else {
+                continue;
+            };
+            // The code of the vDSO differs between kernels, so a thread must leave it first.
+            if stop == Stop::Interrupted
+                && self.tasks.get(tid).id.pid == pid
+                && ptrace::registers(tid)
+                    .is_ok_and(|it| !self.program.kernel_code.contains(&it.rip))
+            {
+                self.tasks.get(tid).is_paused = true;
+                ignore_gone(self.hide_interruption(Tracee { tid, pid }))?;
+                continue;
+            }
+            ignore_gone(self.handle(host, tid, stop))?;
+            if self
+                .tasks
+                .by_id
+                .get(&tid)
+                .is_some_and(|task| task.id.pid == pid)
+            {
+                if stop == Stop::Interrupted {
+                    // Let the thread advance before it is interrupted again.
+                    std::thread::sleep(Duration::from_micros(1));
+                }
+                interrupt(tid)?;
+            }
+        }
+    }
+
+    /// Handles a stop that the program must not notice.
+    pub(crate) fn hide_interruption(&mut self, tracee: Tracee) -> Result<()> {
+        self.stop_signals.examine_pending(tracee)?;
+        self.tasks.get(tracee.tid).restart_syscall()
+    }
 }
 
 /// Ignores the death of a thread, which is reported by a later event.

@@ -12,8 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use libc::*;
 use serde::{Deserialize, Serialize};
 
-use super::{Process, Tracee};
-use crate::error::{Context as _, Error, Result};
+use super::{Tasks, Tracee};
+use crate::error::{Context as _, Result, unsupported};
 use crate::image::Setting;
 use crate::memory::whole_pages;
 use crate::sys::ptrace::Syscall;
@@ -192,6 +192,48 @@ impl Observed {
         false
     }
 
+    /// Handles an observed call that has succeeded.
+    pub(super) fn on_return(
+        &mut self,
+        tasks: &mut Tasks,
+        tracee: Tracee,
+        call: &Syscall,
+        result: u64,
+    ) {
+        let Some((text, is_shared)) = obstacle(call) else {
+            return self.on_success(tracee, call, result);
+        };
+        let threads = tasks.threads(tracee.pid).into_iter();
+        for tid in threads.filter(|it| is_shared || *it == tracee.tid) {
+            tasks.get(tid).obstacle = Some(text.clone());
+        }
+    }
+
+    /// Fails while process `pid` has a kernel object that cannot be restored.
+    pub(super) fn check_objects(&self, pid: Pid) -> Result<()> {
+        let existing = self.objects.iter().find_map(|it| it.describe(pid));
+        existing.map_or(Ok(()), unsupported)
+    }
+
+    /// Checks that the paused `threads` of process `pid` share what restored threads would share.
+    pub(super) fn check_threads(&mut self, pid: Pid, threads: &[Pid]) -> Result<()> {
+        self.objects.retain(|it| it.describe(pid).is_some());
+        for &tid in threads {
+            if self.has_set_credentials && credentials(tid)? != self.credentials {
+                return unsupported("has changed its user id, groups or capabilities");
+            }
+            for (kind, name) in [
+                (abi::KCMP_FILES, "descriptor table"),
+                (abi::KCMP_FS, "working directory"),
+            ] {
+                if !sys::is_shared([pid, tid], kind, [0; 2]).context("compare two threads")? {
+                    return unsupported(format!("has a thread with its own {name}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Records the effect of a successful call, unless that is an [`obstacle`] of threads.
     fn on_success(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
         let ([first, second, third, ..], memory) = (call.arguments, &mut self.memory);
@@ -262,59 +304,4 @@ pub(super) fn credentials(tid: Pid) -> Result<String> {
         .lines()
         .filter(is_credential)
         .collect())
-}
-
-impl Process {
-    /// Handles an observed call of the program that has succeeded.
-    pub(super) fn on_observed(&mut self, tracee: Tracee, call: &Syscall, result: u64) {
-        let Some((text, is_shared)) = obstacle(call) else {
-            return self.observed.on_success(tracee, call, result);
-        };
-        for tid in self
-            .threads()
-            .into_iter()
-            .filter(|it| is_shared || *it == tracee.tid)
-        {
-            self.task(tid).obstacle = Some(text.clone());
-        }
-    }
-
-    /// Fails while an obstacle exists. No system calls may then be injected, because a seccomp
-    /// filter could kill the program for them.
-    pub(super) fn check_obstacles(&self) -> Result<()> {
-        let of_thread = self.tasks.values().find_map(|it| it.obstacle.clone());
-        let of_process = || {
-            self.observed
-                .objects
-                .iter()
-                .find_map(|it| it.describe(self.pid))
-        };
-        of_thread
-            .or_else(of_process)
-            .map_or(Ok(()), |it| Err(Error::Unsupported(it)))
-    }
-
-    /// Checks that the paused threads share what restored threads would share.
-    pub(super) fn check_threads(&mut self) -> Result<()> {
-        self.observed
-            .objects
-            .retain(|it| it.describe(self.pid).is_some());
-        for tid in self.threads() {
-            if self.observed.has_set_credentials && credentials(tid)? != self.observed.credentials {
-                let text = "has changed its user id, groups or capabilities";
-                return Err(Error::Unsupported(text.to_owned()));
-            }
-            for (kind, name) in [
-                (abi::KCMP_FILES, "descriptor table"),
-                (abi::KCMP_FS, "working directory"),
-            ] {
-                if !sys::is_shared([self.pid, tid], kind, [0; 2]).context("compare two threads")? {
-                    return Err(Error::Unsupported(format!(
-                        "has a thread with its own {name}"
-                    )));
-                }
-            }
-        }
-        Ok(())
-    }
 }

@@ -1,11 +1,17 @@
 //! The seccomp filter that selects the system calls at which the program stops for the companion.
 //! All other calls run at their native speed.
+//!
+//! `seccompiler` cannot build this filter. It tests neither the instruction pointer nor a range of
+//! call numbers, has one action for all rules, and kills a process that makes a 32-bit call.
+
+use std::mem::offset_of;
 
 use libc::*;
 
 use super::stop_signals::{SEND_CALLS, signal_argument};
 use super::{Allocations, Executable, Launch, observed};
 use crate::files::{self, Files, stat};
+use crate::sys::abi::BpfInstruction;
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -64,7 +70,7 @@ const UNAVAILABLE: &[c_long] = &[
 ];
 /// The last system call whose effects have been reviewed: `file_setattr` of Linux 6.17. Later calls
 /// could create state that a checkpoint misses, so they fail with `ENOSYS`.
-const LAST_KNOWN_CALL: u32 = 469;
+const LAST_KNOWN_CALL: u32 = linux_raw_sys::general::__NR_file_setattr;
 /// `ioctl` requests that would change the contents of files without the companion's knowledge.
 /// They fail with `EOPNOTSUPP`, as on other file systems.
 const UNSUPPORTED_REQUESTS: &[u32] = &[
@@ -85,31 +91,34 @@ const UNSUPPORTED_REQUESTS: &[u32] = &[
 ];
 
 /// Offsets in `struct seccomp_data`. Only the lower half of each 64-bit field is examined.
-const NUMBER: u32 = 0;
-const ARCHITECTURE: u32 = 4;
-const INSTRUCTION: u32 = 8;
+const NUMBER: u32 = offset_of!(seccomp_data, nr) as u32;
+const ARCHITECTURE: u32 = offset_of!(seccomp_data, arch) as u32;
+const INSTRUCTION: u32 = offset_of!(seccomp_data, instruction_pointer) as u32;
 const fn argument(index: u32) -> u32 {
-    16 + 8 * index
+    offset_of!(seccomp_data, args) as u32 + 8 * index
 }
 
 /// A condition: the field at an offset, a BPF comparison, its operand, and the required outcome.
 type Condition = (u32, u32, u32, bool);
 
-/// A BPF program, with one `struct sock_filter` in each word.
+/// A BPF program.
 #[derive(Default)]
-struct Program(Vec<u64>);
+struct Program(Vec<BpfInstruction>);
 
 impl Program {
-    fn push(&mut self, code: u32, operand: u32, [if_true, if_false]: [u64; 2]) {
-        let word = u64::from(code) | if_true << 16 | if_false << 24 | u64::from(operand) << 32;
-        self.0.push(word);
+    fn push(&mut self, code: u32, operand: u32, jumps: [u8; 2]) {
+        self.0.push(BpfInstruction {
+            code: code as u16,
+            jumps,
+            operand,
+        });
     }
 
     /// Returns `action` if all `conditions` hold.
     fn rule(&mut self, conditions: &[Condition], action: u32) {
         for (index, &(offset, comparison, operand, outcome)) in conditions.iter().enumerate() {
             let mut jumps = [0; 2];
-            jumps[usize::from(outcome)] = 2 * (conditions.len() - index) as u64 - 1;
+            jumps[usize::from(outcome)] = 2 * (conditions.len() - index) as u8 - 1;
             self.push(BPF_LD | BPF_W | BPF_ABS, offset, [0; 2]);
             self.push(BPF_JMP | comparison, operand, jumps);
         }
@@ -132,7 +141,7 @@ pub(super) fn filter(
     adjusts_cpu_time: bool,
     files: &Files,
     launch: &Launch,
-) -> Vec<u64> {
+) -> Vec<BpfInstruction> {
     let loader = &executable.loader;
     let has = |index, bits: c_int| (argument(index), BPF_JSET, bits as u32, true);
     let equals = |index, value: c_int| (argument(index), BPF_JEQ, value as u32, true);

@@ -3,11 +3,15 @@
 //! A scheduler sends them to every process. The program would die, or exit with a partial result,
 //! before its final checkpoint. The companion passes them to its own parent instead.
 
+use std::collections::BTreeMap;
+
 use super::syscalls::repeat_syscall;
-use super::{OVERFLOW, Process, Tracee};
+use super::{Exit, OVERFLOW, Tasks, Tracee};
 use crate::error::{Context as _, Result};
 use crate::procfs;
-use crate::sys::ptrace::{self, SignalInfo, Syscall};
+use crate::sys::Pid;
+use crate::sys::abi::SignalInfo;
+use crate::sys::ptrace::{self, Stop, Syscall};
 use crate::sys::stop_signals::{MASK, intercept, is_external, set_accepted};
 
 const ACTION: &str = "examine a signal";
@@ -30,7 +34,48 @@ pub(super) fn signal_argument(call: i64) -> usize {
     1 + usize::from(call == libc::SYS_tgkill)
 }
 
-impl Process {
+/// Follows the senders of the signals that can end a process.
+#[derive(Debug, Default)]
+pub(super) struct StopSignals {
+    pid: Pid,
+    /// The latest signal that the process has received, and whether it came from outside.
+    last_signal: (i32, bool),
+    /// Set while a stop signal is pending: whether its sender has been examined.
+    is_pending_examined: Option<bool>,
+    /// The mask that was requested for each signalfd, by process and descriptor.
+    signalfds: BTreeMap<(Pid, i32), u64>,
+}
+
+impl StopSignals {
+    pub(super) fn new(pid: Pid) -> Self {
+        Self {
+            pid,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn on_delivery(&mut self, tracee: Tracee, info: &SignalInfo) {
+        if tracee.pid == self.pid {
+            // A sender outside the PID namespace has no id.
+            self.last_signal = (info.signal, info.code == libc::SI_USER && info.sender == 0);
+        }
+    }
+
+    /// Handles the end of thread `tid`. If it is the main thread, returns how the process has
+    /// ended.
+    pub(super) fn on_exit(&mut self, tid: Pid, stop: Stop) -> Option<Exit> {
+        self.signalfds.retain(|(pid, _), _| *pid != tid);
+        match stop {
+            _ if tid != self.pid => None,
+            Stop::Killed(signal @ libc::SIGKILL) if self.last_signal != (signal, false) => {
+                Some(Exit::Killed(signal))
+            }
+            Stop::Killed(signal) => Some(Exit::Signal(signal)),
+            Stop::Exited(code) => Some(Exit::Code(code)),
+            _ => None,
+        }
+    }
+
     /// Makes the signalfd `number` ignore future stop signals, because its reads are not traced.
     pub(super) fn after_signalfd(
         &mut self,
@@ -39,17 +84,16 @@ impl Process {
         number: i32,
     ) -> Result<()> {
         let mask: u64 = tracee.read(call.arguments[1]).context(ACTION)?;
-        let status = procfs::read_text(tracee.tid, "status")?;
-        let pending = |name| procfs::field(&status, name, 16).unwrap_or(0);
+        let status = procfs::status(tracee.tid)?;
         self.signalfds.insert((tracee.pid, number), mask);
-        let mask = mask & (!MASK | pending("ShdPnd") | pending("SigPnd"));
+        let mask = mask & (!MASK | status.shdpnd | status.sigpnd);
         // Another thread may have closed the descriptor.
         let _ = (tracee.descriptor(number)).and_then(|it| set_accepted(&it, mask));
         Ok(())
     }
 
     /// Prepares for a SIGKILL or a stop signal from within the job, which a signalfd must accept.
-    pub(super) fn before_send(&mut self, call: &Syscall) {
+    pub(super) fn before_send(&mut self, tasks: &Tasks, call: &Syscall) {
         let target = call.arguments[0] as i32;
         if call.arguments[signal_argument(call.number)] as i32 == libc::SIGKILL {
             if [0, self.pid, -self.pid].contains(&target) {
@@ -58,7 +102,7 @@ impl Process {
             return;
         }
         for (&(creator, number), mask) in &self.signalfds {
-            let pid = self.tasks.get(&target).map_or(creator, |it| it.pid);
+            let pid = tasks.by_id.get(&target).map_or(creator, |it| it.id.pid);
             if pid == creator || !self.signalfds.contains_key(&(pid, number)) {
                 // This fails unless the process still has the signalfd, or has inherited it.
                 let file = Tracee::main(pid).descriptor(number);
@@ -67,11 +111,9 @@ impl Process {
         }
     }
 
-    /// Looks for a stop signal that causes no event, because the program blocks it. Call this
-    /// periodically.
-    pub fn poll_blocked_signals(&mut self) {
-        let status = procfs::read_text(self.pid, "status").unwrap_or_default();
-        let is_pending = procfs::field(&status, "ShdPnd", 16).unwrap_or(0) & MASK != 0;
+    /// Looks for a stop signal that causes no event, because the program blocks it.
+    pub(super) fn poll_blocked(&mut self) {
+        let is_pending = procfs::status(self.pid).is_ok_and(|it| it.shdpnd & MASK != 0);
         self.is_pending_examined = match self.is_pending_examined {
             _ if !is_pending => None,
             Some(true) => Some(true),
@@ -80,7 +122,7 @@ impl Process {
         };
     }
 
-    /// Completes [`poll_blocked_signals`](Self::poll_blocked_signals) once `tracee` has stopped.
+    /// Completes [`poll_blocked`](Self::poll_blocked) once `tracee` has stopped.
     pub(super) fn examine_pending(&mut self, tracee: Tracee) -> Result<()> {
         if tracee.pid == self.pid && self.is_pending_examined == Some(false) {
             self.is_pending_examined = Some(true);
@@ -90,22 +132,20 @@ impl Process {
         }
         Ok(())
     }
+}
 
-    /// Prepares a call of `rt_sigtimedwait`, `rt_sigpending` or `signalfd`, which reveal a signal
-    /// without delivering it.
-    pub(super) fn before_signal_call(&mut self, tracee: Tracee, call: Syscall) -> Result<()> {
-        self.task(tracee.tid).pending = Some(call);
-        if call.number == libc::SYS_rt_sigtimedwait && call.arguments[1] == 0 {
-            // Supply a buffer for the sender. The program's stack may be on another host.
-            let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-            registers.rsi = match tracee.pid == self.pid {
-                true => OVERFLOW.start - (1 + tracee.tid as u64 % INFO_SLOTS) * INFO_BYTES,
-                false => registers.rsp - RED_ZONE_BYTES - INFO_BYTES,
-            };
-            ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-        }
-        Ok(())
+/// Makes a `call` of `rt_sigtimedwait` report the sender of its signal.
+pub(super) fn before_sigtimedwait(tracee: Tracee, call: &Syscall, has_stub: bool) -> Result<()> {
+    if call.number == libc::SYS_rt_sigtimedwait && call.arguments[1] == 0 {
+        // Supply a buffer for the sender. The program's stack may be on another host.
+        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        registers.rsi = match has_stub {
+            true => OVERFLOW.start - (1 + tracee.tid as u64 % INFO_SLOTS) * INFO_BYTES,
+            false => registers.rsp - RED_ZONE_BYTES - INFO_BYTES,
+        };
+        ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
     }
+    Ok(())
 }
 
 /// Repeats a call of `rt_sigtimedwait` that has returned an external stop signal.
@@ -124,7 +164,25 @@ pub(super) fn after_sigpending(tracee: Tracee, call: &Syscall) -> Result<()> {
     let pending = ptrace::pending_signals(tracee.tid, true).context(ACTION)?;
     for info in pending.into_iter().filter(is_external) {
         let set: u64 = tracee.read(call.arguments[0]).context(ACTION)?;
-        (tracee.write(call.arguments[0], &(set & !(1 << (info[0] - 1))))).context(ACTION)?;
+        (tracee.write(call.arguments[0], &(set & !(1 << (info.signal - 1))))).context(ACTION)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use zerocopy::FromZeros as _;
+
+    use super::*;
+
+    #[test]
+    fn only_a_sigkill_from_outside_the_job_is_a_failure() {
+        let (mut signals, mut call) = (StopSignals::new(7), Syscall::new_zeroed());
+        assert_eq!(signals.on_exit(8, Stop::Killed(9)), None);
+        for (target, exit) in [(8, Exit::Killed(9)), (7, Exit::Signal(9))] {
+            (call.number, call.arguments) = (libc::SYS_kill, [target, 9, 0, 0, 0, 0]);
+            signals.before_send(&Tasks::default(), &call);
+            assert_eq!(signals.on_exit(7, Stop::Killed(9)), Some(exit));
+        }
+    }
 }

@@ -1,17 +1,15 @@
 //! The system calls that the seccomp filter selects, apart from changes to [files](crate::files).
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::time::Duration;
 
 use super::inject::DATA;
-use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait};
-use super::{Allocations, Batch, Host, Library, Process, RESERVED, Tracee, Writer, observed};
+use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait, before_sigtimedwait};
+use super::{Allocations, Host, Library, Process, Tracee, Writer, observed};
 use crate::error::{Context as _, Result};
 use crate::files::{self, FileId, Operation, Outcome, Request, stat};
-use crate::procfs;
 use crate::sys::ptrace::{self, Syscall};
-use crate::sys::stub;
+use crate::{image, procfs, xsave};
 
 /// Pause before a call is retried while the output is congested or a disk is full.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
@@ -27,8 +25,8 @@ impl Process {
         tracee: Tracee,
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
-        let is_program = tracee.pid == self.pid;
-        self.observed.memory.has_flags |= is_program
+        let is_program = tracee.pid == self.program.pid;
+        self.program.observed.memory.has_flags |= is_program
             && call.number == libc::SYS_mmap
             && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
         files::check_paths(&self.files, host, tracee, &call)?;
@@ -38,46 +36,55 @@ impl Process {
                 Outcome::Proceed
             }
             libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
-                if is_program && self.executable.loader.contains(&call.instruction) =>
+                if is_program && self.program.executable.loader.contains(&call.instruction) =>
             {
                 self.find_library(host, tracee, call)?
             }
             libc::SYS_readlink | libc::SYS_readlinkat if is_program => {
-                self.read_link(tracee, &call)
+                self.program.read_link(tracee, &call)
             }
             libc::SYS_chown..=libc::SYS_lchown | libc::SYS_fchownat
                 if self.namespaces.is_unprivileged =>
             {
                 self.file_calls.on_chown(host, tracee, &call)
             }
-            libc::SYS_rt_sigreturn => return self.return_from_handler(tracee),
-            libc::SYS_exit if is_program => self.exit_thread(tracee)?,
+            libc::SYS_rt_sigreturn => {
+                return xsave::return_from_handler(
+                    &mut self.events,
+                    tracee,
+                    &self.program.executable.xsave,
+                );
+            }
+            libc::SYS_exit if is_program => self.program.exit_thread(&mut self.events, tracee)?,
             number if SEND_CALLS.contains(&number) => {
-                self.before_send(&call);
+                self.stop_signals.before_send(&self.tasks, &call);
                 Outcome::Proceed
             }
             libc::SYS_rt_sigtimedwait
             | libc::SYS_rt_sigpending
             | libc::SYS_signalfd
             | libc::SYS_signalfd4 => {
-                self.before_signal_call(tracee, call)?;
+                // These calls reveal a signal without delivering it.
+                self.tasks.get(tracee.tid).pending = Some(call);
+                before_sigtimedwait(tracee, &call, is_program)?;
                 Outcome::Proceed
             }
             libc::SYS_getrusage | libc::SYS_times | libc::SYS_clock_gettime => {
-                self.task(tracee.tid).pending = is_program.then_some(call);
+                self.tasks.get(tracee.tid).pending = is_program.then_some(call);
                 Outcome::Proceed
             }
             number if observed::is_observed(number) => {
-                let needs_result = is_program && self.observed.on_entry(&call);
-                self.task(tracee.tid).pending = needs_result.then_some(call);
+                let needs_result = is_program && self.program.observed.on_entry(&call);
+                self.tasks.get(tracee.tid).pending = needs_result.then_some(call);
                 Outcome::Proceed
             }
             number if stat::CALLS.contains(&number) => {
-                self.task(tracee.tid).pending = (!self.files.numbers.is_empty()).then_some(call);
+                self.tasks.get(tracee.tid).pending =
+                    (!self.files.numbers.is_empty()).then_some(call);
                 Outcome::Proceed
             }
             libc::SYS_getdents | libc::SYS_getdents64 => {
-                let processes = self.tasks.values().map(|it| it.pid);
+                let processes = self.tasks.iter().map(|it| it.id.pid);
                 self.file_calls
                     .listings
                     .on_syscall(tracee, &call, processes)
@@ -96,7 +103,7 @@ impl Process {
                 self.change_file(host, tracee, call)?
             }
             number if Allocations::CALLS.contains(&number) => {
-                self.task(tracee.tid).pending = is_program.then_some(call);
+                self.tasks.get(tracee.tid).pending = is_program.then_some(call);
                 Outcome::Proceed
             }
             _ => self.change_file(host, tracee, call)?,
@@ -121,7 +128,7 @@ impl Process {
         let Some(operation) = files::decode(tracee, &call)? else {
             return Ok(Outcome::Proceed);
         };
-        let (thread, is_alone) = (tracee.tid, self.tasks.len() == 1);
+        let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
         if let Operation::Write(write) = &operation
             && let id = Some(FileId::of(&write.metadata))
             && let Some(stream) = self.streams[1..].iter().position(|it| *it == id)
@@ -176,50 +183,9 @@ impl Process {
         Ok(Outcome::Proceed)
     }
 
-    /// Reports the executable's original path, although the process runs a copy.
-    fn read_link(&self, tracee: Tracee, call: &Syscall) -> Outcome {
-        let arguments = &call.arguments[usize::from(call.number == libc::SYS_readlinkat)..];
-        let path = tracee.read_path(arguments[0]).unwrap_or_default();
-        let own = format!("/proc/{}/exe", self.pid);
-        let target = self.executable.path.as_bytes();
-        let target = &target[..target.len().min(arguments[2] as u32 as usize)];
-        let is_own = path == Path::new("/proc/self/exe") || path == Path::new(&own);
-        match is_own && tracee.write(arguments[1], target).is_ok() {
-            true => Outcome::Return(target.len() as i64),
-            false => Outcome::Proceed,
-        }
-    }
-
-    /// Keeps the main thread asleep if it exits before the other threads. The kernel would
-    /// otherwise deny access to the memory and the descriptors of the process.
-    fn exit_thread(&mut self, tracee: Tracee) -> Result<Outcome> {
-        let status = procfs::read_text(self.pid, "status")?;
-        let threads = procfs::field(&status, "Threads", 10).unwrap_or(1);
-        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
-        if tracee.tid == self.pid && threads > 1 {
-            let mut batch = Batch::default();
-            let get = libc::PR_GET_TID_ADDRESS as u64;
-            let address = batch.query::<u64>(libc::SYS_prctl, &[get], 1);
-            self.events.run(tracee, &mut batch)?;
-            // Wake a thread that joins the main thread, as the kernel does on exit.
-            let (address, mut batch) = (batch.get(address), Batch::default());
-            if tracee.write(address, &0_u32).is_ok() {
-                batch.try_call(libc::SYS_futex, &[address, libc::FUTEX_WAKE as u64, 1]);
-                self.events.run(tracee, &mut batch)?;
-            }
-            ptrace::set_signal_mask(tracee.tid, !0).context(ACTION)?;
-            (registers.rip, registers.orig_rax) = (RESERVED.start + stub::END, -1);
-            self.executable.has_main_exited = true;
-        } else if self.executable.has_main_exited && threads == 2 {
-            registers.orig_rax = libc::SYS_exit_group;
-        }
-        ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
-        Ok(Outcome::Proceed)
-    }
-
     /// Adjusts the outcome of a system call that has returned `result`.
     pub(super) fn on_syscall_return(&mut self, tracee: Tracee, result: i64) -> Result<()> {
-        let Some(call) = self.task(tracee.tid).pending.take() else {
+        let Some(call) = self.tasks.get(tracee.tid).pending.take() else {
             return Ok(());
         };
         match call.number {
@@ -230,19 +196,25 @@ impl Process {
             }
             libc::SYS_rt_sigpending => return after_sigpending(tracee, &call),
             libc::SYS_signalfd | libc::SYS_signalfd4 => {
-                return self.after_signalfd(tracee, &call, result as i32);
+                return self
+                    .stop_signals
+                    .after_signalfd(tracee, &call, result as i32);
             }
             _ => {}
         }
         if observed::is_observed(call.number) {
-            self.on_observed(tracee, &call, result as u64);
+            self.program
+                .observed
+                .on_return(&mut self.tasks, tracee, &call, result as u64);
             return Ok(());
         }
         if Allocations::CALLS.contains(&call.number) {
-            self.allocations.record(tracee, &call, result as u64);
+            self.program
+                .allocations
+                .record(tracee, &call, result as u64);
             return Ok(());
         }
-        self.add_cpu_time(tracee, &call).context(ACTION)
+        image::add_cpu_time(&self.target(), tracee, &call).context(ACTION)
     }
 }
 

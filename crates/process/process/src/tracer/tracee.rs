@@ -14,7 +14,7 @@ use crate::memory::PAGE_BYTES;
 use crate::sys::{self, Pid};
 
 /// A traced thread.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Tracee {
     pub(crate) tid: Pid,
     /// The process that the thread belongs to.

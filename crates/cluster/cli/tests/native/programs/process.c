@@ -29,7 +29,7 @@ static pthread_barrier_t barrier;
 static pthread_mutex_t recursive, robust, plain = PTHREAD_MUTEX_INITIALIZER;
 static pthread_rwlock_t rwlock = PTHREAD_RWLOCK_INITIALIZER;
 static pthread_cond_t never = PTHREAD_COND_INITIALIZER;
-static pthread_t main_thread, waiter, owner, sleeper, poller;
+static pthread_t waiter, owner, sleeper, poller;
 static sem_t signaled, ticked, release_owner;
 static long total;
 static int channel[2], event, poll_set;
@@ -104,12 +104,6 @@ static long recurse(int depth) {
     return depth == 0 ? 0 : recurse(depth - 1) + frame[depth % PAGE];
 }
 
-static void *finish(void *unused) {
-    CHECK(pthread_join(main_thread, NULL) == 0);
-    for (int step = 0; step < STEPS; step++) begin_step(step), printf("step %d\n", step);
-    return unused;
-}
-
 static void start_threads(pthread_t workers[]) {
     pthread_mutexattr_t attributes;
     pthread_mutexattr_init(&attributes);
@@ -127,11 +121,6 @@ static void start_threads(pthread_t workers[]) {
 
 int main(int count, char **arguments) {
     pthread_t workers[WORKERS], thread;
-    if (count > 1 && strcmp(arguments[1], "main-exits") == 0) {
-        main_thread = pthread_self();
-        pthread_create(&thread, NULL, finish, NULL);
-        pthread_exit(NULL);
-    }
     sigset_t blocked, pending;
     sigemptyset(&blocked), sigaddset(&blocked, SIGUSR2), sigprocmask(SIG_BLOCK, &blocked, NULL);
     sigaltstack(&(stack_t){.ss_sp = alternate_stack, .ss_size = sizeof alternate_stack}, NULL);

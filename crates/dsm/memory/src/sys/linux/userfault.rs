@@ -24,96 +24,29 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use linux_raw_sys::general::*;
+use plurix_sys::userfault::{self, Fill};
 use plurix_wire::PAGE_BYTES;
 use rustix::io::Errno;
-use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 use rustix::mm::{Advice, UserfaultfdFlags, madvise, userfaultfd};
 
 use super::{Mapped, map_twice, read_write};
 use crate::sys::AccessControl;
 use crate::view::Access;
 
-const USER_MODE_ONLY: UserfaultfdFlags = UserfaultfdFlags::from_bits_retain(1);
-
-const API: u64 = 0xaa;
-const FEATURE_MISSING_SHMEM: u64 = 1 << 5;
-const FEATURE_SIGBUS: u64 = 1 << 7;
-const FEATURE_MINOR_SHMEM: u64 = 1 << 10;
-const FEATURE_WP_SHMEM: u64 = 1 << 12;
-
-const REGISTER_MISSING: u64 = 1;
-const REGISTER_WP: u64 = 1 << 1;
-const REGISTER_MINOR: u64 = 1 << 2;
-const CONTINUE_WP: u64 = 1 << 1;
-const COPY_WP: u64 = 1 << 1;
-const WRITEPROTECT_WP: u64 = 1;
-
-const UFFDIO_API: Opcode = opcode::read_write::<Handshake>(0xaa, 0x3f);
-const UFFDIO_REGISTER: Opcode = opcode::read_write::<Register>(0xaa, 0);
-const UFFDIO_UNREGISTER: Opcode = opcode::read::<UffdRange>(0xaa, 1);
-const UFFDIO_COPY: Opcode = opcode::read_write::<Copy>(0xaa, 3);
-const UFFDIO_ZEROPAGE: Opcode = opcode::read_write::<Continue>(0xaa, 4);
-const UFFDIO_WRITEPROTECT: Opcode = opcode::read_write::<WriteProtect>(0xaa, 6);
-const UFFDIO_CONTINUE: Opcode = opcode::read_write::<Continue>(0xaa, 7);
-
-/// `struct uffdio_api`.
-#[repr(C)]
-struct Handshake {
-    api: u64,
-    features: u64,
-    ioctls: u64,
-}
-
-/// `struct uffdio_range`.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct UffdRange {
-    start: u64,
-    length: u64,
-}
-
-/// `struct uffdio_register`.
-#[repr(C)]
-struct Register {
-    range: UffdRange,
-    mode: u64,
-    ioctls: u64,
-}
-
-/// `struct uffdio_writeprotect`.
-#[repr(C)]
-struct WriteProtect {
-    range: UffdRange,
-    mode: u64,
-}
-
-/// `struct uffdio_copy`.
-#[repr(C)]
-struct Copy {
-    target: u64,
-    source: u64,
-    length: u64,
-    mode: u64,
-    /// Output: the number of bytes copied, or a negated `errno`.
-    copied: i64,
-}
-
-/// `struct uffdio_continue`, and `struct uffdio_zeropage`.
-#[repr(C)]
-struct Continue {
-    range: UffdRange,
-    mode: u64,
-    /// Output: the number of bytes mapped, or a negated `errno`.
-    mapped: i64,
-}
+const FEATURES: u32 = UFFD_FEATURE_SIGBUS
+    | UFFD_FEATURE_MISSING_SHMEM
+    | UFFD_FEATURE_MINOR_SHMEM
+    | UFFD_FEATURE_WP_HUGETLBFS_SHMEM;
+const MODES: u32 =
+    UFFDIO_REGISTER_MODE_MISSING | UFFDIO_REGISTER_MODE_WP | UFFDIO_REGISTER_MODE_MINOR;
 
 /// The userfaultfd page protection backend.
 pub(super) struct Userfault {
-    descriptor: OwnedFd,
+    descriptor: userfault::Userfault,
     app: Mapped,
     alias: Mapped,
     bytes: usize,
@@ -133,21 +66,12 @@ impl Userfault {
     }
 
     fn map(bytes: usize) -> io::Result<Self> {
-        let flags = USER_MODE_ONLY | UserfaultfdFlags::CLOEXEC | UserfaultfdFlags::NONBLOCK;
+        let flags = UserfaultfdFlags::from_bits_retain(userfault::FLAGS);
         // SAFETY: the descriptor is private to this type and is only used on its own mapping.
         let descriptor = unsafe { userfaultfd(flags) }.map_err(with_call_name("userfaultfd"))?;
-        let mut handshake = Handshake {
-            api: API,
-            features: FEATURE_SIGBUS
-                | FEATURE_MISSING_SHMEM
-                | FEATURE_MINOR_SHMEM
-                | FEATURE_WP_SHMEM,
-            ioctls: 0,
-        };
-        // SAFETY: the argument has the type that this ioctl reads and writes.
-        let argument = unsafe { Updater::<UFFDIO_API, _>::new(&mut handshake) };
-        // SAFETY: this ioctl only negotiates features.
-        unsafe { ioctl(&descriptor, argument) }.map_err(with_call_name("UFFDIO_API"))?;
+        // SAFETY: as above. A missing page is inaccessible until its contents are supplied.
+        let descriptor = unsafe { userfault::Userfault::new(descriptor, FEATURES) }
+            .map_err(with_call_name("UFFDIO_API"))?;
         let (app, alias) = map_twice(bytes, read_write())?;
         let backend = Self {
             descriptor,
@@ -156,49 +80,31 @@ impl Userfault {
             bytes,
         };
         backend
-            .register()
+            .descriptor
+            .register(&backend.addresses(0..bytes), MODES)
             .map_err(with_call_name("UFFDIO_REGISTER"))?;
         Ok(backend)
     }
 
-    fn register(&self) -> Result<(), Errno> {
-        let mut register = Register {
-            range: self.addresses(0..self.bytes),
-            mode: REGISTER_MISSING | REGISTER_WP | REGISTER_MINOR,
-            ioctls: 0,
-        };
-        // SAFETY: the argument has the type that this ioctl reads and writes.
-        let argument = unsafe { Updater::<UFFDIO_REGISTER, _>::new(&mut register) };
-        // SAFETY: the range is this type's own mapping, which is not yet in use.
-        unsafe { ioctl(&self.descriptor, argument) }
-    }
-
-    fn addresses(&self, range: Range<usize>) -> UffdRange {
-        UffdRange {
-            start: self.app.pointer(range.start).addr() as u64,
-            length: range.len() as u64,
-        }
+    fn addresses(&self, range: Range<usize>) -> Range<u64> {
+        let start = self.app.pointer(range.start).addr() as u64;
+        start..start + range.len() as u64
     }
 
     /// Maps the unmapped pages of `range` with `UFFDIO_CONTINUE`. If `skip_mapped` is set, pages
     /// that are already mapped are left unchanged. Returns the number of system calls.
-    fn map_existing(&self, range: Range<usize>, mode: u64, skip_mapped: bool) -> io::Result<u64> {
+    fn map_existing(
+        &self,
+        range: Range<usize>,
+        is_protected: bool,
+        skip_mapped: bool,
+    ) -> io::Result<u64> {
         let (mut at, mut calls, mut touched) = (range.start, 0, None);
         while at < range.end {
-            let mut page = Continue {
-                range: self.addresses(at..range.end),
-                mode,
-                mapped: 0,
-            };
-            // SAFETY: the argument has the type that this ioctl reads and writes.
-            let argument = unsafe { Updater::<UFFDIO_CONTINUE, _>::new(&mut page) };
-            // SAFETY: the range is within our mapping, and the ioctl maps existing memfd contents.
-            let result = unsafe { ioctl(&self.descriptor, argument) };
+            let rest = self.addresses(at..range.end);
             calls += 1;
-            match result {
-                Ok(()) => break,
-                // Partial progress, or none because the mapping was being changed concurrently.
-                Err(Errno::AGAIN) => at += usize::try_from(page.mapped).unwrap_or(0),
+            match self.descriptor.fill(&rest, Fill::Existing, is_protected) {
+                Ok(mapped) => at += mapped,
                 Err(Errno::EXIST) if skip_mapped => at += PAGE_BYTES,
                 // The page does not exist in the memfd yet. Touching it allocates a zeroed page.
                 Err(Errno::FAULT) if touched != Some(at) => {
@@ -209,40 +115,6 @@ impl Userfault {
             }
         }
         Ok(calls)
-    }
-
-    /// Maps writable zeroed pages. Returns the number of bytes mapped and the result of the ioctl.
-    fn map_zeros(&self, range: Range<usize>) -> (i64, Result<(), Errno>) {
-        let mut pages = Continue {
-            range: self.addresses(range),
-            mode: 0,
-            mapped: 0,
-        };
-        // SAFETY: the argument has the type that this ioctl reads and writes.
-        let argument = unsafe { Updater::<UFFDIO_ZEROPAGE, _>::new(&mut pages) };
-        // SAFETY: the range is within our mapping, and the kernel refuses to replace existing
-        // pages.
-        let result = unsafe { ioctl(&self.descriptor, argument) };
-        (pages.mapped, result)
-    }
-
-    /// Maps pages filled with `bytes`. Returns the number of bytes mapped and the result of the
-    /// ioctl.
-    fn map_copies(&self, range: Range<usize>, bytes: &[u8], mode: u64) -> (i64, Result<(), Errno>) {
-        let UffdRange { start, length } = self.addresses(range);
-        let mut pages = Copy {
-            target: start,
-            source: bytes.as_ptr().addr() as u64,
-            length: length.min(bytes.len() as u64),
-            mode,
-            copied: 0,
-        };
-        // SAFETY: the argument has the type that this ioctl reads and writes.
-        let argument = unsafe { Updater::<UFFDIO_COPY, _>::new(&mut pages) };
-        // SAFETY: the range is within our mapping, and the kernel refuses to replace existing
-        // pages. It reads no more than `bytes`.
-        let result = unsafe { ioctl(&self.descriptor, argument) };
-        (pages.copied, result)
     }
 
     fn touch(&self, at: usize) {
@@ -260,19 +132,11 @@ impl Userfault {
         let _ = unsafe { madvise(start, range.len(), Advice::LinuxPopulateWrite) };
     }
 
-    fn write_protect(&self, range: Range<usize>, mode: u64) -> io::Result<u64> {
-        let mut calls = 0;
+    fn write_protect(&self, range: Range<usize>, is_protected: bool) -> io::Result<u64> {
+        let (range, mut calls) = (self.addresses(range), 0);
         loop {
-            let mut pages = WriteProtect {
-                range: self.addresses(range.clone()),
-                mode,
-            };
-            // SAFETY: the argument has the type that this ioctl reads.
-            let argument = unsafe { Updater::<UFFDIO_WRITEPROTECT, _>::new(&mut pages) };
-            // SAFETY: the range is within our mapping, and changing protection changes no data.
-            let result = unsafe { ioctl(&self.descriptor, argument) };
             calls += 1;
-            match result {
+            match self.descriptor.protect(&range, is_protected) {
                 Ok(()) => return Ok(calls),
                 // The mapping was being changed concurrently, and the call had no effect.
                 Err(Errno::AGAIN) => {}
@@ -300,11 +164,11 @@ impl AccessControl for Userfault {
                 unsafe { madvise(start, range.len(), Advice::LinuxDontNeed) }?;
                 Ok(1)
             }
-            (Access::None, Access::Read) => self.map_existing(range, CONTINUE_WP, false),
-            (Access::None, Access::Write) => self.map_existing(range, 0, false),
-            (_, Access::Read) => self.write_protect(range, WRITEPROTECT_WP),
+            (Access::None, Access::Read) => self.map_existing(range, true, false),
+            (Access::None, Access::Write) => self.map_existing(range, false, false),
+            (_, Access::Read) => self.write_protect(range, true),
             (_, Access::Write) => {
-                let calls = self.write_protect(range.clone(), 0)?;
+                let calls = self.write_protect(range.clone(), false)?;
                 self.make_writable(range);
                 Ok(calls + 1)
             }
@@ -314,20 +178,17 @@ impl AccessControl for Userfault {
     fn fill_and_map(&self, range: Range<usize>, bytes: &[u8], access: Access) -> (usize, u64) {
         let (mut done, mut calls) = (0, 0);
         while done < range.len() {
-            let rest = range.start + done..range.end;
-            let (mapped, result) = match (access, bytes.is_empty()) {
-                (Access::Write, true) => self.map_zeros(rest),
-                (Access::Write, false) => self.map_copies(rest, &bytes[done..], 0),
-                (Access::Read, false) => self.map_copies(rest, &bytes[done..], COPY_WP),
+            let rest = self.addresses(range.start + done..range.end);
+            let fill = match (access, bytes.is_empty()) {
+                (Access::Write, true) => Fill::Zeros,
+                (Access::Read | Access::Write, false) => Fill::Bytes(&bytes[done..]),
                 // No single ioctl maps read-only zero pages or fills inaccessible pages, so leave
                 // these cases to the caller.
                 (Access::Read, true) | (Access::None, _) => break,
             };
             calls += 1;
-            match result {
-                Ok(()) => done = range.len(),
-                // Partial progress, or none because the mapping was being changed concurrently.
-                Err(Errno::AGAIN) => done += usize::try_from(mapped).unwrap_or(0),
+            match self.descriptor.fill(&rest, fill, access == Access::Read) {
+                Ok(mapped) => done += mapped,
                 // The page exists, or memory ran out. The caller's slow path handles both.
                 Err(_) => break,
             }
@@ -338,22 +199,20 @@ impl AccessControl for Userfault {
     fn remap(&self, range: Range<usize>, access: Access) -> io::Result<()> {
         match access {
             Access::None => Ok(()),
-            Access::Read => self.map_existing(range, CONTINUE_WP, true).map(drop),
+            Access::Read => self.map_existing(range, true, true).map(drop),
             Access::Write => {
-                self.map_existing(range.clone(), 0, true)?;
+                self.map_existing(range.clone(), false, true)?;
                 // Also remove write protection, which an already mapped page may still have if an
                 // earlier call failed partway.
-                self.write_protect(range, 0).map(drop)
+                self.write_protect(range, false).map(drop)
             }
         }
     }
 
     fn unprotect_all(&self) -> io::Result<()> {
-        let mut range = self.addresses(0..self.bytes);
-        // SAFETY: the argument has the type that this ioctl reads.
-        let argument = unsafe { Updater::<UFFDIO_UNREGISTER, _>::new(&mut range) };
-        // SAFETY: the range is our own mapping, which becomes an ordinary shared mapping.
-        unsafe { ioctl(&self.descriptor, argument) }.map_err(with_call_name("UFFDIO_UNREGISTER"))
+        self.descriptor
+            .unregister(&self.addresses(0..self.bytes))
+            .map_err(with_call_name("UFFDIO_UNREGISTER"))
     }
 
     fn discard(&self, range: Range<usize>) -> bool {

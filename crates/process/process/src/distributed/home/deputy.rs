@@ -113,7 +113,7 @@ impl Home {
 
     /// Returns whether a deputy is stopped, and interrupts it if it is not.
     pub(super) fn stop_deputy(&mut self, process: &mut Process, tid: Pid) -> Result<bool> {
-        let is_stopped = process.task(tid).is_paused;
+        let is_stopped = process.tasks.get(tid).is_paused;
         if !is_stopped && self.interrupted.insert(tid) {
             // The deputy may have exited, and its event may not have been handled yet.
             ignore_gone(ptrace::interrupt(tid).context(ACTION))?;
@@ -123,11 +123,11 @@ impl Home {
 
     /// Pins the buffers of a call that are not pinned yet, or else executes it.
     fn prepare(&mut self, process: &mut Process, tid: Pid) -> Result<()> {
-        let (it, pid) = (&self.calls[&tid], process.pid);
+        let (it, pid) = (&self.calls[&tid], process.id());
         let (registers, tracee) = (it.call.registers, Tracee { tid, pid });
         let (number, is_pinned) = (registers.orig_rax, it.stage == Stage::Pinning);
         let memory = is_pinned.then_some(tracee);
-        let is_loader = process.executable.loader.contains(&registers.rip);
+        let is_loader = process.program.executable.loader.contains(&registers.rip);
         let plan = match number {
             libc::SYS_exit_group => {
                 self.exiting = Some(tid);
@@ -184,12 +184,12 @@ impl Home {
             ptrace::set_registers(tid, loaded).context(ACTION)?;
         }
         it.stage = Stage::Executing(now());
-        let (task, thread) = (process.task(tid), self.threads.get_mut(&tid));
+        let (task, thread) = (process.tasks.get(tid), self.threads.get_mut(&tid));
         task.timed_wait = task
             .timed_wait
             .or(thread.and_then(|it| it.timed_wait.take()));
         task.is_paused = false;
-        process.resume_task(tid, 0)
+        process.tasks.resume(tid, 0)
     }
 
     /// Releases the pins of a call, and moves it to `stage`.
@@ -209,13 +209,13 @@ impl Home {
         let mut registers = ptrace::registers(tid).context(ACTION)?;
         (registers.rip, registers.orig_rax) = (RESERVED.start + stub::END, -1);
         ptrace::set_registers(tid, registers).context(ACTION)?;
-        let task = process.task(tid);
+        let task = process.tasks.get(tid);
         task.is_paused = false;
         if let Some(thread) = self.threads.get_mut(&tid) {
             let timed_wait = task.timed_wait.take().filter(|_| thread.result.is_none());
             thread.timed_wait = timed_wait.or(thread.timed_wait);
         }
-        process.resume_task(tid, 0)
+        process.tasks.resume(tid, 0)
     }
 
     /// Handles an event of a deputy.
@@ -264,9 +264,9 @@ impl Home {
 
     /// Handles a deputy that has stopped at an arbitrary point.
     fn on_stopped(&mut self, process: &mut Process, tid: Pid) -> Result<()> {
-        let pid = process.pid;
+        let pid = process.id();
         process.hide_interruption(Tracee { tid, pid })?;
-        process.task(tid).is_paused = true;
+        process.tasks.get(tid).is_paused = true;
         match self.calls.get(&tid).map(|it| it.stage) {
             Some(Stage::Executing(_)) => {
                 let registers = ptrace::registers(tid).context(ACTION)?;
@@ -311,13 +311,13 @@ impl Home {
     fn on_result(&mut self, process: &mut Process, tid: Pid, result: i64) -> Result<()> {
         let it = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
         if Allocations::CALLS.contains(&it.call.registers.orig_rax) {
-            (process.allocations).set_caller(result as u64, it.call.registers);
+            (process.program.allocations).set_caller(result as u64, it.call.registers);
         }
         let is_open = matches!(
             it.call.registers.orig_rax,
             libc::SYS_open | libc::SYS_openat
         );
-        let descriptor = || format!("/proc/{}/fd/{result}", process.pid);
+        let descriptor = || format!("/proc/{}/fd/{result}", process.id());
         if is_open && memory::is_memory_file(descriptor().as_ref()) {
             self.gather(None);
             return self.finish(tid, result);
@@ -329,7 +329,7 @@ impl Home {
         if !it.plan.changes_layout {
             return self.finish(tid, result);
         }
-        let layout = Layout::read(process.pid, &process.executable.vdso.range)?;
+        let layout = Layout::read(process.id(), &process.program.executable.vdso.range)?;
         let changes = self.layout.changes(&layout);
         let remapped = changes.iter().filter(|change| {
             change.protection.is_none() || self.layout.find(change.range.start).is_none()

@@ -18,7 +18,7 @@ pub(super) fn is_memory_file(descriptor: &Path) -> bool {
 
 /// Fails if the program could access its memory through a descriptor, which bypasses the caches.
 pub(super) fn check_descriptors(process: &Process) -> Result<()> {
-    let entries = std::fs::read_dir(format!("/proc/{}/fd", process.pid));
+    let entries = std::fs::read_dir(format!("/proc/{}/fd", process.id()));
     let mut descriptors = entries.into_iter().flatten().flatten();
     match descriptors.any(|it| is_memory_file(&it.path())) {
         true => Err(Error::Unsupported("has /proc/self/mem open".to_owned())),
@@ -30,10 +30,10 @@ pub(super) fn check_descriptors(process: &Process) -> Result<()> {
 pub(super) fn load(process: &Process, pages: Pages) -> Result<Contents> {
     let mut bytes = vec![0; pages.bytes()];
     let ranges = Vec::from_iter(pages.ranges());
-    let copied = sys::read_memory(process.pid, &ranges, &mut bytes).unwrap_or(0);
+    let copied = sys::read_memory(process.id(), &ranges, &mut bytes).unwrap_or(0);
     if copied < bytes.len() {
         // This also reads pages that the program itself may not read at the moment.
-        let memory = File::open(format!("/proc/{}/mem", process.pid));
+        let memory = File::open(format!("/proc/{}/mem", process.id()));
         let memory = memory.context("read the program's memory")?;
         let chunks = pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize));
         for (address, page) in chunks.skip(copied / PAGE_BYTES as usize) {
@@ -45,12 +45,12 @@ pub(super) fn load(process: &Process, pages: Pages) -> Result<Contents> {
 
 /// Writes pages, except those that no longer exist.
 pub(super) fn store(process: &Process, contents: &Contents) -> Result<()> {
-    let main = Tracee::main(process.pid);
+    let main = Tracee::main(process.id());
     for (range, bytes) in contents
         .runs()
         .filter(|it| main.write(it.0.start, it.1).is_err())
     {
-        let layout = Layout::read(process.pid, &process.executable.vdso.range)?;
+        let layout = Layout::read(process.id(), &process.program.executable.vdso.range)?;
         let addresses = range.step_by(PAGE_BYTES as usize);
         for (address, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
             let written = main.write(address, page);

@@ -18,6 +18,7 @@ use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::procfs;
+use crate::sys::abi::{Time, TimerSetting};
 use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOINTR, ERESTARTSYS};
 use crate::sys::{Pid, stub};
 use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
@@ -54,12 +55,12 @@ impl Home {
     fn distribute(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
         // Check before stopping the threads, which the program can notice.
         let check = |process: &Process| {
-            process.check_children()?;
+            process.check_obstacles()?;
             memory::check_descriptors(process)?;
-            if process.executable.has_main_exited {
+            if process.program.executable.has_main_exited {
                 return Err(Error::Unsupported("has no main thread".to_owned()));
             }
-            Layout::read(process.pid, &process.executable.vdso.range)
+            Layout::read(process.id(), &process.program.executable.vdso.range)
         };
         // A node that has failed while the threads were at home has lost nothing.
         self.peers.append(&mut self.joining);
@@ -78,9 +79,9 @@ impl Home {
             return Err(Error::Unsupported("uses the AMX tile registers".to_owned()));
         }
         self.phase = Phase::Paused;
-        let vdso = &process.executable.vdso;
+        let vdso = &process.program.executable.vdso;
         let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
-        (Tracee::main(process.pid).read_bytes(vdso.range.start, &mut code)).context(ACTION)?;
+        (Tracee::main(process.id()).read_bytes(vdso.range.start, &mut code)).context(ACTION)?;
         self.broadcast(|| ToNode::Reset(vdso.clone(), code.clone()))?;
         for node in 0..self.peers.len() {
             let nodes = Vec::from_iter(self.peers.iter().map(|it| &it.cpus));
@@ -94,13 +95,14 @@ impl Home {
     /// Starts the [paused](Phase::Paused) threads on their nodes. The deputies remain stopped.
     pub(super) fn dispatch(&mut self, process: &mut Process) -> Result<()> {
         let contexts = contexts(process)?;
-        self.ranks.retain(|tid, _| process.tasks.contains_key(tid));
+        self.ranks
+            .retain(|tid, _| process.tasks.by_id.contains_key(tid));
         (self.phase, self.is_frozen) = (Phase::Distributed, true);
         self.balance.restart(now(), self.totals());
         for (tid, mut context) in contexts {
             let registers = &mut context.registers;
             if registers.is_restarting() && registers.rax == -ERESTART_RESTARTBLOCK {
-                registers.orig_rax = process.task(tid).interrupted_call;
+                registers.orig_rax = process.tasks.get(tid).interrupted_call;
                 // The kernel would continue to wait on its own futex.
                 if registers.orig_rax == libc::SYS_futex {
                     registers.rax = -ERESTARTNOINTR;
@@ -159,7 +161,7 @@ impl Home {
                 None => registers.rax = restart.unwrap_or(registers.rax),
             }
             if registers.rax == -ERESTART_RESTARTBLOCK {
-                process.task(tid).interrupted_call = registers.orig_rax;
+                process.tasks.get(tid).interrupted_call = registers.orig_rax;
             }
             context.write(tid)?;
         }
@@ -204,11 +206,11 @@ impl Home {
         self.collect_profile(process, host)?;
         self.write_back(process, host, Claim::Write)?;
         for (tid, thread) in std::mem::take(&mut self.threads) {
-            let task = process.task(tid);
+            let task = process.tasks.get(tid);
             task.timed_wait = task.timed_wait.or(thread.timed_wait);
-            let (pid, mut batch) = (process.pid, Batch::default());
+            let (pid, mut batch) = (process.id(), Batch::default());
             for info in &thread.signals {
-                let arguments = [pid as u64, tid as u64, info[0] as u64, batch.put(info)];
+                let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(info)];
                 batch.call(ACTION, libc::SYS_rt_tgsigqueueinfo, &arguments);
             }
             if !thread.signals.is_empty() {
@@ -232,7 +234,7 @@ impl Home {
         registers.rip = RESERVED.start + stub::CALL;
         ptrace::set_registers(tid, registers).context(ACTION)?;
         ptrace::set_signal_mask(tid, !0).context(ACTION)?;
-        process.resume_task(tid, 0)?;
+        process.tasks.resume(tid, 0)?;
         Err(Error::Gone)
     }
 
@@ -258,13 +260,13 @@ impl Home {
 fn has_cpu_timer(process: &mut Process) -> Result<bool> {
     let mut batch = Batch::default();
     let timers = [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF]
-        .map(|it| batch.query::<[u64; 4]>(libc::SYS_getitimer, &[it as u64], 1));
-    process.events.run(Tracee::main(process.pid), &mut batch)?;
+        .map(|it| batch.query::<TimerSetting>(libc::SYS_getitimer, &[it as u64], 1));
+    process.target().run(&mut batch)?;
     // The ids of CPU-time clocks are negative.
     Ok(timers
         .into_iter()
-        .any(|it| batch.get::<[u64; 4]>(it)[2..] != [0, 0])
-        || procfs::read_text(process.pid, "timers")?.contains("ClockID: -"))
+        .any(|it| batch.get::<TimerSetting>(it).remaining != Time::default())
+        || procfs::read_text(process.id(), "timers")?.contains("ClockID: -"))
 }
 
 /// Reads the registers of all threads of a paused process.

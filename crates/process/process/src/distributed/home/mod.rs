@@ -28,7 +28,8 @@ use super::{Invalidation, Link, Offer, PageProfile, Usage, earliest, now, wait};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::Pid;
-use crate::sys::ptrace::{SignalInfo, Stop};
+use crate::sys::abi::SignalInfo;
+use crate::sys::ptrace::Stop;
 use crate::tracer::{Events, Host, Process, TimedWait};
 use crate::{CpuFeatures, Image};
 use balance::Balance;
@@ -230,10 +231,10 @@ impl Home {
         match self.phase {
             Phase::Local => {
                 self.peers.len() + self.joining.len() > 1
-                    && process.loading.is_none()
+                    && process.tasks.loading.is_none()
                     && process.threads().len() > 1
                     && now() >= self.retry_at
-                    && !process.tasks.values().any(|it| it.is_paused)
+                    && !process.tasks.iter().any(|it| it.is_paused)
             }
             Phase::Paused | Phase::Ended => false,
             _ => true,
@@ -447,9 +448,10 @@ impl Home {
                 }
                 self.peers[node].usage = usage;
                 for (tid, time) in times {
-                    process.cpu_time[0].add_user(time);
+                    process.program.cpu_time[0].add_user(time);
                     process
                         .tasks
+                        .by_id
                         .entry(tid)
                         .and_modify(|it| it.cpu_time.add_user(time));
                 }
@@ -507,13 +509,20 @@ impl Process {
             .is_some_and(|it| it.phase != Phase::Local)
     }
 
-    /// Resumes distributed threads after [`capture`](Self::capture). The process's memory stays
-    /// unchanged, and system calls wait, until [`resume`](Self::resume) is called.
+    /// Resumes distributed threads after a [capture](crate::Image::capture). The process's memory
+    /// stays unchanged, and system calls wait, until [`resume`](Self::resume) is called.
     pub fn resume_on_nodes(&mut self) -> Result<()> {
         self.with_home(|home, process| match home.phase {
             Phase::Paused => home.dispatch(process),
             _ => Ok(()),
         })
+    }
+
+    /// Returns the measurements of a program that has ended.
+    pub fn take_profile(&mut self) -> super::Profile {
+        let allocations = std::mem::take(&mut self.program.allocations);
+        let profile = self.home.as_mut().map(|it| it.take_profile(allocations));
+        profile.unwrap_or_default()
     }
 
     /// Calls a method of the home, if there is one.

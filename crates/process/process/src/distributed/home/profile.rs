@@ -12,7 +12,7 @@ use crate::distributed::{NodeProfile, Profile, now};
 use crate::error::Result;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
-use crate::tracer::{Host, Process};
+use crate::tracer::{Allocations, Host, Process};
 
 /// Length of the intervals in which the share of communication is measured.
 const WINDOW: Micros = 3_000_000;
@@ -137,7 +137,7 @@ impl Home {
         if !self.options.is_profiling {
             return Ok(());
         }
-        self.recorder.maps = procfs::maps(process.pid)?;
+        self.recorder.maps = procfs::maps(process.id())?;
         self.unconfirmed_stops = self.peers.len();
         self.broadcast(|| ToNode::GetProfile)?;
         self.run_until(process, host, None, |home, _| {
@@ -161,13 +161,9 @@ impl Peer {
     }
 }
 
-impl Process {
-    /// Returns the measurements of a program that has ended.
-    pub fn take_profile(&mut self) -> Profile {
-        let Some(home) = &mut self.home else {
-            return Profile::default();
-        };
-        let maps = &home.recorder.maps;
+impl Home {
+    pub(super) fn take_profile(&mut self, allocations: Allocations) -> Profile {
+        let maps = &self.recorder.maps;
         let is_code = |it: &&Vma| it.inode != 0 && it.protection & libc::PROT_EXEC != 0;
         let modules = maps.iter().filter(is_code).filter_map(|code| {
             let first = maps.iter().find(|it| it.name == code.name)?;
@@ -176,12 +172,12 @@ impl Process {
         });
         let stack = maps.iter().find(|it| it.is_named("[stack]"));
         // The stack may have grown only in the caches.
-        let stack = stack.and_then(|it| home.layout.find(it.range.end - 1));
+        let stack = stack.and_then(|it| self.layout.find(it.range.end - 1));
         Profile {
-            nodes: home.peers.iter_mut().map(Peer::take_profile).collect(),
+            nodes: self.peers.iter_mut().map(Peer::take_profile).collect(),
             modules: modules.collect(),
             main_stack: stack.map_or(0..0, |it| it.range.clone()),
-            allocations: std::mem::take(&mut self.allocations),
+            allocations,
         }
     }
 }

@@ -235,6 +235,11 @@ impl Node {
     pub(super) fn on_faults(&mut self) -> Result<()> {
         let now = self.account();
         for fault in self.shadow.userfault.faults().context("read page faults")? {
+            let fault = Fault {
+                thread: fault.thread,
+                address: fault.address,
+                access: [Access::Read, Access::Write][usize::from(fault.is_write)],
+            };
             self.usage.faults += 1;
             if let Some(profiler) = &mut self.profiler {
                 profiler.on_fault(&self.shadow, fault, now);
@@ -256,7 +261,7 @@ impl Node {
         // The program receives its signals at home, so one that a process sends here is dropped.
         if let Stop::Signal(_) = stop
             && let Ok(info) = ptrace::signal_info(tid)
-            && info[2] <= 0
+            && info.code <= 0
         {
             sys::stop_signals::intercept(&info);
             stop = Stop::Interrupted;

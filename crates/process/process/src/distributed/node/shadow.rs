@@ -11,7 +11,9 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use libc::*;
+use linux_raw_sys::general as uapi;
 use plurix_coherence::{Access, Contents, Frames, Pages};
+use plurix_sys::userfault::{Fill, Userfault};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
@@ -20,11 +22,17 @@ use crate::distributed::layout::{Layout, Region};
 use crate::error::{Context as _, Error, Result};
 use crate::image::{ADDRESS_END, Vdso, clear_address_space};
 use crate::sys::ptrace::Stop;
-use crate::sys::userfault::{MODE_MISSING, MODE_WRITE_PROTECT, SHARED_MEMORY, Userfault};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, FIRST_PID, RESERVED, Tracee};
 use crate::{PAGE_BYTES, procfs};
 
+/// Missing and write-protected shared memory (Linux 5.19), with the details of each fault.
+const FEATURES: u32 = uapi::UFFD_FEATURE_MISSING_SHMEM
+    | uapi::UFFD_FEATURE_WP_HUGETLBFS_SHMEM
+    | uapi::UFFD_FEATURE_PAGEFAULT_FLAG_WP
+    | uapi::UFFD_FEATURE_THREAD_ID
+    | uapi::UFFD_FEATURE_EXACT_ADDRESS;
+const MODES: u32 = uapi::UFFDIO_REGISTER_MODE_MISSING | uapi::UFFDIO_REGISTER_MODE_WP;
 /// The id of the process. Its main thread only makes system calls for the companion.
 pub(super) const PID: Pid = FIRST_PID as Pid - 1;
 /// The addresses that a program can use.
@@ -73,7 +81,7 @@ impl Shadow {
         let name = batch.put(b"plurix-threads\0");
         batch.try_call(SYS_prctl, &[PR_SET_NAME as u64, name]);
         events.run(main, &mut batch)?;
-        let userfault = events.userfault(PID, SHARED_MEMORY)?.ok_or_else(|| {
+        let userfault = events.userfault(PID, FEATURES)?.ok_or_else(|| {
             let text = "running threads on several stations requires Linux 5.19 or later, and a \
                         container that allows userfaultfd";
             Error::Incompatible(text.to_owned())
@@ -109,10 +117,7 @@ impl Shadow {
         }
         events.run(Tracee::main(PID), &mut batch)?;
         self.layout = Layout::default();
-        let register = |it| {
-            self.userfault
-                .register(it, MODE_MISSING | MODE_WRITE_PROTECT)
-        };
+        let register = |it| self.userfault.register(it, MODES);
         ADDRESSES.iter().try_for_each(register).context(ACTION)
     }
 
@@ -178,7 +183,7 @@ impl Shadow {
 
 /// Applies a userfaultfd request to `range`. A request must not span several mappings, so it is
 /// repeated for each page if it fails.
-fn apply(range: Range<u64>, request: impl Fn(Range<u64>) -> io::Result<()>) -> io::Result<()> {
+fn apply<E>(range: Range<u64>, request: impl Fn(Range<u64>) -> Result<(), E>) -> Result<(), E> {
     request(range.clone()).or_else(|_| {
         let mut pages = range.step_by(PAGE_BYTES as usize);
         pages.try_for_each(|page| request(page..page + PAGE_BYTES))
@@ -192,7 +197,11 @@ impl Frames for Shadow {
         for (run, bytes) in contents.runs() {
             let copy = |part: Range<u64>| {
                 let offsets = (part.start - run.start) as usize..(part.end - run.start) as usize;
-                (self.userfault).copy(part.start, &bytes[offsets], access == Access::Read)
+                (self.userfault).fill_all(
+                    part,
+                    Fill::Bytes(&bytes[offsets]),
+                    access == Access::Read,
+                )
             };
             apply(run.clone(), copy).context("install a page")?;
         }

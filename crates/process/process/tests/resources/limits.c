@@ -11,10 +11,12 @@ static int received;
 
 static void create(void) {
     closefrom(3);
+    CHECK(setrlimit(RLIMIT_NOFILE, &(struct rlimit){FILES, FILES}) == 0);
     int file = open("data", O_RDWR | O_CREAT, 0600);
     CHECK(write(file, "x", 1) == 1 && ftruncate(memfd_create("large", 0), 1 << 20) == 0);
     for (int i = 0; i < MAPPINGS; i++) views[i] = map(1, PROT_READ, MAP_PRIVATE, file, 0);
     while ((file = open("data", O_RDONLY)) >= 0) lseek(file, file, SEEK_SET);
+    expect_refusal("open files");
     close(UNUSED);
     sigaddset(&signals, SIGRTMIN);
     sigprocmask(SIG_BLOCK, &signals, NULL);

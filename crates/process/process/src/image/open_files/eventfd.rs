@@ -5,8 +5,44 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
 
 use rustix::event::{EventfdFlags, eventfd};
+use serde::{Deserialize, Serialize};
 
-pub(super) fn create(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use crate::error::{Context as _, Result};
+use crate::procfs;
+use crate::tracer::Target;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Eventfd {
+    count: u64,
+    is_semaphore: bool,
+}
+
+impl Kind for Eventfd {
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok(file.path == *"anon_inode:[eventfd]")
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let count = procfs::field(&file.info, "eventfd-count", 16).unwrap_or(0);
+        let is_semaphore = match procfs::field(&file.info, "eventfd-semaphore", 10) {
+            None if process.program.observed.has_semaphores => {
+                is_semaphore(&file.duplicate().context(CAPTURE)?, count).context(CAPTURE)?
+            }
+            mode => mode == Some(1),
+        };
+        Ok(Self {
+            count,
+            is_semaphore,
+        })
+    }
+
+    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+        create(self.count, self.is_semaphore).context(RESTORE)
+    }
+}
+
+fn create(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
     let mut flags = EventfdFlags::CLOEXEC;
     flags.set(EventfdFlags::SEMAPHORE, is_semaphore);
     let event = eventfd(0, flags)?;
@@ -16,7 +52,7 @@ pub(super) fn create(count: u64, is_semaphore: bool) -> io::Result<OwnedFd> {
 
 /// Finds the mode of an eventfd by reading it, because `/proc` shows it only since Linux 6.5. The
 /// eventfd has `count` before and afterwards.
-pub(super) fn is_semaphore(mut event: &File, count: u64) -> io::Result<bool> {
+fn is_semaphore(mut event: &File, count: u64) -> io::Result<bool> {
     let (raised, mut bytes) = (count.max(2), [0; 8]);
     event.write_all(&(raised - count).to_ne_bytes())?;
     event.read_exact(&mut bytes)?;
@@ -41,7 +77,7 @@ mod tests {
             assert_eq!(is_semaphore(&event, count).unwrap(), mode);
             let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", event.as_raw_fd()));
             assert_eq!(
-                crate::procfs::field(&info.unwrap(), "eventfd-count", 16),
+                procfs::field(&info.unwrap(), "eventfd-count", 16),
                 Some(count)
             );
         }

@@ -8,13 +8,11 @@ static pthread_barrier_t barrier;
 static __thread char before[200];
 
 static char *describe(char *text) {
-    int subreaper, signal, policy = 0, score;
+    int subreaper, signal, policy = 0;
     prctl(PR_GET_CHILD_SUBREAPER, &subreaper);
     prctl(PR_GET_PDEATHSIG, &signal);
     syscall(SYS_get_mempolicy, &policy, NULL, 0, NULL, 0);
-    FILE *file = fopen("/proc/self/oom_score_adj", "r");
-    CHECK(fscanf(file, "%d", &score) == 1 && fclose(file) == 0);
-    sprintf(text, "%d %d %d %d %d %d %d %d %d %ld", subreaper, signal, policy, score,
+    sprintf(text, "%d %d %d %d %d %d %d %d %ld", subreaper, signal, policy,
             prctl(PR_GET_THP_DISABLE, 0, 0, 0, 0), prctl(PR_GET_TIMERSLACK),
             prctl(PR_MCE_KILL_GET, 0, 0, 0, 0), personality(0xffffffff), sched_getscheduler(0),
             syscall(SYS_ioprio_get, 1, 0));
@@ -41,8 +39,6 @@ static void *run(void *unused) {
 }
 
 static void create(void) {
-    int file = open("/proc/self/oom_score_adj", O_WRONLY);
-    CHECK(write(file, "1000", 4) == 4 && close(file) == 0);
     CHECK(prctl(PR_SET_CHILD_SUBREAPER, 1) == 0 && prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0) == 0);
     CHECK(prctl(PR_SET_PDEATHSIG, SIGWINCH) == 0 && setuid(getuid()) == 0);
     CHECK(syscall(SYS_membarrier, MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED, 0, 0) == 0);

@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
@@ -10,12 +11,17 @@ use std::path::Path;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{Location, Root};
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use crate::error::{Context as _, Result, unsupported};
+use crate::files::{FileId, Location, Root};
 use crate::procfs;
+use crate::tracer::Target;
 
 /// An unnamed file, whose contents are stored as pages.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Unnamed {
+pub(crate) struct Unnamed {
+    /// Determines the addresses of the pages.
+    pub(super) index: usize,
     size: u64,
     mode: u32,
     origin: Origin,
@@ -32,13 +38,43 @@ enum Origin {
 }
 
 /// Returns whether `file` is sealed against all writes.
-pub(super) fn is_write_sealed(file: &File) -> bool {
+pub(crate) fn is_write_sealed(file: &File) -> bool {
     fcntl_get_seals(file).is_ok_and(|it| it.contains(SealFlags::WRITE))
+}
+
+impl Kind for Unnamed {
+    const IS_INODE: bool = true;
+
+    fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
+        if !file.is_ordinary() {
+            Ok(false)
+        } else if file.metadata.is_dir() {
+            unsupported("has a deleted directory open")
+        } else if !file.path.to_string_lossy().contains("/.nfs")
+            && process.files.has_name(&file.metadata)
+        {
+            unsupported("has a file whose remaining name is unknown open")
+        } else {
+            Ok(true)
+        }
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let index = process.files.unnamed_index(FileId::of(&file.metadata));
+        let opened = File::open(file.link()).context(CAPTURE)?;
+        Self::describe(index, process.files.root(), &opened, &file.path).context(CAPTURE)
+    }
+
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+        // The file was allocated earlier, because mappings need it.
+        let (_, file) = &context.unnamed[context.unnamed.partition_point(|it| it.0 < self.index)];
+        Ok(file.try_clone().context(RESTORE)?.into())
+    }
 }
 
 impl Unnamed {
     /// Describes `file`, which `/proc` shows as `target`.
-    pub(super) fn capture(root: &Root, file: &File, target: &Path) -> io::Result<Self> {
+    fn describe(index: usize, root: &Root, file: &File, target: &Path) -> io::Result<Self> {
         let path = procfs::strip_deleted(target).unwrap_or(target);
         let origin = match path.as_os_str().as_bytes().strip_prefix(b"/memfd:") {
             Some(name) => Origin::Memfd {
@@ -49,6 +85,7 @@ impl Unnamed {
         };
         let metadata = file.metadata()?;
         Ok(Self {
+            index,
             size: metadata.len(),
             mode: metadata.mode(),
             origin,
@@ -56,7 +93,7 @@ impl Unnamed {
     }
 
     /// Creates a file of the same size.
-    pub(super) fn create(&self, root: &Root) -> io::Result<File> {
+    pub(crate) fn allocate(&self, root: &Root) -> io::Result<File> {
         let in_memory = |name: &OsStr| {
             // `vm.memfd_noexec=1` requires the flag `EXEC`, which kernels before 6.3 reject.
             let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
@@ -81,7 +118,7 @@ impl Unnamed {
     }
 
     /// Sets the mode and the seals, once `file` has been mapped, filled and opened.
-    pub(super) fn protect(&self, file: &File) -> io::Result<()> {
+    pub(crate) fn protect(&self, file: &File) -> io::Result<()> {
         file.set_permissions(PermissionsExt::from_mode(self.mode))?;
         if let Origin::Memfd { seals, .. } = self.origin {
             let add = |seals| fcntl_add_seals(file, SealFlags::from_bits_retain(seals));

@@ -1,0 +1,48 @@
+//! What the kernel records about an address space: the bounds of the heap, the arguments and so on.
+
+use serde::{Deserialize, Serialize};
+
+use super::Resource;
+use crate::error::{Context as _, Result};
+use crate::procfs;
+use crate::sys::abi::MemoryMap;
+use crate::tracer::{Batch, Target};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Layout {
+    map: MemoryMap,
+    auxv: Vec<u8>,
+}
+
+impl Resource for Layout {
+    fn capture(process: &mut Target<'_>) -> Result<Self> {
+        let mut batch = Batch::default();
+        let call = batch.try_call(libc::SYS_brk, &[0]);
+        process.run(&mut batch)?;
+        let program_break = batch.result(call).context("read the program break")?;
+        let stat = procfs::stat(process.pid)?;
+        let auxv = procfs::read(process.pid, "auxv")?;
+        let map = MemoryMap {
+            code: [stat.startcode, stat.endcode],
+            data: [stat.start_data, stat.end_data].map(Option::unwrap_or_default),
+            heap: [stat.start_brk.unwrap_or_default(), program_break],
+            stack: stat.startstack,
+            arguments: [stat.arg_start, stat.arg_end].map(Option::unwrap_or_default),
+            environment: [stat.env_start, stat.env_end].map(Option::unwrap_or_default),
+            auxv: 0,
+            auxv_size: auxv.len() as u32,
+            // This leaves `/proc/self/exe` unchanged.
+            executable: -1,
+        };
+        Ok(Self { map, auxv })
+    }
+
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
+        let (mut batch, mut map) = (Batch::default(), self.map);
+        map.auxv = batch.put(&self.auxv[..]);
+        let (option, size) = (libc::PR_SET_MM_MAP as u64, size_of_val(&map) as u64);
+        let arguments = [libc::PR_SET_MM as u64, option, batch.put(&map), size];
+        batch.call("restore the program break", libc::SYS_prctl, &arguments);
+        process.run(&mut batch)
+    }
+}

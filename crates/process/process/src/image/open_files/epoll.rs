@@ -1,0 +1,113 @@
+//! The interest list of an epoll instance.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+
+use libc::{EPOLL_CTL_ADD, SYS_close, SYS_dup2, SYS_epoll_ctl};
+use rustix::event::epoll;
+use serde::{Deserialize, Serialize};
+
+use super::{Creation, Descriptors, Kind, OpenFile};
+use crate::error::{Context as _, Error, Result};
+use crate::image::channel::renumber;
+use crate::sys::{self, abi};
+use crate::tracer::{Batch, Target};
+
+const ACTION: &str = "restore an epoll instance";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Epoll(Vec<Interest>);
+
+impl Kind for Epoll {
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok(file.path == *"anon_inode:[eventpoll]")
+    }
+
+    fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        let names = crate::procfs::descriptors(file.pid).map(|it| it.file_name());
+        let open: Vec<u64> = names.filter_map(|it| it.to_str()?.parse().ok()).collect();
+        let mut counts = BTreeMap::<u64, u32>::new();
+        let describe = |[added_as, events, data]: [u64; 3]| {
+            let count = counts.entry(added_as).or_default();
+            // This is a `struct kcmp_epoll_slot`.
+            let slot = [file.number as u32, added_as as u32, *count];
+            *count += 1;
+            let is_watched = |it: &&u64| {
+                sys::is_shared(
+                    [file.pid; 2],
+                    abi::KCMP_EPOLL_TFD,
+                    [**it, slot.as_ptr() as u64],
+                )
+                .unwrap_or(false)
+            };
+            let current = *std::iter::once(&added_as).chain(&open).find(is_watched)?;
+            Some(Interest {
+                added_as,
+                current,
+                event: abi::EpollEvent {
+                    events: events as u32,
+                    data: data.to_ne_bytes(),
+                },
+            })
+        };
+        let all: Option<_> = file.info.lines().filter_map(parse).map(describe).collect();
+        all.map(Self)
+            .ok_or_else(|| Error::Unsupported("watches a closed file with epoll".to_owned()))
+    }
+
+    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+        epoll::create(epoll::CreateFlags::CLOEXEC).context(ACTION)
+    }
+
+    fn complete(&self, number: u64, table: &Descriptors, batch: &mut Batch) {
+        let spare = table.spare();
+        for interest in &self.0 {
+            interest.restore(batch, number, spare, table);
+        }
+    }
+}
+
+/// A file that an epoll instance watches.
+#[derive(Debug, Serialize, Deserialize)]
+struct Interest {
+    /// The descriptor with which the file was added. It may have been closed or reused since.
+    added_as: u64,
+    /// A descriptor that refers to the file now.
+    current: u64,
+    event: abi::EpollEvent,
+}
+
+/// Parses a line such as `tfd: 5 events: 19 data: 5 pos:0`.
+fn parse(line: &str) -> Option<[u64; 3]> {
+    let mut values = line.strip_prefix("tfd:")?.split_whitespace().step_by(2);
+    let mut next = |radix| u64::from_str_radix(values.next()?, radix).ok();
+    Some([next(10)?, next(16)?, next(16)?])
+}
+
+impl Interest {
+    /// Adds the calls that make `epoll` watch the file. The descriptor `spare` is unused. The calls
+    /// may clear close-on-exec flags and release locks.
+    fn restore(&self, batch: &mut Batch, epoll: u64, spare: u64, table: &Descriptors) {
+        let (added_as, current) = (self.added_as, self.current);
+        let is_moved = added_as != current;
+        let is_reused = is_moved && table.is_open(added_as);
+        if is_reused {
+            renumber(batch, added_as, spare);
+        }
+        if is_moved {
+            batch.call(ACTION, SYS_dup2, &[current, added_as]);
+        }
+        let epoll = if epoll == added_as { spare } else { epoll };
+        let event = batch.put(&self.event);
+        batch.call(
+            ACTION,
+            SYS_epoll_ctl,
+            &[epoll, EPOLL_CTL_ADD as u64, added_as, event],
+        );
+        if is_reused {
+            renumber(batch, spare, added_as);
+        } else if is_moved {
+            batch.call(ACTION, SYS_close, &[added_as]);
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! What `/proc` shows about the file behind a descriptor.
+
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Context as _, Result, unsupported};
+use crate::procfs;
+use crate::sys::Pid;
+use crate::tracer::Tracee;
+
+/// The magic numbers of internal file systems whose objects look like regular files in `/`.
+const SPECIAL_FILES: [(i64, &str); 4] = [
+    (0x1980_0202, "a POSIX message queue"),
+    (0x5345_434d, "a memfd_secret descriptor"),
+    (0x444d_4142, "a DMA buffer"),
+    (libc::HUGETLBFS_MAGIC, "a hugetlb memfd"),
+];
+
+/// The file that process `pid` has open as descriptor `number`.
+pub(crate) struct OpenFile {
+    pub(crate) pid: Pid,
+    pub(crate) number: i32,
+    /// The path of the file, or a label such as `pipe:[7]`.
+    pub(crate) path: PathBuf,
+    pub(crate) metadata: Metadata,
+    /// The contents of `/proc/PID/fdinfo/NUMBER`, which are read only for a capture.
+    pub(crate) info: String,
+}
+
+impl OpenFile {
+    /// Lists the descriptors of a process in ascending order.
+    pub(crate) fn list(pid: Pid) -> Result<Vec<Self>> {
+        let entries =
+            fs::read_dir(format!("/proc/{pid}/fd")).context("list the program's descriptors")?;
+        // A running program may close a descriptor meanwhile.
+        let describe = |entry: io::Result<fs::DirEntry>| {
+            let link = entry.ok()?.path();
+            Some(Self {
+                pid,
+                number: link.file_name()?.to_str()?.parse().ok()?,
+                path: fs::read_link(&link).ok()?,
+                metadata: fs::metadata(&link).ok()?,
+                info: String::new(),
+            })
+        };
+        Ok(entries.filter_map(describe).collect())
+    }
+
+    /// Returns the flags of `open(2)`.
+    pub(crate) fn flags(&self) -> i32 {
+        procfs::field(&self.info, "flags", 8).unwrap_or(0) as i32
+    }
+
+    /// Returns the path through which the file can be opened again.
+    pub(super) fn link(&self) -> String {
+        format!("/proc/{}/fd/{}", self.pid, self.number)
+    }
+
+    pub(super) fn duplicate(&self) -> io::Result<File> {
+        Tracee::main(self.pid).descriptor(self.number)
+    }
+
+    /// Returns whether this is a regular file or a directory, and not an object that looks like
+    /// one.
+    pub(super) fn is_ordinary(&self) -> bool {
+        (self.metadata.is_file() || self.metadata.is_dir())
+            && self.path.is_absolute()
+            && !is_of_process(&self.path)
+            && self.special_name().is_none()
+    }
+
+    fn special_name(&self) -> Option<&'static str> {
+        self.path.parent().filter(|it| *it == "/")?;
+        let magic = rustix::fs::statfs(self.link()).ok()?.f_type;
+        Some(SPECIAL_FILES.iter().find(|it| it.0 == magic)?.1)
+    }
+
+    /// Refuses a checkpoint because the file is of an unknown kind.
+    pub(super) fn refuse<T>(&self) -> Result<T> {
+        let path = self.path.to_string_lossy();
+        unsupported(format!("has {} open", self.special_name().unwrap_or(&path)))
+    }
+}
+
+/// Returns whether `path` is in the directory of a process in `/proc`.
+pub(crate) fn is_of_process(path: &Path) -> bool {
+    let path = path.to_string_lossy();
+    path.strip_prefix("/proc/")
+        .is_some_and(|it| it.starts_with(char::is_numeric))
+}

@@ -1,0 +1,286 @@
+//! The open files of a job, which its processes may share.
+//!
+//! ```text
+//!   descriptor ───────────────► open file description ───► object of some `Kind`
+//!   number, close-on-exec       flags, offset              a path, the contents of a pipe, …
+//! ```
+//!
+//! The companion opens the files of a restored process, and passes them to it. A file of an unknown
+//! kind prevents a checkpoint. To add a kind, implement [`Kind`] in a new module, list it in
+//! `kinds!`, and put a program in `tests/resources`.
+
+mod epoll;
+mod eventfd;
+mod file;
+mod named;
+mod pipe;
+mod socket;
+mod stream;
+pub(super) mod unnamed;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Seek as _, SeekFrom};
+use std::os::fd::OwnedFd;
+
+use libc::*;
+use rustix::fs::{OFlags, fcntl_setfl};
+use serde::{Deserialize, Serialize};
+
+use super::Descriptors;
+use crate::error::{Context as _, Result};
+use crate::files::{FileId, Location, Root};
+use crate::procfs;
+use crate::sys::{self, Pid, abi};
+use crate::tracer::{Batch, Target, Tracee};
+pub(super) use file::{OpenFile, is_of_process};
+
+/// The flags of `open(2)` that remain in effect afterwards.
+const STATUS_FLAGS: c_int =
+    O_ACCMODE | O_APPEND | O_NONBLOCK | O_SYNC | O_DIRECT | O_NOATIME | O_PATH;
+const CAPTURE: &str = "inspect the program's file descriptors";
+const RESTORE: &str = "restore the program's file descriptors";
+
+/// One kind of object that a descriptor can refer to.
+trait Kind: Sized {
+    /// Whether the state belongs to the inode. It is then captured and created once, and opened
+    /// through `/proc` for each open file description.
+    const IS_INODE: bool = false;
+
+    /// Returns whether `file` is of this kind, or refuses the checkpoint. The process may be
+    /// running.
+    fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool>;
+
+    /// Reads the state of an object of a paused process, without changing it.
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self>;
+
+    /// Creates the object in the companion.
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd>;
+
+    /// Adds the calls that complete descriptor `number` once all descriptors in `table` exist.
+    fn complete(&self, _number: u64, _table: &Descriptors, _batch: &mut Batch) {}
+}
+
+/// What [`Kind::create`] may need.
+struct Creation<'a> {
+    /// The flags for `open(2)`.
+    flags: c_int,
+    root: &'a Root,
+    streams: &'a [OwnedFd; 3],
+    unnamed: &'a [(usize, File)],
+}
+
+type Capture = fn(&OpenFile, &mut Target<'_>) -> Result<Object>;
+
+macro_rules! kinds {
+    ($($module:ident::$kind:ident,)*) => {
+        /// An object of any [`Kind`].
+        #[derive(Debug, Serialize, Deserialize)]
+        enum Object {
+            $($kind($module::$kind),)*
+        }
+
+        impl Object {
+            /// Returns the function that captures `file`, or refuses the checkpoint.
+            fn classify(file: &OpenFile, process: &Target<'_>) -> Result<Capture> {
+                $(if $module::$kind::matches(file, process)? {
+                    return Ok(|file, process| Kind::capture(file, process).map(Self::$kind));
+                })*
+                file.refuse()
+            }
+
+            fn is_inode(&self) -> bool {
+                match self { $(Self::$kind(_) => $module::$kind::IS_INODE,)* }
+            }
+
+            fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+                match self { $(Self::$kind(it) => it.create(context),)* }
+            }
+
+            fn complete(&self, number: u64, table: &Descriptors, batch: &mut Batch) {
+                match self { $(Self::$kind(it) => it.complete(number, table, batch),)* }
+            }
+        }
+    };
+}
+
+// A file is of the first kind that matches.
+kinds! {
+    stream::Stream,
+    socket::Socket,
+    pipe::Pipe,
+    eventfd::Eventfd,
+    epoll::Epoll,
+    named::Named,
+    unnamed::Unnamed,
+}
+
+/// All open file descriptions of a job, and their objects.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct OpenFiles {
+    descriptions: Vec<Description>,
+    objects: Vec<Object>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Description {
+    /// As for `open(2)`.
+    flags: c_int,
+    offset: u64,
+    /// The index of the object.
+    object: usize,
+}
+
+impl OpenFiles {
+    /// Fails if a process, which may be running, has a file open that cannot be restored.
+    pub(super) fn check(process: &Target<'_>) -> Result<()> {
+        let mut files = OpenFile::list(process.pid)?.into_iter();
+        files.try_for_each(|it| Object::classify(&it, process).map(drop))
+    }
+
+    pub(super) fn named(&self) -> impl Iterator<Item = &Location> {
+        self.objects.iter().filter_map(|it| match it {
+            Object::Named(file) => Some(&file.0.location),
+            _ => None,
+        })
+    }
+
+    /// Returns the unnamed files by index.
+    pub(super) fn unnamed(&self) -> BTreeMap<usize, &unnamed::Unnamed> {
+        let files = self.objects.iter().filter_map(|it| match it {
+            Object::Unnamed(file) => Some((file.index, file)),
+            _ => None,
+        });
+        files.collect()
+    }
+}
+
+/// A process and the number of one of its descriptors.
+type Holder = (Pid, i32);
+
+/// Captures each open file description and each object once.
+#[derive(Default)]
+pub(super) struct Collector {
+    pub(super) files: OpenFiles,
+    /// The unnamed files, each with its index.
+    pub(super) unnamed: Vec<(usize, File)>,
+    /// The indexes of the descriptions, by file and offset.
+    descriptions: BTreeMap<(FileId, u64), Vec<(usize, Holder)>>,
+    /// The indexes of the objects that are [inodes](Kind::IS_INODE).
+    inodes: BTreeMap<FileId, usize>,
+}
+
+impl Collector {
+    /// Returns the index of the open file description of `file`.
+    pub(super) fn add(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
+        let (id, index) = (FileId::of(&file.metadata), self.files.descriptions.len());
+        let offset = procfs::field(&file.info, "pos", 10).unwrap_or(0);
+        let candidates = self.descriptions.entry((id, offset)).or_default();
+        for &(index, (pid, number)) in &*candidates {
+            let numbers = [number as u64, file.number as u64];
+            if sys::is_shared([pid, file.pid], abi::KCMP_FILE, numbers).unwrap_or(false) {
+                return Ok(index);
+            }
+        }
+        candidates.push((index, (file.pid, file.number)));
+        let (flags, object) = (file.flags(), self.add_object(file, process)?);
+        process.file_calls.uses_direct_io |= flags & O_DIRECT != 0;
+        self.files.descriptions.push(Description {
+            flags,
+            offset,
+            object,
+        });
+        Ok(index)
+    }
+
+    fn add_object(&mut self, file: &OpenFile, process: &mut Target<'_>) -> Result<usize> {
+        let (id, index) = (FileId::of(&file.metadata), self.files.objects.len());
+        let capture = Object::classify(file, process)?;
+        if let Some(index) = self.inodes.get(&id) {
+            return Ok(*index);
+        }
+        let object = capture(file, process)?;
+        if object.is_inode() {
+            self.inodes.insert(id, index);
+        }
+        if let Object::Unnamed(it) = &object {
+            let contents = File::open(file.link()).context(CAPTURE)?;
+            self.unnamed.push((it.index, contents));
+        }
+        self.files.objects.push(object);
+        Ok(index)
+    }
+}
+
+/// Restores each open file description and each object once. It takes them back from their first
+/// holder when they are needed again, so the companion keeps no descriptors.
+pub(super) struct Opener<'a> {
+    files: &'a OpenFiles,
+    streams: &'a [OwnedFd; 3],
+    unnamed: &'a [(usize, File)],
+    descriptions: BTreeMap<usize, Holder>,
+    objects: BTreeMap<usize, Holder>,
+}
+
+impl<'a> Opener<'a> {
+    pub(super) fn new(
+        files: &'a OpenFiles,
+        streams: &'a [OwnedFd; 3],
+        unnamed: &'a [(usize, File)],
+    ) -> Self {
+        Self {
+            files,
+            streams,
+            unnamed,
+            descriptions: BTreeMap::new(),
+            objects: BTreeMap::new(),
+        }
+    }
+
+    /// Returns description `index`. It must be descriptor `number` of `process` before the next
+    /// call.
+    pub(super) fn open(&mut self, index: usize, process: &Target<'_>, number: i32) -> Result<File> {
+        let take = |(pid, number)| Tracee::main(pid).descriptor(number).context(RESTORE);
+        if let Some(holder) = self.descriptions.get(&index) {
+            return take(*holder);
+        }
+        let (it, holder) = (&self.files.descriptions[index], (process.pid, number));
+        let (object, flags) = (&self.files.objects[it.object], it.flags & STATUS_FLAGS);
+        self.descriptions.insert(index, holder);
+        let mut file = match self.objects.insert(it.object, holder) {
+            Some(other) => take(other)?,
+            None => File::from(object.create(&Creation {
+                flags,
+                root: process.files.root(),
+                streams: self.streams,
+                unnamed: self.unnamed,
+            })?),
+        };
+        let flags = OFlags::from_bits_retain(flags as u32);
+        if object.is_inode() {
+            let opened =
+                rustix::fs::open(procfs::path_of(&file), flags | OFlags::CLOEXEC, 0.into());
+            file = opened.context(RESTORE)?.into();
+        }
+        if it.offset != 0 {
+            file.seek(SeekFrom::Start(it.offset)).context(RESTORE)?;
+        }
+        if flags.contains(OFlags::NONBLOCK) {
+            fcntl_setfl(&file, flags).context(RESTORE)?;
+        }
+        Ok(file)
+    }
+
+    /// Adds the calls that complete the descriptions whose first holder is process `pid`.
+    pub(super) fn complete(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
+        for (index, (_, number)) in self.descriptions.iter().filter(|(_, it)| it.0 == pid) {
+            let (it, number) = (&self.files.descriptions[*index], *number as u64);
+            self.files.objects[it.object].complete(number, table, batch);
+            // A signal reports the number of the descriptor through which this flag was set.
+            if it.flags & O_ASYNC != 0 {
+                let arguments = [number, F_SETFL as u64, it.flags as u64];
+                batch.call(RESTORE, SYS_fcntl, &arguments);
+            }
+        }
+    }
+}

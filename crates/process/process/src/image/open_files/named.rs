@@ -1,0 +1,46 @@
+//! Regular files, directories and stateless devices, which are opened again by their names.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Creation, Kind, OpenFile};
+use crate::error::Result;
+use crate::files::{NamedFile, is_unlinked};
+use crate::tracer::Target;
+
+/// Devices that have no state.
+const STATELESS_DEVICES: [&str; 5] = [
+    "/dev/null",
+    "/dev/zero",
+    "/dev/full",
+    "/dev/random",
+    "/dev/urandom",
+];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Named(pub(super) NamedFile);
+
+impl Kind for Named {
+    fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
+        let has_name = !is_unlinked(&file.path)
+            || (file.metadata.is_file() && process.files.other_name(file.metadata.ino()).is_some());
+        Ok(
+            (has_name && file.is_ordinary())
+                || STATELESS_DEVICES.iter().any(|it| file.path == **it),
+        )
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let location = match process.files.other_name(file.metadata.ino()) {
+            Some(name) if is_unlinked(&file.path) => name.clone(),
+            _ => process.files.root().locate(&file.path),
+        };
+        Ok(Self(NamedFile::new(location)))
+    }
+
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+        Ok(self.0.open(context.root, context.flags)?.into())
+    }
+}

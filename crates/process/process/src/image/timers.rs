@@ -1,0 +1,171 @@
+//! The interval timers and POSIX timers of a process.
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+
+use super::Resource;
+use crate::error::{Result, unsupported};
+use crate::procfs;
+use crate::sys::Pid;
+use crate::sys::abi::{SignalEvent, Time, TimerSetting};
+use crate::tracer::{Batch, Target};
+
+/// The kernel assigns timer ids in sequence, so restoring one takes as many calls as its id.
+const TIMER_ID_MAX: u64 = 50_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Timers {
+    interval_timers: [TimerSetting; 3],
+    /// In ascending order of their ids.
+    timers: Vec<Timer>,
+}
+
+/// A timer from `timer_create(2)`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Timer {
+    id: u64,
+    clock: i32,
+    event: SignalEvent,
+    setting: TimerSetting,
+}
+
+impl Resource for Timers {
+    fn capture(process: &mut Target<'_>) -> Result<Self> {
+        let listing = procfs::read_text(process.pid, "timers")?;
+        let parse = |text| Timer::parse(text).filter(|it| it.id <= TIMER_ID_MAX);
+        let timers: Option<Vec<_>> = format!("\n{listing}")
+            .split("\nID: ")
+            .skip(1)
+            .map(parse)
+            .collect();
+        let Some(mut timers) = timers else {
+            return unsupported("has created too many timers");
+        };
+        timers.sort_by_key(|it| it.id);
+        let threads = process.tasks.threads(process.pid);
+        timers.iter_mut().try_for_each(|it| it.resolve(&threads))?;
+
+        let mut batch = Batch::default();
+        let mut query = |call, id| batch.query::<TimerSetting>(call, &[id], 1);
+        let interval_timers = [0, 1, 2].map(|it| query(SYS_getitimer, it));
+        let settings = Vec::from_iter(timers.iter().map(|it| query(SYS_timer_gettime, it.id)));
+        process.run(&mut batch)?;
+        for (timer, setting) in timers.iter_mut().zip(settings) {
+            timer.setting = batch.get(setting);
+        }
+        Ok(Self {
+            interval_timers: interval_timers.map(|it| batch.get(it)),
+            timers,
+        })
+    }
+
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
+        const ACTION: &str = "restore the program's timers";
+        let mut batch = Batch::default();
+        for (kind, mut setting) in (0..).zip(self.interval_timers) {
+            // This timer stands at zero while its signal is pending, which would disarm it.
+            if kind == ITIMER_REAL as u64 && setting.remaining == Time::default() {
+                setting.remaining = setting.interval;
+            }
+            let setting = batch.put(&setting);
+            batch.call(ACTION, SYS_setitimer, &[kind, setting]);
+        }
+        let (mut next_id, created) = (0, batch.put(&0_u64));
+        for timer in &self.timers {
+            for unused in next_id..timer.id {
+                batch.call(
+                    ACTION,
+                    SYS_timer_create,
+                    &[CLOCK_MONOTONIC as u64, 0, created],
+                );
+                batch.call(ACTION, SYS_timer_delete, &[unused]);
+            }
+            let event = batch.put(&timer.event);
+            let setting = batch.put(&timer.setting);
+            batch.call(
+                ACTION,
+                SYS_timer_create,
+                &[timer.clock as u64, event, created],
+            );
+            batch.call(ACTION, SYS_timer_settime, &[timer.id, 0, setting]);
+            next_id = timer.id + 1;
+        }
+        process.run(&mut batch)
+    }
+}
+
+impl Timer {
+    /// Checks that the threads which the timer refers to are among `threads`, and makes its clock
+    /// independent of the thread that creates the timer.
+    fn resolve(&mut self, threads: &[Pid]) -> Result<()> {
+        // A CPU-time clock has the complement of an id, zero for the caller, above three flag bits.
+        const PER_THREAD: i32 = 4;
+        let target = self.event.thread;
+        if self.clock == CLOCK_THREAD_CPUTIME_ID {
+            self.clock = -2;
+        }
+        let mut owner = if self.clock < 0 {
+            !(self.clock >> 3)
+        } else {
+            0
+        };
+        if self.clock < 0 && owner == 0 && self.clock & PER_THREAD != 0 {
+            // The kernel does not show the creator. Profilers signal the thread that they measure.
+            if threads.len() > 1 && self.event.notification != SIGEV_THREAD_ID {
+                let text = "has a timer for the CPU time of an unknown thread";
+                return unsupported(text);
+            }
+            (owner, self.clock) = (target, !target << 3 | self.clock & 7);
+        }
+        match threads.contains(&target) && (owner == 0 || threads.contains(&owner)) {
+            true => Ok(()),
+            false => unsupported("has a timer for a thread that has exited"),
+        }
+    }
+
+    /// Parses an entry of `/proc/PID/timers`, without its leading `ID: `.
+    fn parse(text: &str) -> Option<Self> {
+        let mut values = text.lines().filter_map(|it| it.rsplit(' ').next());
+        let (id, (signal, value)) = (
+            values.next()?.parse().ok()?,
+            values.next()?.split_once('/')?,
+        );
+        let (kind, target) = values.next()?.split_once('.')?;
+        let notification = match kind {
+            "none/pid" => SIGEV_NONE,
+            "signal/tid" => SIGEV_THREAD_ID,
+            _ => SIGEV_SIGNAL,
+        };
+        Some(Self {
+            id,
+            clock: values.next()?.parse().ok()?,
+            event: SignalEvent {
+                value: u64::from_str_radix(value, 16).ok()?,
+                signal: signal.parse().ok()?,
+                notification,
+                thread: target.parse().ok()?,
+                ..SignalEvent::default()
+            },
+            setting: TimerSetting::default(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_clock_of_the_calling_thread_is_bound_to_the_signaled_thread() {
+        let resolve = |target: &str, threads: &[Pid]| {
+            let text = format!("3\nsignal: 27/00ff\nnotify: signal/{target}\nClockID: -2\n");
+            let mut timer = Timer::parse(&text).unwrap();
+            assert_eq!((timer.id, timer.event.value), (3, 255));
+            timer.resolve(threads).ok().map(|()| !(timer.clock >> 3))
+        };
+        assert_eq!(resolve("tid.8", &[7, 8]), Some(8));
+        assert_eq!(resolve("pid.7", &[7]), Some(7));
+        assert_eq!(resolve("pid.7", &[7, 8]), None);
+        assert_eq!(resolve("tid.8", &[7]), None);
+    }
+}

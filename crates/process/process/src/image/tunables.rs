@@ -1,0 +1,37 @@
+//! The settings of a process that are files in `/proc`.
+
+use serde::{Deserialize, Serialize};
+
+use super::Resource;
+use crate::error::Result;
+use crate::procfs;
+use crate::sys::Pid;
+use crate::tracer::Target;
+
+/// Settings in `/proc/PID`, each with the prefix that its value needs when it is written.
+const FILES: [(&str, &str); 2] = [("oom_score_adj", ""), ("coredump_filter", "0x")];
+
+/// The values of those [`FILES`] in which the program differs from the companion.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Tunables([Option<String>; FILES.len()]);
+
+impl Resource for Tunables {
+    fn capture(process: &mut Target<'_>) -> Result<Self> {
+        Ok(Self(FILES.map(|(name, _)| {
+            let [program, own] =
+                [process.pid, std::process::id() as Pid].map(|it| procfs::read_text(it, name).ok());
+            program.filter(|it| Some(it) != own.as_ref())
+        })))
+    }
+
+    fn restore(&self, process: &mut Target<'_>) -> Result<()> {
+        let pid = process.pid;
+        for ((name, prefix), value) in FILES.iter().zip(&self.0) {
+            if let Some(value) = value {
+                // This host may enforce a higher OOM score.
+                let _ = std::fs::write(format!("/proc/{pid}/{name}"), format!("{prefix}{value}"));
+            }
+        }
+        Ok(())
+    }
+}

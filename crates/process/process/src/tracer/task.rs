@@ -1,0 +1,129 @@
+//! The state of one traced thread, with which stops are hidden from it.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use super::Tracee;
+use crate::error::{Context as _, Result, unsupported};
+use crate::image::CpuTime;
+use crate::sys::abi::Time;
+use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, Registers, Stop, Syscall};
+
+/// A traced thread of the program or of one of its descendants.
+#[derive(Debug, Default)]
+pub(crate) struct Task {
+    pub(super) id: Tracee,
+    /// Whether the thread is stopped for a checkpoint.
+    pub(crate) is_paused: bool,
+    /// Whether a signal such as SIGSTOP has stopped the thread.
+    pub(super) is_suspended: bool,
+    /// A system call whose result must be adjusted when it returns.
+    pub(super) pending: Option<Syscall>,
+    /// A signal that has interrupted the vDSO, until its handler has ended.
+    pub(super) vdso_signal: Option<i32>,
+    /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
+    pub(super) obstacle: Option<String>,
+    pub(crate) timed_wait: Option<TimedWait>,
+    /// The system call that `restart_syscall` would continue.
+    pub(crate) interrupted_call: i64,
+    /// The CPU time that the thread has used before it was restored.
+    pub(crate) cpu_time: CpuTime,
+}
+
+impl Task {
+    /// Returns whether the thread must stop at its next system call, or at the end of the current
+    /// one.
+    pub(super) fn is_watched(&self) -> bool {
+        self.pending.is_some() || self.timed_wait.is_some() || self.vdso_signal.is_some()
+    }
+
+    /// Notes when a signal interrupts the code of the `vdso`, and when its handler has ended. The
+    /// signal is blocked in between.
+    pub(super) fn follow_vdso_signal(&mut self, stop: Stop, vdso: &Range<u64>) -> Result<()> {
+        const ACTION: &str = "follow a signal handler";
+        if let Some(signal) = self.vdso_signal
+            && ptrace::signal_mask(self.id.tid).context(ACTION)? >> (signal - 1) & 1 == 0
+        {
+            self.vdso_signal = None;
+        }
+        if let (None, Stop::Signal(signal)) = (self.vdso_signal, stop) {
+            let instruction = ptrace::registers(self.id.tid).context(ACTION)?.rip;
+            self.vdso_signal = vdso.contains(&instruction).then_some(signal);
+        }
+        Ok(())
+    }
+
+    /// Checks that the paused thread will not return to the vDSO, whose code a restore replaces.
+    pub(super) fn check_vdso_signal(&mut self) -> Result<()> {
+        self.follow_vdso_signal(Stop::Interrupted, &(0..0))?;
+        if self.vdso_signal.is_some() {
+            return unsupported(
+                "is in a signal handler that has interrupted the reading of a clock",
+            );
+        }
+        Ok(())
+    }
+
+    /// Makes a system call that a stop has interrupted continue, unless a signal handler runs.
+    pub(super) fn restart_syscall(&mut self) -> Result<()> {
+        const ACTION: &str = "restart a system call";
+        let mut registers = ptrace::registers(self.id.tid).context(ACTION)?;
+        let number = registers.orig_rax;
+        if registers.rax == -ERESTART_RESTARTBLOCK && number != libc::SYS_restart_syscall {
+            self.interrupted_call = number;
+        }
+        if registers.rax == -i64::from(libc::EINTR)
+            && let Some((timeout, expired)) = timeout(self.id, &registers)
+        {
+            let since = Instant::now();
+            let wait = *self.timed_wait.get_or_insert(TimedWait { number, since });
+            registers.rax = -ERESTARTNOHAND;
+            // Otherwise frequent checkpoints would prevent the timeout forever.
+            if wait.since.elapsed() >= timeout {
+                (registers.rax, self.timed_wait) = (expired, None);
+            }
+            ptrace::set_registers(self.id.tid, registers).context(ACTION)?;
+        }
+        Ok(())
+    }
+}
+
+/// A blocking system call that the kernel does not restart after a stop, or would restart with its
+/// whole timeout.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimedWait {
+    number: i64,
+    /// When the call was first interrupted.
+    since: Instant,
+}
+
+impl TimedWait {
+    /// Returns whether the call has ended, given the thread's next system call stop.
+    pub(super) fn is_over(&self, call: &Syscall) -> bool {
+        match call.has_returned() {
+            true => call.number != -i64::from(libc::EINTR),
+            false => call.number != self.number,
+        }
+    }
+}
+
+/// If a stop makes the current system call fail with `EINTR`, returns its timeout and the result
+/// that it has when the timeout expires.
+fn timeout(tracee: Tracee, registers: &Registers) -> Option<(Duration, i64)> {
+    let read = |address| match tracee.read::<Time>(address) {
+        Ok(time) => Duration::new(time.seconds as u64, time.fraction as u32),
+        Err(_) => Duration::MAX,
+    };
+    let again = -i64::from(libc::EAGAIN);
+    Some(match registers.orig_rax {
+        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => {
+            let milliseconds = u64::try_from(registers.r10 as i32);
+            (milliseconds.map_or(Duration::MAX, Duration::from_millis), 0)
+        }
+        libc::SYS_epoll_pwait2 => (read(registers.r10), 0),
+        libc::SYS_rt_sigtimedwait => (read(registers.rdx), again),
+        libc::SYS_semop => (Duration::MAX, again),
+        libc::SYS_semtimedop => (read(registers.r10), again),
+        _ => return None,
+    })
+}

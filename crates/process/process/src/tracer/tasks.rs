@@ -1,0 +1,127 @@
+//! The traced threads of the program and of its descendants.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::task::Task;
+use super::{Tracee, ignore_gone};
+use crate::error::{Context as _, Result, unsupported};
+use crate::memory::Progress;
+use crate::procfs;
+use crate::sys::{Pid, ptrace};
+
+/// All traced threads.
+#[derive(Debug, Default)]
+pub(crate) struct Tasks {
+    pub(crate) by_id: BTreeMap<Pid, Task>,
+    /// Set until all pages of a restored process are loaded.
+    pub(crate) loading: Option<Arc<Progress>>,
+    /// Threads that wait until all pages are loaded, each with a signal to deliver or zero.
+    pub(super) held: Vec<(Pid, i32)>,
+}
+
+impl Tasks {
+    /// Returns the state of thread `tid`, which may be new.
+    pub(crate) fn get(&mut self, tid: Pid) -> &mut Task {
+        self.by_id.entry(tid).or_insert_with(|| {
+            let pid = procfs::status(tid).map_or(tid, |it| it.tgid);
+            Task {
+                id: Tracee { tid, pid },
+                ..Task::default()
+            }
+        })
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Task> {
+        self.by_id.values()
+    }
+
+    /// Returns the ids of the threads of process `pid`. The main thread is first.
+    pub(crate) fn threads(&self, pid: Pid) -> Vec<Pid> {
+        let others = self
+            .iter()
+            .filter(|it| it.id.pid == pid && it.id.tid != pid);
+        std::iter::once(pid)
+            .chain(others.map(|it| it.id.tid))
+            .collect()
+    }
+
+    /// Resumes a stopped thread, and delivers `signal` unless it is zero.
+    pub(crate) fn resume(&self, tid: Pid, signal: i32) -> Result<()> {
+        let stops = self.loading.is_some() || self.by_id.get(&tid).is_some_and(Task::is_watched);
+        ptrace::resume(tid, signal, stops).context("resume the program")
+    }
+
+    /// Resumes the held threads if all pages are loaded.
+    pub(super) fn release_held(&mut self) -> Result<()> {
+        if self.loading.take_if(|it| it.is_complete()).is_some() {
+            for (tid, signal) in std::mem::take(&mut self.held) {
+                ignore_gone(self.resume(tid, signal))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a new thread or process, whose first event may come much later.
+    pub(super) fn on_spawned(&mut self, parent: Pid, child: Pid) {
+        let inherited = self.get(parent).obstacle.clone();
+        let child = self.get(child);
+        child.obstacle = child.obstacle.take().or(inherited);
+    }
+
+    /// Makes thread `caller`, which has executed a program, the only thread of process `pid`.
+    pub(super) fn on_executed(&mut self, pid: Pid, caller: Pid) {
+        let obstacle = self.get(caller).obstacle.take();
+        self.by_id
+            .retain(|tid, it| it.id.pid != pid && *tid != caller);
+        self.get(pid).obstacle = obstacle;
+    }
+
+    /// Fails if a thread or a child prevents a checkpoint of process `pid`.
+    pub(super) fn check(&self, pid: Pid) -> Result<()> {
+        if let Some(obstacle) = self.iter().find_map(|it| it.obstacle.as_ref()) {
+            return unsupported(obstacle);
+        }
+        if self.loading.is_some() {
+            return unsupported("is still being restored");
+        }
+        if self.iter().any(|task| task.is_suspended) {
+            return unsupported("is stopped by a signal");
+        }
+        let running = self.iter().map(|it| it.id.pid).find(|it| *it != pid);
+        // A child that has exited is no longer traced, but its parent may still wait for it.
+        let child = running.or_else(|| {
+            self.threads(pid).into_iter().find_map(|tid| {
+                let children = procfs::read_text(pid, &format!("task/{tid}/children"));
+                children.ok()?.split(' ').next()?.parse::<Pid>().ok()
+            })
+        });
+        child.map_or(Ok(()), |child| {
+            let name = procfs::read_text(child, "comm").unwrap_or_default();
+            unsupported(format!("has a child process ({})", name.trim_end()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Error;
+
+    #[test]
+    fn an_obstacle_is_inherited_and_survives_execve() {
+        // No real thread has such a large id.
+        let [parent, pid, child] = [1, 2, 3].map(|it| (1 << 30) + it);
+        let mut tasks = Tasks::default();
+        for tid in [parent, pid, child] {
+            tasks.get(tid).id.pid = pid;
+        }
+        assert_eq!(tasks.threads(pid), [pid, parent, child]);
+        assert!(tasks.check(pid).is_ok());
+        tasks.get(parent).obstacle = Some("has a filter".to_owned());
+        tasks.on_spawned(parent, child);
+        tasks.on_executed(pid, child);
+        assert_eq!(tasks.threads(pid), [pid]);
+        assert!(matches!(tasks.check(pid), Err(Error::Unsupported(it)) if it == "has a filter"));
+    }
+}

@@ -1,0 +1,236 @@
+//! A companion that serves the requests of a test program, and keeps its checkpoint in memory.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, PipeWriter, Read as _, Write as _};
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use libtest_mimic::Failed;
+use plurix_process::*;
+use plurix_undo as undo;
+use rustix::process::{Resource, Rlimit, setrlimit};
+use serde::{Deserialize, Serialize};
+
+/// Time after which a test that hangs fails.
+const DEADLINE: Duration = Duration::from_secs(120);
+/// The file that passes the checkpoint and the undo log to the next companion.
+const SAVED: &str = "checkpoint";
+
+pub(crate) fn run(generation: u32) -> Result<(), Failed> {
+    let namespaces = enter_namespaces(std::os::unix::process::parent_id() as i32);
+    if let Err(Error::Incompatible(reason)) = namespaces {
+        exit(crate::EXIT_SKIPPED, &reason);
+    }
+    thread::spawn(|| {
+        thread::sleep(DEADLINE);
+        exit(1, "the test has timed out")
+    });
+    let (image, mut pages, records): (Option<Image>, Pages, _) = match generation {
+        0 => Default::default(),
+        _ => postcard::from_bytes(&fs::read(SAVED)?)?,
+    };
+    let ((input, mut replies), (mut woken, wake)) = (io::pipe()?, io::pipe()?);
+    let launch = launch(input.into())?;
+    let host = &mut MemoryHost {
+        records,
+        request: None,
+        wake: wake.try_clone()?,
+    };
+    fs::create_dir_all("work")?;
+    let root = Root::open("work".as_ref(), [fs::metadata("work")?.ino(); 2])?;
+    let checkpoint = image.as_ref().map(|it| (it, &mut pages as _));
+    let files = roll_back_files(root, host, checkpoint, &[])?;
+    let (mut process, loader) = match image {
+        None => (Process::start(namespaces?, &launch, files)?, None),
+        Some(image) => {
+            replies.write_all(b".")?;
+            image.restore(
+                namespaces?,
+                &launch,
+                files,
+                &pages.needed.clone(),
+                &mut pages,
+            )?
+        }
+    };
+    if let Some(mut loader) = loader {
+        thread::spawn(move || match loader.run(&mut pages) {
+            Ok(()) => (&wake).write_all(b"."),
+            Err(error) => exit(1, &error.to_string()),
+        });
+    }
+
+    let (mut pages, mut tracker, mut last_refusal) = (Pages::default(), None, String::new());
+    loop {
+        if let Some(end) = process.run(host, woken.as_fd())? {
+            assert_eq!((end, generation), (Exit::Code(0), crate::RESTORES));
+            return Ok(());
+        }
+        woken.read_exact(&mut [0])?;
+        let Some(request) = host.request.take() else {
+            continue;
+        };
+        let result = pages.capture(&mut process, host, &mut tracker);
+        process.resume()?;
+        match (request.split_once(' ').unwrap_or_default(), result) {
+            (("restore", count), Ok(image)) => {
+                assert_eq!(
+                    count.parse(),
+                    Ok(generation),
+                    "the program has started over"
+                );
+                let saved = postcard::to_allocvec(&(Some(image), pages, &host.records))?;
+                return Ok(fs::write(SAVED, saved)?);
+            }
+            (("checkpoint", _), Ok(_)) => replies.write_all(b".")?,
+            (("refuse", name), Err(Error::Unsupported(it))) if it.contains(name) => {
+                replies.write_all(b".")?
+            }
+            // Pages may still be loading, or a joined thread may not have been reaped yet.
+            (_, Err(Error::Unsupported(reason))) => {
+                if reason != last_refusal {
+                    eprintln!("retrying '{request}': the program {reason}");
+                }
+                last_refusal = reason;
+                host.submit(request);
+            }
+            (_, result) => return Err(format!("{request}: {:?}", result.map(drop)).into()),
+        }
+    }
+}
+
+fn exit(code: i32, message: &str) -> ! {
+    eprintln!("{message}");
+    std::process::exit(code)
+}
+
+fn launch(input: OwnedFd) -> io::Result<Launch> {
+    // `limits.c` exhausts this limit.
+    let (current, maximum) = (Some(256), Some(256));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
+    Ok(Launch {
+        executable: File::open("program")?,
+        path: fs::canonicalize("program")?,
+        arguments: vec!["program".into()],
+        environment: vec!["HAS_COMPANION=1".into()],
+        limits: limits()?,
+        umask: 0o22,
+        streams: [input, io::pipe()?.1.into(), io::pipe()?.1.into()],
+        is_distributed: false,
+        is_profiling: false,
+    })
+}
+
+/// The pages of a checkpoint, by address.
+#[derive(Default, Serialize, Deserialize)]
+struct Pages {
+    needed: RangeSet,
+    contents: BTreeMap<u64, Bytes>,
+    requested: Vec<u64>,
+}
+
+impl Pages {
+    /// Pauses the program, and stores only the pages that `tracker` reports as changed.
+    fn capture(
+        &mut self,
+        process: &mut Process,
+        host: &mut MemoryHost,
+        tracker: &mut Option<Tracker>,
+    ) -> Result<Image> {
+        process.pause(host)?;
+        let (image, _) = Image::capture(process, host, tracker)?;
+        let tracker = tracker.as_mut().expect("a capture creates the tracker");
+        let (needed, dirty) = tracker.scan(false)?;
+        let mut bytes = vec![0; dirty.len() as usize];
+        tracker.read(&dirty, &mut bytes)?;
+        tracker.mark_clean(&dirty);
+        let addresses = dirty.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
+        let pages = bytes
+            .chunks(PAGE_BYTES as usize)
+            .map(Bytes::copy_from_slice);
+        self.contents.extend(addresses.zip(pages));
+        self.needed = needed;
+        Ok(image)
+    }
+}
+
+impl PageSource for Pages {
+    fn request(&mut self, range: Range<u64>) -> Result<()> {
+        self.requested.extend(range.step_by(PAGE_BYTES as usize));
+        Ok(())
+    }
+
+    fn receive(&mut self, _: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+        let page = |it| (it..it + PAGE_BYTES, self.contents[&it].clone());
+        Ok(self.requested.drain(..).map(page).collect())
+    }
+}
+
+struct MemoryHost {
+    records: BTreeMap<u64, Vec<u8>>,
+    request: Option<String>,
+    wake: PipeWriter,
+}
+
+impl MemoryHost {
+    fn submit(&mut self, request: String) {
+        self.request = Some(request);
+        self.wake.write_all(b".").expect("the pipe is open");
+    }
+}
+
+impl Host for MemoryHost {
+    fn is_congested(&mut self) -> bool {
+        false
+    }
+    fn write_output(&mut self, stream: usize, bytes: &[u8], _: Writer) -> Result<()> {
+        let text = String::from_utf8_lossy(bytes);
+        match stream {
+            0 => self.submit(text.into()),
+            _ => eprint!("{text}"),
+        }
+        Ok(())
+    }
+    fn library(&mut self, _: &Path) -> Result<Library> {
+        Ok(Library::OnHost)
+    }
+    fn set_waiting(&mut self, _: bool) {}
+}
+
+impl undo::Host for MemoryHost {
+    fn log(&mut self, record: &[u8]) -> undo::Result<u64> {
+        let position = self.records.keys().next_back().map_or(0, |it| it + 1);
+        self.records.insert(position, record.to_vec());
+        Ok(position)
+    }
+    fn sync_log(&mut self) -> undo::Result<()> {
+        Ok(())
+    }
+    fn log_generation(&self) -> Option<u32> {
+        None
+    }
+    fn last_record(&mut self, range: Range<u64>) -> undo::Result<Option<(u64, Vec<u8>)>> {
+        let last = self.records.iter().rfind(|it| range.contains(it.0));
+        Ok(last.map(|(position, record)| (*position, record.clone())))
+    }
+    fn remove_record(&mut self, position: u64) -> undo::Result<()> {
+        self.records.remove(&position);
+        Ok(())
+    }
+    fn check_lease(&mut self) -> undo::Result<()> {
+        Ok(())
+    }
+    fn request_space(&mut self) {}
+    fn set_directory(&mut self, _: &Path) -> undo::Result<()> {
+        Ok(())
+    }
+    fn warn(&mut self, text: String) {
+        eprintln!("warning: {text}");
+    }
+}

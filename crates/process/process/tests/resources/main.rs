@@ -1,0 +1,74 @@
+//! Each kind of kernel state is either restored exactly, or refused by name while it exists.
+//!
+//! Every C program in this directory is a test that checks itself; see `resource.h`. It runs under
+//! three companions in turn. The first two leave a checkpoint and exit, which kills the program.
+
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod companion;
+
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::{env, fs};
+
+use libtest_mimic::{Arguments, Failed, Trial};
+
+/// Makes this executable a companion. The value is the number of earlier companions.
+const GENERATION: &str = "PLURIX_TEST_GENERATION";
+const RESTORES: u32 = 2;
+/// The exit code of a companion that cannot create its namespaces.
+const EXIT_SKIPPED: i32 = 77;
+const NOBODY: u32 = 65534;
+
+fn main() -> Result<(), Failed> {
+    #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+    if let Ok(generation) = env::var(GENERATION) {
+        return companion::run(generation.parse()?);
+    }
+    let mut trials = Vec::new();
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resources"))? {
+        let entry = entry?;
+        if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(".c") {
+            let trial = Trial::test(name, move || test(&entry.path()));
+            trials.push(
+                trial.with_ignored_flag(!cfg!(all(target_os = "linux", target_arch = "x86_64"))),
+            );
+        }
+    }
+    libtest_mimic::run(&Arguments::from_args(), trials).exit()
+}
+
+fn test(source: &Path) -> Result<(), Failed> {
+    let (native, job) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let program = job.path().join("program");
+    let flags = ["-pthread", "-lm", "-lrt", "-o"];
+    run(Command::new("cc").arg(source).args(flags).arg(&program))?;
+    let mut companion = Command::new("/proc/self/exe");
+    // Root tests the unprivileged case, too.
+    let give_away = |path: &Path| std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY));
+    if give_away(&program).and(give_away(job.path())).is_ok() {
+        companion.uid(NOBODY).gid(NOBODY);
+    }
+    companion.current_dir(&job);
+    for generation in 0..=RESTORES {
+        if !run(companion.env(GENERATION, generation.to_string()))? {
+            return Ok(());
+        }
+    }
+    run(Command::new(&program)
+        .stdin(std::process::Stdio::piped())
+        .current_dir(&native))
+    .map(drop)
+}
+
+/// Runs a command that must succeed. Returns `false` after reporting a skip.
+fn run(command: &mut Command) -> Result<bool, Failed> {
+    let output = command.output()?;
+    let log = String::from_utf8_lossy(&output.stderr);
+    match output.status.code() {
+        Some(0) => {}
+        Some(EXIT_SKIPPED) => plurix_skip::skip("namespaces", log),
+        _ => return Err(format!("{command:?}: {}\n{log}", output.status).into()),
+    }
+    Ok(output.status.success())
+}
