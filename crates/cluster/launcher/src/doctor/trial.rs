@@ -110,7 +110,7 @@ pub(super) fn distribute() -> Result<()> {
 }
 
 /// The objects of a backup: their paths relative to its location, and their contents.
-type Objects = Vec<(PathBuf, Vec<u8>)>;
+type Objects = Vec<(PathBuf, bytes::Bytes)>;
 
 /// Starts and preempts the test program. Returns a compressed backup of its checkpoint.
 pub(super) fn checkpoint() -> Result<Vec<u8>> {
@@ -128,7 +128,7 @@ pub(super) fn checkpoint() -> Result<Vec<u8>> {
         } else {
             objects.push((
                 path.strip_prefix(&backup).unwrap_or(&path).to_owned(),
-                fs::read(&path)?,
+                fs::read(&path)?.into(),
             ));
         }
     }
