@@ -216,13 +216,13 @@ fn run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
     concurrently([false, true], |is_executable| {
         let dir = Scratch::new();
         let program = match is_executable {
-            true => stencil(&dir, 1500, 50),
+            true => format!("run {}", stencil(&dir, 1500, 50)),
             false => "jacobi --side 200 --iterations 100000000".to_owned(),
         };
         write_file(&dir, "slow", b"");
         let (heap, address) = (dir.join("heap"), format!("unix:{}", dir.join("socket")));
         let line = format!(
-            "run --dir {heap} --server-option listen={address} --checkpoint-interval 60min \
+            "demo --dir {heap} --server-option listen={address} --checkpoint-interval 60min \
              --timeout 60s {program}"
         );
         let preempt = || {
