@@ -1,4 +1,4 @@
-//! The system calls that the seccomp filter selects, apart from changes to [files](crate::files).
+//! The system calls that the seccomp filter selects, apart from changes to [files].
 
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
