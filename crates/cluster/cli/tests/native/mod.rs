@@ -56,7 +56,7 @@ impl Sandbox {
 
     /// Creates a sandbox with one of the test programs. Returns `None` after reporting a skip.
     fn with_program(source: &str, flags: &str) -> Option<Self> {
-        let (name, extension) = source.split_once('.').unwrap();
+        let (name, extension) = source.rsplit('/').next()?.split_once('.').unwrap();
         let compiler = match extension {
             "c" => "cc",
             "cc" => "c++",
