@@ -215,15 +215,15 @@ fn team_resumes_from_the_previous_checkpoint_or_fails_if_shards_are_lost() {
 fn run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
     concurrently([false, true], |is_executable| {
         let dir = Scratch::new();
-        let program = match is_executable {
-            true => format!("run {}", stencil(&dir, 1500, 50)),
-            false => "jacobi --side 200 --iterations 100000000".to_owned(),
+        let (command, arguments) = match is_executable {
+            true => ("run", stencil(&dir, 1500, 50)),
+            false => ("demo jacobi", "--side 200 --iterations 100000000".into()),
         };
         write_file(&dir, "slow", b"");
         let (heap, address) = (dir.join("heap"), format!("unix:{}", dir.join("socket")));
         let line = format!(
-            "demo --dir {heap} --server-option listen={address} --checkpoint-interval 60min \
-             --timeout 60s {program}"
+            "{command} --dir {heap} --server-option listen={address} --checkpoint-interval 60min \
+             --timeout 60s {arguments}"
         );
         let preempt = || {
             let run = Member::start(&line);
