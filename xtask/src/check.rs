@@ -10,9 +10,6 @@ use crate::shell::{cargo, command, run_checked, text_of};
 use crate::verify::{Step, verify};
 use crate::{metadata, runners};
 
-/// The cargo profile for fast incremental rebuilds.
-const PROFILE: &str = "edit";
-
 /// Crates that the simulator is built from.
 const SIMULATOR_CRATES: [&str; 8] = [
     "plurix",
@@ -37,13 +34,13 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         return Ok(());
     }
     println!("── tests of {}", packages.join(", "));
-    let mut test = cargo(root, &format!("test --quiet --profile {PROFILE}"));
+    let mut test = cargo(root, "test --quiet");
     test.args(packages.iter().flat_map(|name| ["--package", name]));
     run_checked(&mut test, "a test failed")?;
     let is_simulated = |name: &String| SIMULATOR_CRATES.contains(&name.as_str());
     if packages.iter().any(is_simulated) {
         println!("── simulator");
-        return runners::simulator(root, PROFILE, &["--seeds", "50"].map(String::from));
+        return runners::simulator(root, &["--seeds", "50"].map(String::from));
     }
     Ok(())
 }

@@ -132,7 +132,7 @@ fn run(task: Task) -> Result<()> {
         Task::GpuBench { profile } => gpu::bench(&root, &profile),
         Task::Fix => verify::fix(&root),
         Task::Fuzz(options) => fuzz::fuzz(&root, &options),
-        Task::Sim { arguments } => runners::simulator(&root, "dev", &arguments),
+        Task::Sim { arguments } => runners::simulator(&root, &arguments),
         Task::Model { filter } => runners::models(&root, filter),
         Task::Chaos { arguments } => runners::chaos(&root, &arguments),
         Task::Compare(options) => compare::compare(&root, &options),

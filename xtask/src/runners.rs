@@ -9,15 +9,15 @@ use anyhow::{Context as _, Result};
 use crate::metadata;
 use crate::shell::{cargo, command, profile_dir, run_checked};
 
-/// Runs the deterministic simulator, built with the cargo profile `profile`.
-pub(crate) fn simulator(root: &Path, profile: &str, arguments: &[String]) -> Result<()> {
-    build_and_exec(root, profile, &[], "plurix-sim", arguments)
+/// Runs the deterministic simulator.
+pub(crate) fn simulator(root: &Path, arguments: &[String]) -> Result<()> {
+    build_and_exec(root, "dev", &[], "plurix-sim", arguments)
 }
 
 /// Runs the simulator with one mutant enabled at a time, over many seeds.
 pub(crate) fn mutants(root: &Path, arguments: &[String]) -> Result<()> {
     let arguments = [&["mutants".to_owned()], arguments].concat();
-    simulator(root, "dev", &arguments)
+    simulator(root, &arguments)
 }
 
 /// Runs the chaos tests, which inject faults into real processes.

@@ -17,7 +17,7 @@ use crate::metadata;
 use crate::shell::{cargo, run_checked};
 use guest::Cluster;
 use image::Images;
-use scenarios::{ALL, SHORT};
+use scenarios::ALL;
 
 /// Options of `cargo xtask vm`.
 #[derive(clap::Args)]
@@ -25,9 +25,6 @@ pub(crate) struct Options {
     /// Scenarios to run (default: all).
     #[arg(value_parser = ALL.map(|(name, _)| name))]
     scenarios: Vec<String>,
-    /// Run only the scenarios of every CI run.
-    #[arg(long, conflicts_with = "scenarios")]
-    short: bool,
     /// Test this executable instead of building one.
     #[arg(long, value_name = "FILE")]
     plurix: Option<PathBuf>,
@@ -35,10 +32,7 @@ pub(crate) struct Options {
 
 impl Options {
     fn selects(&self, name: &str) -> bool {
-        match self.short {
-            true => SHORT.contains(&name),
-            false => self.scenarios.is_empty() || self.scenarios.iter().any(|it| it == name),
-        }
+        self.scenarios.is_empty() || self.scenarios.iter().any(|it| it == name)
     }
 }
 

@@ -19,9 +19,6 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 /// A test, which boots the guests that it needs.
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
-/// The scenarios of every CI run.
-pub(super) const SHORT: [&str; 2] = ["linux-6.1", "power-cut"];
-
 /// All scenarios by name.
 pub(super) const ALL: [(&str, Scenario); 11] = [
     ("linux-6.1", |it| kernel(it, HASWELL)),

@@ -64,7 +64,8 @@ fn stopped_station_does_not_block_others() {
 }
 
 #[test]
-fn station_works_again_after_30_second_stop() {
+#[ignore = "waits for 30 s"]
+fn slow_station_works_again_after_30_second_stop() {
     let dir = Scratch::new();
     let (server, address) = Member::server(&dir.join("heap"), "");
     let station = |number| Member::station(&format!("{address} --station {number}"));

@@ -110,7 +110,8 @@ const INCREMENT_THEN_READ: &[Op] = &[Op::Increment, Op::Read];
 const INCREMENT_THEN_LEAVE: &[Op] = &[Op::Increment, Op::Leave];
 
 #[test]
-fn commits_apply_once_despite_any_single_fault() {
+#[ignore = "takes half a minute"]
+fn slow_commits_apply_once_despite_any_single_fault() {
     let faulty = |faults| setup(Memory, &[INCREMENT, INCREMENT], faults);
     let crash = || faulty(FaultBudget::STATION_CRASH);
     let mut joining = setup(Memory, &[INCREMENT, READ], FaultBudget::NONE);

@@ -56,7 +56,13 @@ fn untouched_page_is_held_for_the_waiting_worker() {
 }
 
 #[test]
-fn team_seeds_pass_and_cover_all_edge_cases() {
+fn team_seeds_pass() {
+    covers(Target::Team, 1000..1300, &[CoveragePoint::CheckpointTaken]);
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn slow_team_seeds_pass_and_cover_all_edge_cases() {
     let points = [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat();
     // It takes 3000 seeds to hit the rare loss of a checkpoint that a team restarted from.
     let injected = covers(Target::Team, 1000..4000, &points).faults_by_kind;

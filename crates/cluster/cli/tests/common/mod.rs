@@ -154,7 +154,7 @@ pub(crate) fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
     poll_every(Duration::from_millis(5), what, poll)
 }
 
-/// Like [`wait_for`], with a pause of `period` between two calls.
+/// Like [`wait_for`], with a pause of at least `period` between two calls.
 #[track_caller]
 pub(crate) fn poll_every<T>(
     period: Duration,
@@ -163,11 +163,14 @@ pub(crate) fn poll_every<T>(
 ) -> T {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
+        let started = Instant::now();
         if let Some(value) = poll() {
             return value;
         }
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(period);
+        // A poll that starts a process must leave the processors to the job under test.
+        let backoff = (4 * started.elapsed()).min(Duration::from_millis(100));
+        std::thread::sleep(period.max(backoff));
     }
 }
 

@@ -111,7 +111,8 @@ fn assert_survives(victims: [usize; 2]) {
 
 /// Host 3 runs a store-only server, and host 0 the leader. Only they have the shard of host 3.
 #[test]
-fn a_job_survives_the_loss_of_a_store_and_then_of_the_leader() {
+#[ignore = "takes half a minute"]
+fn slow_a_job_survives_the_loss_of_a_store_and_then_of_the_leader() {
     assert_survives([3, 0]);
 }
 

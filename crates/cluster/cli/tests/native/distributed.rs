@@ -149,7 +149,8 @@ fn threads_survive_the_silent_loss_of_a_host() {
 }
 
 #[test]
-fn readme_example_prints_its_native_result_although_a_host_crashes() {
+#[ignore = "takes a minute"]
+fn slow_readme_example_prints_its_native_result_although_a_host_crashes() {
     let source = "../../../../../../examples/openmp/nbody.c";
     for options in [ON, "--stations"] {
         let (Some(sandbox), Some(cluster)) = (

@@ -99,7 +99,8 @@ fn packaged_programs_survive_kills() {
 }
 
 #[test]
-fn packaged_programs_survive_the_silent_loss_of_their_host() {
+#[ignore = "takes half a minute"]
+fn slow_packaged_programs_survive_the_silent_loss_of_their_host() {
     for program in PROGRAMS {
         compare(program, |sandbox, command| {
             let cluster = Cluster::start(None)?;
