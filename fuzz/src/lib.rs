@@ -21,7 +21,6 @@ mod input;
 mod leader;
 mod leader_state;
 mod record;
-mod scenes;
 mod station;
 mod team;
 mod team_manifest;
@@ -78,8 +77,6 @@ targets! {
     checkpoints: checkpoints::check, checkpoints::seeds, 512;
     leader_state: leader_state::check, leader_state::seeds, 1024;
     team_manifest: team_manifest::check, team_manifest::seeds, 512;
-    nff: scenes::check_nff, scenes::nff_seeds, 2048;
-    obj: scenes::check_obj, scenes::obj_seeds, 2048;
     address: text::check, text::seeds, 256;
     leader: leader::check, leader::seeds, 2048;
     station: station::check, station::seeds, 2048;

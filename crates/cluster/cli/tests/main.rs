@@ -33,7 +33,6 @@ mod multi_host;
 mod native;
 mod option_compatibility;
 mod outbox;
-mod raytrace_scenes;
 mod replica_checkpoints;
 mod replication;
 mod replication_links;

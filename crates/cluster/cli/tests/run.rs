@@ -248,3 +248,13 @@ fn closed_output_pipes_do_not_fail_run() {
     let help = plurix("run --help").output().unwrap();
     assert!(help.status.success() && stderr_text(&help).is_empty());
 }
+
+#[test]
+fn unwritable_output_is_rejected_before_rendering() {
+    let dir = Scratch::new();
+    let out = dir.join("missing/picture.png");
+    let heap = dir.join("heap");
+    let refused = output(&format!("demo raytrace --size 1 --dir {heap} --out {out}"));
+    assert_fails(&refused, 1, &["missing/picture.png", "No such file"]);
+    assert!(!heap.exists(), "the run was started");
+}

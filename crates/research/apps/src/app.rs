@@ -91,12 +91,6 @@ impl From<InvalidOption> for AppError {
     }
 }
 
-impl From<raytrace::LoadError> for AppError {
-    fn from(error: raytrace::LoadError) -> Self {
-        Self::Input(error.to_string())
-    }
-}
-
 impl From<raytrace::SceneError> for AppError {
     fn from(error: raytrace::SceneError) -> Self {
         Self::Input(error.to_string())

@@ -223,8 +223,6 @@ mod tests {
             "raytrace --out x.png --size 6",
             "raytrace --out x.png --samples 0",
             "raytrace --out x.png --width 0",
-            "raytrace --out x.png --scene /nonexistent.nff",
-            "raytrace --out x.png --scene /dev/null",
             "wordcount /nonexistent",
             "wordcount /",
             "bank --accounts 1",

@@ -149,7 +149,7 @@ fn pipeline(files: &[PathBuf]) -> Option<Vec<u8>> {
 fn texts(directory: &Path) -> Vec<PathBuf> {
     let mut sources = Vec::new();
     for file in [
-        "src/raytrace/nff.rs",
+        "src/raytrace/app.rs",
         "src/raytrace/render/mod.rs",
         "src/wordcount/mod.rs",
     ] {

@@ -11,7 +11,6 @@
 //! atomically stores the pixels and completes the task. If the station fails in between, another
 //! station renders the tile again and gets the same bytes.
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use plurix::task::{Done, Task, TaskContext};
@@ -24,7 +23,7 @@ use super::scene::{Camera, SceneHeader};
 use super::shared_scene::SharedScene;
 use super::team::TeamRaytrace;
 use super::tile::{Canvas, tiles};
-use super::{Pixel, RenderOptions, Scene, Tile, balls, nff, obj, png, render_tile};
+use super::{Pixel, RenderOptions, Scene, Tile, balls, png, render_tile};
 use crate::app::{App, AppError, Progress, Report};
 use crate::atomic_file::{check_writable, write_file};
 use crate::run_record::{self, Fingerprint};
@@ -41,21 +40,15 @@ const BALLS_SIDE: u32 = 960;
 #[command(after_help = "Examples:
   plurix demo raytrace --stations 3 --kill 2@1s --out balls.png
   plurix demo raytrace --stations 2 --size 5 --width 640 --height 480 --samples 1 --out small.png
-  plurix demo raytrace --stations 2 --model sequential --out balls.png
-  plurix demo raytrace --stations 4 --scene teapot.nff --out teapot.png
-  plurix demo raytrace --stations 4 --scene bunny.obj --width 1200 --height 1200 --out bunny.png")]
+  plurix demo raytrace --stations 2 --model sequential --out balls.png")]
 pub struct Options {
-    /// Scene file in Neutral File Format (.nff) or Wavefront OBJ (.obj) [default: the built-in
-    /// sphereflake "balls"]
-    #[arg(long, value_name = "FILE", conflicts_with = "size")]
-    pub scene: Option<PathBuf>,
     /// Recursion depth of the sphereflake, 0 to 5 (1, 10, 91, 820, 7381 or 66430 spheres)
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub size: u32,
-    /// Image width in pixels [default: from the scene; 960 for balls]
+    /// Image width in pixels [default: 960]
     #[arg(long, value_name = "PIXELS")]
     pub width: Option<u32>,
-    /// Image height in pixels [default: from the scene; 960 for balls]
+    /// Image height in pixels [default: 960]
     #[arg(long, value_name = "PIXELS")]
     pub height: Option<u32>,
     /// Antialiasing samples per pixel along each axis, 1 to 32
@@ -79,7 +72,6 @@ impl Options {
     #[must_use]
     pub fn new(out: impl Into<PathBuf>) -> Self {
         Self {
-            scene: None,
             size: 4,
             width: None,
             height: None,
@@ -158,16 +150,16 @@ impl Task for RenderTile {
 }
 
 impl Raytrace {
-    /// Validates `options` and loads or generates the scene.
+    /// Validates `options` and generates the scene.
     pub fn new(options: Options) -> Result<Self, AppError> {
         let render = RenderOptions {
             samples: options.samples,
             ..RenderOptions::default()
         };
         render.validate()?;
-        let mut scene = load(&options)?;
-        let width = options.width.unwrap_or(scene.camera().width);
-        let height = options.height.unwrap_or(scene.camera().height);
+        let mut scene = balls::scene(options.size)?;
+        let width = options.width.unwrap_or(BALLS_SIDE);
+        let height = options.height.unwrap_or(BALLS_SIDE);
         scene.set_resolution(width, height)?;
         check_writable(&options.out)?;
         Ok(Self {
@@ -187,9 +179,6 @@ impl Raytrace {
             parts.materials.as_bytes(),
             parts.spheres.as_bytes(),
             parts.triangles.as_bytes(),
-            // This empty entry keeps the fingerprint compatible with runs started by older
-            // versions.
-            &[],
             parts.lights.as_bytes(),
             parts.nodes.as_bytes(),
         ])
@@ -210,24 +199,6 @@ impl Raytrace {
     fn tiles(&self) -> Vec<Tile> {
         let Camera { width, height, .. } = *self.scene.camera();
         tiles(width, height, self.tile).collect()
-    }
-}
-
-/// Loads or generates the scene that `options` selects.
-fn load(options: &Options) -> Result<Scene, AppError> {
-    let Some(path) = &options.scene else {
-        let mut scene = balls::scene(options.size)?;
-        scene.set_resolution(BALLS_SIDE, BALLS_SIDE)?;
-        return Ok(scene);
-    };
-    let extension = path.extension().and_then(OsStr::to_str).unwrap_or_default();
-    match extension.to_ascii_lowercase().as_str() {
-        "nff" => Ok(nff::load(path)?),
-        "obj" => Ok(obj::load(path)?),
-        _ => Err(AppError::Input(format!(
-            "{}: unknown scene format; expected a .nff or .obj file",
-            path.display()
-        ))),
     }
 }
 

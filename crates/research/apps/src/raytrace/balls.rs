@@ -35,7 +35,9 @@ pub fn scene(size: u32) -> Result<Scene, InvalidOption> {
         ..Material::default()
     });
     let floor = [(12.0, 12.0), (-12.0, 12.0), (-12.0, -12.0), (12.0, -12.0)];
-    scene.polygon(&floor.map(|(x, y)| vec3(x, y, -0.5)));
+    let [a, b, c, d] = floor.map(|(x, y)| vec3(x, y, -0.5));
+    scene.triangle([d, a, b]);
+    scene.triangle([b, c, d]);
     scene.material(Material {
         color: vec3(1.0, 0.9, 0.7),
         diffuse: 0.5,

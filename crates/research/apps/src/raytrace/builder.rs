@@ -1,8 +1,6 @@
 //! The scene builder and the owned scene that it produces.
 
 use super::bvh;
-use super::cone::{self, Rim};
-use super::polygon;
 use super::scene::{Camera, Light, Material, Node, SceneHeader, Sphere, Triangle};
 use super::vector::Vec3;
 use super::view::{SceneError, SceneParts, SceneView, check_camera, check_values};
@@ -45,35 +43,14 @@ impl SceneBuilder {
         });
     }
 
-    /// Adds a planar polygon, which may be concave. The corners must be counterclockwise when seen
-    /// from outside. A polygon with zero area is ignored.
-    pub(super) fn polygon(&mut self, corners: &[Vec3]) {
-        for triangle in polygon::triangulate(corners) {
-            self.triangle(triangle.map(|corner| corners[corner]), None);
-        }
-    }
-
-    /// Adds a polygon like [`Self::polygon`], smoothly shaded with one normal per corner. Extra
-    /// normals are ignored.
-    pub(super) fn patch(&mut self, corners: &[Vec3], normals: &[Vec3]) {
-        let normal = |corner: usize| normals.get(corner).copied().unwrap_or_default();
-        for triangle in polygon::triangulate(corners) {
-            let normals = triangle.map(normal);
-            self.triangle(triangle.map(|corner| corners[corner]), Some(normals));
-        }
-    }
-
-    /// Adds the lateral surface of the truncated cone between `base` and `apex`, as triangles.
-    /// Returns `false` if the cone is degenerate.
-    pub(super) fn cone(&mut self, base: Rim, apex: Rim) -> bool {
-        let Some(triangles) = cone::tessellate(base, apex) else {
-            return false;
-        };
-        for vertices in triangles {
-            let (corners, normals) = (vertices.map(|v| v.0), vertices.map(|v| v.1));
-            self.triangle(corners, Some(normals));
-        }
-        true
+    /// Adds a triangle.
+    pub(super) fn triangle(&mut self, corners: [Vec3; 3]) {
+        let material = self.current_material();
+        self.triangles.push(Triangle {
+            corners,
+            material,
+            reserved: 0,
+        });
     }
 
     /// Adds a point light.
@@ -82,20 +59,6 @@ impl SceneBuilder {
             position,
             intensity,
         });
-    }
-
-    /// Adds a white light at the camera if the scene has no lights.
-    pub(super) fn add_default_light(&mut self) {
-        if self.lights.is_empty() {
-            self.light(self.camera.from, Vec3::splat(1.0));
-        }
-    }
-
-    /// Returns the bounding box of all spheres and triangles, or `None` if there are none.
-    pub(super) fn bounds(&self) -> Option<(Vec3, Vec3)> {
-        let spheres = self.spheres.iter().map(bvh::sphere_bounds);
-        let triangles = self.triangles.iter().map(bvh::triangle_bounds);
-        spheres.chain(triangles).reduce(bvh::join)
     }
 
     /// Validates the scene and builds its bounding volume hierarchy.
@@ -108,9 +71,9 @@ impl SceneBuilder {
                 materials: self.materials.len() as u32,
                 spheres: self.spheres.len() as u32,
                 triangles: self.triangles.len() as u32,
-                reserved: 0,
                 lights: self.lights.len() as u32,
                 nodes: 0,
+                reserved: 0,
             },
             materials: self.materials,
             spheres: self.spheres,
@@ -131,29 +94,6 @@ impl SceneBuilder {
             self.materials.push(Material::default());
         }
         u32::try_from(self.materials.len() - 1).unwrap_or(u32::MAX)
-    }
-
-    fn triangle(&mut self, mut corners: [Vec3; 3], normals: Option<[Vec3; 3]>) {
-        let face = (corners[1] - corners[0]).cross(corners[2] - corners[0]);
-        if face.dot(face) == 0.0 {
-            return;
-        }
-        let mut normals = normals
-            .unwrap_or([face; 3])
-            .map(|n| n.normalize().unwrap_or_default());
-        // The renderer derives the outside of a triangle from the winding order, but scene files
-        // define it by the normals. Reverse the winding order if the two disagree.
-        if face.dot(normals[0] + normals[1] + normals[2]) < 0.0 {
-            corners.swap(1, 2);
-            normals.swap(1, 2);
-        }
-        let material = self.current_material();
-        self.triangles.push(Triangle {
-            corners,
-            normals,
-            material,
-            reserved: [0; 3],
-        });
     }
 }
 

@@ -51,13 +51,13 @@ pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) ->
 }
 
 /// Returns the bounding box of a sphere.
-pub(super) fn sphere_bounds(sphere: &Sphere) -> Bounds {
+fn sphere_bounds(sphere: &Sphere) -> Bounds {
     let radius = Vec3::splat(sphere.radius);
     (sphere.center - radius, sphere.center + radius)
 }
 
 /// Returns the bounding box of a triangle.
-pub(super) fn triangle_bounds(triangle: &Triangle) -> Bounds {
+fn triangle_bounds(triangle: &Triangle) -> Bounds {
     let [a, b, c] = triangle.corners;
     (a.min(b).min(c), a.max(b).max(c))
 }
@@ -216,7 +216,7 @@ fn partition(items: &mut [Item], goes_left: impl Fn(&Item) -> bool) -> usize {
 }
 
 /// Returns the smallest box that contains both boxes.
-pub(super) fn join(a: Bounds, b: Bounds) -> Bounds {
+fn join(a: Bounds, b: Bounds) -> Bounds {
     (a.0.min(b.0), a.1.max(b.1))
 }
 

@@ -1,9 +1,8 @@
 //! Generates primary rays from pixel coordinates.
 
-use super::cone::perpendicular_basis;
 use super::intersect::Ray;
 use super::scene::Camera;
-use super::vector::Vec3;
+use super::vector::{Vec3, vec3};
 
 /// A camera's precomputed basis vectors and image scale.
 pub(super) struct Lens {
@@ -30,7 +29,7 @@ impl Lens {
             (right.length() > 1e-9).then(|| right.normalize()).flatten()
         });
         let right = right
-            .or(perpendicular_basis(forward).map(|(u, _)| u))
+            .or(perpendicular(forward))
             .expect("a unit vector has a perpendicular");
         let half_angle = camera.angle_degrees * 0.5 * (std::f64::consts::PI / 180.0);
         let half_size = [camera.width, camera.height].map(|side| f64::from(side) * 0.5);
@@ -56,4 +55,14 @@ impl Lens {
         let start = self.hither / direction.dot(self.forward);
         Ray::new(self.from + direction * start, direction)
     }
+}
+
+/// Returns a unit vector that is perpendicular to the unit vector `axis`.
+fn perpendicular(axis: Vec3) -> Option<Vec3> {
+    let other = if axis.x.abs() < 0.5 {
+        vec3(1.0, 0.0, 0.0)
+    } else {
+        vec3(0.0, 1.0, 0.0)
+    };
+    axis.cross(other).normalize()
 }

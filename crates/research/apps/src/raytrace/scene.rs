@@ -90,10 +90,6 @@ pub struct Material {
     pub shininess: f64,
     /// Mirror reflection coefficient.
     pub reflection: f64,
-    /// Fraction of light that passes through the surface.
-    pub transmission: f64,
-    /// Index of refraction of the interior. The exterior has an index of 1.
-    pub refraction_index: f64,
 }
 
 impl Default for Material {
@@ -106,8 +102,6 @@ impl Default for Material {
             specular: 0.0,
             shininess: 0.0,
             reflection: 0.0,
-            transmission: 0.0,
-            refraction_index: 1.0,
         }
     }
 }
@@ -126,18 +120,16 @@ pub struct Sphere {
     pub reserved: [u32; 3],
 }
 
-/// A triangle. Its corners are counterclockwise when seen from outside.
+/// A two-sided triangle.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Triangle {
     /// The corners.
     pub corners: [Vec3; 3],
-    /// The shading normal at each corner, not necessarily normalized.
-    pub normals: [Vec3; 3],
     /// Index of the material.
     pub material: u32,
-    /// Pads the struct to 160 bytes.
-    pub reserved: [u32; 3],
+    /// Pads the struct to 80 bytes.
+    pub reserved: u32,
 }
 
 /// A point light without distance attenuation.
@@ -183,9 +175,9 @@ impl Node {
 
 const _: () = assert!(
     size_of::<SceneHeader>() == 144
-        && size_of::<Material>() == 80
+        && size_of::<Material>() == 64
         && size_of::<Sphere>() == 48
-        && size_of::<Triangle>() == 160
+        && size_of::<Triangle>() == 80
         && size_of::<Light>() == 48
         && size_of::<Node>() == 64
 );

@@ -41,8 +41,7 @@ impl Ray {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Surface {
     Sphere(usize),
-    /// The triangle's index and the barycentric coordinates of its second and third corner.
-    Triangle(usize, f64, f64),
+    Triangle(usize),
 }
 
 /// An intersection of a ray with a primitive.
@@ -63,21 +62,15 @@ pub(super) fn nearest(view: &SceneView<'_>, ray: &Ray) -> Option<Hit> {
     nearest
 }
 
-/// Returns the fraction of light that reaches the ray's origin from a light at distance `limit`.
-/// Each surface in between attenuates the light by its transmission, without refraction.
-pub(super) fn transmittance(view: &SceneView<'_>, ray: &Ray, limit: f64) -> f64 {
-    let parts = view.parts();
-    let transmission = |material: u32| parts.materials[material as usize].transmission.min(1.0);
-    let mut fraction = 1.0;
-    traverse(view, ray, limit, |hit| {
-        fraction *= transmission(match hit.surface {
-            Surface::Sphere(index) => parts.spheres[index].material,
-            Surface::Triangle(index, ..) => parts.triangles[index].material,
-        });
+/// Returns whether `ray` hits a primitive before the distance `limit`.
+pub(super) fn is_occluded(view: &SceneView<'_>, ray: &Ray, limit: f64) -> bool {
+    let mut is_occluded = false;
+    traverse(view, ray, limit, |_| {
+        is_occluded = true;
         // A limit of 0 stops the traversal.
-        if fraction == 0.0 { 0.0 } else { limit }
+        0.0
     });
-    fraction
+    is_occluded
 }
 
 /// Traverses the BVH along `ray`, nearer child first, and calls `visit` for each hit closer than
@@ -154,8 +147,8 @@ fn visit_leaf(
     let first = leaf.first_triangle as usize;
     for index in first..first + usize::from(leaf.triangles) {
         let hit = intersect_triangle(&parts.triangles[index], ray);
-        if let Some((t, u, v)) = hit.filter(|hit| hit.0 < limit) {
-            let surface = Surface::Triangle(index, u, v);
+        if let Some(t) = hit.filter(|&t| t < limit) {
+            let surface = Surface::Triangle(index);
             limit = visit(Hit { t, surface });
         }
     }
@@ -204,11 +197,10 @@ pub(super) fn intersect_sphere(sphere: &Sphere, ray: &Ray) -> Option<f64> {
     }
 }
 
-/// Returns the distance to the triangle and the barycentric coordinates of its second and third
-/// corner (Möller and Trumbore, *Fast, minimum storage ray/triangle intersection*, 1997). Triangles
-/// are two-sided.
+/// Returns the distance to the triangle (Möller and Trumbore, *Fast, minimum storage ray/triangle
+/// intersection*, 1997). Triangles are two-sided.
 #[inline]
-pub(super) fn intersect_triangle(triangle: &Triangle, ray: &Ray) -> Option<(f64, f64, f64)> {
+pub(super) fn intersect_triangle(triangle: &Triangle, ray: &Ray) -> Option<f64> {
     let [a, b, c] = triangle.corners;
     let (edge_b, edge_c) = (b - a, c - a);
     let p = ray.direction.cross(edge_c);
@@ -228,7 +220,7 @@ pub(super) fn intersect_triangle(triangle: &Triangle, ray: &Ray) -> Option<(f64,
         return None;
     }
     let t = edge_c.dot(q) * inverse;
-    (t > 0.0 && t.is_finite()).then_some((t, u, v))
+    (t > 0.0 && t.is_finite()).then_some(t)
 }
 
 #[cfg(test)]

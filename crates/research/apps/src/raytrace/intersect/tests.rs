@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::super::builder::SceneBuilder;
-use super::super::scene::Material;
 use super::*;
 
 fn ray(origin: [f64; 3], direction: [f64; 3]) -> Ray {
@@ -39,9 +38,8 @@ fn triangle(corners: [[f64; 3]; 3]) -> Triangle {
     let corners = corners.map(|[x, y, z]| vec3(x, y, z));
     Triangle {
         corners,
-        normals: [vec3(0.0, 0.0, 1.0); 3],
         material: 0,
-        reserved: [0; 3],
+        reserved: 0,
     }
 }
 
@@ -49,8 +47,8 @@ fn triangle(corners: [[f64; 3]; 3]) -> Triangle {
 fn triangle_is_hit_from_both_sides_within_its_edges() {
     let triangle = triangle([[0.0, 0.0, 5.0], [4.0, 0.0, 5.0], [0.0, 4.0, 5.0]]);
     for (origin, direction, expected) in [
-        ([1.0, 2.0, 0.0], [0.0, 0.0, 1.0], Some((5.0, 0.25, 0.5))),
-        ([1.0, 2.0, 7.0], [0.0, 0.0, -1.0], Some((2.0, 0.25, 0.5))),
+        ([1.0, 2.0, 0.0], [0.0, 0.0, 1.0], Some(5.0)),
+        ([1.0, 2.0, 7.0], [0.0, 0.0, -1.0], Some(2.0)),
         ([1.0, 2.0, 7.0], [0.0, 0.0, 1.0], None),
         ([3.0, 3.0, 0.0], [0.0, 0.0, 1.0], None),
         ([0.0, 0.0, 0.0], [1.0, 0.0, 0.0], None),
@@ -69,24 +67,6 @@ fn degenerate_triangles_are_never_hit() {
     ] {
         let ray = ray([0.0; 3], [0.0, 0.0, 1.0]);
         assert_eq!(intersect_triangle(&triangle(corners), &ray), None);
-    }
-}
-
-#[test]
-fn light_is_stopped_by_opaque_and_dimmed_by_transparent_surfaces() {
-    let mut builder = SceneBuilder::default();
-    builder.material(Material {
-        transmission: 0.5,
-        ..Material::default()
-    });
-    builder.sphere(vec3(0.0, 0.0, 5.0), 1.0);
-    builder.polygon(&[[-9.0, -9.0], [9.0, -9.0], [0.0, 9.0]].map(|[x, y]| vec3(x, y, 8.0)));
-    builder.material(Material::default());
-    builder.sphere(vec3(0.0, 0.0, 11.0), 1.0);
-    let scene = builder.build().unwrap();
-    let ray = ray([0.0; 3], [0.0, 0.0, 1.0]);
-    for (limit, expected) in [(3.0, 1.0), (6.5, 0.5), (9.0, 0.25), (20.0, 0.0)] {
-        assert_eq!(transmittance(&scene.view(), &ray, limit), expected);
     }
 }
 
@@ -113,7 +93,7 @@ proptest! {
             builder.sphere(vec3(x, y, z), radius);
         }
         for corners in triangles {
-            builder.polygon(&corners.map(|[x, y, z]| vec3(x, y, z)));
+            builder.triangle(corners.map(|[x, y, z]| vec3(x, y, z)));
         }
         let scene = builder.build().unwrap();
         let view = scene.view();
@@ -121,11 +101,11 @@ proptest! {
             let ray = ray(origin, direction);
             let spheres = scene.parts().spheres.iter().filter_map(|s| intersect_sphere(s, &ray));
             let triangles = scene.parts().triangles.iter().filter_map(|t| intersect_triangle(t, &ray));
-            let expected = spheres.chain(triangles.map(|hit| hit.0)).min_by(f64::total_cmp);
+            let expected = spheres.chain(triangles).min_by(f64::total_cmp);
             prop_assert_eq!(nearest(&view, &ray).map(|hit| hit.t), expected);
             let limit = 5.0;
-            let shadow = if expected.is_some_and(|t| t < limit) { 0.0 } else { 1.0 };
-            prop_assert_eq!(transmittance(&view, &ray, limit), shadow);
+            let shadow = expected.is_some_and(|t| t < limit);
+            prop_assert_eq!(is_occluded(&view, &ray, limit), shadow);
         }
     }
 }

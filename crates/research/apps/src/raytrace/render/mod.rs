@@ -3,7 +3,7 @@
 use plurix::plain;
 
 use super::camera::Lens;
-use super::intersect::{Hit, Ray, Surface, nearest, transmittance};
+use super::intersect::{Hit, Ray, Surface, is_occluded, nearest};
 use super::scene::{Light, Material};
 use super::tile::{Pixel, Tile};
 use super::vector::Vec3;
@@ -24,7 +24,7 @@ const WEIGHT_MIN: f64 = 0.5 / 255.0;
 pub struct RenderOptions {
     /// Antialiasing samples per pixel along each axis, 1 to 32.
     pub samples: u32,
-    /// Maximum number of reflections and refractions per ray, 0 to 16.
+    /// Maximum number of reflections per ray, 0 to 16.
     pub depth: u32,
 }
 
@@ -87,12 +87,8 @@ struct Tracer<'a> {
 struct SurfacePoint<'a> {
     position: Vec3,
     material: &'a Material,
-    /// The true surface normal, oriented toward the viewer.
-    geometric_normal: Vec3,
-    /// The interpolated shading normal, oriented like `geometric_normal`.
+    /// The surface normal, oriented toward the viewer.
     normal: Vec3,
-    /// Whether the ray arrived from outside the surface.
-    from_outside: bool,
     /// Distance from the surface at which secondary rays start, to avoid self-intersection.
     ray_offset: f64,
 }
@@ -127,21 +123,10 @@ impl Tracer<'_> {
         for light in parts.lights {
             color += self.direct_light(&point, ray, light);
         }
-        let mut follow = |direction: Vec3, fraction: f64| {
-            if depth > 0 && weight * fraction > WEIGHT_MIN {
-                let next = Ray::new(point.ray_origin(direction), direction);
-                color += self.trace(&next, weight * fraction, depth - 1) * fraction;
-            }
-        };
-        let mut reflection = material.reflection;
-        if material.transmission > 0.0 {
-            match refract(ray.direction, point.normal, point.refraction_ratio()) {
-                Some(direction) => follow(direction, material.transmission),
-                None => reflection += material.transmission,
-            }
-        }
-        if reflection > 0.0 {
-            follow(reflect(ray.direction, point.normal), reflection);
+        let weight = weight * material.reflection;
+        if depth > 0 && weight > WEIGHT_MIN {
+            let next = point.secondary_ray(reflect(ray.direction, point.normal));
+            color += self.trace(&next, weight, depth - 1) * material.reflection;
         }
         color
     }
@@ -153,15 +138,14 @@ impl Tracer<'_> {
             return Vec3::default();
         };
         let (cosine, material) = (point.normal.dot(direction), point.material);
-        if cosine <= 0.0 || point.geometric_normal.dot(direction) <= 0.0 {
+        if cosine <= 0.0 {
             return Vec3::default();
         }
         if material.diffuse == 0.0 && material.specular == 0.0 {
             return Vec3::default();
         }
-        let shadow = Ray::new(point.ray_origin(direction), direction);
-        let fraction = transmittance(self.view, &shadow, to_light.length() - point.ray_offset);
-        if fraction == 0.0 {
+        let shadow = point.secondary_ray(direction);
+        if is_occluded(self.view, &shadow, to_light.length() - point.ray_offset) {
             return Vec3::default();
         }
         let mut color = material.color * (material.diffuse * cosine);
@@ -169,78 +153,46 @@ impl Tracer<'_> {
         if material.specular > 0.0 && mirrored > 0.0 {
             color += Vec3::splat(material.specular * libm::pow(mirrored, material.shininess));
         }
-        color.mul_elementwise(light.intensity) * fraction
+        color.mul_elementwise(light.intensity)
     }
 
     fn surface_point(&self, ray: &Ray, hit: Hit) -> SurfacePoint<'_> {
         let parts = self.view.parts();
         let position = ray.at(hit.t);
-        let (material, geometric_normal, normal) = match hit.surface {
+        let (material, normal) = match hit.surface {
             Surface::Sphere(index) => {
                 let sphere = &parts.spheres[index];
-                let normal = (position - sphere.center).normalize();
-                (sphere.material, normal, normal)
+                (sphere.material, position - sphere.center)
             }
-            Surface::Triangle(index, u, v) => {
+            Surface::Triangle(index) => {
                 let triangle = &parts.triangles[index];
                 let [a, b, c] = triangle.corners;
-                let [na, nb, nc] = triangle.normals;
-                let geometric_normal = (b - a).cross(c - a).normalize();
-                let normal = (na * (1.0 - u - v) + nb * u + nc * v).normalize();
-                let normal = normal.or(geometric_normal);
-                (triangle.material, geometric_normal, normal)
+                (triangle.material, (b - a).cross(c - a))
             }
         };
         // If the primitive is too small to have a normal, treat it as facing the viewer.
-        let geometric_normal = geometric_normal.unwrap_or(-ray.direction);
-        let normal = normal.unwrap_or(geometric_normal);
-        let from_outside = geometric_normal.dot(ray.direction) <= 0.0;
+        let normal = normal.normalize().unwrap_or(-ray.direction);
+        let from_outside = normal.dot(ray.direction) <= 0.0;
         let side = if from_outside { 1.0 } else { -1.0 };
         SurfacePoint {
             position,
             material: &parts.materials[material as usize],
-            geometric_normal: geometric_normal * side,
             normal: normal * side,
-            from_outside,
             ray_offset: 1e-9 * (self.extent + hit.t),
         }
     }
 }
 
 impl SurfacePoint<'_> {
-    /// Returns the origin of a secondary ray, offset from the surface to the side that `direction`
-    /// points to.
-    fn ray_origin(&self, direction: Vec3) -> Vec3 {
-        let is_inward = self.geometric_normal.dot(direction) < 0.0;
-        let side = if is_inward { -1.0 } else { 1.0 };
-        self.position + self.geometric_normal * (self.ray_offset * side)
-    }
-
-    /// Returns the index of refraction on the viewer's side divided by the index on the far side.
-    fn refraction_ratio(&self) -> f64 {
-        let inside = self.material.refraction_index;
-        if self.from_outside {
-            1.0 / inside
-        } else {
-            inside
-        }
+    /// Returns a shadow or reflection ray, which starts just off the viewer's side of the surface.
+    fn secondary_ray(&self, direction: Vec3) -> Ray {
+        Ray::new(self.position + self.normal * self.ray_offset, direction)
     }
 }
 
 /// Reflects `direction` at a surface with the given `normal`.
 fn reflect(direction: Vec3, normal: Vec3) -> Vec3 {
     direction - normal * (2.0 * direction.dot(normal))
-}
-
-/// Returns the refracted direction according to Snell's law, or `None` for total internal
-/// reflection. `normal` points to the side that the ray comes from.
-fn refract(direction: Vec3, normal: Vec3, ratio: f64) -> Option<Vec3> {
-    let cosine = -direction.dot(normal);
-    let cos_squared = 1.0 - ratio * ratio * (1.0 - cosine * cosine);
-    if cos_squared < 0.0 {
-        return None;
-    }
-    (direction * ratio + normal * (ratio * cosine - cos_squared.sqrt())).normalize()
 }
 
 #[cfg(test)]

@@ -31,16 +31,6 @@ fn wall(z: f64) -> [Vec3; 3] {
     [[-99.0, -99.0], [99.0, -99.0], [0.0, 99.0]].map(|[x, y]| vec3(x, y, z))
 }
 
-/// A material that only transmits light.
-fn glass(transmission: f64, refraction_index: f64) -> Material {
-    Material {
-        diffuse: 0.0,
-        transmission,
-        refraction_index,
-        ..Material::default()
-    }
-}
-
 /// A material that shows `color` without any light.
 fn glow(color: Vec3) -> Material {
     Material {
@@ -83,16 +73,15 @@ fn diffuse_light_follows_the_cosine() {
 }
 
 #[test]
-fn opaque_spheres_cast_shadows_and_transparent_ones_dim() {
-    for (transmission, expected) in [(None, 255), (Some(0.0), 0), (Some(0.25), 64)] {
+fn spheres_cast_shadows() {
+    for (has_sphere, expected) in [(false, 255), (true, 0)] {
         let mut builder = background();
-        builder.polygon(&wall(0.0));
+        builder.triangle(wall(0.0));
         builder.light(vec3(100.0, 0.0, 1e6), Vec3::splat(1.0));
-        if let Some(transmission) = transmission {
-            builder.material(glass(transmission, 1.0));
+        if has_sphere {
             builder.sphere(vec3(50.0, 0.0, 5e5), 1.0);
         }
-        assert_eq!(middle_pixel(builder), [expected; 3], "{transmission:?}");
+        assert_eq!(middle_pixel(builder), [expected; 3], "{has_sphere}");
     }
 }
 
@@ -104,54 +93,10 @@ fn a_mirror_shows_what_is_behind_the_camera() {
         reflection: 1.0,
         ..Material::default()
     });
-    builder.polygon(&wall(0.0));
+    builder.triangle(wall(0.0));
     builder.material(glow(vec3(0.0, 1.0, 0.0)));
     builder.sphere(vec3(0.0, 0.0, 20.0), 1.0);
     assert_eq!(middle_pixel(builder), [0, 255, 0]);
-}
-
-#[test]
-fn a_clear_sphere_without_refraction_is_invisible() {
-    let mut builder = background();
-    builder.material(glass(1.0, 1.0));
-    for step in 0..3 {
-        builder.sphere(vec3(0.0, 0.0, f64::from(step)), 0.7);
-    }
-    assert_eq!(middle_pixel(builder), BACKGROUND);
-}
-
-#[test]
-fn refraction_follows_snell_up_to_the_critical_angle() {
-    let normal = vec3(0.0, 1.0, 0.0);
-    for degrees in [0.0, 10.0, 41.0, 42.0, 60.0, 89.0] {
-        let angle: f64 = degrees * std::f64::consts::PI / 180.0;
-        let (sine, cosine) = (libm::sin(angle), libm::cos(angle));
-        let direction = vec3(sine, -cosine, 0.0);
-        // Light always enters glass, but leaves it only up to asin(1 / 1.5) = 41.8 degrees.
-        let inward = refract(direction, normal, 1.0 / 1.5).unwrap();
-        assert!((inward.x - sine / 1.5).abs() < 1e-12);
-        let outward = refract(direction, normal, 1.5);
-        assert_eq!(outward.is_some(), degrees < 41.8, "{degrees}");
-        if let Some(outward) = outward {
-            assert!((outward.x - sine * 1.5).abs() < 1e-12);
-        }
-    }
-}
-
-/// Inside glass, a ray that hits the surface beyond the critical angle is totally reflected. It
-/// shows the glowing sphere inside the glass and none of the background.
-#[test]
-fn total_internal_reflection_loses_no_light() {
-    for (refraction_index, expected) in [(1.5, [255, 0, 0]), (1.0, BACKGROUND)] {
-        let mut builder = background();
-        builder.camera.from = vec3(-5.0, -5.0, 0.0);
-        builder.material(glass(1.0, refraction_index));
-        // Rotate the wall so that its front faces up.
-        builder.polygon(&wall(0.0).map(|corner| vec3(corner.x, 0.0, -corner.y)));
-        builder.material(glow(vec3(1.0, 0.0, 0.0)));
-        builder.sphere(vec3(5.0, -5.0, 0.0), 1.0);
-        assert_eq!(middle_pixel(builder), expected, "{refraction_index}");
-    }
 }
 
 #[test]
@@ -182,8 +127,8 @@ fn supersampling_averages_the_pixel() {
     let mut builder = SceneBuilder::default();
     (builder.camera.width, builder.camera.height) = (1, 1);
     builder.material(glow(Vec3::splat(1.0)));
-    let right_half = [(0.0, -9.0), (9.0, -9.0), (9.0, 9.0), (0.0, 9.0)];
-    builder.polygon(&right_half.map(|(x, y)| vec3(x, y, 0.0)));
+    let right_half = [(0.0, -99.0), (99.0, 0.0), (0.0, 99.0)];
+    builder.triangle(right_half.map(|(x, y)| vec3(x, y, 0.0)));
     let scene = builder.build().unwrap();
     assert_eq!(render(&scene, options(4, 6)).pixels, [[128; 3]]);
 }
@@ -217,12 +162,10 @@ fn facing_mirrors_and_extreme_cameras_terminate() {
         (camera.up, camera.angle_degrees, camera.hither) = (up, angle_degrees, 1.0);
         builder.material(Material {
             reflection: 1.0,
-            transmission: 1.0,
-            refraction_index: 1.5,
             ..Material::default()
         });
-        builder.polygon(&wall(-1.0));
-        builder.polygon(&wall(12.0));
+        builder.triangle(wall(-1.0));
+        builder.triangle(wall(12.0));
         builder.sphere(vec3(0.0, 0.0, 0.0), 1e-12);
         builder.sphere(vec3(0.0, 1e12, 0.0), 1e12);
         let scene = builder.build().unwrap();

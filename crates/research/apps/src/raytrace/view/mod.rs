@@ -146,8 +146,6 @@ pub(super) fn check_values(parts: &SceneParts<'_>) -> Result<(), SceneError> {
     })?;
     check_each("triangle", parts.triangles, |triangle| {
         triangle.corners.into_iter().try_for_each(check_point)?;
-        let is_valid = triangle.normals.into_iter().all(is_valid_point);
-        require(is_valid, "normals must be at most 1e12")?;
         check_index(triangle.material)
     })?;
     check_each("light", parts.lights, |light| {
@@ -212,23 +210,17 @@ fn check_color(color: &Vec3) -> Check {
     require(is_valid, "color components must be 0 to 1e6")
 }
 
-pub(super) fn check_material(material: &Material) -> Check {
+fn check_material(material: &Material) -> Check {
     let coefficients = [
         material.ambient,
         material.diffuse,
         material.specular,
         material.shininess,
         material.reflection,
-        material.transmission,
-        material.refraction_index,
     ];
     check_color(&material.color)?;
     let in_range = coefficients.into_iter().all(is_coefficient);
-    require(in_range, "coefficients must be 0 to 1e6")?;
-    require(
-        material.transmission == 0.0 || material.refraction_index >= 1e-6,
-        "a transparent material needs an index of refraction above 0",
-    )
+    require(in_range, "coefficients must be 0 to 1e6")
 }
 
 fn is_valid_point(point: Vec3) -> bool {

@@ -32,10 +32,9 @@ fn invalid_values_are_rejected() {
     );
     assert_eq!(invalid_item(|b| b.light(nan, origin)), "light");
     assert_eq!(invalid_item(|b| b.background = nan), "background");
-    let material_changes: [fn(&mut Material); 4] = [
+    let material_changes: [fn(&mut Material); 3] = [
         |it| it.shininess = f64::NAN,
         |it| it.reflection = -0.1,
-        |it| (it.transmission, it.refraction_index) = (0.5, 0.0),
         |it| it.color = Vec3::splat(1e9),
     ];
     for change in material_changes {
@@ -70,14 +69,6 @@ fn empty_and_oversized_images_are_rejected() {
         let error = builder.build().unwrap_err();
         assert_eq!(error, SceneError::Resolution { width, height });
     }
-}
-
-#[test]
-fn degenerate_triangles_are_dropped() {
-    let mut builder = SceneBuilder::default();
-    builder.polygon(&[Vec3::splat(1.0); 3]);
-    builder.patch(&[Vec3::splat(1.0), Vec3::splat(2.0), Vec3::splat(3.0)], &[]);
-    assert!(builder.build().unwrap().parts().triangles.is_empty());
 }
 
 #[test]
