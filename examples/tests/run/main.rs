@@ -6,7 +6,6 @@
 )]
 
 mod jobs;
-mod pagerank;
 
 use std::io::Write;
 use std::process::{Command, Stdio};
