@@ -1,4 +1,4 @@
-//! The `--join` option of the examples that use transactions: `kv`, `chat` and `jobs`. Without it,
+//! The `--join` option of the examples that use transactions: `kv` and `chat`. Without it,
 //! a process runs a page server with a temporary heap, which other processes can join.
 //!
 //! The examples that run a team need none of this: they call [`plurix::team::launch`].

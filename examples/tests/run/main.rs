@@ -5,8 +5,6 @@
     reason = "clippy does not recognize helper functions as test code"
 )]
 
-mod jobs;
-
 use std::io::Write;
 use std::process::{Command, Stdio};
 
