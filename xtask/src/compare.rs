@@ -33,7 +33,7 @@ const MODELS: [&str; 5] = [
 ];
 
 /// Each application with its full-size arguments and its arguments for `--short`.
-const PROGRAMS: [[&str; 3]; 11] = [
+const PROGRAMS: [[&str; 3]; 10] = [
     [
         "jacobi",
         "--side 1000 --iterations 500",
@@ -46,7 +46,6 @@ const PROGRAMS: [[&str; 3]; 11] = [
     ],
     ["matmul", "--side 1500", "--side 300"],
     ["tsp", "--cities 17", "--cities 12"],
-    ["sort KEYS", "--generate 4000000", "--generate 100000"],
     ["lu", "--side 1024 --block 32", "--side 256"],
     ["fft", "--log-points 20", "--log-points 12"],
     ["radix", "--count 4000000", "--count 50000"],
@@ -90,7 +89,6 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
     println!("|---|---|---|---|---|---|---|---|---|");
     let path = |name| directory.join(name).display().to_string();
     let is_chosen = |name: &str| {
-        let name = name.split(' ').next().unwrap_or(name);
         options.programs.is_empty() || options.programs.iter().any(|chosen| chosen == name)
     };
     for [program, size, short] in PROGRAMS.into_iter().filter(|[name, ..]| is_chosen(name)) {
@@ -100,7 +98,6 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
         for model in MODELS.into_iter().filter(is_supported) {
             let command_line =
                 format!("demo {program} {size} --model {model} --stations 2 --timeout 2min --json");
-            let command_line = command_line.replace("KEYS", &path("keys"));
             let command_line = command_line.replace("IMAGE", &path("image.png"));
             let rounds = if options.short { 1 } else { options.rounds };
             let (mut failure_free, mut killed) = (Vec::new(), Vec::new());

@@ -1,7 +1,5 @@
 //! Tests of `plurix run` with team apps: real processes under weak consistency, with stations
 //! killed mid-run.
-use std::fs;
-
 use crate::common::{Scratch, assert_fails, fails, json, output, verified};
 
 #[test]
@@ -99,14 +97,10 @@ fn timed_out_run_resumes_from_last_checkpoint() {
 
 #[test]
 fn app_results_are_unchanged_by_station_failures() {
-    let dir = Scratch::new();
-    let path = |name: &str| dir.join(name).to_string();
-    let (keys, sorted) = (path("keys"), path("sorted"));
     for app in [
-        "sor --side 300 --iterations 800".to_owned(),
-        "matmul --side 700".to_owned(),
-        "tsp --cities 14".to_owned(),
-        format!("sort {keys} --generate 1000000 --out {sorted}"),
+        "sor --side 300 --iterations 800",
+        "matmul --side 700",
+        "tsp --cities 14",
     ] {
         let line = format!("demo {app} --json --timeout 60s");
         let reference = json(&format!("{line} --stations 1"));
@@ -122,24 +116,20 @@ fn app_results_are_unchanged_by_station_failures() {
             assert_eq!(found(&run), found(&reference), "{app} {extra_args}: {run}");
         }
     }
-    assert_eq!(fs::read(sorted).unwrap().len(), 8_000_000);
 }
 
 #[test]
 fn rerun_of_finished_job_reports_stored_result() {
     let dir = Scratch::new();
-    let path = |name: &str| dir.join(name).to_string();
-    let (keys, sorted, heap) = (path("keys"), path("sorted"), path("heap"));
-    let line = format!(
-        "demo sort {keys} --generate 10000 --out {sorted} --dir {heap} --stations 2 --json"
-    );
+    let heap = dir.join("heap");
+    let line = format!("demo radix --count 10000 --no-verify --dir {heap} --stations 2 --json");
     let (first, again) = (json(&line), json(&line));
     assert_eq!(first["verified"], true);
     assert_eq!(first["facts"], again["facts"]);
     let larger = json(&line.replace("--stations 2", "--stations 3"));
     assert_eq!(first["facts"], larger["facts"]);
     let other = output(&format!("{line} --model sequential"));
-    assert_fails(&other, 1, &["sort", "different"]);
+    assert_fails(&other, 1, &["radix", "different"]);
 }
 
 #[test]

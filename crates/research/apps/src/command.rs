@@ -8,8 +8,7 @@ use crate::app::{App, AppError};
 use crate::team::app::TeamApp;
 use crate::team::{self, Placement, TeamAppArgs, TeamArguments};
 use crate::{
-    bank, barnes, fft, jacobi, lu, matmul, radix, raytrace, replay, sor, sort, tsp, water,
-    wordcount,
+    bank, barnes, fft, jacobi, lu, matmul, radix, raytrace, replay, sor, tsp, water, wordcount,
 };
 
 /// An application with its options, as a subcommand.
@@ -29,8 +28,6 @@ pub enum AppCommand {
     Matmul(TeamAppArgs<matmul::MatmulOptions>),
     /// Branch-and-bound traveling salesman search with a lock-protected work queue
     Tsp(TeamAppArgs<tsp::TspOptions>),
-    /// Sample sort of a file of integers, with one all-to-all exchange
-    Sort(sort::Options),
     /// Blocked LU factorization of a dense matrix
     Lu(TeamAppArgs<lu::LuOptions>),
     /// Six-step FFT with three all-to-all transposes
@@ -57,7 +54,6 @@ impl AppCommand {
             Self::Sor(_) => "sor",
             Self::Matmul(_) => "matmul",
             Self::Tsp(_) => "tsp",
-            Self::Sort(_) => "sort",
             Self::Lu(_) => "lu",
             Self::Fft(_) => "fft",
             Self::Radix(_) => "radix",
@@ -77,7 +73,6 @@ impl AppCommand {
             Self::Sor(options) => Some(options.team),
             Self::Matmul(options) => Some(options.team),
             Self::Tsp(options) => Some(options.team),
-            Self::Sort(options) => Some(options.team),
             Self::Lu(options) => Some(options.team),
             Self::Fft(options) => Some(options.team),
             Self::Radix(options) => Some(options.team),
@@ -115,7 +110,6 @@ impl AppCommand {
             Self::Sor(options) => Box::new(options.into_app(placement)?),
             Self::Matmul(options) => Box::new(options.into_app(placement)?),
             Self::Tsp(options) => Box::new(options.into_app(placement)?),
-            Self::Sort(options) => Box::new(sort::new(options, placement)?),
             Self::Lu(options) => Box::new(options.into_app(placement)?),
             Self::Fft(options) => Box::new(options.into_app(placement)?),
             Self::Radix(options) => Box::new(options.into_app(placement)?),
@@ -137,7 +131,6 @@ pub fn register_all(station: &mut Station) {
     team::app::register::<sor::Sor>(station);
     team::app::register::<matmul::Matmul>(station);
     team::app::register::<tsp::Tsp>(station);
-    team::app::register::<sort::TeamSort>(station);
     team::app::register::<lu::Lu>(station);
     team::app::register::<fft::Fft>(station);
     team::app::register::<radix::Radix>(station);
@@ -186,7 +179,6 @@ mod tests {
             ("sor", AppCommand::Sor(TeamAppArgs::default())),
             ("matmul", AppCommand::Matmul(TeamAppArgs::default())),
             ("tsp", AppCommand::Tsp(TeamAppArgs::default())),
-            ("sort x", AppCommand::Sort(sort::Options::new("x"))),
             ("lu", AppCommand::Lu(TeamAppArgs::default())),
             ("fft", AppCommand::Fft(TeamAppArgs::default())),
             ("radix", AppCommand::Radix(TeamAppArgs::default())),
@@ -239,8 +231,6 @@ mod tests {
             "water --molecules 0",
             "replay /nonexistent",
             "replay /dev/null",
-            "sort /nonexistent",
-            "sort /dev/null --out /nonexistent/sorted",
         ] {
             let app = parse(line).expect(line);
             let name = app.name();

@@ -3,8 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use plurix::Plain;
-use plurix::team::Consistency;
+use plurix::team::{self, Consistency, TeamOptions};
+use plurix::{Cluster, Options, Plain};
 use plurix_apps::app::{Validate, Validated};
 use plurix_apps::barnes::BarnesOptions;
 use plurix_apps::fft::FftOptions;
@@ -124,28 +124,27 @@ fn splash_team_results_match_serial_results() {
 }
 
 #[test]
-fn sort_output_is_independent_of_team() {
+fn sort_is_correct_under_every_model() {
     let directory = tempfile::tempdir().unwrap();
-    let path = |name: &str| directory.path().join(name);
-    for keys in [0, 1, 7, 1000, 150_001] {
-        let (input, out) = (path(&format!("{keys}")), path("sorted"));
+    let input = directory.path().join("keys");
+    for keys in [0, 7, 150_001] {
         sort::generate(&input, keys, 5).unwrap();
-        let sort = Sort::new(&input).unwrap();
-        let mut sorted = vec![0; sort.keys()];
-        sort.read(0, &mut sorted).unwrap();
-        sorted.sort_unstable();
-        let expected = sort.run_on_threads(1).unwrap().checksum();
-        check(&format!("{expected:016x}").into(), |team| {
-            let _ = std::fs::remove_file(&out);
-            AppCommand::Sort(sort::Options {
-                out: Some(out.clone()),
-                team,
-                ..sort::Options::new(&input)
-            })
-        });
-        let mut actual = vec![0; sort.keys()];
-        Sort::new(&out).unwrap().read(0, &mut actual).unwrap();
-        assert!(actual == sorted, "{keys} keys");
+        let sort = Sort::new(&input, 4).unwrap();
+        for model in Consistency::ALL {
+            let cluster = Cluster::local(0).unwrap();
+            let address = cluster.address();
+            let mut options = TeamOptions::new("sort").stations(2).workers(2);
+            options.consistency = Some(*model);
+            let station = || {
+                let report = team::run(address, Options::default(), &options, &sort).unwrap();
+                assert!(report.outputs[0].is_correct(), "{keys} keys, {model}");
+                assert_eq!(report.outputs[0].output.keys, keys);
+            };
+            std::thread::scope(|scope| {
+                scope.spawn(station);
+                station();
+            });
+        }
     }
 }
 
@@ -169,19 +168,6 @@ fn team_image_matches_task_based_image() {
     for model in Consistency::ALL {
         assert!(render("team", Some(*model)) == expected, "{model}");
     }
-}
-
-#[test]
-fn missing_sort_input_is_generated() {
-    let directory = tempfile::tempdir().unwrap();
-    let options = || sort::Options {
-        generate: Some(5000),
-        team: arguments(1),
-        ..sort::Options::new(directory.path().join("keys"))
-    };
-    let reports = [1, 2].map(|stations| run(stations, AppCommand::Sort(options())));
-    assert!(reports.iter().all(|report| report.verified == Some(true)));
-    assert_eq!(reports[0].fact("checksum"), reports[1].fact("checksum"));
 }
 
 #[test]

@@ -92,14 +92,6 @@ impl Outcome {
         }
     }
 
-    /// Returns a checksum of the output. It ignores order, because a multiset has only one sorted
-    /// order.
-    #[must_use]
-    pub fn checksum(&self) -> u64 {
-        let Digest { keys, sum, xor } = self.output;
-        sum ^ xor.rotate_left(32) ^ keys
-    }
-
     /// Returns whether the output is a sorted permutation of the input.
     #[must_use]
     pub fn is_correct(&self) -> bool {

@@ -14,7 +14,7 @@ use crate::app::AppError;
 /// Maximum number of keys per read or write call.
 pub(crate) const CHUNK_KEYS: usize = 1 << 17;
 
-pub(crate) const KEY_BYTES: u64 = size_of::<u64>() as u64;
+const KEY_BYTES: u64 = size_of::<u64>() as u64;
 
 /// Opens a key file and returns it with its number of keys.
 pub(crate) fn open(path: &Path) -> Result<(File, u64), AppError> {
@@ -50,18 +50,6 @@ pub(crate) fn write(out: &mut (impl Write + ?Sized), keys: &[u64]) -> io::Result
     Ok(())
 }
 
-/// Writes `keys` to `file`, starting at key index `first`.
-pub(crate) fn write_at(file: &File, first: usize, keys: &[u64]) -> io::Result<()> {
-    let mut offset = first as u64 * KEY_BYTES;
-    for chunk in keys.chunks(CHUNK_KEYS) {
-        let mut bytes = Vec::with_capacity(size_of_val(chunk));
-        write(&mut bytes, chunk)?;
-        file.write_all_at(&bytes, offset)?;
-        offset += bytes.len() as u64;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,17 +59,6 @@ mod tests {
         let mut bytes = Vec::new();
         write(&mut bytes, &[0x0102, u64::MAX - 1]).unwrap();
         assert_eq!(bytes[..9], [2, 1, 0, 0, 0, 0, 0, 0, 0xfe]);
-    }
-
-    #[test]
-    fn write_at_uses_key_offset() {
-        let keys: Vec<u64> = (0..2 * CHUNK_KEYS as u64).collect();
-        let mut expected = Vec::new();
-        write(&mut expected, &keys).unwrap();
-        let file = tempfile::NamedTempFile::new().unwrap();
-        write_at(file.as_file(), 3, &keys[3..]).unwrap();
-        write_at(file.as_file(), 0, &keys[..3]).unwrap();
-        assert!(std::fs::read(file.path()).unwrap() == expected);
     }
 
     #[test]

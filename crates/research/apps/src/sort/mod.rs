@@ -18,68 +18,50 @@
 //! The file contains little-endian 64-bit keys, and [`generate`] creates one. `kernel` contains
 //! the sampling and partitioning, and `file` the I/O.
 
-mod app;
 mod digest;
 mod file;
 mod kernel;
-mod output;
 mod team;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use plurix::team::run_on_threads;
-
 use crate::app::AppError;
 use crate::atomic_file::write_file;
 use crate::bank::SplitMix64;
 
-pub(crate) use app::new;
-pub use app::{Options, TeamSort};
 pub use digest::{Digest, Outcome};
 
-/// A file of keys to be sorted.
+/// The team program that sorts a file of keys.
 #[derive(Debug)]
 pub struct Sort {
     input: PathBuf,
     file: File,
     keys: u64,
+    /// Total number of workers in the team.
+    workers: usize,
 }
 
 impl Sort {
-    /// Opens the input file.
-    pub fn new(input: &Path) -> Result<Self, AppError> {
+    /// Opens the input file for a team of `workers` workers.
+    pub fn new(input: &Path, workers: usize) -> Result<Self, AppError> {
         let (file, keys) = file::open(input)?;
         Ok(Self {
             input: input.to_owned(),
             file,
             keys,
+            workers,
         })
     }
 
-    /// Returns the path of the input file.
-    #[must_use]
-    pub fn input(&self) -> &Path {
-        &self.input
-    }
-
     /// Returns the number of keys.
-    #[must_use]
-    pub fn keys(&self) -> usize {
+    fn keys(&self) -> usize {
         self.keys as usize
     }
 
     /// Fills `keys` from the file, starting at key index `first`.
-    pub fn read(&self, first: usize, keys: &mut [u64]) -> Result<(), AppError> {
+    fn read(&self, first: usize, keys: &mut [u64]) -> Result<(), AppError> {
         file::read(&self.file, first, keys).map_err(AppError::file(&self.input))
-    }
-
-    /// Sorts the keys with `workers` threads in ordinary memory. This is the reference for
-    /// distributed runs.
-    pub fn run_on_threads(&self, workers: u16) -> Result<Outcome, AppError> {
-        let sort = TeamSort::new(&self.input, workers.into())?;
-        sort.check_key_count(self.keys)?;
-        Ok(run_on_threads(workers, &sort)?[0])
     }
 }
 
@@ -100,39 +82,37 @@ pub fn generate(path: &Path, keys: u64, seed: u64) -> Result<(), AppError> {
 
 #[cfg(test)]
 mod tests {
+    use plurix::team::run_on_threads;
     use tempfile::TempDir;
 
     use super::digest::PartitionSummary;
     use super::*;
 
     /// Writes `keys` to a file in a temporary directory and opens it.
-    fn run(keys: &[u64]) -> (TempDir, Sort) {
+    fn open(keys: &[u64], workers: u16) -> (TempDir, Sort) {
         let directory = tempfile::tempdir().unwrap();
         let input = directory.path().join("keys");
         write_file(&input, |out| file::write(out, keys)).unwrap();
-        (directory, Sort::new(&input).unwrap())
+        (directory, Sort::new(&input, workers.into()).unwrap())
     }
 
     #[test]
     fn missing_or_misaligned_file_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let input = directory.path().join("keys");
-        assert!(matches!(Sort::new(&input), Err(AppError::File { .. })));
+        assert!(matches!(Sort::new(&input, 1), Err(AppError::File { .. })));
         std::fs::write(&input, [0; 15]).unwrap();
-        assert!(matches!(Sort::new(&input), Err(AppError::Input(_))));
+        assert!(matches!(Sort::new(&input, 1), Err(AppError::Input(_))));
         std::fs::write(&input, [0; 16]).unwrap();
-        assert_eq!(Sort::new(&input).unwrap().keys(), 2);
+        assert_eq!(Sort::new(&input, 1).unwrap().keys(), 2);
     }
 
     #[test]
     fn truncated_input_is_detected() {
-        let (_directory, sort) = run(&[3, 2, 1, 0]);
-        let input = File::options().write(true).open(sort.input());
+        let (_directory, sort) = open(&[3, 2, 1, 0], 1);
+        let input = File::options().write(true).open(&sort.input);
         input.unwrap().set_len(16).unwrap();
-        for workers in [1, 2, 3] {
-            let sorted = sort.run_on_threads(workers);
-            assert!(matches!(sorted, Err(AppError::Input(_))));
-        }
+        assert!(run_on_threads(1, &sort).is_err());
     }
 
     #[test]
@@ -160,13 +140,14 @@ mod tests {
             (1000, 10),
             (20_011, u64::MAX),
         ] {
-            let mut keys: Vec<u64> = (0..count).map(|_| generator.next_below(largest)).collect();
-            let (_directory, sort) = run(&keys);
-            keys.sort_unstable();
-            let expected = Outcome::new(Digest::of(&keys), &[PartitionSummary::of(&keys)]);
+            let keys: Vec<u64> = (0..count).map(|_| generator.next_below(largest)).collect();
+            let mut sorted = keys.clone();
+            sorted.sort_unstable();
+            let expected = Outcome::new(Digest::of(&keys), &[PartitionSummary::of(&sorted)]);
             assert!(expected.is_correct());
             for workers in [1, 2, 3, 5, 8] {
-                let outcome = sort.run_on_threads(workers).unwrap();
+                let (_directory, sort) = open(&keys, workers);
+                let outcome = run_on_threads(workers, &sort).unwrap()[0];
                 assert_eq!(outcome, expected, "by {workers}");
             }
         }

@@ -1,13 +1,12 @@
 //! The parallel sample sort program. In the first phase, each worker reads its block of the file
-//! and partitions it into shared memory. In the second, it gathers and sorts its buckets and writes
-//! them to the output.
+//! and partitions it into shared memory. In the second, it gathers and sorts its buckets.
 
 use std::ops::Range;
 
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
 
-use super::TeamSort;
+use super::Sort;
 use super::digest::{Digest, Outcome, PartitionSummary};
 use super::kernel::{self, SAMPLES};
 
@@ -31,13 +30,13 @@ struct Samples {
     count: u64,
 }
 
-impl Program for TeamSort {
+impl Program for Sort {
     type Data = Regions;
     type Output = Outcome;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Regions> {
         Ok(Regions {
-            partitioned: setup.region(self.sort.keys())?,
+            partitioned: setup.region(self.keys())?,
             starts: setup.region(self.workers * (self.workers + 1))?,
             digests: setup.region(self.workers)?,
         })
@@ -53,11 +52,7 @@ impl Program for TeamSort {
             self.partition(worker, regions)?;
             return Ok(Phase::Continue);
         }
-        let (offset, keys) = self.gather(worker, regions)?;
-        if let Some(output) = &self.output {
-            let written = output.write(offset, &keys);
-            written.map_err(|error| worker.abort(error))?;
-        }
+        let keys = self.gather(worker, regions)?;
         let parts = worker.gather(PartitionSummary::of(&keys))?;
         let digests = worker.read(regions.digests, 0..regions.digests.len())?;
         let input = Digest::sum(digests.iter().copied());
@@ -65,13 +60,13 @@ impl Program for TeamSort {
     }
 }
 
-impl TeamSort {
+impl Sort {
     /// Reads this worker's block, agrees on splitters with the other workers, and partitions the
     /// block into buckets.
     fn partition(&self, worker: &mut Worker<'_>, regions: &Regions) -> Result<()> {
         let range = self.block(worker);
         let mut block = vec![0; range.len()];
-        let read = self.sort.read(range.start, &mut block);
+        let read = self.read(range.start, &mut block);
         read.map_err(|error| worker.abort(error))?;
         let mut keys = [0; SAMPLES];
         let count = kernel::sample(&block, &mut keys) as u64;
@@ -90,7 +85,7 @@ impl TeamSort {
     /// Returns this worker's range of the input. It is aligned to cache lines to avoid false
     /// sharing.
     fn block(&self, worker: &Worker<'_>) -> Range<usize> {
-        let (keys, own) = (self.sort.keys(), worker.chunk(self.sort.keys()));
+        let (keys, own) = (self.keys(), worker.chunk(self.keys()));
         let align = |index: usize| index / KEYS_PER_CACHE_LINE * KEYS_PER_CACHE_LINE;
         let end = if own.end == keys {
             keys
@@ -100,23 +95,20 @@ impl TeamSort {
         align(own.start)..end
     }
 
-    /// Gathers and sorts this worker's buckets. Returns their offset in the output and the sorted
-    /// keys.
-    fn gather(&self, worker: &Worker<'_>, regions: &Regions) -> Result<(usize, Vec<u64>)> {
+    /// Gathers and sorts this worker's buckets.
+    fn gather(&self, worker: &Worker<'_>, regions: &Regions) -> Result<Vec<u64>> {
         let partitioned = worker.read(regions.partitioned, 0..regions.partitioned.len())?;
         let starts = worker.read(regions.starts, 0..regions.starts.len())?;
-        let mut offset = 0;
         let mut buckets = Vec::new();
         let mut begin = 0;
         for starts in (0..worker.count()).map(|block| &starts[self.row(block)]) {
             let bucket = kernel::bucket(starts, worker.index());
-            offset += bucket.start;
             buckets.push(&partitioned[begin + bucket.start..begin + bucket.end]);
             begin += starts[worker.count()] as usize;
         }
         let mut keys = vec![0; buckets.iter().map(|bucket| bucket.len()).sum()];
         kernel::gather(buckets, &mut keys);
-        Ok((offset, keys))
+        Ok(keys)
     }
 
     /// Returns the range of [`Regions::starts`] that belongs to `block`.

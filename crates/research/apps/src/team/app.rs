@@ -58,11 +58,6 @@ pub(crate) trait TeamProgram: Program<Output: Plain> + Send + Sized + 'static {
     /// Returns the total number of phases.
     fn phases(&self) -> u64;
 
-    /// Prepares resources outside the heap, such as files, before the run is created.
-    fn prepare(&self) -> Result<(), AppError> {
-        Ok(())
-    }
-
     /// Checks `output` and builds the report. `verify` enables checks that may take longer than the
     /// run itself.
     fn verify_and_report(&self, output: &Self::Output, verify: bool) -> Result<Report, AppError>;
@@ -270,10 +265,7 @@ impl<P: TeamProgram> App for TeamApp<P> {
         })?;
         let fingerprint = match existing {
             Some(record) => self.adopt_workers(&record)?,
-            None => {
-                self.program.prepare()?;
-                self.fingerprint(self.stations, self.arguments.workers)
-            }
+            None => self.fingerprint(self.stations, self.arguments.workers),
         };
         let fingerprint_of = |record: &TeamRecord| record.fingerprint;
         run_record::open(station, P::NAME, fingerprint, fingerprint_of, |tx| {

@@ -14,7 +14,7 @@ use plurix_apps::lu::{Lu, LuOptions};
 use plurix_apps::matmul::{Matmul, MatmulOptions};
 use plurix_apps::radix::{Radix, RadixOptions};
 use plurix_apps::sor::{Sor, SorOptions};
-use plurix_apps::sort::TeamSort;
+use plurix_apps::sort::Sort;
 use plurix_apps::water::{Water, WaterOptions};
 
 use super::WORKERS;
@@ -80,7 +80,7 @@ pub(super) fn problems(scale: Scale, keys: &Path) -> Result<Vec<Problem>> {
     let description = format!("matrix multiplication, {side}² elements");
     add("matmul", description, 0.9, Box::new(matmul));
 
-    let sort = TeamSort::new(keys, WORKERS.into())?;
+    let sort = Sort::new(keys, WORKERS.into())?;
     add("sort", format!("sort, {count} keys"), 0.6, Box::new(sort));
 
     let block = 32;
