@@ -30,16 +30,11 @@ pub enum JournalError {
     /// The CSV export failed.
     #[error("cannot write the CSV file: {0}")]
     Csv(#[from] csv::Error),
-    /// The Parquet export failed.
-    #[cfg(feature = "parquet")]
-    #[error("cannot write the Parquet file: {0}")]
-    Parquet(#[from] parquet::errors::ParquetError),
 }
 
 /// The settings and measurements of one run. Field names end in their unit. Values that were not
 /// measured are `None`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "parquet", derive(parquet_derive::ParquetRecordWriter))]
 pub struct Outcome {
     /// Name of the study.
     pub study: String,
@@ -355,62 +350,5 @@ impl Journal {
             table.serialize(outcome)?;
         }
         Ok(table.flush()?)
-    }
-
-    /// Exports the outcomes as [Parquet](https://parquet.apache.org), with typed columns.
-    ///
-    /// # Errors
-    /// Returns [`JournalError::Parquet`] if the file cannot be written.
-    #[cfg(feature = "parquet")]
-    pub fn write_parquet(&self, path: &Path) -> Result<(), JournalError> {
-        use parquet::file::writer::SerializedFileWriter;
-        use parquet::record::RecordWriter;
-
-        let rows = self.outcomes.as_slice();
-        let mut table =
-            SerializedFileWriter::new(File::create(path)?, rows.schema()?, Default::default())?;
-        let mut group = table.next_row_group()?;
-        rows.write_to_row_group(&mut group)?;
-        group.close()?;
-        table.close()?;
-        Ok(())
-    }
-}
-
-#[cfg(all(test, feature = "parquet"))]
-mod tests {
-    use parquet::file::reader::{FileReader, SerializedFileReader};
-
-    use super::*;
-
-    #[test]
-    fn parquet_export_has_one_typed_row_per_run() {
-        let dir = std::env::temp_dir().join(format!("plurix-parquet-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
-        let mut journal = Journal::open(&dir.join("runs.jsonl")).unwrap();
-        for round in 0..3 {
-            let outcome = Outcome {
-                round,
-                work_s: 0.5,
-                error: (round == 1).then(|| "crashed".to_owned()),
-                ..Outcome::default()
-            };
-            journal.push(outcome).unwrap();
-        }
-        let path = dir.join("runs.parquet");
-        journal.write_parquet(&path).unwrap();
-        let reader = SerializedFileReader::new(File::open(&path).unwrap()).unwrap();
-        let rows: Vec<_> = reader
-            .get_row_iter(None)
-            .unwrap()
-            .map(Result::unwrap)
-            .collect();
-        assert_eq!(rows.len(), 3);
-        let text = rows[1].to_string();
-        assert!(
-            text.contains("work_s: 0.5") && text.contains("crashed"),
-            "{text}"
-        );
-        std::fs::remove_dir_all(dir).unwrap();
     }
 }

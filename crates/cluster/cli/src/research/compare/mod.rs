@@ -158,8 +158,6 @@ fn write_results(
     let (outcomes, page) = (journal.outcomes(), out.join("report.html"));
     output::write_file(&page, render_report(plan, outcomes, &simulations, machine))?;
     journal.write_csv(&out.join("runs.csv"))?;
-    #[cfg(feature = "parquet")]
-    journal.write_parquet(&out.join("runs.parquet"))?;
     let results = json!({
         "machine": machine,
         "cells": plan.cells(outcomes),
