@@ -67,7 +67,6 @@ impl SceneBuilder {
             header: SceneHeader {
                 camera: self.camera,
                 background: self.background,
-                // These casts may truncate, but `check_values` then rejects the scene as too large.
                 materials: self.materials.len() as u32,
                 spheres: self.spheres.len() as u32,
                 triangles: self.triangles.len() as u32,

@@ -5,11 +5,9 @@ use plurix::plain;
 
 use super::vector::{Vec3, vec3};
 
-/// Maximum magnitude of a coordinate or radius. Keeps fourth powers finite.
+/// Maximum magnitude of a camera coordinate. Keeps fourth powers finite.
 pub const COORDINATE_MAX: f64 = 1e12;
-/// Maximum value of a color component, coefficient or intensity.
-pub const COEFFICIENT_MAX: f64 = 1e6;
-/// Maximum number of spheres, triangles, lights or materials in a scene.
+/// Maximum number of spheres or triangles for which the BVH can be built.
 pub const ITEMS_MAX: usize = 1 << 26;
 /// Maximum width and height of an image, in pixels.
 pub const SIDE_MAX: u32 = 1 << 15;

@@ -1,9 +1,9 @@
-//! Scene validation. After validation, the renderer can trust every index, every number and the
-//! structure of the BVH, whatever the source of the bytes.
+//! Scene validation. After validation, the renderer can trust every index, the camera and the
+//! structure of the BVH, whatever the source of the bytes. Other values affect only the colors.
 
 use super::scene::{
-    COEFFICIENT_MAX, COORDINATE_MAX, Camera, ITEMS_MAX, Light, Material, Node, PIXELS_MAX,
-    SIDE_MAX, SceneHeader, Sphere, TREE_DEPTH_MAX, Triangle,
+    COORDINATE_MAX, Camera, Light, Material, Node, PIXELS_MAX, SIDE_MAX, SceneHeader, Sphere,
+    TREE_DEPTH_MAX, Triangle,
 };
 use super::vector::Vec3;
 
@@ -31,14 +31,6 @@ pub enum SceneError {
         index: usize,
         /// The violated constraint.
         rule: &'static str,
-    },
-    /// The scene has too many objects of one kind.
-    #[error("too many {items}: the scene has {count}, the maximum is {ITEMS_MAX}")]
-    TooMany {
-        /// The kind of object.
-        items: &'static str,
-        /// The number of objects.
-        count: usize,
     },
     /// A slice's length does not match the header.
     #[error("the header declares {declared} {items}, but the slice contains {count}")]
@@ -118,41 +110,15 @@ impl<'a> SceneView<'a> {
     }
 }
 
-/// Validates everything except the BVH and the header's counts, which the builder derives from
-/// validated values.
+/// Validates the camera and the material indices.
 pub(super) fn check_values(parts: &SceneParts<'_>) -> Result<(), SceneError> {
-    for (items, count) in [
-        ("materials", parts.materials.len()),
-        ("spheres", parts.spheres.len()),
-        ("triangles", parts.triangles.len()),
-        ("lights", parts.lights.len()),
-    ] {
-        if count > ITEMS_MAX {
-            return Err(SceneError::TooMany { items, count });
-        }
-    }
     let check_index = |material: u32| {
         let exists = (material as usize) < parts.materials.len();
         require(exists, "the material index is out of range")
     };
     check_camera(&parts.header.camera)?;
-    check_each("background", &[parts.header.background], check_color)?;
-    check_each("material", parts.materials, check_material)?;
-    check_each("sphere", parts.spheres, |sphere| {
-        check_point(sphere.center)?;
-        let is_valid = sphere.radius > 0.0 && sphere.radius <= COORDINATE_MAX;
-        require(is_valid, "the radius must be above 0 and at most 1e12")?;
-        check_index(sphere.material)
-    })?;
-    check_each("triangle", parts.triangles, |triangle| {
-        triangle.corners.into_iter().try_for_each(check_point)?;
-        check_index(triangle.material)
-    })?;
-    check_each("light", parts.lights, |light| {
-        check_point(light.position)?;
-        let is_valid = light.intensity.all(is_coefficient);
-        require(is_valid, "intensity components must be 0 to 1e6")
-    })
+    check_each("sphere", parts.spheres, |it| check_index(it.material))?;
+    check_each("triangle", parts.triangles, |it| check_index(it.material))
 }
 
 fn check_each<T>(
@@ -202,33 +168,8 @@ fn require(holds: bool, rule: &'static str) -> Check {
 }
 
 fn check_point(point: Vec3) -> Check {
-    require(is_valid_point(point), "coordinates must be at most 1e12")
-}
-
-fn check_color(color: &Vec3) -> Check {
-    let is_valid = color.all(is_coefficient);
-    require(is_valid, "color components must be 0 to 1e6")
-}
-
-fn check_material(material: &Material) -> Check {
-    let coefficients = [
-        material.ambient,
-        material.diffuse,
-        material.specular,
-        material.shininess,
-        material.reflection,
-    ];
-    check_color(&material.color)?;
-    let in_range = coefficients.into_iter().all(is_coefficient);
-    require(in_range, "coefficients must be 0 to 1e6")
-}
-
-fn is_valid_point(point: Vec3) -> bool {
-    point.all(|coordinate| coordinate.abs() <= COORDINATE_MAX)
-}
-
-fn is_coefficient(value: f64) -> bool {
-    (0.0..=COEFFICIENT_MAX).contains(&value)
+    let is_valid = point.all(|coordinate| coordinate.abs() <= COORDINATE_MAX);
+    require(is_valid, "coordinates must be at most 1e12")
 }
 
 /// Checks that the nodes form a tree in preorder whose leaves contain every sphere and triangle

@@ -4,7 +4,6 @@
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
-use super::super::vector::vec3;
 use super::super::{RenderOptions, Tile, balls, builder::SceneBuilder, render_tile};
 use super::*;
 
@@ -19,29 +18,7 @@ fn invalid_item(change: impl FnOnce(&mut SceneBuilder)) -> &'static str {
 }
 
 #[test]
-fn invalid_values_are_rejected() {
-    let (nan, origin) = (Vec3::splat(f64::NAN), Vec3::default());
-    for radius in [0.0, -1.0, f64::NAN, f64::INFINITY, 1e13] {
-        assert_eq!(invalid_item(|b| b.sphere(origin, radius)), "sphere");
-    }
-    let center = vec3(0.0, f64::NAN, 0.0);
-    assert_eq!(invalid_item(|b| b.sphere(center, 1.0)), "sphere");
-    assert_eq!(
-        invalid_item(|b| b.light(origin, Vec3::splat(-1.0))),
-        "light"
-    );
-    assert_eq!(invalid_item(|b| b.light(nan, origin)), "light");
-    assert_eq!(invalid_item(|b| b.background = nan), "background");
-    let material_changes: [fn(&mut Material); 3] = [
-        |it| it.shininess = f64::NAN,
-        |it| it.reflection = -0.1,
-        |it| it.color = Vec3::splat(1e9),
-    ];
-    for change in material_changes {
-        let mut material = Material::default();
-        change(&mut material);
-        assert_eq!(invalid_item(|b| b.material(material)), "material");
-    }
+fn invalid_cameras_are_rejected() {
     let camera_changes: [fn(&mut Camera); 6] = [
         |it| it.at = it.from,
         |it| it.from = Vec3::splat(f64::NAN),
