@@ -5,11 +5,9 @@ use plurix::plain;
 
 use super::vector::{Vec3, vec3};
 
-/// Maximum magnitude of a coordinate or radius. Keeps fourth powers finite.
+/// Maximum magnitude of a camera coordinate. Keeps fourth powers finite.
 pub const COORDINATE_MAX: f64 = 1e12;
-/// Maximum value of a color component, coefficient or intensity.
-pub const COEFFICIENT_MAX: f64 = 1e6;
-/// Maximum number of spheres, triangles, lights or materials in a scene.
+/// Maximum number of spheres or triangles for which the BVH can be built.
 pub const ITEMS_MAX: usize = 1 << 26;
 /// Maximum width and height of an image, in pixels.
 pub const SIDE_MAX: u32 = 1 << 15;
@@ -90,10 +88,6 @@ pub struct Material {
     pub shininess: f64,
     /// Mirror reflection coefficient.
     pub reflection: f64,
-    /// Fraction of light that passes through the surface.
-    pub transmission: f64,
-    /// Index of refraction of the interior. The exterior has an index of 1.
-    pub refraction_index: f64,
 }
 
 impl Default for Material {
@@ -106,8 +100,6 @@ impl Default for Material {
             specular: 0.0,
             shininess: 0.0,
             reflection: 0.0,
-            transmission: 0.0,
-            refraction_index: 1.0,
         }
     }
 }
@@ -126,18 +118,16 @@ pub struct Sphere {
     pub reserved: [u32; 3],
 }
 
-/// A triangle. Its corners are counterclockwise when seen from outside.
+/// A two-sided triangle.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Triangle {
     /// The corners.
     pub corners: [Vec3; 3],
-    /// The shading normal at each corner, not necessarily normalized.
-    pub normals: [Vec3; 3],
     /// Index of the material.
     pub material: u32,
-    /// Pads the struct to 160 bytes.
-    pub reserved: [u32; 3],
+    /// Pads the struct to 80 bytes.
+    pub reserved: u32,
 }
 
 /// A point light without distance attenuation.
@@ -183,9 +173,9 @@ impl Node {
 
 const _: () = assert!(
     size_of::<SceneHeader>() == 144
-        && size_of::<Material>() == 80
+        && size_of::<Material>() == 64
         && size_of::<Sphere>() == 48
-        && size_of::<Triangle>() == 160
+        && size_of::<Triangle>() == 80
         && size_of::<Light>() == 48
         && size_of::<Node>() == 64
 );
