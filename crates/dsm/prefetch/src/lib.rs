@@ -4,18 +4,25 @@
 //! A miss either continues a known stream, whose window then doubles, or is compared with the
 //! recent misses to find a new stride. See Chen and Baer, "Effective hardware-based data
 //! prefetching for high-performance processors", IEEE Transactions on Computers 44(5), 1995. The
-//! faulting instruction is unknown here, so streams are distinguished by their positions.
+//! faulting instruction is unknown here, so streams are distinguished by their positions. An
+//! iterative program repeats its streams, so a miss at the start of one predicts its length.
 //!
 //! A *position* is a page number or a byte address, as the caller chooses. The caller also decides
 //! which of the predicted positions to request.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Number of streams that are tracked concurrently.
 const STREAMS: usize = 16;
 /// Number of recent misses that are searched for a stride, since other access patterns may be
 /// interleaved with it.
-const HISTORY: usize = 8;
+const STRIDE_HISTORY: usize = 8;
+/// Number of recent misses that are remembered.
+const HISTORY: usize = 64;
+/// A prefetched position causes no miss, so its use cannot be observed. After this many
+/// repetitions, the length of a stream is therefore learned again.
+const REPETITIONS_MAX: u32 = 16;
 
 /// The latest request of a sequence of equally spaced accesses.
 #[derive(Debug, Clone, Copy, Default, Hash)]
@@ -45,6 +52,11 @@ impl Stream {
         self.first + self.stride * i64::from(self.window)
     }
 
+    /// Returns the requested positions.
+    pub fn positions(self) -> impl Iterator<Item = i64> {
+        (0..i64::from(self.window)).map(move |it| self.first + it * self.stride)
+    }
+
     /// Returns whether a miss at `position` is at most `tolerance` away from the stream's end.
     #[inline]
     pub fn is_continued_by(self, position: i64, tolerance: u64) -> bool {
@@ -58,11 +70,19 @@ impl Stream {
     }
 }
 
+#[derive(Debug, Clone, Copy, Default)]
+struct TrackedStream {
+    latest: Stream,
+    /// The first position of the stream's first request.
+    origin: i64,
+    is_continued: bool,
+    repetitions: u32,
+}
+
 /// The streams and the recent misses of one cache.
 #[derive(Debug, Clone, Default)]
 pub struct Detector {
-    /// Each stream, and whether it has been continued at least once.
-    streams: [(Stream, bool); STREAMS],
+    streams: [TrackedStream; STREAMS],
     /// Index of the stream to replace next.
     oldest: usize,
     /// The recent misses, latest first.
@@ -73,17 +93,48 @@ impl Detector {
     /// Returns the stream that a miss at `position` [continues](Stream::is_continued_by), and
     /// whether that stream has been continued before.
     pub fn stream(&self, position: i64, tolerance: u64) -> Option<(Stream, bool)> {
-        self.index(position, tolerance).map(|at| self.streams[at])
+        let stream = self.streams[self.index(position, tolerance)?];
+        Some((stream.latest, stream.is_continued))
     }
 
     /// Records the request for a miss at `position`. The request replaces the stream that the miss
     /// continues, or else the oldest stream.
     pub fn record_request(&mut self, position: i64, tolerance: u64, request: Stream) {
-        let continued = self.index(position, tolerance);
-        self.streams[continued.unwrap_or(self.oldest)] = (request, continued.is_some());
-        if continued.is_none() {
+        if let Some(at) = self.index(position, tolerance) {
+            self.streams[at].latest = request;
+            self.streams[at].is_continued = true;
+        } else {
+            self.streams[self.oldest] = TrackedStream {
+                latest: request,
+                origin: request.first,
+                ..TrackedStream::default()
+            };
             self.oldest = (self.oldest + 1) % STREAMS;
         }
+    }
+
+    /// If a stream started at `position` and none ends there, records and returns one request for
+    /// all positions of that stream, but at most `window_max`.
+    pub fn repeat(&mut self, position: i64, window_max: u32) -> Option<Stream> {
+        if self.index(position, 0).is_some() {
+            return None;
+        }
+        let mut streams = self.streams.iter_mut();
+        let stream = streams.find(|it| it.latest.window > 0 && it.origin == position)?;
+        stream.repetitions += 1;
+        if stream.repetitions >= REPETITIONS_MAX {
+            *stream = TrackedStream::default();
+            return None;
+        }
+        let length = (stream.latest.end() - position) / stream.latest.stride;
+        stream.latest.first = position;
+        stream.latest.window = length.min(window_max.into()).max(1) as u32;
+        Some(stream.latest)
+    }
+
+    /// Returns the number of recent misses in `range`.
+    pub fn misses_within(&self, range: Range<i64>) -> usize {
+        self.misses.iter().filter(|it| range.contains(it)).count()
     }
 
     /// Records a miss that may start a stride.
@@ -95,13 +146,14 @@ impl Detector {
     /// Returns the stride if `position` and two recent misses are equally spaced, within
     /// `tolerance`. Strides that are not longer than `ignored` are skipped.
     pub fn stride(&self, position: i64, tolerance: u64, ignored: u64) -> Option<i64> {
-        let was_missed = |at: i64| self.misses.iter().any(|it| it.abs_diff(at) <= tolerance);
-        let mut strides = self.misses.iter().map(|previous| position - previous);
+        let recent = || self.misses.iter().take(STRIDE_HISTORY);
+        let was_missed = |at: i64| recent().any(|it| it.abs_diff(at) <= tolerance);
+        let mut strides = recent().map(|previous| position - previous);
         strides.find(|it| it.unsigned_abs() > ignored && was_missed(position - 2 * it))
     }
 
     fn index(&self, position: i64, tolerance: u64) -> Option<usize> {
         let mut streams = self.streams.iter();
-        streams.position(|(it, _)| it.is_continued_by(position, tolerance))
+        streams.position(|it| it.latest.is_continued_by(position, tolerance))
     }
 }
