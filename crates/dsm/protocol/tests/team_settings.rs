@@ -45,7 +45,7 @@ fn each_heuristic_alone_changes_the_number_of_faults() {
     };
     let both = &[Weak, Sequential];
     check(both, "sequential", |it| it.max_stream_pages = 64);
-    check(both, "Markov", |it| it.max_markov_pages = 64);
+    check(both, "repeated runs", |it| it.max_repeated_pages = 64);
     check(both, "stride", |it| it.max_stride_pages = 32);
     check(both, "write-ahead", |it| {
         (it.max_write_ahead, it.min_write_stream_pages) = (64, 2);
@@ -53,7 +53,7 @@ fn each_heuristic_alone_changes_the_number_of_faults() {
     });
     check(both, "update push", |it| it.max_pushes = 64);
     check(&[Weak], "home migration", |it| it.migrate_homes = true);
-    check(&[Sequential], "spatial", |it| it.cluster_pages = 16);
+    check(&[Sequential], "clusters", |it| it.cluster_pages = 16);
     check(&[Sequential], "migratory", |it| {
         it.migratory_probe_interval = 8
     });

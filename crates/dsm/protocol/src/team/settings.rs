@@ -60,10 +60,11 @@ settings! {
     ///
     /// | heuristic | switched off by |
     /// |---|---|
-    /// | all three prefetchers | `read_ahead = 1` |
+    /// | all prefetching | `read_ahead = 1` |
     /// | sequential prefetcher | `max_stream_pages = 1` |
-    /// | Markov prefetcher | `max_markov_pages = 0` and `max_stride_pages = 0` |
-    /// | spatial prefetcher | `cluster_pages = 1` |
+    /// | prefetching of repeated runs | `max_repeated_pages = 0` |
+    /// | stride prefetcher | `max_stride_pages = 0` |
+    /// | prefetching of clusters | `cluster_pages = 1` |
     /// | write-ahead | `max_write_ahead = 1` |
     /// | update push | `max_pushes = 0` |
     /// | home migration | `migrate_homes = false` |
@@ -84,11 +85,11 @@ settings! {
         /// Maximum window of the sequential prefetcher in pages. `read_ahead` for loads and
         /// `max_write_ahead` for stores also limit the window.
         max_stream_pages: u32 = 1 << 20, PAGES;
-        /// Maximum number of pages that the Markov prefetcher predicts from an earlier sequence.
-        max_markov_pages: u32 = 64, 0..=*PAGES.end();
-        /// Maximum number of pages that the Markov prefetcher predicts from a constant stride.
+        /// Maximum number of pages that are requested when a run of consecutive misses recurs.
+        max_repeated_pages: u32 = 64, 0..=*PAGES.end();
+        /// Maximum number of pages that are predicted from a constant stride.
         max_stride_pages: u32 = 32, 0..=*PAGES.end();
-        /// Number of pages in a cluster of the spatial prefetcher.
+        /// Number of pages in a cluster, an aligned group of sequential pages.
         cluster_pages: u32 = 16, PAGES;
         /// Number of misses in a cluster after which the next miss prefetches the rest of it.
         cluster_miss_threshold: u8 = 2, ..;
@@ -203,7 +204,7 @@ impl Settings {
     pub fn without_heuristics() -> Self {
         Self {
             max_stream_pages: 1,
-            max_markov_pages: 0,
+            max_repeated_pages: 0,
             max_stride_pages: 0,
             cluster_pages: 1,
             max_write_ahead: 1,

@@ -1,16 +1,8 @@
-//! Prefetchers, which predict a station's next page misses from its earlier ones. They only make
+//! Turns the patterns that [`plurix_prefetch::Detector`] finds in a station's page misses into
 //! predictions. The page protocols decide which of the predicted pages to request.
-//!
-//! | prefetcher | access pattern | used by |
-//! |---|---|---|
-//! | [`sequential`] | consecutive pages | all protocols |
-//! | [`markov`] | a repeated sequence, or a constant stride | weak and sequential consistency |
-//! | [`spatial`] | nearby pages in any order | sequential consistency |
 
-mod markov;
 mod sequential;
-mod spatial;
+mod stride;
 
-pub(super) use markov::{MarkovPrefetcher, Miss};
 pub(super) use sequential::SequentialPrefetcher;
-pub(super) use spatial::SpatialPrefetcher;
+pub(super) use stride::{Miss, StridePrefetcher};

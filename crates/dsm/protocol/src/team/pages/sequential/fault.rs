@@ -61,7 +61,7 @@ impl<V: View> Sequential<'_, V> {
         }
         // Request all neighboring pages during a hold window, because this station needs most of
         // the pages that the other stations used, and they do not need them until the window ends.
-        let is_dense = ahead > 1 && self.pages.spatial.record_miss(page, &self.context.settings);
+        let is_dense = ahead > 1 && self.record_miss(page);
         if self.context.hold_window.is_for_locks() || is_dense && access == Access::Read {
             self.request_neighbors(page, access, |_| true);
         } else if is_dense || self.context.hold_window.is_active {
@@ -82,6 +82,15 @@ impl<V: View> Sequential<'_, V> {
                 self.prefetch(next.into());
             }
         }
+    }
+
+    /// Records a miss, and returns whether its cluster has had enough misses to request the rest.
+    fn record_miss(&mut self, page: PageNumber) -> bool {
+        let (detector, settings) = (&mut self.pages.recent_misses, &self.context.settings);
+        detector.record_miss(page.0.into());
+        let first = i64::from(page.0 - page.0 % settings.cluster_pages);
+        let cluster = first..first + i64::from(settings.cluster_pages);
+        detector.misses_within(cluster) > usize::from(settings.cluster_miss_threshold)
     }
 
     /// Requests the missing pages around `page` that pass `filter`.

@@ -28,6 +28,7 @@ mod serve;
 mod state;
 mod update_push;
 
+use plurix_prefetch::Detector;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Grant, GrantContent, Pages, SequentialMessage, ToPeer};
 use plurix_wire::mutant::{self, Mutant};
@@ -36,7 +37,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::super::{Context, Error, NoDebug, ensure};
 use super::copyset::Copysets;
-use super::prefetch::{MarkovPrefetcher, SequentialPrefetcher, SpatialPrefetcher};
+use super::prefetch::{SequentialPrefetcher, StridePrefetcher};
 use super::regions::Regions;
 use super::{Access, Bound, Consistency, PageProtocol, ProtocolState, Region, Sharing, View};
 use crate::page_set::PageSet;
@@ -58,13 +59,13 @@ pub(super) struct SequentialPages {
     /// Copysets of the pages that this station owns.
     copysets: Copysets,
     /// Predicts non-sequential read faults.
-    read_predictor: NoDebug<MarkovPrefetcher>,
+    read_predictor: NoDebug<StridePrefetcher>,
     /// Predicts write faults that have to wait for other stations.
-    write_predictor: NoDebug<MarkovPrefetcher>,
+    write_predictor: NoDebug<StridePrefetcher>,
     /// Detects reads that are followed by a write.
     migratory: NoDebug<MigratoryDetector>,
-    /// Detects unordered misses that are close together.
-    spatial: NoDebug<SpatialPrefetcher>,
+    /// The latest misses since the last barrier.
+    recent_misses: NoDebug<Detector>,
     /// Predicts the copies that other stations need after a barrier.
     pushes: PushPredictor,
     /// Pages whose ownership moved to another station since the last barrier. Faults on many of
@@ -274,10 +275,8 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
     }
 
     fn quiesce(&mut self) -> bool {
-        self.pages.read_predictor.end_sequence();
-        self.pages.write_predictor.end_sequence();
         self.pages.migratory = NoDebug::default();
-        self.pages.spatial.reset();
+        self.pages.recent_misses = NoDebug::default();
         self.pages.lost_pages.clear();
         self.context.hold_window.reset_contention();
         self.retry_deferred();

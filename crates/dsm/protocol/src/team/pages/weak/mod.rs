@@ -42,7 +42,7 @@ use plurix_wire::{PageNumber, Rank};
 
 use super::super::{Context, Error, NoDebug};
 use super::copyset::Copysets;
-use super::prefetch::{MarkovPrefetcher, SequentialPrefetcher};
+use super::prefetch::{SequentialPrefetcher, StridePrefetcher};
 use super::{Access, Bound, Consistency, PageProtocol, ProtocolState, Region, Sharing, View};
 use crate::page_set::PageSet;
 use state::{Entry, State, WeakRegions};
@@ -59,7 +59,7 @@ pub(super) struct WeakPages {
     regions: WeakRegions,
     copysets: Copysets,
     /// Predicts non-sequential misses.
-    predictor: NoDebug<MarkovPrefetcher>,
+    predictor: NoDebug<StridePrefetcher>,
     read_streams: NoDebug<SequentialPrefetcher>,
     write_streams: NoDebug<SequentialPrefetcher>,
     flush: FlushState,
@@ -203,7 +203,6 @@ impl<V: View> PageProtocol for Weak<'_, V> {
 
     fn quiesce(&mut self) -> bool {
         self.pages.prefetch_queue.clear();
-        self.pages.predictor.end_sequence();
         self.pages.in_flight == 0
     }
 
