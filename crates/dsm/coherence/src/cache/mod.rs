@@ -111,6 +111,8 @@ struct Block {
     contended: u64,
     /// The contended pages that were needed only for reading. Their invalidation is delayed.
     lazy: u64,
+    /// Whether a fault has requested pages of the block, for reading and for writing.
+    has_faulted: [bool; 2],
 }
 
 impl Block {
@@ -265,7 +267,7 @@ impl Cache {
         if is_exclusive && block.written & page.mask != 0 {
             access = Access::Write;
         }
-        let mut wanted = self.prefetcher.on_fault(page, access, now);
+        let mut wanted = vec![page];
         if is_exclusive {
             wanted[0].mask |= if access == Access::Write {
                 block.written
@@ -273,18 +275,19 @@ impl Cache {
                 block.seen
             };
         }
-        for next in self.strides.on_fault(fault.address, access).map(Pages::at) {
+        let (address, is_new_block) = (fault.address, block.seen == 0);
+        let sweep = self.prefetcher.on_fault(address, access, is_new_block);
+        let strided = self.strides.on_fault(address, access);
+        for next in sweep.chain(strided).map(Pages::at) {
             match wanted.last_mut().filter(|it| it.block == next.block) {
                 Some(last) => last.mask |= next.mask,
                 None => wanted.push(next),
             }
         }
         // Pages that no node has used yet are cheap to take, and spare many faults at the start.
-        let mut optional = if self.prefetcher.is_busy(page, access) {
-            !block.seen
-        } else {
-            0
-        };
+        self.blocks.entry(page.block).or_default().has_faulted[access as usize] = true;
+        let is_busy = block.has_faulted[access as usize];
+        let mut optional = if is_busy { !block.seen } else { 0 };
         for pages in wanted {
             let block = self.blocks.get(&pages.block).filter(|_| !is_exclusive);
             let allowed =
@@ -329,7 +332,6 @@ impl Cache {
         block.lost |= pages.mask;
         self.losses.push_front((pages, self.thrashing.useful()));
         self.losses.truncate(LOSSES);
-        self.prefetcher.on_loss(pages);
     }
 
     /// Handles a message from the directory. Call [`advance`](Self::advance) afterwards.
