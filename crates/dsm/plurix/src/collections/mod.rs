@@ -12,19 +12,16 @@
 //! [`set`](Transaction::set), [`alloc`](Transaction::alloc) and [`free`](Transaction::free).
 //!
 //! Dropping a handle does not free the collection: call [`destroy`](HeapCell::destroy). The program
-//! must also free any elements that are handles or pointers, except for the values of an
-//! [`OwningMap`].
+//! must also free any elements that are handles or pointers.
 //!
 //! Any station can write anywhere in the heap, so links, lengths and fingerprints are validated
 //! when they are read. An inconsistency is reported as [`ErrorKind::Corrupt`].
 
 mod blocks;
 mod btree;
-mod bytes;
 mod cell;
 mod counter;
 mod hash;
-mod inline_string;
 mod key;
 mod map;
 mod queue;
@@ -33,12 +30,10 @@ mod striped_sum;
 mod vec;
 
 pub use btree::{BTreeHeader, BTreeRange, HeapBTreeMap};
-pub use bytes::{BytesHeader, HeapBytes, HeapString, StringHeader};
 pub use cell::HeapCell;
 pub use counter::{Counter, CounterHeader};
-pub use inline_string::InlineString;
 pub use key::{Key, OrderedKey, PlainKey};
-pub use map::{HeapMap, Iter, Keys, MapHeader, Owned, OwningMap, Values};
+pub use map::{HeapMap, Iter, Keys, MapHeader, Values};
 pub use queue::{HeapQueue, QueueHeader, QueueIter};
 pub use str::HeapStr;
 pub use vec::{HeapVec, Iter as VecIter, VecHeader};

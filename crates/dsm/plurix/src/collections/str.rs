@@ -12,8 +12,8 @@ use crate::transaction::Transaction;
 /// Name of this structure in corruption errors.
 const LABEL: &str = "string";
 
-/// An immutable string in the heap, for use as a map key. It occupies 24 bytes in addition to its
-/// contents.
+/// An immutable string in the heap, for use as a value or a map key. It occupies 24 bytes in
+/// addition to its contents.
 ///
 /// Maps look up these keys by `&str`, without allocating. A map allocates the string when the key
 /// is inserted and frees it when the key is removed.

@@ -1,7 +1,7 @@
 //! Corrupted headers, directories, nodes and segments must produce a typed error, never a panic or
 //! an infinite loop.
 
-use plurix::collections::{HeapBTreeMap, HeapBytes, HeapMap, HeapQueue, HeapVec};
+use plurix::collections::{HeapBTreeMap, HeapMap, HeapQueue, HeapVec};
 use plurix::{ErrorKind, Ptr, Result, Station, Transaction};
 use proptest::prelude::*;
 
@@ -18,7 +18,6 @@ struct Fixture {
     tree: HeapBTreeMap<u64, u64>,
     queue: HeapQueue<u64>,
     map: HeapMap<u32, u64>,
-    bytes: HeapBytes,
 }
 
 fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
@@ -27,7 +26,6 @@ fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
         tree: HeapBTreeMap::create(tx)?,
         queue: HeapQueue::create(tx)?,
         map: HeapMap::from_entries(tx, (0..KEYS).map(|key| (key, key.into())))?,
-        bytes: HeapBytes::new(tx, b"some bytes")?,
     };
     fixture.vec.extend(tx, 0..200)?;
     let entries = (0..3000).map(|key| (key * 2, key));
@@ -40,7 +38,7 @@ fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
 type Operation = fn(&mut Transaction<'_>, Fixture) -> Result<()>;
 
 /// Operations on the collections. Each must terminate regardless of the heap's contents.
-const OPERATIONS: [Operation; 20] = [
+const OPERATIONS: [Operation; 16] = [
     |tx, fixture| fixture.vec.push(tx, 1).map(drop),
     |tx, fixture| fixture.vec.swap_remove(tx, 17).map(drop),
     |tx, fixture| fixture.vec.to_vec(tx).map(drop),
@@ -81,13 +79,6 @@ const OPERATIONS: [Operation; 20] = [
     |tx, fixture| fixture.map.iter(tx)?.try_for_each(|entry| entry.map(drop)),
     |tx, fixture| fixture.map.retain(tx, |_, key, _| Ok(key % 16 != 0)),
     |tx, fixture| fixture.map.destroy(tx),
-    |tx, fixture| fixture.bytes.as_bytes(tx).map(drop),
-    |tx, fixture| {
-        fixture.bytes.as_bytes_mut(tx)?.fill(1);
-        fixture.bytes.truncate(tx, 5)
-    },
-    |tx, fixture| fixture.bytes.push(tx, b"more than there is room for"),
-    |tx, fixture| fixture.bytes.destroy(tx),
 ];
 
 fn run_operations(station: &mut Station, fixture: Fixture) -> Vec<ErrorKind> {
@@ -107,7 +98,7 @@ fn is_success(kind: &ErrorKind) -> bool {
 }
 
 /// Returns the heap offsets of the headers, a queue segment, a node of each level, and leaves.
-fn structure_offsets(tx: &Transaction<'_>, fixture: Fixture) -> Result<[u64; 12]> {
+fn structure_offsets(tx: &Transaction<'_>, fixture: Fixture) -> Result<[u64; 11]> {
     let word = |at: u64| tx.get(Ptr::<u64>::at(at)).copied();
     let queue = fixture.queue.as_ptr().offset();
     let tree = fixture.tree.as_ptr().offset();
@@ -117,7 +108,6 @@ fn structure_offsets(tx: &Transaction<'_>, fixture: Fixture) -> Result<[u64; 12]
     let slots = word(map + 8)? & !63;
     Ok([
         fixture.vec.as_ptr().offset(),
-        fixture.bytes.as_ptr().offset(),
         queue,
         word(queue + 8)?,
         tree,
@@ -193,7 +183,7 @@ proptest! {
 
     #[test]
     fn corruption_causes_no_panic_or_hang(
-        corruptions in prop::collection::vec((0usize..12, 0u64..256, any::<u32>(), 0u32..6), 1..8)
+        corruptions in prop::collection::vec((0usize..11, 0u64..256, any::<u32>(), 0u32..6), 1..8)
     ) {
         let ([station], _) = &mut stations();
         let fixture = run(station, create_fixture);

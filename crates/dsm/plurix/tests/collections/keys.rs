@@ -2,11 +2,9 @@
 
 use std::cmp::Ordering;
 
-use plurix::ErrorKind;
-use plurix::collections::{HeapMap, HeapStr, InlineString, Key, OrderedKey, PlainKey};
+use plurix::collections::{HeapMap, HeapStr, Key, OrderedKey, PlainKey};
 
 use super::in_new_heap;
-use crate::common::assert_error;
 
 #[plurix::plain]
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -61,21 +59,18 @@ fn each_kind_of_key_finds_its_value() {
     in_new_heap(|tx| {
         let positions = HeapMap::<Position, u64>::create(tx)?;
         let words = HeapMap::<HeapStr, u64>::create(tx)?;
-        let names = HeapMap::<InlineString<8>, u64>::create(tx)?;
         let wide = HeapMap::<[u8; 33], u64>::create(tx)?;
         for i in 0..200u64 {
             let (row, column) = (i as u32 / 10, i as u32 % 10);
             positions.insert(tx, Position { row, column }, i)?;
             words.insert(tx, &"word ".repeat(i as usize % 7).clone(), i)?;
             words.insert(tx, &format!("the word {i}"), i)?;
-            names.insert(tx, &format!("n{i}"), i)?;
             wide.insert(tx, [i as u8; 33], i)?;
         }
         for i in 0..200u64 {
             let (row, column) = (i as u32 / 10, i as u32 % 10);
             assert_eq!(positions.get(tx, Position { row, column })?, Some(&i));
             assert_eq!(words.get(tx, &format!("the word {i}"))?, Some(&i));
-            assert_eq!(names.get(tx, &format!("n{i}"))?, Some(&i));
             assert_eq!(wide.get(tx, [i as u8; 33])?, Some(&i));
         }
         assert_eq!((words.len(tx)?, words.get(tx, "word")?), (207, None));
@@ -84,11 +79,8 @@ fn each_kind_of_key_finds_its_value() {
         }
         assert_eq!(words.remove(tx, "the word 7")?, Some(7));
         assert_eq!(words.remove(tx, "the word 7")?, None);
-        let too_long = names.insert(tx, "nine byte", 0);
-        assert_error!(too_long, ErrorKind::StringTooLong { .. });
         positions.destroy(tx)?;
         words.destroy(tx)?;
-        names.destroy(tx)?;
         wide.destroy(tx)
     });
 }
@@ -101,11 +93,9 @@ fn strings_are_ordered_by_their_bytes() {
     in_new_heap(|tx| {
         for (first, text) in texts.iter().enumerate() {
             let stored = HeapStr::new(tx, text)?;
-            let inline = InlineString::<8>::new(text)?;
             for (second, other) in texts.iter().enumerate() {
                 let expected: Ordering = first.cmp(&second);
                 assert_eq!(stored.compare(tx, other)?, expected, "{text:?} {other:?}");
-                assert_eq!(inline.compare(tx, other)?, expected);
                 assert_eq!(stored.matches(tx, other)?, first == second);
             }
             stored.destroy(tx)?;

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod btree;
-mod bytes;
+mod cell;
 #[path = "../common/mod.rs"]
 mod common;
 mod conflicts;

@@ -1,15 +1,14 @@
 //! Tests of maps that own memory. A heap-allocated key must be freed exactly once, whether it is
-//! stored in a B-tree leaf, an inner node or both. `OwningMap` must free the collections that it
-//! holds as values.
+//! stored in a B-tree leaf, an inner node or both.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use plurix::collections::{HeapBTreeMap, HeapMap, HeapStr, HeapString, Key, OrderedKey, OwningMap};
+use plurix::collections::{HeapBTreeMap, Key, OrderedKey};
 use plurix::{Ptr, Result, Transaction};
 use proptest::prelude::*;
 
-use super::{compare_with_model, in_new_heap, is_layout_mismatch, programs};
+use super::{compare_with_model, programs};
 
 /// A key that owns a separate allocation.
 #[plurix::plain]
@@ -82,42 +81,4 @@ proptest! {
             Ok(())
         });
     }
-}
-
-#[test]
-fn an_owning_map_frees_its_values() {
-    in_new_heap(|tx| {
-        let shelves = OwningMap::<u32, OwningMap<HeapStr, HeapString>>::create(tx)?;
-        for shelf in 0..20 {
-            for book in ["the first", "the second", "the third"] {
-                let books = shelves.get_or_create(tx, shelf)?;
-                books.get_or_create(tx, book)?.set(tx, &book.repeat(50))?;
-                books.get_or_create(tx, book)?.push_str(tx, "!")?;
-            }
-        }
-        let seventh = shelves.get(tx, 7)?.unwrap();
-        let second = seventh.get(tx, "the second")?.unwrap();
-        assert_eq!(second.len(tx)?, 501);
-        assert!(seventh.remove(tx, "the second")? && !seventh.remove(tx, "the second")?);
-        assert!(is_layout_mismatch(&second.len(tx).unwrap_err()));
-        let mut left = 0;
-        for books in shelves.iter(tx)? {
-            left += books?.1.len(tx)?;
-        }
-        assert_eq!((left, shelves.len(tx)?), (59, 20));
-        shelves.get(tx, 3)?.unwrap().clear(tx)?;
-        assert!(shelves.get_or_create(tx, 3)?.is_empty(tx)?);
-        shelves.destroy(tx)
-    });
-}
-
-#[test]
-fn owning_map_cannot_be_opened_as_a_plain_map() {
-    in_new_heap(|tx| {
-        let map = tx.named::<OwningMap<u32, HeapString>>("notes")?;
-        let other = tx.named::<HeapMap<u32, HeapString>>("notes");
-        assert!(is_layout_mismatch(&other.unwrap_err()));
-        tx.remove_root("notes")?;
-        map.destroy(tx)
-    });
 }

@@ -19,11 +19,9 @@ mod directory;
 mod grow;
 mod iter;
 mod leaf;
-mod owning;
 mod shrink;
 
 pub use iter::{Iter, Keys, Values};
-pub use owning::{Owned, OwningMap};
 
 use super::key::Key;
 use super::striped_sum::{self, Stripes};

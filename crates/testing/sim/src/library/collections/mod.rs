@@ -280,12 +280,7 @@ impl Program for Collections {
     }
 
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
-        let rest = [
-            Unordered::ReadMap,
-            Unordered::Count,
-            Unordered::ReadText,
-            Unordered::Lengths,
-        ];
+        let rest = [Unordered::ReadMap, Unordered::Count, Unordered::Length];
         let mut all = vec![Operation::ReadAll, Operation::Lengths, Operation::Tokens];
         all.extend(rest.map(Operation::Unordered));
         run(station, env, &all, &TxOptions::default())?;

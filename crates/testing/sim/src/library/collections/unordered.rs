@@ -1,11 +1,11 @@
-//! Operations on the shared hash map, counter, string and byte buffer.
+//! Operations on the shared hash map and counter.
 
-use plurix::collections::{Counter, HeapBytes, HeapMap, HeapString};
+use plurix::collections::{Counter, HeapMap};
 use plurix::{Result, Transaction};
 
 use super::{KEYS, WideValue, first_word};
 use crate::oracle::collections::OpResult;
-use crate::oracle::collections::unordered::{LENGTH_MAX, Unordered, digest_of, text_of};
+use crate::oracle::collections::unordered::Unordered;
 use crate::random::Random;
 
 type Map = HeapMap<u64, WideValue>;
@@ -13,7 +13,7 @@ type Map = HeapMap<u64, WideValue>;
 pub(super) fn random_operation(random: &mut Random, value: u64) -> Unordered {
     let key = random.below(KEYS);
     let count = random.log_uniform(1..60);
-    match random.below(30) {
+    match random.below(24) {
         0..5 => Unordered::Insert(key, value),
         5..7 => Unordered::InsertRange(key, count),
         7 => Unordered::GetOrInsert(key, value),
@@ -27,12 +27,7 @@ pub(super) fn random_operation(random: &mut Random, value: u64) -> Unordered {
         17..22 => Unordered::Add(count.cast_signed() - 20),
         22 => Unordered::Count,
         23 if random.chance(10) => Unordered::Reset,
-        23 => Unordered::Write(value),
-        24..26 => Unordered::Append(key, count),
-        26 => Unordered::Truncate(key),
-        27 => Unordered::Fill(key as u8, count),
-        28 => Unordered::ReadText,
-        _ => Unordered::Lengths,
+        _ => Unordered::Length,
     }
 }
 
@@ -41,35 +36,7 @@ pub(super) fn apply(tx: &mut Transaction<'_>, operation: Unordered) -> Result<Op
         Unordered::Add(change) => counter(tx)?.add(tx, change)?,
         Unordered::Count => return Ok(vec![counter(tx)?.get(tx)?.cast_unsigned()]),
         Unordered::Reset => counter(tx)?.reset(tx)?,
-        Unordered::Write(number) => text(tx)?.set(tx, &text_of(number))?,
-        Unordered::Append(number, times) => {
-            let (text, more) = (text(tx)?, text_of(number).repeat(times as usize));
-            if text.len(tx)? + more.len() <= LENGTH_MAX {
-                text.push_str(tx, &more)?;
-            }
-        }
-        Unordered::Truncate(length) => {
-            let bytes = bytes(tx)?;
-            if bytes.len(tx)? > length as usize {
-                bytes.truncate(tx, length as usize)?;
-            }
-        }
-        Unordered::Fill(byte, times) => {
-            let bytes = bytes(tx)?;
-            if bytes.len(tx)? + times as usize <= LENGTH_MAX {
-                bytes.push(tx, &vec![byte; times as usize])?;
-            }
-        }
-        Unordered::ReadText => {
-            let (text, bytes) = (text(tx)?, bytes(tx)?);
-            let text = digest_of(text.as_str(tx)?.as_bytes());
-            return Ok([text, digest_of(bytes.as_bytes(tx)?)].concat());
-        }
-        Unordered::Lengths => {
-            let (map, text, bytes) = (map(tx)?, text(tx)?, bytes(tx)?);
-            let lengths = [map.len(tx)?, text.len(tx)?, bytes.len(tx)?];
-            return Ok(lengths.map(|length| length as u64).to_vec());
-        }
+        Unordered::Length => return Ok(vec![map(tx)?.len(tx)? as u64]),
         map_operation => return apply_to_map(tx, map_operation),
     }
     Ok(Vec::new())
@@ -121,12 +88,4 @@ fn map(tx: &mut Transaction<'_>) -> Result<Map> {
 
 fn counter(tx: &mut Transaction<'_>) -> Result<Counter> {
     tx.named("count")
-}
-
-fn text(tx: &mut Transaction<'_>) -> Result<HeapString> {
-    tx.named("text")
-}
-
-fn bytes(tx: &mut Transaction<'_>) -> Result<HeapBytes> {
-    tx.named("bytes")
 }

@@ -79,7 +79,7 @@ pub(crate) enum Operation {
     Tokens,
     /// Returns all elements of the first group.
     ReadAll,
-    /// An operation on the hash map, counter, string or byte buffer.
+    /// An operation on the hash map or counter.
     Unordered(Unordered),
 }
 

@@ -1,13 +1,10 @@
-//! Reference model of the heap's hash map, counter, string and byte buffer.
+//! Reference model of the heap's hash map and counter.
 
 use std::collections::BTreeMap;
 
 use super::OpResult;
 
-/// Maximum length of the string and the byte buffer, in bytes.
-pub(crate) const LENGTH_MAX: usize = 3000;
-
-/// An operation on the hash map, counter, string or byte buffer.
+/// An operation on the hash map or counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unordered {
     Insert(u64, u64),
@@ -28,17 +25,7 @@ pub(crate) enum Unordered {
     Add(i64),
     Count,
     Reset,
-    /// Replaces the string with the text of a number.
-    Write(u64),
-    /// Appends the text of a number repeatedly, if it fits: `(number, times)`.
-    Append(u64, u64),
-    /// Truncates the byte buffer to this length.
-    Truncate(u64),
-    /// Appends a byte repeatedly, if it fits: `(byte, times)`.
-    Fill(u8, u64),
-    /// Returns the digests of the string and the byte buffer.
-    ReadText,
-    Lengths,
+    Length,
 }
 
 /// The reference model, built from standard library types.
@@ -46,21 +33,6 @@ pub(crate) enum Unordered {
 pub(super) struct Model {
     map: BTreeMap<u64, u64>,
     count: i64,
-    text: String,
-    bytes: Vec<u8>,
-}
-
-/// Returns the text that represents `number`. It includes multi-byte characters.
-pub(crate) fn text_of(number: u64) -> String {
-    format!("«{number}» ")
-}
-
-/// Returns the length and the FNV-1a hash (Fowler, Noll and Vo, 1991) of `bytes`.
-pub(crate) fn digest_of(bytes: &[u8]) -> [u64; 2] {
-    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    [bytes.len() as u64, hash]
 }
 
 impl Model {
@@ -69,27 +41,7 @@ impl Model {
             Unordered::Add(change) => self.count += change,
             Unordered::Count => return vec![self.count.cast_unsigned()],
             Unordered::Reset => self.count = 0,
-            Unordered::Write(number) => self.text = text_of(number),
-            Unordered::Append(number, times) => {
-                let more = text_of(number).repeat(times as usize);
-                if self.text.len() + more.len() <= LENGTH_MAX {
-                    self.text.push_str(&more);
-                }
-            }
-            Unordered::Truncate(length) => self.bytes.truncate(length as usize),
-            Unordered::Fill(byte, times) => {
-                let length = self.bytes.len() + times as usize;
-                if length <= LENGTH_MAX {
-                    self.bytes.resize(length, byte);
-                }
-            }
-            Unordered::ReadText => {
-                return [digest_of(self.text.as_bytes()), digest_of(&self.bytes)].concat();
-            }
-            Unordered::Lengths => {
-                let lengths = [self.map.len(), self.text.len(), self.bytes.len()];
-                return lengths.map(|length| length as u64).to_vec();
-            }
+            Unordered::Length => return vec![self.map.len() as u64],
             Unordered::InsertRange(from, count) => {
                 self.map.extend((from..from + count).map(|key| (key, key)));
             }
