@@ -1,5 +1,5 @@
-//! Tests of `plurix checkpoint` and `--restore` with real page servers: taking, inspecting,
-//! restoring and pruning checkpoints, and the error messages.
+//! Tests of `plurix checkpoint` and `--restore` with real page servers: taking, inspecting and
+//! restoring checkpoints, and the error messages.
 
 use plurix::{ErrorKind, Ptr, Station};
 use rustix::process::Signal;
@@ -236,21 +236,6 @@ fn corrupt_checkpoint_is_reported_and_not_used() {
 }
 
 #[test]
-fn prune_requires_unused_directory() {
-    let mut heap = Heap::with_three_checkpoints();
-    let prune = format!("checkpoint prune --keep 2 --dir {}", heap.dir());
-    let station = heap.start("");
-    let pid = heap.server.as_ref().unwrap().0.pid().as_raw_nonzero();
-    fails(&prune, 1, &["in use", &pid.to_string()]);
-    drop(station);
-    heap.kill();
-    let pruned = json(&format!("{prune} --json"));
-    assert_eq!(ids(&pruned["removed"]), vec![1]);
-    assert_eq!(ids(&pruned["remaining"]), vec![2, 3]);
-    assert_eq!(increment(&mut heap.start("")), 5);
-}
-
-#[test]
 fn usage_errors_suggest_a_fix() {
     let heap = Heap::with_three_checkpoints();
     let dir = heap.dir();
@@ -262,7 +247,7 @@ fn usage_errors_suggest_a_fix() {
     ] {
         fails(&line, 1, &["checkpoint 9", "1, 2, 3"]);
     }
-    for subcommand in ["list", "show", "prune --keep 2"] {
+    for subcommand in ["list", "show"] {
         let refused = output(&format!("checkpoint {subcommand} --dir {missing}"));
         assert_fails(&refused, 1, &[&missing, "not a page server data directory"]);
     }
@@ -276,7 +261,7 @@ fn usage_errors_suggest_a_fix() {
     drop(server);
     let gone = output(&format!("checkpoint now --join unix:{missing}.socket"));
     assert_fails(&gone, 1, &["nowhere.socket"]);
-    for line in ["show 0", "prune --keep 1", "now"] {
+    for line in ["show 0", "now"] {
         let wrong = output(&format!("checkpoint {line} --dir {dir}"));
         assert_eq!(wrong.status.code(), Some(2), "{line}");
     }

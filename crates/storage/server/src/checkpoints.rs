@@ -1,6 +1,6 @@
-//! Inspection and pruning of the checkpoints in a page server's directory.
+//! Inspection of the checkpoints in a page server's directory.
 //!
-//! Inspection works while the page server is running. Pruning requires it to be stopped.
+//! Inspection works while the page server is running.
 //!
 //! ```no_run
 //! # use plurix_server as plurix;
@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use plurix_store::RealDisk;
 pub use plurix_store::{
     CheckpointFileError, CheckpointFileInfo, FileRange, FileState, FileVerification, Imported,
-    InspectError, Inspector, LEASE_PREFIX, LOCK_FILE, Progress, Pruned, ShardSource,
+    InspectError, Inspector, LEASE_PREFIX, LOCK_FILE, Progress, ShardSource,
 };
 use plurix_wire::ClusterId;
 
@@ -28,15 +28,6 @@ pub use crate::shards::{RemoteShards, ShardReader};
 /// Opens the checkpoints in `dir` for inspection. A page server may be running there.
 pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, InspectError> {
     Inspector::open(&RealDisk::new(dir))
-}
-
-/// Removes all but the latest `keep` checkpoints in `dir`. At least two are always retained.
-///
-/// # Errors
-/// Returns an [`InspectError`], for example if a page server is running in `dir`. No checkpoint is
-/// changed in that case.
-pub fn prune(dir: impl Into<PathBuf>, keep: usize) -> Result<Pruned, InspectError> {
-    plurix_store::prune(&mut RealDisk::new(dir), keep)
 }
 
 /// Generates the id of a new cluster.

@@ -405,7 +405,7 @@ pub enum RestoreError {
     Identity(FileError),
 }
 
-/// Failure to inspect or prune the checkpoints of a store.
+/// Failure to inspect the checkpoints of a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InspectError {

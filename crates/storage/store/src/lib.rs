@@ -45,9 +45,7 @@ mod sync_frontier;
 mod transfer;
 mod wal;
 
-pub use checkpoint::{
-    CheckpointRequest, CollectedPage, Pruned, RecoveryBase, Skipped, StoredPages, prune,
-};
+pub use checkpoint::{CheckpointRequest, CollectedPage, RecoveryBase, Skipped, StoredPages};
 pub use checkpoint_file::CHECKPOINT_FILE_VERSION;
 pub use directory::{LEASE_PREFIX, LOCK_FILE, TIMELINE_FILE};
 pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};

@@ -244,12 +244,10 @@ impl Manifest {
     }
 
     /// Drops all but the latest `count` checkpoints, and the files that only the dropped ones use.
-    /// Returns the dropped checkpoints.
-    pub(crate) fn retain_newest(&mut self, count: usize) -> Vec<Checkpoint> {
+    pub(crate) fn retain_newest(&mut self, count: usize) {
         let surplus = self.checkpoints.len().saturating_sub(count);
-        let dropped = self.checkpoints.drain(..surplus).collect();
+        self.checkpoints.drain(..surplus);
         self.drop_unused_files();
-        dropped
     }
 
     /// Drops the records of files that no checkpoint uses.

@@ -1,4 +1,4 @@
-//! Tests of checkpoint inspection, transfer and pruning. An import reproduces the checkpoint's heap
+//! Tests of checkpoint inspection and transfer. An import reproduces the checkpoint's heap
 //! byte for byte, and a corrupt file is rejected entirely.
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -8,7 +8,7 @@ use plurix_store::FileState::{Damaged, Intact, Removed};
 use plurix_store::simulated::Machine;
 use plurix_store::{
     Checkpoint, CheckpointDescriptor, Disk, FileState, ImportError, Imported, InspectError,
-    Inspector, OpenError, Origin, RealDisk, import_files, prune,
+    Inspector, Origin, RealDisk, import_files,
 };
 use plurix_wire::Durability::Memory;
 use plurix_wire::{CheckpointId, ClusterId, Generation};
@@ -225,25 +225,4 @@ fn verify_distinguishes_damaged_from_removed_files() {
     assert!(!states().iter().any(|state| matches!(state, Damaged(_))));
     let snapshot = inspector.into_snapshot().map(drop);
     assert_matches!(snapshot, Err(InspectError::Removed { .. }));
-}
-
-#[test]
-fn prune_retains_newest_checkpoints_and_heap() {
-    let (machine, taken) = machine(4);
-    let store = open_store(&machine, Memory, 1);
-    let rejected = prune(&mut machine.disk(), 2).unwrap_err();
-    assert_matches!(rejected, InspectError::Open(OpenError::Locked { .. }));
-    drop(store);
-    let pruned = prune(&mut machine.disk(), 2).unwrap();
-    let ids = |all: &[Checkpoint]| all.iter().map(|one| one.id.0).collect::<Vec<_>>();
-    assert_eq!(ids(&pruned.removed), [1, 2]);
-    assert_eq!(ids(&pruned.remaining), [3, 4]);
-    let restored = reopen(&machine, Memory, 1).unwrap();
-    assert!(restored.heap == taken[3].1);
-    drop(restored);
-    // A second prune has nothing to remove.
-    let second_run = prune(&mut machine.disk(), 2).unwrap();
-    assert_eq!((second_run.removed.len(), second_run.freed_bytes), (0, 0));
-    let none = prune(&mut Machine::new().disk(), 2).unwrap_err();
-    assert!(matches!(none, InspectError::NoStore { .. }), "{none}");
 }

@@ -64,7 +64,7 @@ pub(crate) enum Command {
     Inspect(inspect::Command),
     /// List pending, running and failed tasks.
     Tasks(tasks::Options),
-    /// Take, inspect and remove checkpoints of a heap.
+    /// Take and inspect checkpoints of a heap.
     Checkpoint(checkpoint::Options),
     /// Restore a page server's data directory from a backup.
     Restore(restore::Options),
@@ -270,7 +270,6 @@ mod tests {
             "plurix checkpoint",
             "plurix checkpoint list",
             "plurix checkpoint show --dir heap 0",
-            "plurix checkpoint prune --dir heap --keep 1",
             "plurix page-server --dir heap --restore never",
             "plurix status --join 127.0.0.1:7700 --log fly",
         ] {

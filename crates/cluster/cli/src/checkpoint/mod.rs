@@ -1,15 +1,12 @@
-//! `plurix checkpoint`: takes checkpoints, and inspects and removes those in a data directory.
+//! `plurix checkpoint`: takes checkpoints, and inspects those in a data directory.
 //!
 //! ```text
 //!            now ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify
-//!                                                  ▲
-//!                                                  └─prune, if no page server runs there
 //! ```
 
 pub(crate) mod calendar;
 mod listing;
 mod progress;
-mod prune;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -51,8 +48,6 @@ enum Action {
     Show(ShowOptions),
     /// Read checkpoints and their shards completely, and verify their checksums.
     Verify(VerifyOptions),
-    /// Remove old checkpoints from the directory of a stopped page server.
-    Prune(prune::PruneOptions),
 }
 
 const NOW_EXAMPLES: &str = "\
@@ -123,7 +118,6 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         Action::List(args) => listing::list(args),
         Action::Show(options) => listing::show(options),
         Action::Verify(options) => listing::verify(options),
-        Action::Prune(options) => prune::prune(options),
     }
 }
 

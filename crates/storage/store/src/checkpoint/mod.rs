@@ -16,7 +16,6 @@
 mod compaction;
 mod from_wal;
 mod jobs;
-mod prune;
 mod restore;
 mod rollback;
 
@@ -37,7 +36,6 @@ use crate::error::{CheckpointError, FileError, UnreadablePage};
 use crate::manifest::{Checkpoint, LogPosition, Manifest};
 use crate::options::Options;
 use jobs::CompletedFile;
-pub use prune::{Pruned, prune};
 pub use restore::{RecoveryBase, Skipped};
 pub(crate) use restore::{load, open};
 pub(crate) use rollback::create_segment;
