@@ -56,7 +56,6 @@ mod world;
 
 pub use plurix_wire::mutant::Mutant;
 use plurix_wire::mutant::{self, Subsystem};
-use serde::Serialize;
 
 pub use mask::{Mask, NumberSet, ParseNumberSetError};
 pub use oracle::Violation;
@@ -113,7 +112,7 @@ pub struct Options {
 }
 
 /// The result of running one seed.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone)]
 pub struct Report {
     /// The seed of the run.
     pub seed: u64,
@@ -134,7 +133,7 @@ pub struct Report {
 }
 
 /// The reason why a run failed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{oracle}: {message}")]
 pub struct Failure {
     /// Name of the oracle that detected the failure, or `panic` if the code under test panicked.

@@ -7,10 +7,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use serde::Serialize;
-
 /// Selects the parts of a run to omit. The default omits nothing.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mask {
     /// Zero-based indices of the stations that take part. The others never start.
     pub stations: Option<NumberSet>,
@@ -53,8 +51,7 @@ impl fmt::Display for Mask {
 }
 
 /// A set of numbers, written as `0,2,5-9`, or as `none`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-#[serde(transparent)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NumberSet(pub BTreeSet<u64>);
 
 impl FromIterator<u64> for NumberSet {

@@ -9,9 +9,8 @@ use std::process::ExitCode;
 use clap::value_parser;
 use plurix_sim::{Mutant, Options, Target, run};
 use plurix_wire::mutant;
-use serde::Serialize;
 
-use crate::command::{many_seeds, pool};
+use crate::command::{pool, seeds};
 
 const MUTANTS_UNAVAILABLE: &str =
     "mutants require debug assertions; use `cargo xtask mutants`, or build without --release";
@@ -28,13 +27,10 @@ pub(crate) struct MutationArgs {
     /// Stop testing a mutant at the first seed that detects it.
     #[arg(long)]
     first: bool,
-    /// Print one JSON object per mutant.
-    #[arg(long)]
-    json: bool,
 }
 
 /// Detection results for one mutant.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default)]
 struct Detection {
     mutant: &'static str,
     seeds: u64,
@@ -61,24 +57,17 @@ pub(crate) fn mutation_test(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(mutant::AVAILABLE, MUTANTS_UNAVAILABLE);
     // Mutants are expected to trigger assertions, whose panic messages would bury the table.
     plurix_sim::install_quiet_panic_hook();
-    if !args.json {
-        println!("mutant                found in first seed  found by");
-    }
+    println!("mutant                found in first seed  found by");
     let is_wanted = |mutant: &Mutant| args.only.is_none_or(|only| only == *mutant);
     let wanted: Vec<_> = Mutant::ALL.iter().copied().filter(is_wanted).collect();
     let mut missed = 0;
     let find = |index| Detection::measure(wanted[index as usize], args);
-    let print = |detection: Option<Detection>| {
-        if let Some(detection) = detection {
-            match args.json {
-                true => println!("{}", serde_json::json!(detection)),
-                false => println!("{detection}"),
-            }
-            missed += usize::from(detection.found == 0);
-        }
+    let print = |detection: Detection| {
+        println!("{detection}");
+        missed += usize::from(detection.found == 0);
         ControlFlow::Continue(())
     };
-    pool::run(0..wanted.len() as u64, many_seeds::cores(), find, print);
+    pool::run(0..wanted.len() as u64, seeds::cores(), find, print);
     if missed > 0 {
         eprintln!("{missed} mutant(s) survived every seed: the oracles have a gap");
         return Ok(ExitCode::FAILURE);

@@ -235,7 +235,6 @@ impl World {
                 // Like the real page server, close the connection on an undecodable frame without
                 // passing the frame to the leader.
                 self.note(format_args!("invalid frame on {connection:?}: {error}"));
-                self.stats.rogue_requests_rejected += 1;
                 self.close(connection, Side::Server, false);
                 return Ok(());
             }
@@ -268,7 +267,6 @@ impl World {
         let own = self.rogue_clients.clients.get(&connection);
         let reply = own.and_then(|client| client.last_reply);
         let own = own.and_then(|client| client.id);
-        self.stats.rogue_requests_rejected += u64::from(matches!(reply, Some(Reply::Violation(_))));
         rogue_clients::check_reply(expected, reply.unwrap_or(Reply::Nothing))?;
         rogue_clients::check_others_unaffected(&before, &after, [own, replaced])
     }

@@ -14,11 +14,9 @@ use crate::{Options, Report, run};
 
 /// Progress of the search for a smaller run.
 #[derive(Debug, Clone, Copy)]
-pub struct Progress<'a> {
+pub struct Progress {
     /// Number of runs so far.
     pub runs: u64,
-    /// The smallest run that still fails.
-    pub smallest: &'a Report,
 }
 
 /// Searches for the smallest run that has the same seed and the same failure as `failed`.
@@ -30,7 +28,7 @@ pub struct Progress<'a> {
 pub fn shrink(
     failed: Report,
     options: &Options,
-    should_continue: &mut dyn FnMut(&Progress<'_>) -> bool,
+    should_continue: &mut dyn FnMut(&Progress) -> bool,
 ) -> Report {
     let seed = failed.seed;
     let mut options = options.clone();
@@ -44,7 +42,7 @@ pub fn shrink(
 fn search(
     failed: Report,
     run: &mut dyn FnMut(Mask) -> Report,
-    should_continue: &mut dyn FnMut(&Progress<'_>) -> bool,
+    should_continue: &mut dyn FnMut(&Progress) -> bool,
 ) -> Report {
     assert!(failed.failure.is_some(), "cannot shrink a run that passed");
     let mut search = Search {
@@ -73,7 +71,7 @@ struct Search<'a> {
     events_max: u64,
     run: &'a mut dyn FnMut(Mask) -> Report,
     runs: u64,
-    should_continue: &'a mut dyn FnMut(&Progress<'_>) -> bool,
+    should_continue: &'a mut dyn FnMut(&Progress) -> bool,
     is_stopped: bool,
 }
 
@@ -81,10 +79,7 @@ impl Search<'_> {
     /// Runs with `mask`. If the same failure occurs within `events_max` events, makes that run the
     /// best so far and returns `true`.
     fn fails(&mut self, mask: Mask) -> bool {
-        let progress = Progress {
-            runs: self.runs,
-            smallest: &self.best,
-        };
+        let progress = Progress { runs: self.runs };
         self.is_stopped |= !(self.should_continue)(&progress);
         if self.is_stopped {
             return false;
@@ -220,7 +215,7 @@ mod tests {
     fn interrupted_search_returns_a_failing_run() {
         for runs_max in 0..60 {
             let failed = fake_run(Mask::default());
-            let mut should_continue = |progress: &Progress<'_>| progress.runs < runs_max;
+            let mut should_continue = |progress: &Progress| progress.runs < runs_max;
             let smallest = search(failed, &mut fake_run, &mut should_continue);
             assert!(fake_run(smallest.mask).failure.is_some());
         }

@@ -163,7 +163,6 @@ impl World {
         let connection = self.kill_library(index);
         let process = self.members[index].process.take();
         let connection = connection.or(process.and_then(|process| process.connection));
-        self.stats.crashes += 1;
         if let Some(connection) = connection {
             let lossy = self.rng.chance(50);
             if self.rng.chance(50) {
@@ -188,7 +187,6 @@ impl World {
             if let Some(connection) = process.connection {
                 self.close(connection, Side::Client, false);
             }
-            self.stats.leaves += 1;
             let ended = EntryKind::Ended(Lane::Station(index));
             self.record(ended, " gracefully");
             self.schedule_restart(index);
@@ -317,7 +315,6 @@ impl World {
                     limit == self.plan.leader.stations_max,
                     "the leader reports an incorrect limit of {limit} stations"
                 );
-                self.stats.cluster_full += 1;
             }
             SessionRejection::StationTaken(_) => {
                 let member = &mut self.members[index];

@@ -4,8 +4,6 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
-use serde::Serialize;
-
 use crate::named_enum::named;
 
 /// Declares a struct of counters, with an `AddAssign` implementation that sums several runs.
@@ -26,7 +24,7 @@ macro_rules! counts {
 
 counts! {
 /// Event and coverage counters of one or more runs.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 RunStats {
     /// Simulation events processed.
     events: u64,
@@ -40,20 +38,14 @@ RunStats {
     read_only: u64,
     /// Transactions rejected because of a conflict.
     conflicts: u64,
-    /// Transactions rejected because the log was full.
-    log_full: u64,
     /// Transactions that programs aborted.
     aborts: u64,
     /// Accesses to a missing page.
     misses: u64,
-    /// Transactions retried because their snapshot was no longer in the version store.
-    too_old: u64,
     /// Transactions aborted because their incarnation ended.
     lost: u64,
     /// Commits whose outcome the station could not determine.
     unknown: u64,
-    /// Commits that programs abandoned before the reply arrived.
-    abandoned: u64,
     /// Deliveries of outbox entries, including duplicates.
     delivered: u64,
     /// Collection operations in committed or read-only transactions that were not rolled back.
@@ -66,18 +58,6 @@ RunStats {
     scripts: BTreeMap<&'static str, u64>,
     /// Exits and crashes of a page server process.
     leader_exits: u64,
-    /// Crashes of stations.
-    crashes: u64,
-    /// Graceful shutdowns of stations.
-    leaves: u64,
-    /// Sessions rejected because the cluster had its maximum number of stations.
-    cluster_full: u64,
-    /// Bit flips on disk that a page server detected.
-    bit_flips_detected: u64,
-    /// Bit flips on disk that had no effect.
-    bit_flips_harmless: u64,
-    /// Messages from rogue clients that the leader rejected.
-    rogue_requests_rejected: u64,
     /// Bytes sent over all connections.
     bytes: u64,
     /// Histories for which the black-box checker found a serial order.
@@ -124,8 +104,7 @@ impl RunStats {
 named! {
 /// An edge case of the protocol that some runs should reach. A case that no seed reaches is
 /// untested, however many seeds pass.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CoveragePoint {
     /// The coverage points of a cluster with one page server.
     CLUSTER {

@@ -119,8 +119,7 @@ impl World {
             plan.collect_history();
         }
         let mut trace = Trace::new(tracing);
-        trace.note(Time(0), format_args!("seed {seed}: {plan}"));
-        trace.note(Time(0), format_args!("{plan:?}"));
+        trace.note(Time(0), format_args!("seed {seed}: {plan:?}"));
         let mut clock_rng = Random::new(seed, RandomStream::Clocks);
         let member = |index| Member::new(seed, index, &plan, random_clock(&plan, &mut clock_rng));
         let members = (0..plan.stations).map(member).collect();

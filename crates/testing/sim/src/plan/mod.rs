@@ -3,7 +3,6 @@
 //!
 //! Source: Groce, Zhang, Eide, Chen, Regehr, "Swarm Testing", ISSTA 2012.
 
-mod display;
 mod fault_mix;
 mod scenario;
 mod silent;

@@ -135,7 +135,6 @@ impl World {
         if let Some(process) = &mut self.members[index].process {
             process.station.abandon_transaction(&mut process.memory);
             process.program.run_state = ProgramState::Idle;
-            self.stats.abandoned += 1;
             self.note_at(Lane::Station(index), "abandons its commit");
         }
         self.stop_member(index)
@@ -299,7 +298,6 @@ impl World {
                     Miss::Pending => return Ok(()),
                     Miss::Installed => process.program.run_state = ProgramState::Running,
                     Miss::SnapshotTooOld => {
-                        self.stats.too_old += 1;
                         self.stats.cover(CoveragePoint::SnapshotTooOld);
                         self.abort_attempt(index, AttemptResult::TooOld);
                     }
@@ -473,7 +471,6 @@ impl World {
                         AttemptResult::Conflict(lines.page)
                     }
                     CommitRejection::LogFull => {
-                        self.stats.log_full += 1;
                         self.stats.cover(CoveragePoint::LogFull);
                         AttemptResult::LogFull
                     }

@@ -281,7 +281,6 @@ impl World {
                     if sequence.0 == client.sequence =>
                 {
                     client.pending = Pending::Nothing;
-                    self.stats.log_full += 1;
                 }
                 (StreamItem::Latest, Pending::Latest(writer, min_value)) => {
                     client.pending = Pending::Page(writer, min_value);

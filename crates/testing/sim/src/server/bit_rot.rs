@@ -59,7 +59,6 @@ impl World {
             };
             self.note(format_args!("bit {bit} of {file} flips: {result}"));
             if harmless {
-                self.stats.bit_flips_harmless += 1;
                 if self.should_persist_flip(file, &healthy) {
                     self.server.machine.flip_bit(file, bit);
                 }
@@ -72,7 +71,6 @@ impl World {
                     return Ok(start_fails);
                 }
             } else if corrupt.is_err() && healthy.is_ok() {
-                self.stats.bit_flips_detected += 1;
                 start_fails = true;
             }
         }
