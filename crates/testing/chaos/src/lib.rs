@@ -32,10 +32,8 @@ mod workload;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
-use plurix_sim::oracle::Violation;
+use anyhow::{Context, Result};
 
-use checker::falsify::Falsification;
 use checker::{CheckStats, Checker};
 use runner::Settings;
 use topology::Topology;
@@ -59,18 +57,13 @@ pub fn probe_netem(settings: &Settings) -> Result<Option<String>, String> {
     Ok(topology.netem_error().map(str::to_owned))
 }
 
-/// Checks the files that a run left in `directory`, optionally after falsifying them.
-pub fn recheck(
-    directory: &Path,
-    falsification: Option<Falsification>,
-) -> Result<Result<CheckStats, Violation>> {
+/// Checks the files that a run left in `directory`.
+pub fn recheck(directory: &Path) -> Result<CheckStats> {
     let files = cluster::RunDir(directory.to_owned());
     let initial =
         fs::read(files.initial_state()).context("the directory does not contain a chaos run")?;
     let mut checker = Checker::new(serde_json::from_slice(&initial)?);
-    let mut evidence = checker.collect_evidence(&files.histories(), &files.heap_copy())?;
-    if let Some(kind) = falsification {
-        ensure!(kind.apply(&mut evidence), "nothing to falsify for {kind:?}");
-    }
-    Ok(checker.check(&evidence).map(|()| checker.stats()))
+    let evidence = checker.collect_evidence(&files.histories(), &files.heap_copy())?;
+    checker.check(&evidence)?;
+    Ok(checker.stats())
 }

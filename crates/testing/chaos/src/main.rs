@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::{Args, Parser, Subcommand};
-use plurix_chaos::checker::falsify::Falsification;
 use plurix_chaos::runner::{self, Settings};
 use plurix_chaos::worker::Worker;
 use plurix_chaos::{print_fault_schedule, probe_netem, recheck};
@@ -24,8 +23,6 @@ Examples:
       print the fault schedule and exit
   cargo xtask chaos check target/chaos/seed-7
       recheck a saved run
-  cargo xtask chaos check target/chaos/seed-7 --falsify wrong-read
-      falsify the saved history, and verify that the checker detects it
 
 Exit codes: 0 passed, 1 failed, 2 usage error, 130 interrupted.";
 
@@ -46,9 +43,6 @@ enum Mode {
     Check {
         /// Directory of the saved run.
         directory: PathBuf,
-        /// Falsify the recorded data first, and succeed only if the checker detects it.
-        #[arg(long, value_enum)]
-        falsify: Option<Falsification>,
     },
     /// Run as a worker process (internal).
     #[command(hide = true)]
@@ -82,9 +76,6 @@ struct Options {
     /// Print the fault schedule and exit.
     #[arg(long)]
     plan: bool,
-    /// Print the report as JSON.
-    #[arg(long)]
-    json: bool,
     /// Directory for the run's files, which are kept on failure [default: target/chaos/seed-S].
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -105,7 +96,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match arguments.role {
         None => run(&arguments.run),
-        Some(Mode::Check { directory, falsify }) => check_saved_run(&directory, falsify),
+        Some(Mode::Check { directory }) => check_saved_run(&directory),
         Some(Mode::Worker(worker)) => worker.run().map(|()| ExitCode::SUCCESS),
     };
     result.unwrap_or_else(|error| {
@@ -138,12 +129,7 @@ fn run(options: &Options) -> Result<ExitCode> {
         signal_hook::flag::register(*signal, Arc::clone(&interrupted))?;
     }
     let report = runner::run(&settings, &interrupted);
-    eprintln!();
-    if options.json {
-        println!("{}", serde_json::to_string(&report)?);
-    } else {
-        print!("{report}");
-    }
+    print!("{report}");
     if report.interrupted {
         let directory = settings.directory.display();
         eprintln!("interrupted; the files are in {directory}");
@@ -199,16 +185,8 @@ fn prepare_directory(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-fn check_saved_run(directory: &Path, falsify: Option<Falsification>) -> Result<ExitCode> {
-    let verdict = recheck(directory, falsify).context("failed to check the run")?;
-    match (falsify, verdict) {
-        (None, Ok(tally)) => println!("passed: {}", serde_json::to_string(&tally)?),
-        (Some(kind), Err(violation)) if violation.oracle == kind.oracle() => {
-            println!("detected: {violation}");
-        }
-        (_, Err(violation)) => bail!("{violation}"),
-        (Some(kind), Ok(_)) => bail!("the checker did not detect {kind:?}"),
-    }
+fn check_saved_run(directory: &Path) -> Result<ExitCode> {
+    println!("passed: {:#?}", recheck(directory)?);
     Ok(ExitCode::SUCCESS)
 }
 

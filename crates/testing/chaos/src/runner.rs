@@ -11,14 +11,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use plurix::{HeapReport, Station};
-use serde::Serialize;
 
 use crate::checker::evidence::InitialState;
 use crate::checker::{CheckStats, Checker};
@@ -72,7 +70,7 @@ impl Settings {
 }
 
 /// Result of a chaos run.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default)]
 pub struct Report {
     /// Seed of the run.
     pub seed: u64,
@@ -146,8 +144,6 @@ struct Run<'a> {
     settings: &'a Settings,
     interrupted: &'a AtomicBool,
     report: &'a mut Report,
-    started: Instant,
-    commits: Arc<AtomicU64>,
 }
 
 /// Runs a chaos test. Setting `interrupted` stops it early.
@@ -167,8 +163,6 @@ pub fn run(settings: &Settings, interrupted: &AtomicBool) -> Report {
         settings,
         interrupted,
         report: &mut report,
-        started: Instant::now(),
-        commits: Arc::default(),
     };
     if let Err(error) = run.run() {
         report.interrupted = interrupted.load(Ordering::Acquire);
@@ -185,11 +179,12 @@ impl Run<'_> {
         let (tables, initial, heap) = set_up(&mut cluster.observer()?)?;
         fs::write(cluster.files.initial_state(), serde_json::to_vec(&initial)?)?;
         let mut checker = Checker::new(initial);
-        self.spawn_commit_monitor(&cluster);
         cluster.start_workers()?;
         for round in 0..self.settings.rounds() {
             self.run_round(&mut cluster, round)?;
             self.check_round(&mut cluster, &mut checker)?;
+            let commits = self.report.checked.commits;
+            eprintln!("round {} passed, {commits} commits so far", round + 1);
         }
         let mut station = cluster.observer()?;
         station.latest()?;
@@ -206,7 +201,6 @@ impl Run<'_> {
         let mut faults = faults.iter().peekable();
         cluster.broadcast(Directive::Run);
         let begin = Instant::now();
-        let mut last_progress = Instant::now();
         while begin.elapsed() < duration {
             ensure!(!self.interrupted.load(Ordering::Acquire), "interrupted");
             while let Some(due) = faults.next_if(|it| it.at <= begin.elapsed()) {
@@ -217,10 +211,6 @@ impl Run<'_> {
             cluster.repair(false)?;
             cluster.archive_wal()?;
             cluster.check_processes()?;
-            if last_progress.elapsed() >= Duration::from_secs(1) {
-                last_progress = Instant::now();
-                self.print_progress(round);
-            }
             thread::sleep(POLL_INTERVAL);
         }
         self.report.seconds += begin.elapsed().as_secs_f64();
@@ -256,31 +246,6 @@ impl Run<'_> {
         self.report.checked = checker.stats();
         self.report.rounds += 1;
         verdict.context("consistency check failed")
-    }
-
-    /// Polls the commit number on a separate thread, because a frozen page server does not respond.
-    fn spawn_commit_monitor(&self, cluster: &Cluster) {
-        let (commits, files) = (Arc::clone(&self.commits), cluster.files.clone());
-        // The thread exits when the run drops its reference to the counter.
-        thread::spawn(move || {
-            while Arc::strong_count(&commits) > 1 {
-                if let Ok(status) = files.status() {
-                    commits.store(status.commit, Ordering::Release);
-                }
-                thread::sleep(Duration::from_millis(500));
-            }
-        });
-    }
-
-    fn print_progress(&self, round: u64) {
-        let faults: u64 = self.report.faults.values().sum();
-        let elapsed = self.started.elapsed().as_secs_f64();
-        let commits = self.commits.load(Ordering::Acquire);
-        let rate = commits as f64 / elapsed;
-        eprint!(
-            "\r{elapsed:6.0} s  round {:2}  {commits:8} commits, {rate:5.0}/s  {faults:4} faults ",
-            round + 1
-        );
     }
 }
 

@@ -13,7 +13,7 @@ use crate::history::{Access, Attempt, Entry, TransactionKind};
 
 /// A deliberate corruption of the evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Falsification {
+pub(super) enum Falsification {
     /// An acknowledged commit is missing from the WAL.
     LostCommit,
     /// A commit appears twice in the WAL, with different numbers.
@@ -50,8 +50,7 @@ pub enum Falsification {
 
 impl Falsification {
     /// Returns the name of the oracle that must detect this corruption.
-    #[must_use]
-    pub fn oracle(self) -> &'static str {
+    pub(super) fn oracle(self) -> &'static str {
         match self {
             Self::LostCommit | Self::RepeatedCommit | Self::Refused | Self::Phantom => "numbering",
             Self::WrongRead => "opacity",

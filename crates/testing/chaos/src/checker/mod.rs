@@ -12,7 +12,8 @@
 
 pub(crate) mod evidence;
 mod exactly_once;
-pub mod falsify;
+#[cfg(test)]
+mod falsify;
 mod list_append;
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,6 @@ use plurix_wire::wal_record::Body;
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PageBytes, PageNumber,
 };
-use serde::Serialize;
 
 use crate::history::{Access, Attempt, HistoryReader, TransactionKind};
 use crate::tables::{ACCOUNTS, INITIAL_BALANCE};
@@ -55,7 +55,7 @@ macro_rules! require {
 use {fail, require};
 
 /// Counts of the items that the checker has verified.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CheckStats {
     /// Commits in the WAL.
     pub commits: u64,
