@@ -12,7 +12,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use plurix_wire::ClusterId;
 
@@ -65,27 +65,14 @@ impl LeaderLocator {
         }
     }
 
-    /// Connects to the leader, or to any page server if the client only reads. Each attempt is
-    /// limited by the client's timeout.
+    /// Connects to the leader. Each attempt is limited by the client's timeout.
     ///
     /// # Errors
     /// [`ConnectError`]. If several servers were tried, the error of a live one is preferred.
     pub fn connect(&self, client: &Client<'_>) -> Result<(Connection, ClusterId), ConnectError> {
-        let mut servers = VecDeque::from(self.known().servers.clone());
-        let mut caller = ClientKind::Station;
-        if client.read_only {
-            caller = ClientKind::Reader;
-            // The leader has the most work, so readers are spread evenly over the followers.
-            let follower_count = servers.len().saturating_sub(1).max(1);
-            let random = SystemTime::now().duration_since(UNIX_EPOCH);
-            let random = random.map_or(0, |random| random.subsec_nanos() as usize / 64);
-            let first = (1 + random % follower_count) % servers.len().max(1);
-            servers.rotate_left(first);
-        }
-        let (address, connected) = self.search(servers, client, caller)?;
-        if !client.read_only {
-            self.record_leader(address, connected.servers);
-        }
+        let servers = VecDeque::from(self.known().servers.clone());
+        let (address, connected) = self.search(servers, client)?;
+        self.record_leader(address, connected.servers);
         Ok((connected.connection, connected.cluster))
     }
 
@@ -110,7 +97,6 @@ impl LeaderLocator {
         &self,
         mut queue: VecDeque<Address>,
         client: &Client<'_>,
-        caller: ClientKind,
     ) -> Result<(Address, Connected), ConnectError> {
         let (sender, outcomes) = channel();
         let mut seen: BTreeSet<Address> = queue.iter().cloned().collect();
@@ -124,7 +110,7 @@ impl LeaderLocator {
             if Instant::now() >= next_attempt {
                 next_attempt = Instant::now() + ATTEMPT_DELAY;
                 if let Some(address) = queue.pop_front().or_else(|| followers.pop_front()) {
-                    attempt(address, client, caller, seen.len() > 1, &sender);
+                    attempt(address, client, seen.len() > 1, &sender);
                 }
             }
             let wait = next_attempt.saturating_duration_since(Instant::now());
@@ -175,18 +161,12 @@ impl LeaderLocator {
 
 /// Connects to `address` and sends the result to `outcomes`. If `overlap` is set, the attempt runs
 /// on a new thread, so that other attempts can start meanwhile.
-fn attempt(
-    address: Address,
-    client: &Client<'_>,
-    caller: ClientKind,
-    overlap: bool,
-    outcomes: &Sender<Outcome>,
-) {
+fn attempt(address: Address, client: &Client<'_>, overlap: bool, outcomes: &Sender<Outcome>) {
     let start = Instant::now();
     if overlap {
         let (address, outcomes) = (address.clone(), outcomes.clone());
         let spawned = client.spawn(move |client| {
-            let outcome = connect_to(&address, client, caller);
+            let outcome = connect_to(&address, client, ClientKind::Station);
             // Ignore a send error: the receiver is dropped once another attempt has succeeded.
             let _ = outcomes.send((address, start.elapsed(), outcome));
         });
@@ -194,7 +174,7 @@ fn attempt(
             return;
         }
     }
-    let outcome = connect_to(&address, client, caller);
+    let outcome = connect_to(&address, client, ClientKind::Station);
     let _ = outcomes.send((address, start.elapsed(), outcome));
 }
 
@@ -206,7 +186,7 @@ impl Client<'_> {
     pub fn spawn(&self, connect: impl FnOnce(&Client<'_>) + Send + 'static) -> std::io::Result<()> {
         let credentials = self.credentials.clone();
         let (cluster, timeout) = (self.cluster, self.timeout);
-        let (shares_memory, reads_only) = (self.shm_transport, self.read_only);
+        let shares_memory = self.shm_transport;
         let thread = std::thread::Builder::new().name("plurix-connect".to_owned());
         let spawned = thread.spawn(move || {
             connect(&Client {
@@ -214,7 +194,6 @@ impl Client<'_> {
                 cluster,
                 shm_transport: shares_memory,
                 timeout,
-                read_only: reads_only,
             });
         });
         spawned.map(drop)

@@ -33,7 +33,7 @@ use crate::ids::ClusterId;
 /// Identifies the Plurix protocol at the start of every connection.
 pub const MAGIC: [u8; 8] = *b"PLURIX\r\n";
 /// Version of the wire protocol. Both peers must use the same version.
-pub const VERSION: u32 = 27;
+pub const VERSION: u32 = 28;
 
 /// A random value generated for each connection.
 pub type Nonce = [u8; 16];
@@ -127,8 +127,6 @@ pub enum ClientKind {
     Station,
     /// Another page server.
     Server,
-    /// A read-only station with its own fixed snapshot.
-    Reader,
     /// A client of the [shard store](crate::message::shards), which followers serve too.
     Shards,
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use plurix::task::{TaskCounts, TaskInfo, TaskState};
 use serde::Serialize;
 
-use crate::client::observer::InspectArgs;
+use crate::client::observer::ObserverArgs;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -18,7 +18,7 @@ The heap stores no timestamps, so the age of a claim is shown as a number of com
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    state: InspectArgs,
+    state: ObserverArgs,
     /// Maximum number of tasks to list in each state (pending, running, failed).
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,

@@ -95,7 +95,6 @@ impl Fixture {
             cluster: None,
             shm_transport: false,
             timeout: WAIT_TIMEOUT,
-            read_only: false,
         };
         let (connection, _) = connect(&address.parse().unwrap(), &client).ok()?;
         Some(AuthenticatedPeer(connection))

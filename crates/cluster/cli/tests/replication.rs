@@ -345,42 +345,6 @@ fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
 }
 
 #[test]
-fn any_page_server_serves_read_only_snapshots() {
-    let dir = Scratch::new();
-    let servers = Servers::start(&dir);
-    let address = servers.addresses();
-    let _station = Member::station(&address);
-    let standalone = dir.join("alone");
-    let (_without, no_checkpoint_address) = Member::server(&standalone, "--checkpoint none");
-    let none = output(&format!("inspect roots --snapshot {no_checkpoint_address}"));
-    assert_fails(&none, 1, &["no checkpoint yet"]);
-    let mut bank = Workload::bank(&address, None);
-    bank.wait_for_commits(100);
-    for index in 0..3 {
-        wait_until("a checkpoint with the workload's data", || {
-            let line = format!("inspect roots --json --snapshot {}", servers.address(index));
-            let roots = output(&line).stdout;
-            let roots = serde_json::from_slice::<Vec<Value>>(&roots).unwrap_or_default();
-            !roots.is_empty()
-        });
-    }
-
-    let mut options = plurix::Options::default();
-    options.snapshot = true;
-    let mut reader = plurix::Station::join(&address.parse().unwrap(), options).unwrap();
-    let before = reader.snapshot();
-    bank.wait_for_commits(100);
-    reader.latest().unwrap();
-    assert_eq!(reader.snapshot(), before, "the snapshot has advanced");
-    let roots = reader.roots().unwrap();
-    assert!(!roots.is_empty());
-    let error = reader.transaction(|tx| tx.alloc(1u64)).unwrap_err();
-    assert!(error.to_string().contains("read-only"), "{error}");
-    text(&format!("tasks --snapshot {}", servers.address(0)));
-    bank.finish();
-}
-
-#[test]
 fn invalid_replication_options_are_reported() {
     let dir = Scratch::new();
     let server = format!("page-server --dir {dir}/heap --listen unix:{dir}/a");

@@ -52,7 +52,6 @@ impl CheckpointConnector {
             cluster: Some(self.cluster),
             shm_transport: true,
             timeout: self.handshake_timeout,
-            read_only: false,
         }
     }
 

@@ -14,7 +14,7 @@ use tracing::{info, trace_span, warn};
 use super::core::{CheckpointProgress, Output};
 use super::events::ServerEvent;
 use super::peers::{PeerEvent, PeerEventKind, RecipientCpu};
-use super::{PageServer, ServerError, read_only};
+use super::{PageServer, ServerError};
 
 /// A placeholder connection id for requests that the server issues itself.
 const INTERNAL_CONNECTION: ConnectionId = ConnectionId(0);
@@ -162,18 +162,6 @@ impl PageServer {
         match kind {
             PeerEventKind::Server(message) => {
                 return self.handle_server_message(now, connection, message);
-            }
-            // Reject a read-only station while file descriptors are scarce, because its session
-            // would open every file of the checkpoint.
-            PeerEventKind::Reader(_) if self.peers.lacks_descriptors() => {
-                let reason = SessionRejection::Full(read_only::reader_count());
-                self.peers.send(connection, &ToStation::Rejected(reason));
-                self.peers.close(connection);
-            }
-            PeerEventKind::Reader(message) => {
-                if let Some(connection) = self.peers.remove(connection) {
-                    read_only::serve(connection, message, &self.options.dir);
-                }
             }
             PeerEventKind::ShardClient => {
                 if let Some(connection) = self.peers.remove(connection) {

@@ -34,7 +34,6 @@ mod final_backup;
 mod monitor;
 mod options;
 mod peers;
-mod read_only;
 pub mod recovery;
 mod replica;
 pub mod shards;

@@ -55,7 +55,7 @@ pub use error::{
 };
 pub use hard_state::NAME as HARD_STATE_FILE;
 pub use identity::{BootId, FORMAT_VERSION};
-pub use inspect::{CheckpointFileInfo, FileState, FileVerification, Inspector, Progress, Snapshot};
+pub use inspect::{CheckpointFileInfo, FileState, FileVerification, Inspector, Progress};
 pub use manifest::{Checkpoint, Origin};
 pub use options::Options;
 pub use real::{

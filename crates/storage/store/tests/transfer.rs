@@ -7,10 +7,11 @@ use std::{fs, io};
 use plurix_store::FileState::{Damaged, Intact, Removed};
 use plurix_store::simulated::Machine;
 use plurix_store::{
-    Checkpoint, CheckpointDescriptor, Disk, FileState, ImportError, Imported, InspectError,
-    Inspector, Origin, RealDisk, import_files,
+    Checkpoint, CheckpointDescriptor, Disk, FileRange, FileState, ImportError, Imported,
+    InspectError, Inspector, Origin, RealDisk, ShardSource, import_files,
 };
 use plurix_wire::Durability::Memory;
+use plurix_wire::message::shards::ShardRef;
 use plurix_wire::{CheckpointId, ClusterId, Generation};
 use tempfile::{TempDir, tempdir};
 
@@ -200,6 +201,22 @@ fn failed_import_leaves_no_files() {
     assert_matches!(rejected, Err(ImportError::NotEmpty { .. }));
 }
 
+struct NoShards;
+
+impl ShardSource for NoShards {
+    fn required(&self, _: &[u8]) -> Result<Vec<ShardRef>, String> {
+        Ok(Vec::new())
+    }
+
+    fn pin(&mut self, _: &[ShardRef]) -> Result<(), InspectError> {
+        Ok(())
+    }
+
+    fn open(&mut self, _: ShardRef) -> Result<FileRange, InspectError> {
+        unreachable!("the heap has no shards")
+    }
+}
+
 #[test]
 fn verify_distinguishes_damaged_from_removed_files() {
     let (machine, taken) = machine(3);
@@ -223,6 +240,6 @@ fn verify_distinguishes_damaged_from_removed_files() {
     assert!(current.checkpoint(Some(first)).is_err());
     assert!(states().iter().any(|state| matches!(state, Removed)));
     assert!(!states().iter().any(|state| matches!(state, Damaged(_))));
-    let snapshot = inspector.into_snapshot().map(drop);
-    assert_matches!(snapshot, Err(InspectError::Removed { .. }));
+    let mut shards = all.iter().map(|it| inspector.shards(it.id, &NoShards));
+    assert!(shards.any(|it| matches!(it, Err(InspectError::Removed { .. }))));
 }

@@ -136,8 +136,6 @@ pub struct Client<'a> {
     pub shm_transport: bool,
     /// Timeout for connecting and completing the handshake.
     pub timeout: Duration,
-    /// Whether the client only reads snapshots, which a follower can also serve.
-    pub read_only: bool,
 }
 
 impl<'a> Client<'a> {
@@ -153,7 +151,6 @@ impl<'a> Client<'a> {
             cluster,
             shm_transport: false,
             timeout,
-            read_only: false,
         }
     }
 }

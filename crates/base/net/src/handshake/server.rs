@@ -213,7 +213,7 @@ impl ServerRole {
         let can_serve = match caller {
             ClientKind::Station => false,
             ClientKind::Server => true,
-            ClientKind::Reader | ClientKind::Shards => cluster != ClusterId::default(),
+            ClientKind::Shards => cluster != ClusterId::default(),
         };
         self.redirect.clone().filter(|_| !can_serve)
     }

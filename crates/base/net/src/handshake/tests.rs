@@ -13,7 +13,6 @@ pub(crate) fn client(credentials: &Credentials) -> Client<'_> {
         cluster: None,
         shm_transport: true,
         timeout: Duration::from_secs(20),
-        read_only: false,
     }
 }
 

@@ -40,12 +40,6 @@ pub enum Violation {
     /// A message is not valid in the session's current state.
     #[error("message out of order")]
     OutOfOrder,
-    /// A read-only snapshot was requested from a page server that has no checkpoint.
-    #[error("cannot open a snapshot: the page server has no checkpoint yet")]
-    NoCheckpoint,
-    /// A commit was sent in a read-only snapshot session.
-    #[error("a snapshot is read-only; join without a snapshot to modify the heap")]
-    ReadOnly,
     /// A page number is outside the heap.
     #[error("page is outside the heap")]
     PageBeyondHeap,

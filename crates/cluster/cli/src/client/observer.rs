@@ -46,33 +46,10 @@ impl ObserverArgs {
 
     /// Joins as an observer whose snapshot includes all earlier commits.
     pub(crate) fn join_observer(&self) -> anyhow::Result<Station> {
-        self.join(false)
-    }
-
-    fn join(&self, snapshot: bool) -> anyhow::Result<Station> {
         let (address, credentials) = self.resolve()?;
-        let mut options = observer_options(credentials);
-        options.snapshot = snapshot;
+        let options = observer_options(credentials);
         let mut station = join_running(&address, &options)?;
         station.latest()?;
         Ok(station)
-    }
-}
-
-/// Options that select the live heap or its newest checkpoint.
-#[derive(Debug, Args)]
-pub(crate) struct InspectArgs {
-    #[command(flatten)]
-    target: ObserverArgs,
-    /// Read the newest checkpoint instead of the live heap. Any page server can serve it, which
-    /// avoids load on the leader.
-    #[arg(long)]
-    snapshot: bool,
-}
-
-impl InspectArgs {
-    /// Joins as an observer of the live heap or, with `--snapshot`, of the newest checkpoint.
-    pub(crate) fn join_observer(&self) -> anyhow::Result<Station> {
-        self.target.join(self.snapshot)
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::client::observer::InspectArgs;
+use crate::client::observer::ObserverArgs;
 use crate::units::format_bytes;
 use crate::{Exit, output, table};
 
@@ -17,7 +17,7 @@ The type column is a fingerprint of the value's layout. Equal fingerprints mean 
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    state: InspectArgs,
+    state: ObserverArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,

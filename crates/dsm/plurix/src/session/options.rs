@@ -20,10 +20,6 @@ pub struct Options {
     /// Whether the station is an observer, which inspects or sets up the heap and is not counted
     /// among the computing members.
     pub observer: bool,
-    /// Opens a read-only session on the latest checkpoint. The station sees one fixed state of the
-    /// heap for as long as its connection lasts, and commits are rejected. Any page server can
-    /// serve such a session, so it need not load the leader.
-    pub snapshot: bool,
     /// Credentials for mutual authentication with other members.
     pub credentials: Credentials,
     /// Time for which a waiting station busy-polls its connection before it blocks. Blocking costs
@@ -74,7 +70,6 @@ impl Default for Options {
         Self {
             station: None,
             observer: false,
-            snapshot: false,
             credentials: Credentials::default(),
             spin: Duration::from_micros(400),
             freshness: Duration::from_micros(100),

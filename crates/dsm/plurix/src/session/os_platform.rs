@@ -32,7 +32,6 @@ impl OsPlatform {
             cluster,
             shm_transport: self.options.shm_transport,
             timeout: HANDSHAKE_TIMEOUT,
-            read_only: self.options.snapshot,
         }
     }
 
@@ -74,9 +73,8 @@ impl Platform for OsPlatform {
     }
 
     fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
-        // A second connection does not help with a Unix socket, which cannot break silently, or
-        // with a snapshot session, which cannot move to another connection.
-        let may_help = !matches!(self.route.address(), Address::Unix(_)) && !self.options.snapshot;
+        // A second connection does not help with a Unix socket, which cannot break silently.
+        let may_help = !matches!(self.route.address(), Address::Unix(_));
         may_help.then(|| self.connect_in_background(cluster))
     }
 

@@ -66,7 +66,7 @@ impl Peers {
 
     /// Returns whether the only free file descriptors are those reserved for the WAL and
     /// checkpoints.
-    pub(crate) fn lacks_descriptors(&self) -> bool {
+    fn lacks_descriptors(&self) -> bool {
         self.is_in_reserve(6)
     }
 

@@ -62,8 +62,6 @@ pub(super) enum PeerEventKind {
     Message(ToLeader),
     /// A message from another page server.
     Server(ToServer),
-    /// A message from a snapshot reader.
-    Reader(ToLeader),
     /// The peer is a client of the shard store, which must take over the connection.
     ShardClient,
     /// The connection has closed.

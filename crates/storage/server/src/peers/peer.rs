@@ -206,7 +206,6 @@ impl Peer {
             for _ in 0..MESSAGES_PER_READ {
                 let next = match self.kind {
                     ClientKind::Station => self.connection.next()?.map(PeerEventKind::Message),
-                    ClientKind::Reader => self.connection.next()?.map(PeerEventKind::Reader),
                     ClientKind::Server => self.connection.next()?.map(PeerEventKind::Server),
                     ClientKind::Shards => {
                         emit(PeerEventKind::ShardClient);

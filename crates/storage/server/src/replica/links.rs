@@ -398,7 +398,6 @@ fn connect_with_timeout(
         cluster,
         shm_transport: true,
         timeout,
-        read_only: false,
     };
     connect_to(&parsed, &client, ClientKind::Server)
 }

@@ -336,7 +336,6 @@ impl Shared {
             cluster: Some(self.cluster),
             shm_transport: true,
             timeout,
-            read_only: false,
         }
     }
 

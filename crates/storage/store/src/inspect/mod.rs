@@ -9,12 +9,9 @@ mod verify;
 
 use std::sync::Arc;
 
-use plurix_wire::wal_record::Stamp;
-use plurix_wire::{CheckpointId, ClusterId, PAGE_BYTES, PageBytes, PageNumber};
+use plurix_wire::{CheckpointId, ClusterId};
 
 use crate::checkpoint::{self, Skipped};
-use crate::checkpoint_file::locations::Locations;
-use crate::checkpoint_file::reader::read_page;
 use crate::directory;
 use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointFileError, InspectError, OpenError};
@@ -116,24 +113,6 @@ impl Inspector {
         records.map(CheckpointFileInfo::new).collect()
     }
 
-    /// Opens the latest checkpoint as a snapshot that stays readable for as long as it is held.
-    ///
-    /// # Errors
-    /// Returns [`InspectError`], for example if there is no checkpoint yet.
-    pub fn into_snapshot(self) -> Result<Snapshot, InspectError> {
-        let checkpoint = self.checkpoint(None)?;
-        let pages = self.identity.heap_bytes / PAGE_BYTES as u64;
-        let opened = checkpoint::open(&*self.directory, &self.manifest, checkpoint, pages);
-        let (locations, state) = opened.map_err(|error| self.read_error(checkpoint.id, error))?;
-        Ok(Snapshot {
-            id: checkpoint.id,
-            stamp: checkpoint.stamp,
-            locations,
-            state,
-            inspector: self,
-        })
-    }
-
     /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from corruption.
     pub(crate) fn read_error(&self, id: CheckpointId, source: CheckpointFileError) -> InspectError {
         let is_missing = matches!(source, CheckpointFileError::Missing { .. });
@@ -163,47 +142,4 @@ fn retry<T>(
         found = read();
     }
     found
-}
-
-/// An open checkpoint that stays readable even if the page server removes it.
-pub struct Snapshot {
-    inspector: Inspector,
-    id: CheckpointId,
-    stamp: Stamp,
-    locations: Locations,
-    state: Vec<u8>,
-}
-
-impl Snapshot {
-    /// Size of the heap, in bytes.
-    #[must_use]
-    pub fn heap_bytes(&self) -> u64 {
-        self.inspector.heap_bytes()
-    }
-
-    /// Returns the stamp of the last record that the snapshot includes.
-    #[must_use]
-    pub fn stamp(&self) -> Stamp {
-        self.stamp
-    }
-
-    /// Returns the serialized leader state.
-    #[must_use]
-    pub fn state(&self) -> &[u8] {
-        &self.state
-    }
-
-    /// Returns the numbers of all stored pages in ascending order.
-    pub fn pages(&self) -> impl Iterator<Item = PageNumber> {
-        self.locations.pages()
-    }
-
-    /// Returns the contents of `page`, or `None` if it is not stored.
-    pub fn page(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, InspectError> {
-        let Some((file_id, entry)) = self.locations.get(page) else {
-            return Ok(None);
-        };
-        let bytes = read_page(&*self.inspector.directory, file_id, &entry).map(Some);
-        bytes.map_err(|error| self.inspector.read_error(self.id, error))
-    }
 }

@@ -95,7 +95,6 @@ impl MeshBuilder<'_> {
             cluster: Some(self.cluster),
             shm_transport: self.shm_transport,
             timeout: HANDSHAKE_TIMEOUT,
-            read_only: false,
         };
         let start = Instant::now();
         let mut link = loop {
