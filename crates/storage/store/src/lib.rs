@@ -45,9 +45,7 @@ mod sync_frontier;
 mod transfer;
 mod wal;
 
-pub use checkpoint::{
-    CheckpointRequest, CollectedPage, Pruned, RecoveryBase, Skipped, StoredPages, prune,
-};
+pub use checkpoint::{CheckpointRequest, CollectedPage, RecoveryBase, Skipped, StoredPages};
 pub use checkpoint_file::CHECKPOINT_FILE_VERSION;
 pub use directory::{LEASE_PREFIX, LOCK_FILE, TIMELINE_FILE};
 pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
@@ -57,7 +55,7 @@ pub use error::{
 };
 pub use hard_state::NAME as HARD_STATE_FILE;
 pub use identity::{BootId, FORMAT_VERSION};
-pub use inspect::{CheckpointFileInfo, FileState, FileVerification, Inspector, Progress, Snapshot};
+pub use inspect::{CheckpointFileInfo, FileState, FileVerification, Inspector, Progress};
 pub use manifest::{Checkpoint, Origin};
 pub use options::Options;
 pub use real::{

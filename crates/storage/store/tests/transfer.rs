@@ -1,4 +1,4 @@
-//! Tests of checkpoint inspection, transfer and pruning. An import reproduces the checkpoint's heap
+//! Tests of checkpoint inspection and transfer. An import reproduces the checkpoint's heap
 //! byte for byte, and a corrupt file is rejected entirely.
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -7,10 +7,11 @@ use std::{fs, io};
 use plurix_store::FileState::{Damaged, Intact, Removed};
 use plurix_store::simulated::Machine;
 use plurix_store::{
-    Checkpoint, CheckpointDescriptor, Disk, FileState, ImportError, Imported, InspectError,
-    Inspector, OpenError, Origin, RealDisk, import_files, prune,
+    Checkpoint, CheckpointDescriptor, Disk, FileRange, FileState, ImportError, Imported,
+    InspectError, Inspector, Origin, RealDisk, ShardSource, import_files,
 };
 use plurix_wire::Durability::Memory;
+use plurix_wire::message::shards::ShardRef;
 use plurix_wire::{CheckpointId, ClusterId, Generation};
 use tempfile::{TempDir, tempdir};
 
@@ -200,6 +201,22 @@ fn failed_import_leaves_no_files() {
     assert_matches!(rejected, Err(ImportError::NotEmpty { .. }));
 }
 
+struct NoShards;
+
+impl ShardSource for NoShards {
+    fn required(&self, _: &[u8]) -> Result<Vec<ShardRef>, String> {
+        Ok(Vec::new())
+    }
+
+    fn pin(&mut self, _: &[ShardRef]) -> Result<(), InspectError> {
+        Ok(())
+    }
+
+    fn open(&mut self, _: ShardRef) -> Result<FileRange, InspectError> {
+        unreachable!("the heap has no shards")
+    }
+}
+
 #[test]
 fn verify_distinguishes_damaged_from_removed_files() {
     let (machine, taken) = machine(3);
@@ -223,27 +240,6 @@ fn verify_distinguishes_damaged_from_removed_files() {
     assert!(current.checkpoint(Some(first)).is_err());
     assert!(states().iter().any(|state| matches!(state, Removed)));
     assert!(!states().iter().any(|state| matches!(state, Damaged(_))));
-    let snapshot = inspector.into_snapshot().map(drop);
-    assert_matches!(snapshot, Err(InspectError::Removed { .. }));
-}
-
-#[test]
-fn prune_retains_newest_checkpoints_and_heap() {
-    let (machine, taken) = machine(4);
-    let store = open_store(&machine, Memory, 1);
-    let rejected = prune(&mut machine.disk(), 2).unwrap_err();
-    assert_matches!(rejected, InspectError::Open(OpenError::Locked { .. }));
-    drop(store);
-    let pruned = prune(&mut machine.disk(), 2).unwrap();
-    let ids = |all: &[Checkpoint]| all.iter().map(|one| one.id.0).collect::<Vec<_>>();
-    assert_eq!(ids(&pruned.removed), [1, 2]);
-    assert_eq!(ids(&pruned.remaining), [3, 4]);
-    let restored = reopen(&machine, Memory, 1).unwrap();
-    assert!(restored.heap == taken[3].1);
-    drop(restored);
-    // A second prune has nothing to remove.
-    let second_run = prune(&mut machine.disk(), 2).unwrap();
-    assert_eq!((second_run.removed.len(), second_run.freed_bytes), (0, 0));
-    let none = prune(&mut Machine::new().disk(), 2).unwrap_err();
-    assert!(matches!(none, InspectError::NoStore { .. }), "{none}");
+    let mut shards = all.iter().map(|it| inspector.shards(it.id, &NoShards));
+    assert!(shards.any(|it| matches!(it, Err(InspectError::Removed { .. }))));
 }
