@@ -429,6 +429,7 @@ pub(crate) fn read_output(
             entries.push(Entry {
                 sequence,
                 stream,
+                is_diagnostic: matches!(tag, tag::WARNING | tag::RECOVERY),
                 bytes,
             });
         }

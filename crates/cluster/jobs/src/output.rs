@@ -30,6 +30,8 @@ pub struct Entry {
     pub sequence: u64,
     /// The stream that the bytes were printed to.
     pub stream: Stream,
+    /// Whether this is a warning or a report from Plurix, and not output of the program.
+    pub is_diagnostic: bool,
     /// The printed bytes.
     pub bytes: Vec<u8>,
 }
@@ -57,6 +59,7 @@ impl Entry {
                     0 => Stream::Stdout,
                     _ => Stream::Stderr,
                 },
+                is_diagnostic: false,
                 bytes: text.to_vec(),
             });
             (tail, sequence) = (rest, sequence + 1);

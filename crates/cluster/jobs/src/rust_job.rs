@@ -95,6 +95,7 @@ pub(crate) fn read_output(
             Ok(Some(Entry {
                 sequence,
                 stream: [Stream::Stdout, Stream::Stderr][usize::from(chunk.stream != 0)],
+                is_diagnostic: false,
                 bytes: tx.get(chunk.bytes)?.to_vec(),
             }))
         })?);

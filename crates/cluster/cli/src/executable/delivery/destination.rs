@@ -227,7 +227,7 @@ impl Destination {
                 self.history.first = self.mark(self.history.first.position)?;
             }
             let bytes = &entry.bytes[self.history.written.offset..];
-            let skipped = self.overlap.as_mut().map(|it| it.skip(bytes, entry.stream));
+            let skipped = self.overlap.as_mut().map(|it| it.skip(bytes, entry));
             let count = match skipped.transpose()? {
                 _ if self.overlap.as_ref().is_some_and(Overlap::has_ended) => {
                     if let Some(overlap) = self.overlap.take()

@@ -7,8 +7,8 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
-use plurix_jobs::Stream;
 use plurix_jobs::native::RESTORED;
+use plurix_jobs::{Entry, Stream};
 
 /// Maximum number of consecutive bytes from other writers.
 const FOREIGN_BYTES_MAX: u64 = 1 << 20;
@@ -72,15 +72,15 @@ impl Overlap {
         self.misses_left == 0
     }
 
-    /// Returns how many bytes of the first line of `bytes` the file already has.
-    pub(super) fn skip(&mut self, bytes: &[u8], stream: Stream) -> io::Result<usize> {
+    /// Returns how many bytes of the first line of `bytes` from `entry` the file already has.
+    pub(super) fn skip(&mut self, bytes: &[u8], entry: &Entry) -> io::Result<usize> {
         let expected = memchr::memchr(b'\n', bytes).map_or(bytes, |end| &bytes[..=end]);
         let Range { start, end } = self.range;
         let mut found = self.find(expected)?;
         let is_ours = |it: &mut Range<u64>| self.is_confirmed || it.start == start;
         if let Some(line) = found.take_if(is_ours) {
             // Plurix's own messages can be at other places in each run.
-            if line.start > start && stream == Stream::Stderr && bytes.starts_with(b"plurix: ") {
+            if line.start > start && entry.is_diagnostic {
                 self.file.seek(SeekFrom::Start(start))?;
             } else {
                 (self.range.start, self.is_confirmed) = (line.end, true);
@@ -96,7 +96,7 @@ impl Overlap {
             return Ok(count);
         }
         self.file.seek(SeekFrom::Start(start))?;
-        self.misses_left = match stream {
+        self.misses_left = match entry.stream {
             Stream::Stderr if has_more => self.misses_left - 1,
             _ => 0,
         };
