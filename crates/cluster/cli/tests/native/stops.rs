@@ -204,6 +204,25 @@ fn an_older_copy_of_the_heap_repeats_no_output_in_a_shared_file() {
 }
 
 #[test]
+fn an_older_copy_of_the_heap_fails_if_its_output_differs() {
+    let sandbox = Sandbox::new();
+    let program = "echo first; echo ready >&2; until [ -e ../1 ]; do :; done; cat ../result";
+    let job = format!("exec {JOB} sh -c '{program}'");
+    let start = |change: &str| sandbox.start(&format!("{change}; {job} >>out"));
+    let mut run = start("echo one >../result");
+    run.wait_for_log("ready");
+    run.signal(Signal::TERM);
+    run.finish().assert_fails(85, "");
+    sandbox.release(1);
+    start("cp -a ../heap ../old").finish().assert_fails(0, "");
+    for change in ["rm -r ../heap; mv ../old ../heap; echo two >../result", ":"] {
+        start(change).finish().assert_fails(1, "job/out also has");
+    }
+    start("rm out").finish().assert_fails(0, "");
+    assert_eq!(read_output(&sandbox), "first\ntwo\n");
+}
+
+#[test]
 fn a_stop_signal_to_the_writer_of_a_pipe_does_not_end_the_input() {
     let sandbox = Sandbox::new();
     let program = "while read n; do echo got $n >&2; last=$n; done; echo $last";

@@ -5,8 +5,9 @@ use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
+use plurix::envelope::Format;
 use plurix_jobs::Entry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, XattrFlags, fcntl_getfl, fgetxattr, fsetxattr};
@@ -19,6 +20,7 @@ use super::overlap::Overlap;
 
 /// Number of bytes before a [`Mark`] that its checksum covers.
 const CHECKED_BYTES: u64 = 4096;
+const REVISION: Format = Format::new("output attribute", 1);
 
 /// A position in a job's output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,6 +58,10 @@ pub(super) struct History {
     has_output: bool,
     /// Set if another process has destroyed output in a file that is not in append mode.
     pub(super) is_damaged: bool,
+    /// Set while the file may have further output from a newer copy of the heap.
+    is_ahead: bool,
+    /// Set if output was appended after such output, which the job has not reproduced.
+    pub(super) has_diverged: bool,
     /// The offset at which the output started in the latest file before this destination.
     earlier_offset: u64,
     /// The end of the output that survives a power failure.
@@ -113,16 +119,20 @@ impl Destination {
         Ok(destination)
     }
 
-    /// Records the number of this `run` in an extended attribute, if the file supports it. Returns
-    /// whether the job has reached that number before, so that its heap is an older copy.
-    pub(super) fn register_run(&self, submitted: SystemTime, run: u64) -> bool {
-        let job = submitted.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (name, mut bytes) = (format!("user.plurix.{:x}", job.as_nanos()), [0; 8]);
-        let _ = fgetxattr(&self.file, &name, &mut bytes);
-        let latest = u64::from_le_bytes(bytes);
-        let bytes = latest.max(run).to_le_bytes();
-        let _ = fsetxattr(&self.file, &name, &bytes, XattrFlags::empty());
-        latest >= run
+    /// Returns the [`Record::revision`] in the file's extended `attribute`, or zero without one.
+    pub(super) fn revision(&self, attribute: &str) -> io::Result<u64> {
+        let mut bytes = [0; 256];
+        match fgetxattr(&self.file, attribute, &mut bytes) {
+            Ok(length) => REVISION.decode(&bytes[..length]).map_err(io::Error::other),
+            Err(_) => Ok(0),
+        }
+    }
+
+    /// Stores `revision` in an extended `attribute`, if the file supports that.
+    pub(super) fn set_revision(&self, attribute: &str, revision: u64) {
+        if let Ok(bytes) = REVISION.encode(&revision) {
+            let _ = fsetxattr(&self.file, attribute, &bytes, XattrFlags::empty());
+        }
     }
 
     /// Chooses where to continue the `old` history of `record`. Returns `false`, and continues with
@@ -159,8 +169,10 @@ impl Destination {
                 // The heap may be an older copy.
                 self.expect_output(old.synced.length, false)?;
             }
-            (self.overlap.iter_mut())
-                .try_for_each(|it| it.detect_later_run(is_outdated && record.is_exact))?;
+            self.history.is_ahead = self.overlap.is_some() && (is_outdated || old.is_ahead);
+            if let Some(overlap) = &mut self.overlap {
+                overlap.detect_later_run(self.history.is_ahead)?;
+            }
             return Ok(true);
         }
         self.may_be_damaged = is_same;
@@ -230,12 +242,7 @@ impl Destination {
             let skipped = self.overlap.as_mut().map(|it| it.skip(bytes, entry));
             let count = match skipped.transpose()? {
                 _ if self.overlap.as_ref().is_some_and(Overlap::has_ended) => {
-                    if let Some(overlap) = self.overlap.take()
-                        && overlap.has_hole
-                        && self.may_be_damaged
-                    {
-                        self.remove_hole(overlap.offset(), bytes)?;
-                    }
+                    self.end_overlap(bytes)?;
                     continue;
                 }
                 Some(count @ 1..) => count,
@@ -248,6 +255,18 @@ impl Destination {
             }
         }
         Ok(true)
+    }
+
+    /// Stops comparing the output with the file, which lacks the `expected` bytes.
+    fn end_overlap(&mut self, expected: &[u8]) -> io::Result<()> {
+        let was_ahead = std::mem::take(&mut self.history.is_ahead);
+        if let Some(overlap) = self.overlap.take() {
+            if overlap.has_hole && self.may_be_damaged {
+                return self.remove_hole(overlap.offset(), expected);
+            }
+            self.history.has_diverged |= was_ahead && overlap.offset() < self.initial_length;
+        }
+        Ok(())
     }
 
     /// Removes what earlier runs have left from `offset` on, where the `expected` bytes belong.

@@ -9,7 +9,7 @@ mod overlap;
 
 use std::collections::VecDeque;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use plurix::envelope::Format;
 use plurix::{ErrorKind, Station, Transaction};
@@ -23,7 +23,7 @@ use destination::{Destination, History, Position};
 
 /// The heap root of the [`Record`], encoded as JSON.
 const ROOT: &str = "program/delivered";
-const FORMAT: Format = Format::new("delivery record", 1);
+const FORMAT: Format = Format::new("delivery record", 2);
 /// Time after which writing yields, so that a slow reader cannot delay a shutdown.
 const WRITE_SLICE: Duration = Duration::from_millis(100);
 /// Files are synced after this time or this many bytes. The latter is below the backlog at which
@@ -41,8 +41,17 @@ struct Record {
     is_exact: bool,
     /// Set once a run has delivered the end of the output.
     is_complete: bool,
-    /// Number of runs so far.
-    runs: u64,
+    /// Increases when a run starts or ends. Output files get the number once it is durable, so a
+    /// file with a higher number proves that the heap is an older copy.
+    revision: u64,
+}
+
+/// The point in a run at which the [`Record`] is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Attached,
+    Printing,
+    Closed,
 }
 
 impl Record {
@@ -75,6 +84,8 @@ pub(super) struct Delivery {
     destinations: Vec<Destination>,
     /// The record in the heap, or `None` if no later run continues this output.
     record: Option<Record>,
+    /// The name of the extended attribute in which output files have the record's revision.
+    attribute: String,
     synced_at: Instant,
 }
 
@@ -92,6 +103,7 @@ impl Delivery {
             queue: VecDeque::new(),
             destinations,
             record: (!is_captured && !is_temporary).then(Record::default),
+            attribute: String::new(),
             synced_at: Instant::now(),
         })
     }
@@ -103,8 +115,10 @@ impl Delivery {
     pub(super) fn attach(&mut self, station: &mut Station, number: u64) -> Result<(), AppError> {
         if let Some(record) = &mut self.record {
             *record = station.transaction(Record::load)?;
-            record.runs += 1;
+            let stored_revision = record.revision;
             let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
+            let submitted = job.submitted.duration_since(UNIX_EPOCH).unwrap_or_default();
+            self.attribute = format!("user.plurix.{:x}", submitted.as_nanos());
             let retained = station.transaction(|tx| match NativeState::exists(tx, number)? {
                 true => Ok(NativeState::get(tx, number)?.output.start),
                 false => Ok(0),
@@ -113,8 +127,10 @@ impl Delivery {
                 let Some(old) = record.histories.get(index).or(record.histories.first()) else {
                     continue;
                 };
-                let is_outdated = destination.register_run(job.submitted, record.runs);
-                let resumed = destination.resume(old, record, retained, is_outdated);
+                let revision = destination.revision(&self.attribute);
+                let revision = revision.map_err(AppError::file(NAMES[index]))?;
+                record.revision = record.revision.max(revision);
+                let resumed = destination.resume(old, record, retained, revision > stored_revision);
                 let is_possible = resumed.map_err(AppError::file(NAMES[index]))?;
                 if index == 0 && !is_possible {
                     return Err(AppError::Input(describe_loss(record.is_complete)));
@@ -128,7 +144,7 @@ impl Delivery {
                 split.map_err(AppError::file(NAMES[1]))?;
             }
         }
-        self.store(station, number, false)?;
+        self.store(station, number, Stage::Attached)?;
         let start = self.destinations.iter().map(|it| it.history.written.entry);
         self.reader = OutputReader::at(number, start.min().unwrap_or(0));
         Ok(())
@@ -151,24 +167,30 @@ impl Delivery {
         if self.synced_at.elapsed() >= SYNC_PERIOD || self.destinations.iter().any(has_much) {
             written = written.and_then(|()| self.sync());
         }
-        self.store(station, self.reader.number(), false)?;
+        self.store(station, self.reader.number(), Stage::Printing)?;
         written.map(|()| is_current && self.queue.is_empty())
     }
 
     /// Records that this run writes nothing more.
     pub(super) fn close(&mut self, station: &mut Station) -> Result<(), AppError> {
         self.sync()?;
-        Ok(self.store(station, self.reader.number(), true)?)
+        Ok(self.store(station, self.reader.number(), Stage::Closed)?)
     }
 
-    /// Fails if another process has destroyed a part of standard output.
+    /// Fails if standard output has lost a part of the output, or mixes two executions.
     pub(super) fn check_intact(&self) -> Result<(), AppError> {
-        let text = "the job has finished, but its output file was truncated or overwritten \
-                    meanwhile; repeat the command to write it again";
-        match self.destinations[0].history.is_damaged {
-            true => Err(AppError::Input(text.to_owned())),
-            false => Ok(()),
-        }
+        let history = &self.destinations[0].history;
+        let problem = if history.is_damaged {
+            "was truncated or overwritten meanwhile; repeat the command to write it again"
+        } else if history.has_diverged {
+            "also has data that this older copy of --dir has not reproduced; repeat the command \
+             with a new output file"
+        } else {
+            return Ok(());
+        };
+        let path = history.path.as_deref().unwrap_or(NAMES[0]);
+        let text = format!("the job has finished, but {path} {problem}");
+        Err(AppError::Input(text))
     }
 
     fn write_queue(&mut self) -> Result<(), AppError> {
@@ -203,7 +225,9 @@ impl Delivery {
     }
 
     /// Updates the record, and allows the job's worker to free the output that has been synced.
-    fn store(&mut self, station: &mut Station, number: u64, is_closed: bool) -> plurix::Result<()> {
+    fn store(&mut self, station: &mut Station, number: u64, stage: Stage) -> plurix::Result<()> {
+        let is_closed = stage == Stage::Closed;
+        let is_new_revision = stage != Stage::Printing && self.record.is_some();
         let histories = || self.destinations.iter().map(|it| &it.history);
         let synced = histories()
             .map(|it| it.synced.position.entry)
@@ -213,9 +237,12 @@ impl Delivery {
             histories: histories().cloned().collect(),
             is_exact: is_closed && self.destinations.iter().all(Destination::is_exact),
             is_complete: old.is_complete || (is_closed && self.is_finished()),
-            runs: old.runs,
+            revision: old.revision + u64::from(is_new_revision),
         });
         let stored = station.transaction(|tx| {
+            if is_new_revision {
+                tx.durable();
+            }
             if NativeState::exists(tx, number)?
                 && NativeState::get(tx, number)?.output_printed != synced
             {
@@ -229,9 +256,16 @@ impl Delivery {
         });
         match stored {
             // A full log must not stop the job.
-            Err(error) if matches!(error.kind(), ErrorKind::LogFull) => Ok(()),
-            stored => stored.map(|()| self.record = record),
+            Err(error) if matches!(error.kind(), ErrorKind::LogFull) => return Ok(()),
+            stored => stored?,
         }
+        if is_new_revision && let Some(record) = &record {
+            for destination in &self.destinations {
+                destination.set_revision(&self.attribute, record.revision);
+            }
+        }
+        self.record = record;
+        Ok(())
     }
 }
 
