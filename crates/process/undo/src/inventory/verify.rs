@@ -291,11 +291,12 @@ impl Recovery {
             }
             let is_copy = now.is_some_and(|it| !it.id.is_same_inode(entry.status.id));
             if let (Verdict::Keep | Verdict::Warn, Some(logged)) = (verdict, self.logged.get(file))
-&& let is_unchecked = logged.restores(0..entry.status.size)
-// A copy may have reused the inode number.
-&& (is_copy || !is_unchecked) && root.has_original_inodes
             {
-                self.copies.insert(file.clone(), is_unchecked);
+                let is_unchecked = logged.restores(0..entry.status.size);
+                // A copy may have reused the inode number.
+                if (is_copy || !is_unchecked) && root.has_original_inodes {
+                    self.copies.insert(file.clone(), is_unchecked);
+                }
             }
         }
         if let [(file, reason), others @ ..] = &refused[..] {
@@ -391,11 +392,13 @@ impl Recovery {
         };
         let has_grown = now.size > then.size.max(logged.map_or(0, |it| it.size_max));
         let can_substitute = entry.is_system(file) && entry.stored.is_some() && logged.is_none();
-        // Other processes may be sharing the file within one run, or if the program does not read
-        // their data and its own is known to be intact.
+        // If the program's own data is intact, other processes may share the file within one run,
+        // or if the program does not read their data.
+        let is_one_run = host.log_generation().is_none();
         let is_output = entry.access == libc::S_IWUSR || entry.checksums.is_log;
-        let may_be_shared =
-            host.log_generation().is_none() || (is_output && entry.checksums.covers_own(then.size));
+        let may_be_shared = (is_one_run || is_output) && entry.checksums.covers_own(then.size);
+        // The appends of other processes invalidate the checksums of a large log.
+        let is_shared_log = entry.checksums.is_log && (may_be_shared || (is_one_run && is_same));
         Ok(match likeness {
             _ if can_substitute && (likeness != Likeness::Equal || has_grown) => {
                 Verdict::Substitute
@@ -415,7 +418,7 @@ impl Recovery {
             Likeness::OwnPartsEqual if may_be_shared => Verdict::Warn,
             Likeness::OwnPartsEqual => Verdict::Refuse("another process has changed it"),
             Likeness::SamplesEqual if !self.explains_times(then, now, logged) => {
-                match has_grown && entry.checksums.is_log && may_be_shared {
+                match has_grown && is_shared_log {
                     true => Verdict::Warn,
                     false => Verdict::Refuse("its timestamps have changed since the checkpoint"),
                 }
