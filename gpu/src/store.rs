@@ -13,6 +13,7 @@
 
 use std::ops::Range;
 
+use plurix::envelope::Format;
 use plurix::team::{DeferredWrite, Region, Setup, Worker};
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,9 @@ use crate::descriptor::Descriptor;
 use crate::error::{Error, Result};
 use crate::state::DeviceState;
 
+/// The envelope of each record's entry. Its version covers the whole region, because a restore
+/// starts with the first record.
+const FORMAT: Format = Format::new("GPU store", 1);
 /// Space for descriptors and shaders that is added to each worker's capacity, in bytes.
 const DESCRIPTOR_BYTES: usize = 1 << 20;
 /// Size of the two integers at the start of the journal and of each record.
@@ -184,7 +188,7 @@ impl Partition {
         }
         let start = self.free.start + HEADER_BYTES;
         let entry = self.read(worker, start..start + len, |it| {
-            Ok(postcard::from_bytes(it)?)
+            FORMAT.decode(it).map_err(|it| Error::invalid("record", it))
         })?;
         let contents;
         (contents, self.free.start) = place_contents(start + len, contents_len);
@@ -199,7 +203,7 @@ impl Partition {
         entry: &Entry,
         contents_len: usize,
     ) -> Result<Range<usize>> {
-        let entry = postcard::to_allocvec(entry)?;
+        let entry = FORMAT.wrap(&postcard::to_allocvec(entry)?);
         let start = self.free.start;
         let (contents, end) = place_contents(start + HEADER_BYTES + entry.len(), contents_len);
         if end > self.free.end {

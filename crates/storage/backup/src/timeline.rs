@@ -13,9 +13,12 @@ use std::path::Path;
 use std::str::FromStr;
 
 use plurix_store::TIMELINE_FILE;
+use plurix_wire::envelope::{Format, FormatError};
 
 use crate::catalog::BackupName;
 use crate::{Backup, BackupError};
+
+const FORMAT: Format = Format::new("backup timeline", 1);
 
 /// The sequence of backups that one data directory has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,7 +147,11 @@ pub(crate) fn highest_number<'a>(names: impl IntoIterator<Item = &'a BackupName>
 pub(crate) fn load_id(dir: &Path) -> io::Result<Option<u64>> {
     match fs::read(dir.join(TIMELINE_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        bytes => Ok(u64::from_str_radix(String::from_utf8_lossy(&bytes?).trim(), 16).ok()),
+        bytes => match FORMAT.payload(&bytes?) {
+            Ok(id) => Ok(u64::from_str_radix(String::from_utf8_lossy(id).trim(), 16).ok()),
+            Err(FormatError::Damaged(_)) => Ok(None),
+            Err(error) => Err(io::Error::other(error)),
+        },
     }
 }
 
@@ -152,7 +159,7 @@ pub(crate) fn load_id(dir: &Path) -> io::Result<Option<u64>> {
 pub(crate) fn create_id(dir: &Path) -> io::Result<u64> {
     let id = getrandom::u64()?;
     let mut file = plurix_sys::private::create(&dir.join(TIMELINE_FILE))?;
-    file.write_all(format!("{id:016x}\n").as_bytes())?;
+    file.write_all(&FORMAT.wrap(format!("{id:016x}\n").as_bytes()))?;
     file.sync_all()?;
     File::open(dir)?.sync_all()?;
     Ok(id)

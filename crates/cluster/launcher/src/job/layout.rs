@@ -4,6 +4,7 @@
 //! changes, and so does an agent that replaces a lost voter. Agents watch the heap, apply the
 //! layout, and forward it to their launchers.
 
+use plurix::envelope::Format;
 use plurix::{Station, Transaction};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,7 @@ use crate::error::Result;
 
 /// The heap root of the latest layout, as JSON.
 const ROOT: &str = "run/layout";
+const FORMAT: Format = Format::new("host layout", 1);
 
 /// The part that a host has in a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,9 +38,9 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Decodes the result of [`read`].
+    /// Decodes the result of [`read`]. Another version is ignored, as it is from an earlier launch.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok()
+        serde_json::from_slice(FORMAT.payload(bytes).ok()?).ok()
     }
 }
 
@@ -106,6 +108,6 @@ fn write(tx: &mut Transaction<'_>, layout: &Layout) -> plurix::Result<()> {
         tx.free(previous)?;
     }
     let bytes = serde_json::to_vec(layout).expect("a layout contains no maps");
-    let stored = tx.alloc_slice_from(&bytes)?;
+    let stored = tx.alloc_slice_from(&FORMAT.wrap(&bytes))?;
     tx.set_root(ROOT, stored)
 }
