@@ -117,6 +117,7 @@ fn entries_are_journaled_exactly_once_despite_crashes() {
             pushed
         });
         let journal = fs::read_to_string(&path).unwrap();
+        let journal = journal.strip_prefix("plurix outbox journal 1\n").unwrap();
         assert_eq!(journal.lines().count() as u64, pushed, "{durability}");
         for (line, number) in journal.lines().zip(1..) {
             assert!(line.starts_with(&format!("{number} ")), "{line}");

@@ -170,7 +170,8 @@ fn verify_receipts(paths: &Paths) -> Result<u64> {
     })?;
     let receipts = fs::read_to_string(paths.receipts())?;
     let (mut count, mut balance) = (0, 0);
-    for line in receipts.lines() {
+    // The first line names the format.
+    for line in receipts.lines().skip(1) {
         count += 1;
         balance = match line.split_once(", balance ") {
             Some((_, balance)) => balance.parse()?,

@@ -1,6 +1,7 @@
 //! An append-only file sink with exactly-once delivery. Each entry is one human-readable record.
 //!
 //! ```text
+//!  plurix outbox journal 1\n
 //!  17 8ad2c04e 7 paid 30\n
 //!  |  |        | content, then a line feed
 //!  |  |        length of the content, in bytes
@@ -9,12 +10,15 @@
 //! ```
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Error, ErrorKind, Read as _};
+use std::io::{self, BufRead as _, BufReader, Error, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use plurix_wire::envelope::Format;
+
 use super::{Entry, Sink};
 
+const FORMAT: Format = Format::new("outbox journal", 1);
 /// Maximum length of a record's prefix: number, checksum and length, each followed by a space.
 const PREFIX_BYTES_MAX: u64 = 20 + 1 + 8 + 1 + 20 + 1;
 
@@ -50,11 +54,13 @@ impl Journal {
     /// Opens or creates the journal at `path`, and scans the entire file.
     ///
     /// # Errors
-    /// [`ErrorKind::WouldBlock`] if another `Journal` has the file open, and any I/O error.
+    /// [`ErrorKind::WouldBlock`] if another `Journal` has the file open, [`ErrorKind::InvalidData`]
+    /// if it is not a journal of this version, and any I/O error.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let file = super::open_locked(path.as_ref(), "is locked by another journal")?;
+        let start = super::ensure_envelope(&file, path.as_ref(), FORMAT)?;
         let mut reader = BufReader::new(&file);
-        let (mut last_number, mut end) = (0, 0);
+        let (mut last_number, mut end) = (0, reader.seek(SeekFrom::Start(start))?);
         while let Some((number, bytes)) = read_record(&mut reader)?
             && (last_number == 0 || number == last_number + 1)
         {
@@ -174,7 +180,7 @@ mod tests {
         let mut journal = Journal::open(&path).unwrap();
         journal.accept(&entry(17, b"paid 30")).unwrap();
         let crc = checksum(17, b"paid 30");
-        let expected = format!("17 {crc:08x} 7 paid 30\n");
+        let expected = format!("plurix outbox journal 1\n17 {crc:08x} 7 paid 30\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), expected);
     }
 
@@ -220,7 +226,10 @@ mod tests {
             drop(journal);
             let intact = fs::read(&path).unwrap();
             let mut torn = intact[..tear_at.index(intact.len() + 1)].to_vec();
-            torn.extend(noise);
+            // The header is synced before any record is written.
+            if torn.contains(&b'\n') {
+                torn.extend(noise);
+            }
             fs::write(&path, torn).unwrap();
             let mut journal = Journal::open(&path).unwrap();
             let last_number = journal.last_number();

@@ -44,9 +44,11 @@ mod printer;
 mod queue;
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use plurix_wire::envelope::Format;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
@@ -111,4 +113,19 @@ fn open_locked(path: &Path, in_use: &str) -> io::Result<File> {
         io::Error::new(io::Error::from(errno).kind(), message)
     })?;
     Ok(file)
+}
+
+/// Checks the envelope of a sink's `file`, or writes it to a new one. Returns the payload's offset.
+fn ensure_envelope(file: &File, path: &Path, format: Format) -> io::Result<u64> {
+    let (header, mut found) = (format.wrap(&[]), Vec::new());
+    file.take(2 * header.len() as u64).read_to_end(&mut found)?;
+    // A crash during the file's creation can leave a part of the header, or zeros.
+    if header.starts_with(&found) || found == vec![0; header.len()] {
+        file.write_all_at(&header, 0)?;
+        file.sync_all()?;
+    } else if let Err(error) = format.payload(&found) {
+        let message = format!("cannot use {}: {error}", path.display());
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(header.len() as u64)
 }

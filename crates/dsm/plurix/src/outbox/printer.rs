@@ -1,5 +1,5 @@
 //! A sink for any writer, such as standard output, with a small state file that records its
-//! progress.
+//! progress. The state follows the line `plurix printer state 1`.
 //!
 //! ```text
 //!  state:  | number | check | number | check |     each a little-endian u64
@@ -11,14 +11,16 @@
 //! previous state.
 
 use std::fs::File;
-use std::io::{self, Error, ErrorKind, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use plurix_wire::envelope::Format;
 use zerocopy::little_endian::U64;
 
 use super::{Entry, Sink};
 
+const FORMAT: Format = Format::new("printer state", 1);
 const SLOT_BYTES: usize = 16;
 
 /// A sink that writes the raw content of each entry to a writer that cannot be read back.
@@ -38,6 +40,8 @@ const SLOT_BYTES: usize = 16;
 pub struct Printer<W> {
     writer: W,
     state: File,
+    /// File offsets of the slots for even and odd entries.
+    slots: [u64; 2],
     last_number: u64,
 }
 
@@ -51,15 +55,13 @@ impl<W: Write> Printer<W> {
     pub fn new(writer: W, state: impl AsRef<Path>) -> io::Result<Self> {
         let path = state.as_ref();
         let state = super::open_locked(path, "is locked by another printer")?;
-        if state.metadata()?.len() > 2 * SLOT_BYTES as u64 {
-            let path = path.display();
-            let message = format!("{path} is not a printer state file; choose another path");
-            return Err(Error::new(ErrorKind::InvalidData, message));
-        }
-        let last_number = read_slot(&state, 0)?.max(read_slot(&state, 1)?);
+        let start = super::ensure_envelope(&state, path, FORMAT)?;
+        let slots = [start, start + SLOT_BYTES as u64];
+        let last_number = read_slot(&state, slots[0])?.max(read_slot(&state, slots[1])?);
         Ok(Self {
             writer,
             state,
+            slots,
             last_number,
         })
     }
@@ -76,7 +78,7 @@ impl<W: Write> Sink for Printer<W> {
         let number = entry.number;
         let slot_bytes = [number.to_le_bytes(), (!number).to_le_bytes()].concat();
         self.state
-            .write_all_at(&slot_bytes, number % 2 * SLOT_BYTES as u64)?;
+            .write_all_at(&slot_bytes, self.slots[(number % 2) as usize])?;
         self.last_number = number;
         Ok(())
     }
@@ -86,10 +88,10 @@ impl<W: Write> Sink for Printer<W> {
     }
 }
 
-/// Returns the entry number in slot `index` of the state file, or zero if the slot is invalid.
-fn read_slot(state: &File, index: u64) -> io::Result<u64> {
+/// Returns the entry number in the slot at `offset`, or zero if the slot is invalid.
+fn read_slot(state: &File, offset: u64) -> io::Result<u64> {
     let mut bytes = [0; SLOT_BYTES];
-    match state.read_exact_at(&mut bytes, index * SLOT_BYTES as u64) {
+    match state.read_exact_at(&mut bytes, offset) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
         Err(error) => return Err(error),
@@ -133,13 +135,13 @@ mod tests {
         print(&mut Printer::new(&mut written, &state).unwrap(), 1..=5);
         let intact = fs::read(&state).unwrap();
         // Corrupt each byte of the slot for odd entries.
-        for torn in SLOT_BYTES..2 * SLOT_BYTES {
+        for torn in intact.len() - SLOT_BYTES..intact.len() {
             let mut bytes = intact.clone();
             bytes[torn] ^= 0x40;
             fs::write(&state, bytes).unwrap();
             assert_eq!(Printer::new(&mut written, &state).unwrap().last_number(), 4);
         }
-        fs::write(&state, &intact[..SLOT_BYTES + 3]).unwrap();
+        fs::write(&state, &intact[..intact.len() - 3]).unwrap();
         assert_eq!(Printer::new(&mut written, &state).unwrap().last_number(), 4);
     }
 
