@@ -41,13 +41,13 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The handle of a running agent. Its last reply is [`Reply::Stopped`].
 pub(crate) struct Agent {
     pub(crate) requests: Sink<Request>,
-    pub(crate) activity: Arc<Activity>,
+    pub(crate) liveness: Arc<JobLiveness>,
     thread: JoinHandle<()>,
 }
 
 /// What a daemon needs to know to decide whether its job is still alive.
 #[derive(Debug, Default)]
-pub(crate) struct Activity {
+pub(crate) struct JobLiveness {
     /// Set whenever a leader reports a cluster that has stations.
     pub(crate) has_stations: AtomicBool,
     /// Set by the daemon while it needs `is_idle`.
@@ -80,13 +80,13 @@ impl Agent {
         let (sender, inbox) = channel();
         let (requests, inputs) = (sink(&sender, Input::Request), sink(&sender, |it| it));
         let report = move |at, status| drop(sender.send(Input::Status(at, status)));
-        let activity = Arc::<Activity>::default();
+        let liveness = Arc::<JobLiveness>::default();
         let mut driver = Driver {
             probe: Probe::spawn(site.cluster.clone(), report)?,
             supervisor: Supervisor::new(job, host),
             processes: BTreeMap::new(),
             presence: None,
-            activity: Arc::clone(&activity),
+            liveness: Arc::clone(&liveness),
             replies: replies.clone(),
             host,
             site,
@@ -106,7 +106,7 @@ impl Agent {
         })?;
         Ok(Self {
             requests,
-            activity,
+            liveness,
             thread,
         })
     }
@@ -126,7 +126,7 @@ struct Driver {
     processes: BTreeMap<MemberId, Process>,
     probe: Probe,
     presence: Option<Presence>,
-    activity: Arc<Activity>,
+    liveness: Arc<JobLiveness>,
     inputs: Sink<Input>,
     replies: Sink<Reply>,
 }
@@ -169,7 +169,7 @@ impl Driver {
             Input::Closed(member) => return self.reap(member),
             Input::Status(requested_at, Ok(status)) => {
                 if status.stations.iter().any(|it| !it.observer) {
-                    self.activity.has_stations.store(true, Ordering::Relaxed);
+                    self.liveness.has_stations.store(true, Ordering::Relaxed);
                 }
                 return Some(Event::Status(
                     now.saturating_sub(requested_at.elapsed()),
@@ -276,11 +276,11 @@ impl Driver {
     /// Replaces the agent's session by one with the station number `number`, or with any.
     fn join(&mut self, number: Option<u32>) -> Result<()> {
         self.presence = None;
-        let (cluster, activity) = (self.site.cluster.clone(), Arc::clone(&self.activity));
+        let (cluster, liveness) = (self.site.cluster.clone(), Arc::clone(&self.liveness));
         self.presence = Some(Presence::spawn(
             cluster,
             number,
-            activity,
+            liveness,
             self.inputs.clone(),
         )?);
         Ok(())

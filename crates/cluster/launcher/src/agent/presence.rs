@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use plurix::Station;
 
-use super::{Activity, Input};
+use super::{Input, JobLiveness};
 use crate::checkpoint::has_work;
 use crate::cluster::{Cluster, observer_options};
 use crate::job::layout::{self, Layout};
@@ -30,7 +30,7 @@ pub(super) struct Presence {
 
 struct Session {
     number: Option<u32>,
-    activity: Arc<Activity>,
+    liveness: Arc<JobLiveness>,
     inputs: Sink<Input>,
     presence: Weak<()>,
 }
@@ -40,13 +40,13 @@ impl Presence {
     pub(super) fn spawn(
         cluster: Cluster,
         number: Option<u32>,
-        activity: Arc<Activity>,
+        liveness: Arc<JobLiveness>,
         inputs: Sink<Input>,
     ) -> io::Result<Self> {
         let alive = Arc::new(());
         let session = Session {
             number,
-            activity,
+            liveness,
             inputs,
             presence: Arc::downgrade(&alive),
         };
@@ -100,8 +100,8 @@ impl Session {
             if members.replace(station.members()) != members {
                 (self.inputs)(Input::Event(Event::Session(members)));
             }
-            let is_idle = self.activity.wants_idle.load(Ordering::Relaxed) && !has_work(station)?;
-            self.activity.is_idle.store(is_idle, Ordering::Relaxed);
+            let is_idle = self.liveness.wants_idle.load(Ordering::Relaxed) && !has_work(station)?;
+            self.liveness.is_idle.store(is_idle, Ordering::Relaxed);
             sleep(pacer.pause_after(polled_at.elapsed()));
             station.wait_for_update(PERIOD_MAX)?;
         }

@@ -165,7 +165,7 @@ impl Daemon {
             if let Some(members) = &mut self.members
                 && members
                     .agent
-                    .activity
+                    .liveness
                     .has_stations
                     .swap(false, Ordering::Relaxed)
             {
@@ -467,11 +467,11 @@ impl Daemon {
         match &mut self.members {
             None => self.launchers.is_empty() && (self.connections > 0 || unattended > short),
             Some(members) if outlives_launcher => {
-                let activity = &members.agent.activity;
-                activity
+                let liveness = &members.agent.liveness;
+                liveness
                     .wants_idle
                     .store(unattended > timeout, Ordering::Relaxed);
-                if !activity.is_idle.load(Ordering::Relaxed) {
+                if !liveness.is_idle.load(Ordering::Relaxed) {
                     members.busy_at = now;
                 }
                 // Keep a finished job's page servers up for a while, so that the other agents can
