@@ -131,19 +131,7 @@ impl Process {
                 }
                 continue;
             }
-            if self
-                .report_orphans_at
-                .take_if(|at| Instant::now() >= *at)
-                .is_some()
-                && let Some(tid) = self.tasks.by_id.keys().next()
-            {
-                let name = procfs::read_text(*tid, "comm").unwrap_or_default();
-                host.warn(format!(
-                    "the program has exited; waiting for the processes that it has left running \
-                     ({})",
-                    name.trim_end()
-                ));
-            }
+            self.report_orphans(host);
             self.tasks.release_held()?;
             let has_event = match self.events.next(false)? {
                 Some((tid, stop)) => {
@@ -167,6 +155,21 @@ impl Process {
             }
         }
         Ok(self.exit.filter(|_| self.has_ended()))
+    }
+
+    /// Warns once if descendants have outlived the program by [`ORPHAN_GRACE`].
+    fn report_orphans(&mut self, host: &mut dyn Host) {
+        let due = self.report_orphans_at.take_if(|at| Instant::now() >= *at);
+        if due.is_some()
+            && let Some(tid) = self.tasks.by_id.keys().next()
+        {
+            let name = procfs::read_text(*tid, "comm").unwrap_or_default();
+            host.warn(format!(
+                "the program has exited; waiting for the processes that it has left running \
+                 ({})",
+                name.trim_end()
+            ));
+        }
     }
 
     /// The descendants die with the companion, so they get to finish after a normal exit.
@@ -245,7 +248,6 @@ impl Process {
         task.is_suspended = stop == Stop::Suspended;
         task.follow_vdso_signal(stop, &self.program.kernel_code)?;
         let tracee = task.id;
-        let mut signal = 0;
         match stop {
             Stop::Suspended => return ptrace::listen(tid).context("suspend the program"),
             Stop::Seccomp => {
@@ -254,42 +256,8 @@ impl Process {
                 host.set_waiting(false);
                 handled?;
             }
-            Stop::Syscall => {
-                let call = ptrace::syscall(tid).context("read a system call")?;
-                self.tasks
-                    .get(tid)
-                    .timed_wait
-                    .take_if(|it| it.is_over(&call));
-                if call.has_returned() {
-                    // This stop has canceled the interrupt, at which the call would be restarted.
-                    if self.tasks.get(tid).timed_wait.is_some() {
-                        ptrace::interrupt(tid).context("stop the program")?;
-                    }
-                    self.on_syscall_return(tracee, call.number)?;
-                } else if self
-                    .tasks
-                    .loading
-                    .as_ref()
-                    .is_some_and(|it| !it.admit(&call))
-                {
-                    self.tasks.held.push((tid, 0));
-                    return Ok(());
-                }
-            }
-            Stop::Signal(number) => {
-                self.hide_interruption(tracee)?;
-                let info = ptrace::signal_info(tid).context("read a signal")?;
-                if sys::stop_signals::intercept(&info) {
-                    return self.tasks.resume(tid, 0);
-                }
-                self.stop_signals.on_delivery(tracee, &info);
-                // The kernel cannot write a signal frame to a page that is not loaded.
-                if self.tasks.loading.is_some() {
-                    self.tasks.held.push((tid, number));
-                    return Ok(());
-                }
-                signal = number;
-            }
+            Stop::Syscall => return self.on_syscall_stop(tracee),
+            Stop::Signal(number) => return self.on_signal_stop(tracee, number),
             Stop::Interrupted => self.hide_interruption(tracee)?,
             Stop::Executed => {
                 let former =
@@ -307,7 +275,48 @@ impl Process {
             }
             Stop::Exited(_) | Stop::Killed(_) => {}
         }
-        self.tasks.resume(tid, signal)
+        self.tasks.resume(tid, 0)
+    }
+
+    fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
+        let tid = tracee.tid;
+        let call = ptrace::syscall(tid).context("read a system call")?;
+        self.tasks
+            .get(tid)
+            .timed_wait
+            .take_if(|it| it.is_over(&call));
+        if call.has_returned() {
+            // This stop has canceled the interrupt, at which the call would be restarted.
+            if self.tasks.get(tid).timed_wait.is_some() {
+                ptrace::interrupt(tid).context("stop the program")?;
+            }
+            self.on_syscall_return(tracee, call.number)?;
+        } else if self
+            .tasks
+            .loading
+            .as_ref()
+            .is_some_and(|it| !it.admit(&call))
+        {
+            self.tasks.held.push((tid, 0));
+            return Ok(());
+        }
+        self.tasks.resume(tid, 0)
+    }
+
+    fn on_signal_stop(&mut self, tracee: Tracee, number: i32) -> Result<()> {
+        let tid = tracee.tid;
+        self.hide_interruption(tracee)?;
+        let info = ptrace::signal_info(tid).context("read a signal")?;
+        if sys::stop_signals::intercept(&info) {
+            return self.tasks.resume(tid, 0);
+        }
+        self.stop_signals.on_delivery(tracee, &info);
+        // The kernel cannot write a signal frame to a page that is not loaded.
+        if self.tasks.loading.is_some() {
+            self.tasks.held.push((tid, number));
+            return Ok(());
+        }
+        self.tasks.resume(tid, number)
     }
 
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
