@@ -53,7 +53,7 @@ impl Undo<'_> {
                     }
                     self.files.preserve(self.host, &record.file, inode)?;
                 }
-                self.cut(record, inode, *from)?;
+                self.truncate(record, inode, *from)?;
             }
             Change::Appended {
                 offset,
@@ -66,7 +66,7 @@ impl Undo<'_> {
                 let is_torn = found.is_none() && size <= end && is_torn(&file, *offset, head);
                 drop(file);
                 if is_torn || ((size != end || found.is_none()) && self.claim(record, inode)?) {
-                    self.cut(record, inode, *offset)?;
+                    self.truncate(record, inode, *offset)?;
                 } else if let Some((at, bytes)) = found
                     && !self.shrink(record, inode, at + length, at)?
                 {
@@ -81,13 +81,26 @@ impl Undo<'_> {
                     if size > to + own && !self.claim(record, inode)? {
                         self.files.preserve(self.host, &record.file, inode)?;
                     }
-                    self.cut(record, inode, *to)?;
+                    self.truncate(record, inode, *to)?;
                 }
                 // The older records extend the file, which this one would take for foreign data.
                 self.files.unsynced.insert(record.file.clone());
                 self.batch.push(position);
                 self.end_batch()?;
             }
+            Change::Overwritten { .. } | Change::Copied { .. } => {
+                self.restore_bytes(record, inode)?
+            }
+            _ => {}
+        }
+        Ok(true)
+    }
+
+    /// Writes the old bytes that `record` has saved back to `inode`.
+    fn restore_bytes(&mut self, record: &Record, inode: &Inode) -> Result<()> {
+        let action = self.action(&record.file);
+        let open = |flags| inode.open(flags).context(&action);
+        match &record.change {
             Change::Overwritten {
                 purpose: Purpose::Reserve,
                 ..
@@ -121,7 +134,7 @@ impl Undo<'_> {
             }
             _ => {}
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Returns the number of bytes that the program has appended, and that remain in the file.
@@ -131,7 +144,7 @@ impl Undo<'_> {
     }
 
     /// Truncates a file, including the appends that could not be removed one by one.
-    fn cut(&mut self, record: &Record, inode: &Inode, size: u64) -> Result<()> {
+    fn truncate(&mut self, record: &Record, inode: &Inode, size: u64) -> Result<()> {
         self.overgrown.remove(&inode.id());
         let appends = self.remaining.remove(&inode.id()).into_iter().flatten();
         self.batch.extend(appends.map(|it| it.0));
@@ -153,15 +166,15 @@ impl Undo<'_> {
         let size = inode.metadata.len();
         if size != old + self.remaining_bytes(inode) {
             if size > old && self.claim(record, inode)? {
-                return self.cut(record, inode, old).map(|()| true);
+                return self.truncate(record, inode, old).map(|()| true);
             }
             self.files.foreign.insert(inode.id(), record.file.clone());
         }
         Ok(size == old)
     }
 
-    /// Cuts a file from `size` to `new_size` bytes. Returns `false` instead if it has another size,
-    /// or if another process may be about to append to it.
+    /// Truncates a file from `size` to `new_size` bytes. Returns `false` instead if it has another
+    /// size, or if another process may be about to append to it.
     pub(super) fn shrink(
         &mut self,
         record: &Record,
