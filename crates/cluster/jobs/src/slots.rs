@@ -1,8 +1,9 @@
 //! The state of a running job's worker slots in the heap: each worker's session, and what it is
 //! waiting for.
 //!
-//! A worker process [registers](register_process) its session before it touches the job. Its station then
-//! knows when the cluster declares it failed. Clients read the slots to explain why a job stalls.
+//! A worker process [registers](register_process) its session before it touches the job. Its
+//! station then knows when the cluster declares it failed. Clients read the slots to explain why a
+//! job stalls.
 
 use std::time::{Duration, Instant};
 

@@ -359,7 +359,7 @@ impl Run<'_> {
     /// Stops the coordinator, and then the agents.
     fn shut_down(&mut self) {
         // An interrupt between printing output and recording its position would make the resumed
-        // run repeat that output, so first let the coordinator stop by itself.
+        // run repeat that output, so first wait for the coordinator to stop.
         self.program.should_stop.store(true, Ordering::Release);
         if self.preemption.is_saved() {
             self.await_coordinator(OUTPUT_GRACE);

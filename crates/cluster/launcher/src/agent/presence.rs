@@ -83,7 +83,7 @@ impl Session {
     fn observe(&self, station: &mut Station) -> plurix::Result<()> {
         let (incarnation, mut pacer) = (station.incarnation(), Pacer::new(PERIOD, PERIOD_MAX));
         let (mut stored, mut members) = (Vec::new(), None);
-        // A station that the cluster has removed rejoins by itself, possibly under another number.
+        // A removed station rejoins automatically, possibly under another number.
         while self.presence.strong_count() > 0
             && self.number.is_none_or(|it| it == station.number())
             && station.incarnation() == incarnation

@@ -519,7 +519,7 @@ impl Connections {
     }
 
     /// Waits until the reachable agents have exited. Another Ctrl-C kills the processes of a local
-    /// run, and leaves other hosts to stop by themselves.
+    /// run, and leaves other hosts to stop independently.
     fn await_agents(&mut self, timeout: Duration, emit: impl Fn(Instant, Event)) {
         let (started_at, mut is_interrupted) = (self.clock.now(), false);
         loop {
