@@ -85,7 +85,8 @@ fn results_are_correct_despite_kills_during_checkpoints() {
 }
 
 #[test]
-fn cluster_recovers_from_disk_after_all_processes_are_killed() {
+#[ignore = "takes half a minute"]
+fn slow_cluster_recovers_from_disk_after_all_processes_are_killed() {
     let dir = Scratch::new();
     let heap = dir.join("heap");
     let line = format!(

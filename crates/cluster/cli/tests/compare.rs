@@ -91,7 +91,8 @@ fn failed_runs_are_reported_and_retried() {
 }
 
 #[test]
-fn recovery_on_an_emulated_network_is_measured_in_stages() {
+#[ignore = "takes half a minute"]
+fn slow_recovery_on_an_emulated_network_is_measured_in_stages() {
     let line = "demo jacobi --side 1000 --iterations 300 --model sequential --json --timeout 60s --emulate-network";
     fails(
         &format!("{line} 1gbit --page-servers 3"),

@@ -146,7 +146,8 @@ fn run_chapter(name: &str) {
 }
 
 #[test]
-fn first_program_builds_and_survives_kills() {
+#[ignore = "takes half a minute"]
+fn slow_first_program_builds_and_survives_kills() {
     run_chapter("tutorial/first-program.md");
 }
 

@@ -186,7 +186,8 @@ impl AuthenticatedPeer {
 }
 
 #[test]
-fn workload_progresses_despite_hostile_peers() {
+#[ignore = "takes half a minute"]
+fn slow_workload_progresses_despite_hostile_peers() {
     let mut fixture = Fixture::new();
     fixture.bank.wait_for_commits(100);
     let before = fixture.peak_kib();

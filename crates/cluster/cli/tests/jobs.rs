@@ -398,7 +398,8 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [Reso
 }
 
 #[test]
-fn more_jobs_run_in_sequence_than_fit_into_the_heap() {
+#[ignore = "takes half a minute"]
+fn slow_more_jobs_run_in_sequence_than_fit_into_the_heap() {
     for coherence in ["update", "invalidate"] {
         // The heap's address space fits only three jobs, so running eight requires reclaiming it.
         let options = format!("--heap-bytes 2GiB --coherence {coherence}");

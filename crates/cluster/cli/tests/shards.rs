@@ -220,11 +220,9 @@ fn run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
             false => ("demo jacobi", "--side 200 --iterations 100000000".into()),
         };
         write_file(&dir, "slow", b"");
-        let (heap, address) = (dir.join("heap"), format!("unix:{}", dir.join("socket")));
-        let line = format!(
-            "{command} --dir {heap} --server-option listen={address} --checkpoint-interval 60min \
-             --timeout 60s {arguments}"
-        );
+        let (heap, address) = (dir.join("heap"), format!("unix:{dir}/heap/socket"));
+        let line =
+            format!("{command} --dir {heap} --checkpoint-interval 60min --timeout 60s {arguments}");
         let preempt = || {
             let run = Member::start(&line);
             wait_for_timing(&address, |_| true);

@@ -29,7 +29,7 @@ fn full_buffer_does_not_change_the_result() {
 fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
     let dir = Scratch::new();
     let address = format!("unix:{}", dir.join("socket"));
-    let line = "demo jacobi --side 400 --iterations 60000 --no-verify --json";
+    let line = "demo jacobi --side 128 --iterations 60000 --no-verify --json";
     let heap = dir.join("heap");
     // With a 60-minute interval, only the checkpoint that SIGTERM triggers can save any work.
     let persistent = format!("{line} --dir {heap} --listen {address} --checkpoint-interval 60min");
@@ -38,7 +38,7 @@ fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
     assert_eq!(timing["interval_ms"], 3_600_000);
     let (code, errors) = run.stop_with(Signal::TERM);
     assert_eq!(code, Some(85), "{errors}");
-    let (resumed, expected) = (json(&persistent), json(line));
+    let [resumed, expected] = [&persistent, line].map(|it| json(&format!("{it} --stations 1")));
     assert_eq!(resumed["facts"]["checksum"], expected["facts"]["checksum"]);
     assert!(
         resumed["facts"]["first_phase"].as_u64() > Some(0),

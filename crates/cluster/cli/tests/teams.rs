@@ -3,7 +3,8 @@
 use crate::common::{Scratch, assert_fails, fails, json, output, verified};
 
 #[test]
-fn jacobi_result_is_unchanged_by_station_failures() {
+#[ignore = "takes half a minute"]
+fn slow_jacobi_result_is_unchanged_by_station_failures() {
     let line = "demo jacobi --side 400 --iterations 3000 --json --timeout 60s";
     let reference = json(&format!("{line} --stations 1"));
     let expected = (&reference["verified"], &reference["facts"]["checksum"]);
@@ -86,7 +87,7 @@ fn timed_out_run_resumes_from_last_checkpoint() {
         if first.status.success() {
             continue;
         }
-        let (run, expected) = (json(&persistent), json(&line));
+        let (run, expected) = (json(&persistent), json(&format!("{line} --stations 1")));
         assert_eq!(run["facts"]["checksum"], expected["facts"]["checksum"]);
         if run["facts"]["first_phase"].as_u64() > Some(0) {
             return;

@@ -66,7 +66,7 @@ fn arguments(workers: u16) -> TeamArguments {
 }
 
 #[test]
-fn team_results_match_serial_results() {
+fn stencil_results_match_serial_results() {
     // The sizes cover more workers than rows, rows that are not page-aligned, a regular case and
     // zero iterations.
     for (side, iterations) in [(3, 4), (67, 20), (128, 7), (9, 0)] {
@@ -79,6 +79,10 @@ fn team_results_match_serial_results() {
         };
         check_program(AppCommand::Sor, over_relaxed);
     }
+}
+
+#[test]
+fn matmul_and_tsp_results_match_serial_results() {
     for side in [1, 2, 25, 130] {
         check_program(AppCommand::Matmul, MatmulOptions { side, seed: 3 });
     }
@@ -105,6 +109,11 @@ fn splash_team_results_match_serial_results() {
         };
         check_program(AppCommand::Radix, options);
     }
+}
+
+#[test]
+fn particle_results_match_serial_results() {
+    let seed = 3;
     for (bodies, steps) in [(3, 1), (1500, 2)] {
         let options = BarnesOptions {
             bodies,

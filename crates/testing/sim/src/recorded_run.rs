@@ -56,20 +56,6 @@ impl RecordedRun {
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.entries.iter().map(ToString::to_string)
     }
-
-    /// Returns the events as text, followed by the violation if there is one.
-    #[must_use]
-    pub fn text(&self) -> String {
-        let violation = self
-            .report
-            .failure
-            .iter()
-            .map(|it| format!("VIOLATION {it}"));
-        self.lines()
-            .chain(violation)
-            .map(|line| line + "\n")
-            .collect()
-    }
 }
 
 #[cfg(test)]
@@ -86,7 +72,7 @@ mod tests {
     fn text_has_one_line_per_retained_event() {
         let mut options = Options::default();
         options.mask.until_event = Some(2000);
-        assert_eq!(record(7, &options, 500, false).text().lines().count(), 500);
+        assert_eq!(record(7, &options, 500, false).lines().count(), 500);
     }
 
     #[test]

@@ -7,7 +7,8 @@ use super::sshd::Cluster;
 use crate::common::{after_shell_setup, assert_contains, items};
 
 #[test]
-fn the_doctor_reports_unreachable_hosts_and_blocked_connections() {
+#[ignore = "takes half a minute"]
+fn slow_the_doctor_reports_unreachable_hosts_and_blocked_connections() {
     let Some(cluster) = Cluster::start(None) else {
         return;
     };

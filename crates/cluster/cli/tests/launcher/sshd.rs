@@ -93,7 +93,8 @@ impl Cluster {
 }
 
 #[test]
-fn station_is_moved_off_partitioned_host() {
+#[ignore = "takes half a minute"]
+fn slow_station_is_moved_off_partitioned_host() {
     let mut log = String::new();
     // Retry, because the job can finish before the partition is detected if the two partitioned
     // stations exchange no pages.

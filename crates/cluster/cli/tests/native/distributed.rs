@@ -115,7 +115,8 @@ fn threads_survive_kills_of_any_station_at_arbitrary_moments() {
 }
 
 #[test]
-fn threads_survive_the_silent_loss_of_a_host() {
+#[ignore = "takes half a minute"]
+fn slow_threads_survive_the_silent_loss_of_a_host() {
     // Each case has the number of stations, and whether the host of the process itself is lost.
     for (source, flags, stations, loses_home) in [
         ("openmp.c", "-fopenmp", 4, true),

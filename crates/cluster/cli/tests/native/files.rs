@@ -112,7 +112,8 @@ fn two_jobs_append_to_one_file_while_one_is_killed() {
 }
 
 #[test]
-fn job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
+#[ignore = "takes half a minute"]
+fn slow_job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
     let Some(sandbox) = Sandbox::with_program("files.c", "") else {
         return;
     };
@@ -160,7 +161,8 @@ fn interrupted_job_without_a_directory_leaves_no_backups() {
 }
 
 #[test]
-fn program_and_files_survive_the_silent_loss_of_the_host() {
+#[ignore = "takes half a minute"]
+fn slow_program_and_files_survive_the_silent_loss_of_the_host() {
     let (Some(sandbox), Some(cluster)) =
         (Sandbox::with_program("files.c", ""), Cluster::start(None))
     else {

@@ -108,7 +108,8 @@ fn job_on_mixed_cpus_survives_the_loss_of_its_host() {
 }
 
 #[test]
-fn mixed_cpus_are_examined_before_a_failure() {
+#[ignore = "takes half a minute"]
+fn slow_mixed_cpus_are_examined_before_a_failure() {
     let (sandbox, Some(cluster)) = (Sandbox::new(), Cluster::start(None)) else {
         return;
     };

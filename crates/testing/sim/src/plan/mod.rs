@@ -57,6 +57,7 @@ const INVALIDATE_STATIONS_MAX: usize = 5;
 /// All parameters that a seed determines before the run starts.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
+    #[allow(dead_code, reason = "a trace prints it with the plan")]
     mix: FaultMix,
     scenario: Option<Scenario>,
     pub(crate) stations: usize,
