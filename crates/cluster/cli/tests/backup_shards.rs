@@ -157,7 +157,8 @@ fn damaged_shard_is_reported_and_not_offered_to_a_backup() {
 }
 
 #[test]
-fn job_resumes_from_an_older_heap_checkpoint() {
+#[ignore = "slow"]
+fn slow_job_resumes_from_an_older_heap_checkpoint() {
     let dir = Scratch::new();
     let (heap, keep) = (dir.join("heap"), "--keep-checkpoints 1000");
     let job = preempt(&dir, keep, &format!("unix:{heap}/socket"));

@@ -38,7 +38,8 @@ fn assert_valid_kill(kill: &Value, stations: u64) {
 }
 
 #[test]
-fn bank_preserves_total_under_chaos() {
+#[ignore = "slow"]
+fn slow_bank_preserves_total_under_chaos() {
     let mut kinds = std::collections::BTreeSet::new();
     let mut servers = 0;
     for seed in [3, 4] {

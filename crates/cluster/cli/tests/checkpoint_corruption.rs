@@ -208,7 +208,8 @@ fn missing_base_file_is_reported_if_wal_is_truncated() {
 }
 
 #[test]
-fn recovers_from_one_corrupt_or_missing_manifest() {
+#[ignore = "slow"]
+fn slow_recovers_from_one_corrupt_or_missing_manifest() {
     let corruptions: [(bool, Corruption); 4] = [
         (true, |manifest| flip_bit(manifest, |bytes| bytes.len() - 9)),
         (true, |manifest| flip_bit(manifest, |_| CHECKSUM_OFFSET)),

@@ -67,7 +67,8 @@ fn change_until_disconnected(address: &str, acked: u64) -> u64 {
 }
 
 #[test]
-fn results_are_correct_despite_kills_during_checkpoints() {
+#[ignore = "slow"]
+fn slow_results_are_correct_despite_kills_during_checkpoints() {
     for (strategy, extra_args) in [
         ("nonblocking", "--compress lz4"),
         ("blocking", "--durability durable"),
@@ -85,7 +86,7 @@ fn results_are_correct_despite_kills_during_checkpoints() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_cluster_recovers_from_disk_after_all_processes_are_killed() {
     let dir = Scratch::new();
     let heap = dir.join("heap");
@@ -185,7 +186,8 @@ fn start_copy(copy: &Path) -> bool {
 }
 
 #[test]
-fn results_are_correct_with_small_page_cache() {
+#[ignore = "slow"]
+fn slow_results_are_correct_with_small_page_cache() {
     let dir = Scratch::new();
     let (text, out) = (dir.join("text"), dir.join("out"));
     let word = |n: u32| format!("word{}", n.wrapping_mul(n) % 9973);

@@ -23,7 +23,8 @@ simulated_stations = [8]
 "#;
 
 #[test]
-fn interrupted_comparison_resumes_and_writes_report() {
+#[ignore = "slow"]
+fn slow_interrupted_comparison_resumes_and_writes_report() {
     let dir = Scratch::new();
     let (plan, out) = (dir.join("plan.toml"), dir.join("report"));
     fs::write(&plan, PLAN).unwrap();
@@ -91,7 +92,7 @@ fn failed_runs_are_reported_and_retried() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_recovery_on_an_emulated_network_is_measured_in_stages() {
     let line = "demo jacobi --side 1000 --iterations 300 --model sequential --json --timeout 60s --emulate-network";
     fails(

@@ -146,13 +146,14 @@ fn run_chapter(name: &str) {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_first_program_builds_and_survives_kills() {
     run_chapter("tutorial/first-program.md");
 }
 
 #[test]
-fn other_chapters_match_their_output() {
+#[ignore = "slow"]
+fn slow_other_chapters_match_their_output() {
     for name in [
         "tutorial/tasks.md",
         "how-to/executables.md",

@@ -186,7 +186,7 @@ impl AuthenticatedPeer {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_workload_progresses_despite_hostile_peers() {
     let mut fixture = Fixture::new();
     fixture.bank.wait_for_commits(100);

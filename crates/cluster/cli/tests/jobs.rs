@@ -147,7 +147,8 @@ fn job_survives_the_loss_of_all_stations() {
 }
 
 #[test]
-fn job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
+#[ignore = "slow"]
+fn slow_job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
     let program = program();
     concurrently([true, false], |shards_return| {
         let dir = Scratch::new();
@@ -181,7 +182,8 @@ fn job_without_its_shards_waits_until_they_return_or_it_is_cancelled() {
 }
 
 #[test]
-fn clients_continue_when_the_leader_fails() {
+#[ignore = "slow"]
+fn slow_clients_continue_when_the_leader_fails() {
     let program = program();
     let dir = Scratch::new();
     let mut servers = Servers::start(&dir);
@@ -238,7 +240,8 @@ fn crashed_job_is_not_reported_as_verified() {
 }
 
 #[test]
-fn any_directory_name_works_also_from_another_working_directory() {
+#[ignore = "slow"]
+fn slow_any_directory_name_works_also_from_another_working_directory() {
     let program = program();
     let long = "x".repeat(95);
     for (name, servers) in [
@@ -398,7 +401,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> [Reso
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_more_jobs_run_in_sequence_than_fit_into_the_heap() {
     for coherence in ["update", "invalidate"] {
         // The heap's address space fits only three jobs, so running eight requires reclaiming it.

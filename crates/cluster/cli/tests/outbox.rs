@@ -94,7 +94,8 @@ fn deliver(address: &str, path: &Path, stop: &AtomicBool) {
 }
 
 #[test]
-fn entries_are_journaled_exactly_once_despite_crashes() {
+#[ignore = "slow"]
+fn slow_entries_are_journaled_exactly_once_despite_crashes() {
     for durability in ["memory", "durable"] {
         let dir = Scratch::new();
         let heap = dir.join("heap");

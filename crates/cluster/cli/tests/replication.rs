@@ -393,7 +393,7 @@ fn leader_without_quorum_steps_down_until_follower_returns() {
 }
 
 #[test]
-#[ignore = "delays every fsync, for about a minute"]
+#[ignore = "slow"]
 fn slow_fsync_neither_causes_nor_prevents_election() {
     if !plurix_skip::require_program("strace", &["-V"]) {
         return;

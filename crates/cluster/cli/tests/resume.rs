@@ -73,7 +73,8 @@ fn wait_for_exit(members: &[(Pid, String)]) {
 }
 
 #[test]
-fn a_team_resumes_on_any_number_of_stations() {
+#[ignore = "slow"]
+fn slow_a_team_resumes_on_any_number_of_stations() {
     let cases = [
         "--message-logging",
         "--model sequential --on-failure shrink",

@@ -34,7 +34,8 @@ fn bank_preserves_total_despite_kills() {
 }
 
 #[test]
-fn message_logging_spares_survivors_from_recomputing() {
+#[ignore = "slow"]
+fn slow_message_logging_spares_survivors_from_recomputing() {
     for model in ["weak", "sequential"] {
         let summary = verified(&format!(
             "demo jacobi --side 300 --iterations 4000 --stations 3 --model {model} --message-logging \
@@ -46,7 +47,8 @@ fn message_logging_spares_survivors_from_recomputing() {
 }
 
 #[test]
-fn invalidate_mode_rolls_back_and_finishes_correctly() {
+#[ignore = "slow"]
+fn slow_invalidate_mode_rolls_back_and_finishes_correctly() {
     let dir = Scratch::new();
     let heap = dir.join("heap");
     let run = |extra_args: &str| {

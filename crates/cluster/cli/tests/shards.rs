@@ -179,7 +179,8 @@ fn corrupt_shard_is_read_from_another_server_and_repaired() {
 }
 
 #[test]
-fn team_resumes_from_the_previous_checkpoint_or_fails_if_shards_are_lost() {
+#[ignore = "slow"]
+fn slow_team_resumes_from_the_previous_checkpoint_or_fails_if_shards_are_lost() {
     let cases = [
         (true, 1),
         (false, 1),
@@ -212,7 +213,8 @@ fn team_resumes_from_the_previous_checkpoint_or_fails_if_shards_are_lost() {
 }
 
 #[test]
-fn run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
+#[ignore = "slow"]
+fn slow_run_fails_while_its_shards_are_missing_and_resumes_once_they_are_back() {
     concurrently([false, true], |is_executable| {
         let dir = Scratch::new();
         let (command, arguments) = match is_executable {

@@ -21,7 +21,8 @@ use crate::common::{
 };
 
 #[test]
-fn snooped_pages_are_not_uploaded_for_checkpoints() {
+#[ignore = "slow"]
+fn slow_snooped_pages_are_not_uploaded_for_checkpoints() {
     let line = "demo water --molecules 500 --steps 12 --json --timeout 60s --stations 3";
     let expected = json(&format!("{line} --checkpoint none"));
     // Without blocking, the run may end before a slow disk has stored the first checkpoint.

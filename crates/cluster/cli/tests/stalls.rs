@@ -64,7 +64,7 @@ fn stopped_station_does_not_block_others() {
 }
 
 #[test]
-#[ignore = "waits for 30 s"]
+#[ignore = "slow"]
 fn slow_station_works_again_after_30_second_stop() {
     let dir = Scratch::new();
     let (server, address) = Member::server(&dir.join("heap"), "");

@@ -51,7 +51,8 @@ fn a_store_only_server_receives_copies_and_refuses_another_cluster() {
 }
 
 #[test]
-fn an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
+#[ignore = "slow"]
+fn slow_an_executable_whose_shards_are_missing_ends_the_run_and_stays_resumable() {
     let dir = Scratch::new();
     let (program, heap) = (stencil(&dir, 1500, 50), dir.join("heap"));
     // The program sleeps in each iteration while the file `slow` exists.

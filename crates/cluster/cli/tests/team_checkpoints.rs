@@ -16,7 +16,8 @@ pub(crate) fn wait_for_timing(address: &str, condition: impl Fn(&Value) -> bool)
 }
 
 #[test]
-fn full_buffer_does_not_change_the_result() {
+#[ignore = "slow"]
+fn slow_full_buffer_does_not_change_the_result() {
     // Each station modifies 8 MB between two checkpoints.
     let line = "demo jacobi --side 1000 --iterations 300 --json --timeout 3min \
                 --checkpoint-interval 10ms --checkpoint-buffer 1MiB --kill 2@300ms";

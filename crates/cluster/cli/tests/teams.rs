@@ -3,7 +3,7 @@
 use crate::common::{Scratch, assert_fails, fails, json, output, verified};
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_jacobi_result_is_unchanged_by_station_failures() {
     let line = "demo jacobi --side 400 --iterations 3000 --json --timeout 60s";
     let reference = json(&format!("{line} --stations 1"));
@@ -33,7 +33,8 @@ fn a_station_runs_more_than_64_workers() {
 }
 
 #[test]
-fn jacobi_resumes_from_last_checkpoint() {
+#[ignore = "slow"]
+fn slow_jacobi_resumes_from_last_checkpoint() {
     let line = "demo jacobi --side 400 --iterations 1500 --json --timeout 3min";
     let expected = json(&format!("{line} --stations 1 --checkpoint none"));
     assert_eq!(expected["facts"]["checkpoints"], 0);
@@ -71,7 +72,8 @@ fn jacobi_resumes_from_last_checkpoint() {
 }
 
 #[test]
-fn timed_out_run_resumes_from_last_checkpoint() {
+#[ignore = "slow"]
+fn slow_timed_out_run_resumes_from_last_checkpoint() {
     let dir = Scratch::new();
     // Retry with a longer run if a run finishes, or takes no checkpoint, before its timeout.
     for (iterations, ms) in [

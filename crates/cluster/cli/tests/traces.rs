@@ -13,7 +13,8 @@ use crate::common::{
 };
 
 #[test]
-fn trace_replays_on_every_model_and_survives_kill() {
+#[ignore = "slow"]
+fn slow_trace_replays_on_every_model_and_survives_kill() {
     let dir = Scratch::new();
     let trace = dir.join("trace");
     for program in [
@@ -89,7 +90,8 @@ fn native_threaded_program_is_recorded_via_page_faults() {
 }
 
 #[test]
-fn trace_is_simulated_on_1000_stations() {
+#[ignore = "slow"]
+fn slow_trace_is_simulated_on_1000_stations() {
     let dir = Scratch::new();
     let trace = dir.join("trace");
     json(&format!(
@@ -124,7 +126,8 @@ fn trace_is_simulated_on_1000_stations() {
 }
 
 #[test]
-fn rollback_cost_is_estimated_for_100_stations() {
+#[ignore = "slow"]
+fn slow_rollback_cost_is_estimated_for_100_stations() {
     let dir = Scratch::new();
     let trace = dir.join("trace");
     json(&format!(

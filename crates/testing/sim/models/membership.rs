@@ -110,7 +110,7 @@ const INCREMENT_THEN_READ: &[Op] = &[Op::Increment, Op::Read];
 const INCREMENT_THEN_LEAVE: &[Op] = &[Op::Increment, Op::Leave];
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_commits_apply_once_despite_any_single_fault() {
     let faulty = |faults| setup(Memory, &[INCREMENT, INCREMENT], faults);
     let crash = || faulty(FaultBudget::STATION_CRASH);

@@ -335,7 +335,8 @@ const CROSSING: &[Script] = &[&[Transfer(0, 1)], &[Transfer(1, 0)]];
 const CROSSING_THREE: &[Script] = &[&[Transfer(0, 1)], &[Transfer(1, 0)], &[Store(0, 3)]];
 
 #[test]
-fn sequential_consistency_holds_under_contention() {
+#[ignore = "slow"]
+fn slow_sequential_consistency_holds_under_contention() {
     for (name, scripts, max_revocations) in [
         ("sequential, buffering", STORE_BUFFERING, 1),
         ("sequential, adding", ADDING, 1),

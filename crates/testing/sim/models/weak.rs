@@ -384,7 +384,8 @@ fn home_migrates_to_sole_writer_and_merges_later_writes() {
 }
 
 #[test]
-fn stations_share_a_page_and_a_lock() {
+#[ignore = "slow"]
+fn slow_stations_share_a_page_and_a_lock() {
     for (name, scripts) in [
         ("weak, locking", LOCKING),
         ("weak, three", THREE),

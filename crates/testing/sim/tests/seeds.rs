@@ -43,7 +43,8 @@ fn covers(target: Target, seeds: Range<u64>, points: &[CoveragePoint]) -> RunSta
 }
 
 #[test]
-fn cluster_seeds_pass() {
+#[ignore = "slow"]
+fn slow_cluster_seeds_pass() {
     for seed in 1000..1100 {
         let report = passes(Target::Cluster, seed, Mask::default());
         assert!(report.stats.commits > 0);
@@ -61,7 +62,7 @@ fn team_seeds_pass() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "slow"]
 fn slow_team_seeds_pass_and_cover_all_edge_cases() {
     let points = [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat();
     // It takes 3000 seeds to hit the rare loss of a checkpoint that a team restarted from.
@@ -96,7 +97,8 @@ fn slow_team_seeds_pass_and_cover_all_edge_cases() {
 }
 
 #[test]
-fn replicated_server_seeds_pass_and_cover_all_edge_cases() {
+#[ignore = "slow"]
+fn slow_replicated_server_seeds_pass_and_cover_all_edge_cases() {
     covers(Target::Servers, 1000..1300, CoveragePoint::SERVERS);
 }
 

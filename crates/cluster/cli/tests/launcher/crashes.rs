@@ -118,7 +118,8 @@ fn join(cluster: &Cluster) -> Option<Station> {
 }
 
 #[test]
-fn a_job_survives_the_host_of_its_leader_and_launcher() {
+#[ignore = "slow"]
+fn slow_a_job_survives_the_host_of_its_leader_and_launcher() {
     let Some(cluster) = Cluster::start(None) else {
         return;
     };

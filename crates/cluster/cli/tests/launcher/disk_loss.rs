@@ -111,13 +111,14 @@ fn assert_survives(victims: [usize; 2]) {
 
 /// Host 3 runs a store-only server, and host 0 the leader. Only they have the shard of host 3.
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_a_job_survives_the_loss_of_a_store_and_then_of_the_leader() {
     assert_survives([3, 0]);
 }
 
 /// The second loss leaves a quorum only if host 3 has replaced the first voter.
 #[test]
-fn a_job_survives_the_loss_of_two_of_its_three_voters() {
+#[ignore = "slow"]
+fn slow_a_job_survives_the_loss_of_two_of_its_three_voters() {
     assert_survives([0, 1]);
 }

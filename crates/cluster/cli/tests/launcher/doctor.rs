@@ -7,7 +7,7 @@ use super::sshd::Cluster;
 use crate::common::{after_shell_setup, assert_contains, items};
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_the_doctor_reports_unreachable_hosts_and_blocked_connections() {
     let Some(cluster) = Cluster::start(None) else {
         return;

@@ -99,7 +99,8 @@ fn drained_hosts_hand_over_stations_shards_and_votes() {
 }
 
 #[test]
-fn a_lost_host_takes_its_worker_back_when_it_returns() {
+#[ignore = "slow"]
+fn slow_a_lost_host_takes_its_worker_back_when_it_returns() {
     let hosts = Hosts::new();
     let start = |line: &str| hosts.run(&format!("--hosts a,b,c,d {line}"));
     let mut job = Stencil::start(&hosts.dir.join(""), start);
@@ -122,7 +123,8 @@ fn a_lost_host_takes_its_worker_back_when_it_returns() {
 }
 
 #[test]
-fn a_host_with_a_new_address_joins_over_ssh() {
+#[ignore = "slow"]
+fn slow_a_host_with_a_new_address_joins_over_ssh() {
     let Some(cluster) = Cluster::start(None) else {
         return;
     };

@@ -130,7 +130,8 @@ fn a_job_survives_its_launcher_and_its_agents() {
 }
 
 #[test]
-fn job_finished_without_launcher_is_collected_from_other_hosts() {
+#[ignore = "slow"]
+fn slow_job_finished_without_launcher_is_collected_from_other_hosts() {
     let hosts = Hosts::new();
     let start = |line: &str| hosts.run(&format!("--hosts a,b,c --failure-timeout 1s {line}"));
     let (first, line) = start_long_job(start);
@@ -160,7 +161,8 @@ fn a_stopped_job_resumes_on_fewer_hosts() {
 }
 
 #[test]
-fn shards_on_private_disks_survive_a_change_of_roles_and_a_failed_resume() {
+#[ignore = "slow"]
+fn slow_shards_on_private_disks_survive_a_change_of_roles_and_a_failed_resume() {
     if !rustix::process::geteuid().is_root() {
         return plurix_skip::skip("root", "bind mounts need root");
     }

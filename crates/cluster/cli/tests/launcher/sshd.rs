@@ -93,7 +93,7 @@ impl Cluster {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_station_is_moved_off_partitioned_host() {
     let mut log = String::new();
     // Retry, because the job can finish before the partition is detected if the two partitioned

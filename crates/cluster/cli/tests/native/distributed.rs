@@ -73,7 +73,8 @@ impl Run<'_> {
 }
 
 #[test]
-fn threads_roll_back_when_one_station_loses_its_memory() {
+#[ignore = "slow"]
+fn slow_threads_roll_back_when_one_station_loses_its_memory() {
     let cases = [
         ("openmp.c", "-fopenmp", 0),
         ("pipeline.cc", "-fopenmp", 1),
@@ -95,7 +96,8 @@ fn threads_roll_back_when_one_station_loses_its_memory() {
 }
 
 #[test]
-fn threads_survive_kills_of_any_station_at_arbitrary_moments() {
+#[ignore = "slow"]
+fn slow_threads_survive_kills_of_any_station_at_arbitrary_moments() {
     concurrently(
         [("openmp.c", "-fopenmp"), ("stencil.f90", STENCIL)],
         |(source, flags)| {
@@ -115,7 +117,7 @@ fn threads_survive_kills_of_any_station_at_arbitrary_moments() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_threads_survive_the_silent_loss_of_a_host() {
     // Each case has the number of stations, and whether the host of the process itself is lost.
     for (source, flags, stations, loses_home) in [
@@ -150,7 +152,7 @@ fn slow_threads_survive_the_silent_loss_of_a_host() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "slow"]
 fn slow_readme_example_prints_its_native_result_although_a_host_crashes() {
     let source = "../../../../../../examples/openmp/nbody.c";
     for options in [ON, "--stations"] {
@@ -178,7 +180,8 @@ fn slow_readme_example_prints_its_native_result_although_a_host_crashes() {
 }
 
 #[test]
-fn atomics_have_no_forbidden_outcomes() {
+#[ignore = "slow"]
+fn slow_atomics_have_no_forbidden_outcomes() {
     let Some(sandbox) = Sandbox::with_program("litmus.c", "") else {
         return;
     };

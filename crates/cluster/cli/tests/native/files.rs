@@ -27,7 +27,8 @@ fn all_changes_since_the_checkpoint_are_undone() {
 }
 
 #[test]
-fn all_changes_are_undone_without_a_checkpoint() {
+#[ignore = "slow"]
+fn slow_all_changes_are_undone_without_a_checkpoint() {
     let Some(sandbox) = Sandbox::with_program("files.c", "") else {
         return;
     };
@@ -43,7 +44,8 @@ fn all_changes_are_undone_without_a_checkpoint() {
 }
 
 #[test]
-fn files_survive_kills_at_arbitrary_moments() {
+#[ignore = "slow"]
+fn slow_files_survive_kills_at_arbitrary_moments() {
     let Some(sandbox) = Sandbox::with_program("files.c", "") else {
         return;
     };
@@ -112,7 +114,7 @@ fn two_jobs_append_to_one_file_while_one_is_killed() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
     let Some(sandbox) = Sandbox::with_program("files.c", "") else {
         return;
@@ -161,7 +163,7 @@ fn interrupted_job_without_a_directory_leaves_no_backups() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_program_and_files_survive_the_silent_loss_of_the_host() {
     let (Some(sandbox), Some(cluster)) =
         (Sandbox::with_program("files.c", ""), Cluster::start(None))

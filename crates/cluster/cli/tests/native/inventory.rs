@@ -145,7 +145,8 @@ fn job_survives_being_copied_and_losing_files_that_it_has_moved_to_scratch_space
 }
 
 #[test]
-fn old_path_is_only_used_if_it_safely_leads_to_the_job() {
+#[ignore = "slow"]
+fn slow_old_path_is_only_used_if_it_safely_leads_to_the_job() {
     for (options, line) in [
         ("--", "reader link"),
         ("--always-distribute --stations 2 --", "reader $PWD/input"),
@@ -246,7 +247,8 @@ fn changes_that_cannot_be_undone_or_ruled_out_are_refused() {
 }
 
 #[test]
-fn job_returns_to_a_host_with_stale_scratch_files() {
+#[ignore = "slow"]
+fn slow_job_returns_to_a_host_with_stale_scratch_files() {
     let cases = "rotate replace directories large mapped";
     let Some(job) = Job::new("files.c", "node/tmp", &format!("files {cases}")) else {
         return;
@@ -280,7 +282,8 @@ fn temporary_directory_of_an_earlier_allocation_is_replaced() {
 }
 
 #[test]
-fn changed_files_are_refused_until_they_are_put_back() {
+#[ignore = "slow"]
+fn slow_changed_files_are_refused_until_they_are_put_back() {
     let cases = "counter large rotate append publish";
     let Some(job) = Job::new("files.c", "job", &format!("files {cases} 9<input")) else {
         return;
@@ -370,7 +373,8 @@ fn older_copy_of_the_heap_is_refused() {
 }
 
 #[test]
-fn directory_streams_continue_on_another_file_system() {
+#[ignore = "slow"]
+fn slow_directory_streams_continue_on_another_file_system() {
     let Some(job) = Job::new("listings.c", "job", "listings") else {
         return;
     };

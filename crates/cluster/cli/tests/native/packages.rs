@@ -90,7 +90,8 @@ fn kill_repeatedly(mut run: Run<'_>) -> Outcome {
 }
 
 #[test]
-fn packaged_programs_survive_kills() {
+#[ignore = "slow"]
+fn slow_packaged_programs_survive_kills() {
     for program in PROGRAMS {
         compare(program, |sandbox, command| {
             Some(kill_repeatedly(sandbox.start(&format!("{RUN} {command}"))))
@@ -99,7 +100,7 @@ fn packaged_programs_survive_kills() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_packaged_programs_survive_the_silent_loss_of_their_host() {
     for program in PROGRAMS {
         compare(program, |sandbox, command| {

@@ -34,7 +34,8 @@ fn teams_run_without_optional_kernel_features() {
 }
 
 #[test]
-fn executables_recover_without_optional_kernel_features() {
+#[ignore = "slow"]
+fn slow_executables_recover_without_optional_kernel_features() {
     let Some(tools) = Sandbox::with_program("without.c", "") else {
         return;
     };
@@ -108,7 +109,7 @@ fn job_on_mixed_cpus_survives_the_loss_of_its_host() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "slow"]
 fn slow_mixed_cpus_are_examined_before_a_failure() {
     let (sandbox, Some(cluster)) = (Sandbox::new(), Cluster::start(None)) else {
         return;

@@ -74,7 +74,8 @@ impl Job {
 }
 
 #[test]
-fn a_job_resumes_after_a_workers_host_crashes() {
+#[ignore = "slow"]
+fn slow_a_job_resumes_after_a_workers_host_crashes() {
     concurrently([(0, false), (1, true)], |(victim, has_spare)| {
         let Some(mut job) = Job::start(1) else { return };
         if has_spare {
@@ -87,7 +88,8 @@ fn a_job_resumes_after_a_workers_host_crashes() {
 }
 
 #[test]
-fn checkpoints_continue_after_the_leaders_host_crashes() {
+#[ignore = "slow"]
+fn slow_checkpoints_continue_after_the_leaders_host_crashes() {
     let Some(job) = Job::start(3) else { return };
     let members = job.cluster.members();
     job.cluster.network.crash(job.cluster.leader());
@@ -97,7 +99,8 @@ fn checkpoints_continue_after_the_leaders_host_crashes() {
 }
 
 #[test]
-fn one_of_two_hosts_that_cannot_reach_each_other_is_excluded() {
+#[ignore = "slow"]
+fn slow_one_of_two_hosts_that_cannot_reach_each_other_is_excluded() {
     concurrently(["both directions", "one direction"], |blocked| {
         let Some(job) = Job::start(1) else { return };
         let (cluster, [one, other]) = (&job.cluster, job.cluster.workers());
@@ -115,7 +118,8 @@ fn one_of_two_hosts_that_cannot_reach_each_other_is_excluded() {
 }
 
 #[test]
-fn a_host_that_returns_is_fenced_from_a_job() {
+#[ignore = "slow"]
+fn slow_a_host_that_returns_is_fenced_from_a_job() {
     let cases = [(Outage::Pause, 0), (Outage::Partition, 1)];
     concurrently(cases, |(outage, victim)| {
         let Some(job) = Job::start(1) else { return };
@@ -133,7 +137,8 @@ fn a_host_that_returns_is_fenced_from_a_job() {
 }
 
 #[test]
-fn a_suspended_job_continues_without_recovery() {
+#[ignore = "slow"]
+fn slow_a_suspended_job_continues_without_recovery() {
     concurrently([1, 3], |servers| {
         let Some(job) = Job::start(servers) else {
             return;

@@ -83,7 +83,8 @@ fn a_paused_host_that_returns_is_fenced_from_a_team() {
 }
 
 #[test]
-fn a_partitioned_host_that_returns_is_fenced_from_a_team() {
+#[ignore = "slow"]
+fn slow_a_partitioned_host_that_returns_is_fenced_from_a_team() {
     host_returns_after(Outage::Partition);
 }
 

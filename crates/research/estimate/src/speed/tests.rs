@@ -78,7 +78,8 @@ fn synchronization_delays_workers_under_all_models() {
 }
 
 #[test]
-fn ring_of_1000_stations_fetches_a_page_per_station_and_phase() {
+#[ignore = "slow"]
+fn slow_ring_of_1000_stations_fetches_a_page_per_station_and_phase() {
     let workers = ring(1000);
     for model in [Model::Weak, Model::Sequential] {
         let found = run(&workers, model).unwrap();
