@@ -201,7 +201,7 @@ impl Run<'_> {
         }
         ensure!(
             self.started_at.elapsed() < limit,
-            Timeout: "the run timed out after {}; raise --timeout, or use --dir to resume later",
+            Timeout: "the run timed out after {}; raise --timeout (a run with --dir can be resumed)",
             format_duration(limit)
         );
         Ok(now)

@@ -282,3 +282,26 @@ fn standard_error_is_complete_after_it_leaves_a_shared_file() {
     sandbox.start(&job).finish().assert_fails(0, "point 1");
     assert_eq!(read_output(&sandbox), steps());
 }
+
+#[test]
+fn output_is_exact_if_a_run_starts_before_its_predecessor_has_ended() {
+    concurrently([">>out", ">out", ">>out 2>&1", ">out 2>&1"], |to| {
+        let sandbox = Sandbox::new();
+        let program = "echo 1; until [ -e ../1 ]; do sleep 0.1; done; seq 2 200";
+        let start = || sandbox.start(&format!("exec {JOB} sh -c '{program}' {to}"));
+        let first = start();
+        wait_until("output", || read_output(&sandbox).contains("1\n"));
+        let second = start();
+        // The second run cannot show that it waits, but a late start only makes the test easier.
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        sandbox.release(1);
+        first.finish();
+        // The second run gives up if the first takes too long.
+        if second.finish().code != Some(0) {
+            start().finish().assert_fails(0, "");
+        }
+        let output = read_output(&sandbox);
+        let numbers = output.lines().flat_map(str::parse::<u32>);
+        assert!(numbers.eq(1..=200) && !output.contains('\0'), "{output}");
+    });
+}

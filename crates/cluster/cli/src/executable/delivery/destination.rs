@@ -64,6 +64,8 @@ pub(super) struct History {
     pub(super) has_diverged: bool,
     /// The offset at which the output started in the latest file before this destination.
     earlier_offset: u64,
+    /// The length of the file after the latest write.
+    length: u64,
     /// The end of the output that survives a power failure.
     pub(super) synced: Mark,
     pub(super) written: Position,
@@ -133,6 +135,28 @@ impl Destination {
         if let Ok(bytes) = REVISION.encode(&revision) {
             let _ = fsetxattr(&self.file, attribute, &bytes, XattrFlags::empty());
         }
+    }
+
+    /// Accounts for what the run with the `old` history has written since [`open`](Self::open),
+    /// while it still held `--dir`. If the file `has_messages` of this run, they also enlarge it.
+    pub(super) fn catch_up(&mut self, old: &History, has_messages: bool) -> io::Result<()> {
+        if self.history.path.is_none() {
+            return Ok(());
+        }
+        let (length, position) = (self.file.metadata()?.len(), self.file.stream_position()?);
+        let has_grown = length > self.initial_length;
+        let is_intact = self.checksum(old.synced.length) == old.synced.checksum && !old.is_damaged;
+        let overwrites = !self.is_appending && position < length && self.history.path == old.path;
+        if overwrites && (old.is_damaged || (has_grown && !is_intact)) {
+            // The shell has truncated the file, and the other run has continued at its old offset.
+            self.file.set_len(position)?;
+            self.initial_length = self.initial_length.min(position);
+        } else if !has_messages
+            || (is_intact && (self.initial_length + 1..=length).contains(&old.length))
+        {
+            self.initial_length = length;
+        }
+        Ok(())
     }
 
     /// Chooses where to continue the `old` history of `record`. Returns `false`, and continues with
@@ -246,7 +270,11 @@ impl Destination {
                     continue;
                 }
                 Some(count @ 1..) => count,
-                _ => self.write_some(bytes, Timespec::try_from(timeout).ok())?,
+                _ => {
+                    let count = self.write_some(bytes, Timespec::try_from(timeout).ok())?;
+                    self.history.length = self.file.metadata()?.len();
+                    count
+                }
             };
             self.history.written.offset += count;
             self.history.has_output |= count > 0;

@@ -123,10 +123,13 @@ impl Delivery {
                 true => Ok(NativeState::get(tx, number)?.output.start),
                 false => Ok(0),
             })?;
+            let stderr_index = self.destinations.len() - 1;
             for (index, destination) in self.destinations.iter_mut().enumerate() {
                 let Some(old) = record.histories.get(index).or(record.histories.first()) else {
                     continue;
                 };
+                let updated = destination.catch_up(old, index == stderr_index);
+                updated.map_err(AppError::file(NAMES[index]))?;
                 let revision = destination.revision(&self.attribute);
                 let revision = revision.map_err(AppError::file(NAMES[index]))?;
                 record.revision = record.revision.max(revision);
