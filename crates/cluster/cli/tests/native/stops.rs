@@ -305,3 +305,9 @@ fn output_is_exact_if_a_run_starts_before_its_predecessor_has_ended() {
         assert!(numbers.eq(1..=200) && !output.contains('\0'), "{output}");
     });
 }
+
+#[test]
+fn a_users_file_with_the_name_of_the_lock_is_preserved() {
+    let script = "mkdir -m 700 d; echo mine >d/lock; $PLURIX run --dir d true; cat d/lock";
+    assert_eq!(Sandbox::new().native(script).text(), "mine\n");
+}

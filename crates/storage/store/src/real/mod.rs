@@ -10,7 +10,7 @@ mod syncer;
 mod worker;
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -34,6 +34,8 @@ use syncer::Syncer;
 use worker::Worker;
 
 const READ_WRITE: OFlags = OFlags::RDWR.union(OFlags::NOFOLLOW);
+/// Maximum length of the line with which the lock file names its holder.
+const PID_LINE_BYTES_MAX: usize = 11;
 const BLOCK_BYTES: usize = 4096;
 const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -133,10 +135,19 @@ impl Disk for RealDisk {
             }
             Err(errno) => return Err(mount::explain_lock_error(&path, errno.into()).into()),
         }
-        file.set_len(0)?;
-        // If the disk is too full for the pid, the lock still works, but errors cannot name its
-        // holder.
-        let _ = writeln!(file, "{}", std::process::id());
+        // Any other contents are a user's, who has named the wrong directory. Without the pid, as
+        // on a full disk, the lock still works, but errors cannot name its holder.
+        let mut old = Vec::new();
+        (&file)
+            .take(PID_LINE_BYTES_MAX as u64 + 1)
+            .read_to_end(&mut old)?;
+        if old.len() <= PID_LINE_BYTES_MAX
+            && old.iter().all(|it| matches!(it, b'0'..=b'9' | b'\n' | 0))
+        {
+            file.set_len(0)?;
+            file.rewind()?;
+            let _ = writeln!(file, "{}", std::process::id());
+        }
         let _directory = File::open(&directory)?;
         // Temporary-file cleaners skip locked directories (tmpfiles.d(5)). This is best effort.
         let _ = rustix::fs::flock(&_directory, FlockOperation::NonBlockingLockShared);
