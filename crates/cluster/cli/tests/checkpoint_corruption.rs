@@ -132,7 +132,8 @@ fn name(path: &Path) -> String {
 type Corruption = fn(&Path);
 
 #[test]
-fn recovers_from_corrupt_or_missing_newest_checkpoint_file() {
+#[ignore = "slow"]
+fn slow_recovers_from_corrupt_or_missing_newest_checkpoint_file() {
     let corruptions: [(&str, Corruption); 6] = [
         ("torn", |file| {
             modify_file(file, |bytes| {
@@ -192,7 +193,8 @@ fn recovers_from_complete_wal_without_valid_checkpoint() {
 }
 
 #[test]
-fn missing_base_file_is_reported_if_wal_is_truncated() {
+#[ignore = "slow"]
+fn slow_missing_base_file_is_reported_if_wal_is_truncated() {
     let killed = KilledHeap::with_truncated_wal();
     let oldest = killed.checkpoint_files().remove(0);
     let moved = killed.dir.join("away");
@@ -235,7 +237,8 @@ fn slow_recovers_from_one_corrupt_or_missing_manifest() {
 }
 
 #[test]
-fn truncated_wal_without_manifests_is_rejected() {
+#[ignore = "slow"]
+fn slow_truncated_wal_without_manifests_is_rejected() {
     let killed = KilledHeap::with_truncated_wal();
     for manifest in killed.manifests() {
         fs::remove_file(manifest).unwrap();

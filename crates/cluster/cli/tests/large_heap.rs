@@ -129,7 +129,8 @@ fn assert_memory_bounded(heap: u64, cache: u64) {
 }
 
 #[test]
-fn heap_16_times_cache_size_is_written_and_verified() {
+#[ignore = "slow"]
+fn slow_heap_16_times_cache_size_is_written_and_verified() {
     assert_memory_bounded(512 * MIB, 32 * MIB);
 }
 

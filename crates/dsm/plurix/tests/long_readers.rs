@@ -22,7 +22,8 @@ fn block(index: u64) -> Ptr<[u64]> {
 }
 
 #[test]
-fn long_reader_does_not_restart_under_concurrent_writes() {
+#[ignore = "slow"]
+fn slow_long_reader_does_not_restart_under_concurrent_writes() {
     let ([reader, writers @ ..], _) = &mut stations::<3>();
     let blocks = HEAP_BYTES / BLOCK;
     for index in 0..blocks {

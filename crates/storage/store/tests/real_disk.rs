@@ -208,7 +208,7 @@ impl Tmpfs {
             .status();
         status
             .is_ok_and(|status| status.success())
-            .then_some(Self(directory))
+            .then(|| Self(directory))
     }
 }
 

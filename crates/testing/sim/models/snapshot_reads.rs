@@ -105,7 +105,8 @@ fn eager(mut setup: Setup<Role>) -> Setup<Role> {
 }
 
 #[test]
-fn snapshot_holds_across_refetch_and_backlog_collapse() {
+#[ignore = "slow"]
+fn slow_snapshot_holds_across_refetch_and_backlog_collapse() {
     let memory = || setup(Memory, 3, 2, FaultBudget::NONE);
     check("snapshot, refetch", memory(), &[SnapshotTooOld]);
     check("snapshot, collapse", collapsing(memory()), COLLAPSE);

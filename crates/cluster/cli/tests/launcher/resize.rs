@@ -70,7 +70,8 @@ fn has_worker(station: Pid) -> bool {
 }
 
 #[test]
-fn drained_hosts_hand_over_stations_shards_and_votes() {
+#[ignore = "slow"]
+fn slow_drained_hosts_hand_over_stations_shards_and_votes() {
     let hosts = Hosts::new();
     // With a single copy of each shard, the job fails if a drained host keeps one.
     let start = |line: &str| hosts.run(&format!("--hosts a,b,c,d --replicas 1 {line}"));

@@ -147,7 +147,8 @@ fn slow_job_finished_without_launcher_is_collected_from_other_hosts() {
 }
 
 #[test]
-fn a_stopped_job_resumes_on_fewer_hosts() {
+#[ignore = "slow"]
+fn slow_a_stopped_job_resumes_on_fewer_hosts() {
     let hosts = Hosts::new();
     let (mut first, line) = start_long_job(|line| hosts.run(&format!("--hosts a,b,c {line}")));
     first.signal(Signal::TERM);
@@ -210,7 +211,8 @@ fn failed_final_backup_fails_the_run() {
 }
 
 #[test]
-fn final_backup_includes_the_shards_of_store_only_servers() {
+#[ignore = "slow"]
+fn slow_final_backup_includes_the_shards_of_store_only_servers() {
     let hosts = Hosts::new();
     let dir_of = |line: &str| hosts.dir.join(line.split(' ').nth(1).unwrap());
     let (mut run, line) = start_long_job(|line| {

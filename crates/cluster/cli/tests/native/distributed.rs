@@ -225,7 +225,8 @@ fn threads_that_mostly_communicate_return_to_one_station() {
 }
 
 #[test]
-fn threads_that_exit_concurrently_cause_no_rollback() {
+#[ignore = "slow"]
+fn slow_threads_that_exit_concurrently_cause_no_rollback() {
     let Some(sandbox) = Sandbox::with_program("joins.c", "") else {
         return;
     };

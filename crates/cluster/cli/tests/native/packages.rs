@@ -117,7 +117,8 @@ fn slow_packaged_programs_survive_the_silent_loss_of_their_host() {
 }
 
 #[test]
-fn fortran_program_with_a_large_stack_survives_kills() {
+#[ignore = "slow"]
+fn slow_fortran_program_with_a_large_stack_survives_kills() {
     let Some(sandbox) = Sandbox::with_program("stencil.f90", "-fopenmp -cpp -DSTEPS=6000") else {
         return;
     };

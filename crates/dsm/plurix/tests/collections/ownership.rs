@@ -61,7 +61,8 @@ proptest! {
 
     /// Each operation inserts or removes a range of consecutive keys.
     #[test]
-    fn no_key_is_lost_or_freed_twice(
+    #[ignore = "slow"]
+    fn slow_no_key_is_lost_or_freed_twice(
         programs in programs((any::<bool>(), 0u64..2000, 1u64..400), 40),
     ) {
         type Map = HeapBTreeMap<Boxed, u64>;

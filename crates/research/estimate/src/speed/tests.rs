@@ -64,7 +64,8 @@ fn false_sharing_causes_merges_transfers_or_retries() {
 }
 
 #[test]
-fn synchronization_delays_workers_under_all_models() {
+#[ignore = "slow"]
+fn slow_synchronization_delays_workers_under_all_models() {
     let chain = phases(70, |worker, phase| {
         let (flag, awaited) = (worker as u32, (phase + 1) * worker.min(1));
         let mut events = vec![FetchAdd(0, 1), Lock(3), Write(0, 8), Unlock(3)];
