@@ -23,8 +23,6 @@ use crate::{Entry, JobError, Stream};
 
 /// The subcommand of the station's own executable that runs the worker process.
 pub const WORKER_COMMAND: &str = "native-worker";
-/// The message that reports a restore, without the checkpoint's number.
-pub const RESTORED: &str = "restored the program from checkpoint";
 /// What a suspended job of `plurix submit` waits for.
 pub(crate) const NEW_STATION: &str = "a new station, which tries the job's checkpoint again; start \
                                       one with 'plurix station', or give up with 'plurix cancel'";

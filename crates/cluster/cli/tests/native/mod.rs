@@ -92,6 +92,7 @@ impl Sandbox {
             .stdin(Stdio::null());
         command
             .env("PLURIX", &*self.0.join("plurix"))
+            .env("XDG_STATE_HOME", &*self.0.join("state"))
             .env("TMPDIR", &*self.0);
         command
             .env("OMP_NUM_THREADS", "2")

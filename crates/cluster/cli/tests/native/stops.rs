@@ -223,6 +223,32 @@ fn an_older_copy_of_the_heap_fails_if_its_output_differs() {
 }
 
 #[test]
+fn a_copy_from_the_middle_of_a_run_is_recognized_without_extended_attributes() {
+    let sandbox = Sandbox::new();
+    let wait = |point| format!("until [ -e ../{point} ]; do sleep 0.1; done");
+    let program = format!("echo first; {}; cat ../result; {}", wait(1), wait(2));
+    let start =
+        |change: &str| sandbox.start(&format!("{change}; exec {JOB} sh -c '{program}' >>out"));
+    let revision = || {
+        sandbox
+            .native("cat $XDG_STATE_HOME/plurix/outputs/* | cksum")
+            .output
+    };
+    let run = start("echo one >../result");
+    wait_until("output", || read_output(&sandbox) == "first\n");
+    sandbox.native("cp -a ../heap ../old");
+    let copied = revision();
+    sandbox.release(1);
+    wait_until("the result", || read_output(&sandbox).contains("one"));
+    wait_until("a revision", || revision() != copied);
+    run.signal(Signal::KILL);
+    run.finish();
+    sandbox.release(2);
+    let change = "mv ../heap ../new; mv ../old ../heap; echo two >../result; cp out t; mv t out";
+    start(change).finish().assert_fails(1, "job/out also has");
+}
+
+#[test]
 fn a_stop_signal_to_the_writer_of_a_pipe_does_not_end_the_input() {
     let sandbox = Sandbox::new();
     let program = "while read n; do echo got $n >&2; last=$n; done; echo $last";
@@ -291,9 +317,12 @@ fn output_is_exact_if_a_run_starts_before_its_predecessor_has_ended() {
         let start = || sandbox.start(&format!("exec {JOB} sh -c '{program}' {to}"));
         let first = start();
         wait_until("output", || read_output(&sandbox).contains("1\n"));
-        let second = start();
-        // The second run cannot show that it waits, but a late start only makes the test easier.
-        std::thread::sleep(std::time::Duration::from_millis(300));
+        let mut second = start();
+        // A run measures its output file when it opens the file for reading.
+        let reader = format!("ls -l /proc/{}/fd | grep '^lr.*/out$'", second.child.0.id());
+        wait_until("the second run", || {
+            sandbox.native(&reader).code == Some(0) || second.has_exited()
+        });
         sandbox.release(1);
         first.finish();
         // The second run gives up if the first takes too long.

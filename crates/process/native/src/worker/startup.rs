@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use plurix::Station;
 use plurix::checkpoint::CheckpointStore;
 use plurix_jobs::Job;
-use plurix_jobs::native::{NativeState, Program, RESTORED, tag};
+use plurix_jobs::native::{NativeState, Program, tag};
 use plurix_process::distributed::{Home, HomeOptions};
 use plurix_process::{
     Error, Host as _, Launch, Loader, Namespaces, Process, Result, Root, roll_back_files,
@@ -117,7 +117,7 @@ impl Startup {
             self.store.on_restart();
             let text = match saved.map_or(0, |it| it.number) {
                 0 => "restarted the program, which had no checkpoint yet".to_owned(),
-                count => format!("{RESTORED} {count}"),
+                count => format!("restored the program from checkpoint {count}"),
             };
             self.host.shared.heap.notify(tag::RECOVERY, &text)?;
         }

@@ -5,22 +5,21 @@ use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
-use plurix::envelope::Format;
 use plurix_jobs::Entry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{OFlags, XattrFlags, fcntl_getfl, fgetxattr, fsetxattr};
+use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use rustix::pipe::PIPE_BUF;
 use serde::{Deserialize, Serialize};
 
 use super::Record;
 use super::overlap::Overlap;
+use super::revision::RevisionStore;
 
 /// Number of bytes before a [`Mark`] that its checksum covers.
 const CHECKED_BYTES: u64 = 4096;
-const REVISION: Format = Format::new("output attribute", 1);
 
 /// A position in a job's output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,7 +54,7 @@ pub(super) struct History {
     pub(super) path: Option<String>,
     /// Where the destination's part of the output starts.
     first: Mark,
-    has_output: bool,
+    pub(super) has_output: bool,
     /// Set if another process has destroyed output in a file that is not in append mode.
     pub(super) is_damaged: bool,
     /// Set while the file may have further output from a newer copy of the heap.
@@ -121,20 +120,10 @@ impl Destination {
         Ok(destination)
     }
 
-    /// Returns the [`Record::revision`] in the file's extended `attribute`, or zero without one.
-    pub(super) fn revision(&self, attribute: &str) -> io::Result<u64> {
-        let mut bytes = [0; 256];
-        match fgetxattr(&self.file, attribute, &mut bytes) {
-            Ok(length) => REVISION.decode(&bytes[..length]).map_err(io::Error::other),
-            Err(_) => Ok(0),
-        }
-    }
-
-    /// Stores `revision` in an extended `attribute`, if the file supports that.
-    pub(super) fn set_revision(&self, attribute: &str, revision: u64) {
-        if let Ok(bytes) = REVISION.encode(&revision) {
-            let _ = fsetxattr(&self.file, attribute, &bytes, XattrFlags::empty());
-        }
+    /// Returns the revision store of the job that was `submitted` then, if this is a regular file.
+    pub(super) fn revisions(&self, submitted: SystemTime) -> Option<RevisionStore> {
+        let (file, path) = (self.file.try_clone().ok()?, self.history.path.as_ref()?);
+        Some(RevisionStore::new(file, path, submitted))
     }
 
     /// Accounts for what the run with the `old` history has written since [`open`](Self::open),
@@ -194,8 +183,8 @@ impl Destination {
                 self.expect_output(old.synced.length, false)?;
             }
             self.history.is_ahead = self.overlap.is_some() && (is_outdated || old.is_ahead);
-            if let Some(overlap) = &mut self.overlap {
-                overlap.detect_later_run(self.history.is_ahead)?;
+            if let Some(overlap) = self.overlap.as_mut().filter(|_| self.history.is_ahead) {
+                overlap.expect_later_run();
             }
             return Ok(true);
         }

@@ -6,10 +6,11 @@
 
 mod destination;
 mod overlap;
+mod revision;
 
 use std::collections::VecDeque;
 use std::io;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use plurix::envelope::Format;
 use plurix::{ErrorKind, Station, Transaction};
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::output;
 use destination::{Destination, History, Position};
+use revision::RevisionStore;
 
 /// The heap root of the [`Record`], encoded as JSON.
 const ROOT: &str = "program/delivered";
@@ -30,6 +32,8 @@ const WRITE_SLICE: Duration = Duration::from_millis(100);
 /// the program's writes wait.
 const SYNC_PERIOD: Duration = Duration::from_secs(10);
 const SYNC_BYTES: u64 = 8 << 20;
+/// Minimum time between two revisions within a run. Each costs a durable commit.
+const REVISION_PERIOD: Duration = Duration::from_secs(1);
 const NAMES: [&str; 2] = ["standard output", "standard error"];
 
 /// What earlier runs have delivered.
@@ -41,8 +45,8 @@ struct Record {
     is_exact: bool,
     /// Set once a run has delivered the end of the output.
     is_complete: bool,
-    /// Increases when a run starts or ends. Output files get the number once it is durable, so a
-    /// file with a higher number proves that the heap is an older copy.
+    /// Increases when a run starts or ends, and after it has printed. A [`RevisionStore`] gets the
+    /// number once it is durable, so a higher number there proves that the heap is an older copy.
     revision: u64,
 }
 
@@ -84,8 +88,9 @@ pub(super) struct Delivery {
     destinations: Vec<Destination>,
     /// The record in the heap, or `None` if no later run continues this output.
     record: Option<Record>,
-    /// The name of the extended attribute in which output files have the record's revision.
-    attribute: String,
+    revisions: Vec<RevisionStore>,
+    /// When the record has first changed since its latest revision.
+    changed_at: Option<Instant>,
     synced_at: Instant,
 }
 
@@ -103,7 +108,8 @@ impl Delivery {
             queue: VecDeque::new(),
             destinations,
             record: (!is_captured && !is_temporary).then(Record::default),
-            attribute: String::new(),
+            revisions: Vec::new(),
+            changed_at: None,
             synced_at: Instant::now(),
         })
     }
@@ -117,26 +123,33 @@ impl Delivery {
             *record = station.transaction(Record::load)?;
             let stored_revision = record.revision;
             let job = plurix_jobs::poll(station, number).map_err(super::to_app_error)?;
-            let submitted = job.submitted.duration_since(UNIX_EPOCH).unwrap_or_default();
-            self.attribute = format!("user.plurix.{:x}", submitted.as_nanos());
             let retained = station.transaction(|tx| match NativeState::exists(tx, number)? {
                 true => Ok(NativeState::get(tx, number)?.output.start),
                 false => Ok(0),
             })?;
             let stderr_index = self.destinations.len() - 1;
             for (index, destination) in self.destinations.iter_mut().enumerate() {
+                let store = destination.revisions(job.submitted);
+                let revision = store.as_ref().and_then(RevisionStore::load);
+                self.revisions.extend(store);
                 let Some(old) = record.histories.get(index).or(record.histories.first()) else {
                     continue;
                 };
                 let updated = destination.catch_up(old, index == stderr_index);
                 updated.map_err(AppError::file(NAMES[index]))?;
-                let revision = destination.revision(&self.attribute);
-                let revision = revision.map_err(AppError::file(NAMES[index]))?;
-                record.revision = record.revision.max(revision);
-                let resumed = destination.resume(old, record, retained, revision > stored_revision);
+                record.revision = record.revision.max(revision.unwrap_or(0));
+                let is_outdated = revision > Some(stored_revision);
+                let resumed = destination.resume(old, record, retained, is_outdated);
                 let is_possible = resumed.map_err(AppError::file(NAMES[index]))?;
                 if index == 0 && !is_possible {
                     return Err(AppError::Input(describe_loss(record.is_complete)));
+                }
+                let is_continued = destination.history.has_output && !destination.is_exact();
+                if index == 0 && revision.is_none() && is_continued {
+                    output::eprint_line(
+                        "warning: cannot check whether a newer copy of --dir has written the end \
+                         of the output file; set XDG_STATE_HOME to a directory that all hosts share",
+                    );
                 }
                 if index == 0 && destination.lacks_start() {
                     warn_of_rest(old, retained == 0);
@@ -230,7 +243,10 @@ impl Delivery {
     /// Updates the record, and allows the job's worker to free the output that has been synced.
     fn store(&mut self, station: &mut Station, number: u64, stage: Stage) -> plurix::Result<()> {
         let is_closed = stage == Stage::Closed;
-        let is_new_revision = stage != Stage::Printing && self.record.is_some();
+        let is_due = self
+            .changed_at
+            .is_some_and(|it| it.elapsed() >= REVISION_PERIOD);
+        let is_new_revision = (stage != Stage::Printing || is_due) && self.record.is_some();
         let histories = || self.destinations.iter().map(|it| &it.history);
         let synced = histories()
             .map(|it| it.synced.position.entry)
@@ -263,9 +279,12 @@ impl Delivery {
             stored => stored?,
         }
         if is_new_revision && let Some(record) = &record {
-            for destination in &self.destinations {
-                destination.set_revision(&self.attribute, record.revision);
-            }
+            self.revisions
+                .iter()
+                .for_each(|it| it.store(record.revision));
+            self.changed_at = None;
+        } else if record != self.record && !self.revisions.is_empty() {
+            self.changed_at.get_or_insert_with(Instant::now);
         }
         self.record = record;
         Ok(())

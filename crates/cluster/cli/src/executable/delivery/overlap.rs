@@ -5,9 +5,7 @@
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 
-use plurix_jobs::native::RESTORED;
 use plurix_jobs::{Entry, Stream};
 
 /// Maximum number of consecutive bytes from other writers.
@@ -45,21 +43,15 @@ impl Overlap {
         })
     }
 
-    /// Expects the output of a later run if one `is_known`, or if the file reports a restore.
-    pub(super) fn detect_later_run(&mut self, is_known: bool) -> io::Result<()> {
-        let length = FOREIGN_BYTES_MAX.min(self.range.end - self.range.start);
-        let mut text = vec![0; length as usize];
-        (self.file.get_ref()).read_exact_at(&mut text, self.range.start)?;
-        if is_known || memchr::memmem::find(&text, RESTORED.as_bytes()).is_some() {
-            if !self.is_confirmed {
-                crate::output::eprint_line(
-                    "warning: the output file has lines of a run that --dir does not record; they \
-                     are not printed again",
-                );
-            }
-            (self.is_confirmed, self.is_expected) = (true, false);
+    /// Expects the output of a run that has used a newer copy of the heap.
+    pub(super) fn expect_later_run(&mut self) {
+        if !self.is_confirmed {
+            crate::output::eprint_line(
+                "warning: the output file has lines of a run that --dir does not record; they are \
+                 not printed again",
+            );
         }
-        Ok(())
+        (self.is_confirmed, self.is_expected) = (true, false);
     }
 
     /// The offset in the file after the last recognized byte.
