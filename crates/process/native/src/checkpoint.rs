@@ -19,7 +19,8 @@ use plurix::Ptr;
 use plurix::checkpoint::{CheckpointPolicy, CheckpointStore};
 use plurix_jobs::native::{NativeState, tag};
 use plurix_process::{
-    Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, RangeSet, Result, Tracker, Unsynced,
+    Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, PageIndex, RangeSet, Result, Tracker,
+    Unsynced,
 };
 use serde::{Deserialize, Serialize};
 use tracing::debug;
@@ -55,8 +56,7 @@ const RETAINED_OUTPUT_BYTES: [u64; 2] = [64 << 20, 256 << 20];
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct State {
     pub(crate) image: Image,
-    /// The addresses of the stored pages. All other pages are zero, or come from a mapped file.
-    pub(crate) pages: RangeSet,
+    pub(crate) index: PageIndex,
     pub(crate) output: Output,
     pub(crate) positions: Positions,
     /// Counts the job's checkpoints from 1.
@@ -128,8 +128,9 @@ impl Checkpointer {
     ) -> Self {
         let restored = latest.as_ref().map(|(_, it)| it.number);
         let fallback = latest.as_ref().and_then(|(_, it)| it.fallback);
-        let (map, stored, positions) =
-            latest.map_or_else(Default::default, |(map, it)| (map, it.pages, it.positions));
+        let (map, stored, positions) = latest.map_or_else(Default::default, |(map, it)| {
+            (map, it.index.pages, it.positions)
+        });
         Self {
             shared,
             main,
@@ -174,18 +175,24 @@ impl Checkpointer {
         self.map.unpin();
     }
 
-    /// Takes checkpoints of process `pid` until it ends or the cluster fails.
-    pub(crate) fn run(&mut self, pid: i32, is_enabled: bool) -> Result<()> {
+    /// Takes checkpoints until the program ends or the cluster fails.
+    pub(crate) fn run(&mut self, is_enabled: bool) -> Result<()> {
         self.retain_fallback()?;
         let mut obstacle = None::<Obstacle>;
+        let (mut resident, mut measure_at) = (0, Instant::now());
         loop {
             self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
             let state = self
                 .shared
                 .heap
                 .transaction(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
-            let resident =
-                resident_pages(pid).max(self.shared.modified_pages.load(Ordering::Relaxed));
+            let now = Instant::now();
+            if now >= measure_at {
+                resident = resident_pages();
+                // The cost grows with the number of processes.
+                measure_at = now + (500 * now.elapsed()).min(Duration::from_secs(1));
+            }
+            let resident = resident.max(self.shared.modified_pages.load(Ordering::Relaxed));
             if self.shared.needs_space.swap(false, Ordering::Relaxed) {
                 // An obstacle makes the checkpoint follow as soon as it is possible.
                 if let Some(error) = self.free_space(resident, is_enabled)? {
@@ -270,7 +277,7 @@ impl Checkpointer {
         });
         obstacle.is_retried = !matches!(cause, NotStored);
         if !obstacle.is_reported && obstacle.since.elapsed() >= self.warn_after {
-            // A program that starts long child processes in a loop must not flood its output.
+            // An obstacle that recurs must not flood the output.
             self.warn_after *= 4;
             obstacle.is_reported = true;
             let text = format!("warning: checkpoints are paused: {cause}");
@@ -291,16 +298,18 @@ impl Checkpointer {
 
     /// Takes one checkpoint. The program may still be paused afterwards.
     fn checkpoint(&mut self, resident: u64) -> Result<(), CheckpointError> {
-        let tracker = self.tracker.take();
-        let (tracker, registered) = self.main.call(|process, host| {
+        let mut tracker = self.tracker.take();
+        let (tracker, registered) = self.main.call(move |process, host| {
             if process.is_distributed() {
                 return Ok((tracker, Ok(true)));
             }
-            if let Err(error) = process.pause(host) {
-                return Ok((tracker, Err(error)));
-            }
-            let tracker = Image::prepare(process, tracker)?;
-            Ok((Some(tracker), process.resume().map(|()| false)))
+            let prepared = process
+                .pause(host)
+                .and_then(|()| Image::prepare(process, &mut tracker));
+            Ok((
+                tracker,
+                prepared.and_then(|()| process.resume()).map(|()| false),
+            ))
         })?;
         self.tracker = tracker;
         let is_distributed = registered?;
@@ -312,9 +321,7 @@ impl Checkpointer {
         let uploaded = self.upload(is_distributed);
         if uploaded.is_err() {
             self.store.abandon();
-            self.tracker
-                .iter_mut()
-                .for_each(|it| it.mark_dirty(&(0..u64::MAX).into()));
+            self.tracker.iter_mut().for_each(Tracker::reset);
         }
         self.previous_pages = (resident, uploaded? / PAGE_BYTES);
         Ok(())
@@ -331,7 +338,10 @@ impl Checkpointer {
             false => self.precopy()?,
         };
         let mut buffer = plurix_process::resident_buffer(buffer_bytes as usize);
-        let flags = MappingFlags::read(self.main.call(|process, _| Ok(process.id()))?)?;
+        let ids = self.main.call(|process, _| Ok(process.ids()))?.into_iter();
+        let flags = ids
+            .filter_map(|it| Some((it, MappingFlags::read(it).ok()?)))
+            .collect();
         let paused = Instant::now();
         let (mut state, mut tracker) = self.capture(flags)?;
         if !is_blocking {
@@ -368,7 +378,7 @@ impl Checkpointer {
             )?;
         }
         drop(buffer);
-        state.pages = needed;
+        state.index = needed;
         self.commit(state)?;
         let (number, elapsed) = (self.store.count(), start.elapsed());
         let dirty = dirty.len();
@@ -389,7 +399,7 @@ impl Checkpointer {
             std::thread::sleep(PRECOPY_DELAY);
             let mut copied = RangeSet::default();
             for pages in dirty.chunks(BATCH_BYTES) {
-                let pages = tracker.without_written(&pages)?;
+                let pages = tracker.without_written(&pages);
                 let mut bytes = vec![0; pages.len() as usize];
                 let unreadable = tracker.read(&pages, &mut bytes)?;
                 send(&mut self.store, &mut self.map, &pages, bytes.into())?;
@@ -406,23 +416,23 @@ impl Checkpointer {
         }
         let mut limit = u64::from(self.policy.buffer_kib) << 10;
         if self.policy.buffer_kib == CheckpointPolicy::default().buffer_kib {
-            limit = limit.min(BUFFER_BYTES_BASE + needed.len() / 10);
+            limit = limit.min(BUFFER_BYTES_BASE + needed.pages.len() / 10);
         }
-        let expected = if tracker.can_precopy() {
-            dirty.len() * 5 / 4 + PRECOPY_BYTES_MIN / 2
-        } else {
-            limit
-        };
+        let expected = tracker
+            .untracked_bytes()
+            .map_or(limit, |it| it + dirty.len() * 5 / 4 + PRECOPY_BYTES_MIN / 2);
         Ok((total, expected.min(limit) / PAGE_BYTES * PAGE_BYTES))
     }
 
     /// Pauses the program, and captures everything but its pages.
-    fn capture(&mut self, flags: MappingFlags) -> Result<(State, Tracker)> {
+    fn capture(&mut self, flags: Vec<(i32, MappingFlags)>) -> Result<(State, Tracker)> {
         let (mut tracker, shared) = (self.tracker.take(), Arc::clone(&self.shared));
         // Only output that is published before the pause is certain to precede the checkpoint.
         let output_position = shared.heap.state()?.output.end;
         let (tracker, captured) = self.main.call(move |process, host| {
-            process.set_mapping_flags(flags);
+            for (pid, flags) in flags {
+                process.set_mapping_flags(pid, flags);
+            }
             let captured = process
                 .pause(host)
                 .and_then(|()| Image::capture(process, host, &mut tracker));
@@ -438,11 +448,11 @@ impl Checkpointer {
                 .map_or(Ok(0), |it| it.consumed())?,
             output: output_position,
         };
-        let (pages, output) = (RangeSet::default(), lock(&shared.output).clone());
+        let (index, output) = (PageIndex::default(), lock(&shared.output).clone());
         Ok((
             State {
                 image,
-                pages,
+                index,
                 output,
                 positions,
                 number: self.store.count() + 1,
@@ -457,7 +467,7 @@ impl Checkpointer {
         // Zero pages take no space, and let the page servers delete old shards.
         for pages in self
             .stored
-            .difference(&state.pages)
+            .difference(&state.index.pages)
             .chunks(64 * BATCH_BYTES)
         {
             send(&mut self.store, &mut self.map, &pages, Bytes::new())?;
@@ -470,7 +480,7 @@ impl Checkpointer {
                 .map(|it| (it.0, Bytes::new()));
             self.store.send(unused.collect()).map_err(host_error)?;
         }
-        self.map.retain(&state.pages);
+        self.map.retain(&state.index.pages);
         for address in [STATE, TABLE] {
             let (pages, mut bytes) = if address == STATE {
                 encode(&state, STATE)?
@@ -490,7 +500,7 @@ impl Checkpointer {
         let rewrite = self.store.commit().map_err(host_error)?.ok_or(NotStored)?;
         self.main.call(|process, _| process.resume())?;
         lock(&self.shared.output).release(state.output.accepted());
-        self.stored = state.pages;
+        self.stored = state.index.pages;
         self.map.obsolete.clear();
         self.schedule_rewrite(rewrite);
         // The page servers fall back to the previous checkpoint if the latest one is damaged.
@@ -576,11 +586,15 @@ fn read_in_parallel(tracker: &Tracker, pages: &RangeSet, buffer: &mut [u8]) -> R
     })
 }
 
-/// Returns the number of resident pages of a process.
-fn resident_pages(pid: i32) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).unwrap_or_default();
-    text.split(' ')
-        .nth(1)
-        .and_then(|it| it.parse().ok())
-        .unwrap_or(0)
+/// Returns the total number of resident pages of the job's processes.
+fn resident_pages() -> u64 {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let ids = entries.filter_map(|it| it.file_name().to_str()?.parse::<u32>().ok());
+    let resident = |pid| {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
+        text.split(' ').nth(1)?.parse::<u64>().ok()
+    };
+    ids.filter(|it| *it != std::process::id())
+        .filter_map(resident)
+        .sum()
 }

@@ -235,7 +235,7 @@ fn run_program(
     connected.into_iter().for_each(|it| process.attach(it));
     startup.record_start()?;
     let restored = startup.latest.is_some().then(Instant::now);
-    let mut host = startup.spawn_threads(&main, process.id(), loader)?;
+    let mut host = startup.spawn_threads(&main, loader)?;
     let exit = follow(&mut process, &mut host, &main.1, calls, &links)?;
     let suspicion = if !matches!(exit, Exit::Code(0) | Exit::Killed(_))
         && (process.files().was_short_of_space() || fallback::is_disk_full(&shared.heap)?)

@@ -1,4 +1,4 @@
-//! Checkpoint and restore of an unmodified Linux process, and of the files that it changes.
+//! Checkpoint and restore of a tree of unmodified Linux processes, and of the files they change.
 //!
 //! A *companion* process runs the program as its child and controls it with `ptrace`. No library is
 //! loaded into the program, and no privileges are needed. The companion is the first process of a
@@ -15,7 +15,7 @@
 //! when to take a checkpoint.
 //!
 //! **Invariants**
-//! 1. An [`Image`] and its pages describe the process at one instant, at which all threads are
+//! 1. An [`Image`] and its pages describe all processes at one instant, at which all threads are
 //!    stopped. State that cannot be restored prevents the checkpoint; see [`Error::Unsupported`].
 //! 2. A change to a file is in the undo log before it takes effect, and can be undone after a
 //!    power failure.
@@ -42,7 +42,7 @@ pub use cpu::CpuFeatures;
 pub use error::{Error, Result};
 pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};
-pub use memory::{Loader, PAGE_BYTES, PageSource, Tracker};
+pub use memory::{Loader, PAGE_BYTES, PageIndex, PageSource, Tracker};
 pub use plurix_undo::{Diverged, Files, History, RangeSet, Replay, Root, Unsynced};
 pub use probe::{Probe, probe_host};
 pub use procfs::path_of;

@@ -49,6 +49,17 @@ pub(crate) fn stat(tid: Pid) -> Result<Stat> {
     parse(tid, "stat")
 }
 
+/// Returns the name of a thread, which is empty if the thread has exited.
+pub(crate) fn name(tid: Pid) -> String {
+    stat(tid).map(|it| it.comm).unwrap_or_default()
+}
+
+/// Iterates over all processes in the companion's namespace.
+pub(crate) fn processes() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|it| it.file_name().to_str()?.parse().ok())
+}
+
 /// Parses the number in the first line of the form `name: number`.
 pub(crate) fn field(text: &str, name: &str, radix: u32) -> Option<u64> {
     let mut values = text
@@ -78,6 +89,7 @@ pub(crate) struct Vma {
     pub(crate) protection: i32,
     pub(crate) is_shared: bool,
     pub(crate) offset: u64,
+    pub(crate) device: u64,
     pub(crate) inode: u64,
     /// The mapped file, a label such as `[stack]`, or nothing.
     pub(crate) name: PathBuf,
@@ -89,13 +101,15 @@ impl Vma {
         let mut next = || std::str::from_utf8(fields.next()?).ok();
         let hex = |text| u64::from_str_radix(text, 16).ok();
         let ((start, end), access) = (next()?.split_once('-')?, next()?);
-        let (offset, _, inode) = (hex(next()?)?, next()?, next()?.parse().ok()?);
+        let (offset, device, inode) = (hex(next()?)?, next()?, next()?.parse().ok()?);
+        let (major, minor) = device.split_once(':')?;
         let flags = access.bytes().take(3).enumerate();
         Some(Self {
             range: hex(start)?..hex(end)?,
             protection: flags.map(|(bit, it)| i32::from(it != b'-') << bit).sum(),
             is_shared: access.ends_with('s'),
             offset,
+            device: libc::makedev(hex(major)? as u32, hex(minor)? as u32),
             inode,
             name: OsStr::from_bytes(fields.next().unwrap_or_default().trim_ascii_start()).into(),
         })

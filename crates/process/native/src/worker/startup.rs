@@ -100,7 +100,7 @@ impl Startup {
             None => (Process::start(namespaces, launch, files)?, None),
             Some(it) => it
                 .image
-                .restore(namespaces, launch, files, &it.pages, source)?,
+                .restore(namespaces, launch, files, &it.index, source)?,
         };
         self.host.set_waiting(false);
         Ok(started)
@@ -124,11 +124,10 @@ impl Startup {
         Ok(())
     }
 
-    /// Starts the threads that serve process `pid`. Returns the state that the main thread keeps.
+    /// Starts the threads that serve the program. Returns the state that the main thread keeps.
     pub(super) fn spawn_threads(
         self,
         main: &MainThread,
-        pid: i32,
         loader: Option<Loader>,
     ) -> Result<JobHost> {
         let shared = Arc::clone(&self.host.shared);
@@ -143,7 +142,7 @@ impl Startup {
             {
                 fail(&error, true);
             }
-            checkpointer.run(pid, is_enabled)
+            checkpointer.run(is_enabled)
         })?;
         let (streams, signals, is_attached) = (
             Arc::clone(&self.host.shared),

@@ -102,7 +102,7 @@ impl Listing {
 /// A listing in a checkpoint.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedListing {
-    /// One of the program's descriptors of the directory.
+    /// The path in `/proc` of one of the job's descriptors of the directory.
     descriptor: String,
     slot: u64,
     entries: Vec<Entry>,
@@ -180,7 +180,7 @@ impl Listings {
                     let info = procfs::read_text(pid, &format!("fdinfo/{number}"));
                     let offset = procfs::field(&info.unwrap_or_default(), "pos", 10);
                     used.extend(offset.map(|it| (id, it % SLOTS)));
-                    open.insert(id, number);
+                    open.insert(id, format!("/proc/{pid}/fd/{number}"));
                 }
             }
         }
@@ -193,13 +193,13 @@ impl Listings {
         open
     }
 
-    /// Completes and returns the listings of the paused process `pid`.
-    pub(crate) fn capture(&mut self, pid: Pid) -> Result<Vec<SavedListing>> {
+    /// Completes and returns the listings of the paused `processes`.
+    pub(crate) fn capture(&mut self, processes: &[Pid]) -> Result<Vec<SavedListing>> {
         let mut saved = Vec::new();
         if self.directories.is_empty() {
             return Ok(saved);
         }
-        for (id, descriptor) in self.prune([pid].into()) {
+        for (id, descriptor) in self.prune(processes.iter().copied().collect()) {
             for listing in self.directories.entry(id).or_default() {
                 (listing.get(usize::MAX)).context("read a directory that the program has open")?;
                 saved.push(SavedListing {
@@ -212,10 +212,10 @@ impl Listings {
         Ok(saved)
     }
 
-    /// Attaches the `saved` listings to the directories of the restored process `pid`.
-    pub(crate) fn restore(&mut self, pid: Pid, saved: &[SavedListing]) -> Result<()> {
+    /// Attaches the `saved` listings to the directories of the restored processes.
+    pub(crate) fn restore(&mut self, saved: &[SavedListing]) -> Result<()> {
         for listing in saved {
-            let metadata = fs::metadata(format!("/proc/{pid}/fd/{}", listing.descriptor));
+            let metadata = fs::metadata(&listing.descriptor);
             let id = FileId::of(&metadata.context("restore a directory stream")?);
             self.directories.entry(id).or_default().push(Listing {
                 slot: listing.slot,

@@ -7,6 +7,7 @@ mod listings;
 mod lookups;
 pub(crate) mod stat;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::ops::Range;
@@ -103,10 +104,17 @@ pub(crate) fn before_unprotect(
     Ok(())
 }
 
-/// Notes the protected mappings and the deleted files of the paused process `pid`, which has the
+/// Notes the protected mappings and the deleted files of the paused `processes`, which have the
 /// `unnamed` files open.
-pub(crate) fn inspect(files: &mut Files, pid: Pid, unnamed: &[(usize, File)]) -> Result<()> {
-    let maps = procfs::maps(pid)?;
+pub(crate) fn inspect(
+    files: &mut Files,
+    processes: &[Pid],
+    unnamed: &[(usize, File)],
+) -> Result<()> {
+    let mut maps = Vec::new();
+    for pid in processes {
+        maps.extend(procfs::maps(*pid)?);
+    }
     files.has_protected_mapping = maps.iter().any(|it| is_protected(files, it));
     let open = unnamed.iter().filter_map(|(_, it)| {
         let path = fs::read_link(procfs::path_of(it)).ok()?;
@@ -116,12 +124,15 @@ pub(crate) fn inspect(files: &mut Files, pid: Pid, unnamed: &[(usize, File)]) ->
     Ok(())
 }
 
-/// Updates the inventory while process `pid`, which has `mappings`, is paused.
-pub(crate) fn update_inventory(files: &mut Files, pid: Pid, mappings: &[Mapping]) {
+/// Updates the inventory while the processes, which have `mappings`, are paused.
+pub(crate) fn update_inventory(files: &mut Files, mappings: &BTreeMap<Pid, Vec<Mapping>>) {
     files.update_inventory(
-        procfs::descriptors(pid),
-        format!("/proc/{pid}/cwd").as_ref(),
-        mappings.iter().filter_map(Mapping::named_file),
-        mappings.iter().filter_map(Mapping::writable_file),
+        mappings.keys().flat_map(|pid| procfs::descriptors(*pid)),
+        mappings.keys().map(|pid| format!("/proc/{pid}/cwd").into()),
+        mappings.values().flatten().filter_map(Mapping::named_file),
+        mappings
+            .values()
+            .flatten()
+            .filter_map(Mapping::writable_file),
     );
 }

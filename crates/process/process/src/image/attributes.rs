@@ -266,6 +266,10 @@ pub(super) fn restore_registrations(process: &Target<'_>, batch: &mut Batch) {
     for key in keys.filter(|it| !memory.keys.contains(it)) {
         batch.call(ACTION, SYS_pkey_free, &[key]);
     }
+    if let Some(tracer) = process.program.observed.permitted_tracer {
+        // This fails on a host without Yama, which needs no permission.
+        batch.try_call(SYS_prctl, &[PR_SET_PTRACER as u64, tracer]);
+    }
     for command in &memory.barriers {
         batch.call("register for membarrier", SYS_membarrier, &[*command]);
     }

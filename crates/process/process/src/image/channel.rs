@@ -5,6 +5,7 @@ use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
 
 use libc::{SYS_close, SYS_dup2, SYS_recvmsg, cmsghdr};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
@@ -19,14 +20,18 @@ const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
 /// A socket whose peer belongs to the program.
 #[derive(Debug)]
 pub(super) struct Channel {
-    socket: UnixDatagram,
+    socket: Arc<UnixDatagram>,
     /// The peer's descriptor number, which the program does not use.
     pub(super) number: u64,
 }
 
 impl Channel {
     /// Takes a `socket` whose peer is descriptor 0 of `process`, and moves the peer to `number`.
-    pub(super) fn new(process: &mut Target<'_>, socket: UnixDatagram, number: u64) -> Result<Self> {
+    pub(super) fn new(
+        process: &mut Target<'_>,
+        socket: Arc<UnixDatagram>,
+        number: u64,
+    ) -> Result<Self> {
         let mut batch = Batch::default();
         renumber(&mut batch, 0, number);
         process.run(&mut batch)?;

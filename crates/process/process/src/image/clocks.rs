@@ -24,7 +24,7 @@ const MICROSECOND: i64 = 1000;
 const TICK: i64 = SECOND / 100;
 
 /// CPU time in user mode and in the kernel, in nanoseconds.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct CpuTime([i64; 2]);
 
 impl CpuTime {
@@ -103,7 +103,12 @@ impl Resource for Clocks {
 }
 
 /// Adds the CPU time before the restore to the output of a successful system `call`.
-pub(crate) fn add_cpu_time(process: &Target<'_>, tracee: Tracee, call: &Syscall) -> io::Result<()> {
+pub(crate) fn add_cpu_time(
+    process: &Target<'_>,
+    tracee: Tracee,
+    call: &Syscall,
+    result: i64,
+) -> io::Result<()> {
     let [which, address, ..] = call.arguments;
     let [own, children] = process.program.cpu_time;
     let of_thread = |tid: Pid| {
@@ -120,6 +125,12 @@ pub(crate) fn add_cpu_time(process: &Target<'_>, tracee: Tracee, call: &Syscall)
         tracee.write(address, &[total / SECOND, total % SECOND / unit])
     };
     match (call.number, which as c_int) {
+        (SYS_wait4, _) => {
+            let time = process.program.exited_children.get(&(result as Pid));
+            let CpuTime([user, system]) = time.copied().unwrap_or_default();
+            advance(call.arguments[3], MICROSECOND, user)?;
+            advance(call.arguments[3] + 16, MICROSECOND, system)
+        }
         (SYS_times, _) if which == 0 => Ok(()),
         (SYS_times, _) => {
             let mut ticks: [i64; 4] = tracee.read(which)?;

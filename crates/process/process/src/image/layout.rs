@@ -38,11 +38,25 @@ impl Resource for Layout {
     }
 
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
-        let (mut batch, mut map) = (Batch::default(), self.map);
-        map.auxv = batch.put(&self.auxv[..]);
-        let (option, size) = (libc::PR_SET_MM_MAP as u64, size_of_val(&map) as u64);
-        let arguments = [libc::PR_SET_MM as u64, option, batch.put(&map), size];
+        let mut batch = Batch::default();
+        let arguments = self.arguments(&mut batch, -1);
         batch.call("restore the program break", libc::SYS_prctl, &arguments);
         process.run(&mut batch)
+    }
+}
+
+impl Layout {
+    /// Adds the call that makes descriptor `number` the target of `/proc/self/exe`. It fails if
+    /// the file is no longer executable.
+    pub(super) fn set_executable(&self, batch: &mut Batch, number: u64) {
+        let arguments = self.arguments(batch, number as i32);
+        batch.try_call(libc::SYS_prctl, &arguments);
+    }
+
+    fn arguments(&self, batch: &mut Batch, executable: i32) -> [u64; 4] {
+        let mut map = self.map;
+        (map.auxv, map.executable) = (batch.put(&self.auxv[..]), executable);
+        let (option, size) = (libc::PR_SET_MM_MAP as u64, size_of_val(&map) as u64);
+        [libc::PR_SET_MM as u64, option, batch.put(&map), size]
     }
 }

@@ -2,7 +2,7 @@
 
 use libc::*;
 
-use super::ProcessImage;
+use super::{Image, ProcessImage};
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::{self, Limit};
 
@@ -58,15 +58,20 @@ impl ProcessImage {
         };
         Ok(lower.map(warn).collect())
     }
+}
 
+impl Image {
     /// Returns limits that do not hinder the restore. The stack limit determines where the kernel
-    /// places new mappings, so it is the larger of the `initial` one and the current one.
+    /// places new mappings, so it is the largest of the `initial` one and the current ones.
     pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Vec<Limit> {
-        let mut limits = vec![Limit { soft: !0, hard: !0 }; self.limits.len()];
+        let mut limits = vec![Limit { soft: !0, hard: !0 }; initial.len()];
+        let all = self
+            .processes
+            .iter()
+            .map(|it| &it.limits[..])
+            .chain([initial]);
         let stack = RLIMIT_STACK as usize;
-        limits[stack].soft = self.limits[stack]
-            .soft
-            .max(initial.get(stack).map_or(0, |it| it.soft));
+        limits[stack].soft = all.map(|it| it[stack].soft).max().unwrap_or(0);
         limits
     }
 }

@@ -1,24 +1,22 @@
 //! The memory mappings of a process.
 //!
-//! Code and system data are stored in the checkpoint and restored as anonymous memory, so that the
-//! files need not exist any more. Other files are mapped again, because they may be very large.
+//! Code and system data are stored in the checkpoint and restored from memory, so that the files
+//! need not exist any more. Other files are mapped again, because they may be very large.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::ops::Range;
-use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
 use libc::{MAP_ANONYMOUS, MAP_FIXED_NOREPLACE, MAP_GROWSDOWN, MAP_PRIVATE, MAP_SHARED};
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::Vdso;
-use super::attributes::{self, Attributes, MAPPINGS_PER_BATCH};
-use super::channel::Channel;
+use super::attributes::{Attributes, MAPPINGS_PER_BATCH};
 use super::open_files::unnamed::is_write_sealed;
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::{Files, Location, NamedFile, is_unlinked};
+use crate::memory::ObjectId;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
 use crate::tracer::{Batch, OVERFLOW, RESERVED, Target, VDSO};
@@ -63,41 +61,40 @@ enum Backing {
     Anonymous,
     /// The stack of the main thread, which grows on demand.
     Stack,
-    /// An object whose mapped contents are stored in the checkpoint.
+    /// An object that cannot be opened. Its mapped contents become anonymous memory.
     Copy,
-    /// Shared memory without a descriptor. Mappings with the same number belong to one object.
-    Shared(usize),
+    /// A file with code or system data.
+    Code(ObjectId),
+    /// Shared memory without a descriptor.
+    Shared(ObjectId),
     File {
         file: NamedFile,
         is_writable: bool,
     },
-    /// The unnamed file with this index, which the process also has open.
+    /// The unnamed file with this index, which the job also has open.
     Unnamed {
         index: usize,
         is_write_sealed: bool,
     },
 }
 
-/// The pages of a mapping that a checkpoint stores.
+/// The pages of a mapping that a checkpoint stores for its process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contents {
     None,
     /// The private pages that the process has written.
     Modified,
     All,
-    /// All pages, in every checkpoint, because they can change without a write by the process.
-    Shared,
 }
 
 impl Mapping {
     /// Returns the address and the length.
-    fn span(&self) -> [u64; 2] {
+    pub(super) fn span(&self) -> [u64; 2] {
         [self.range.start, self.range.end - self.range.start]
     }
 
     pub(crate) fn contents(&self) -> Contents {
         match (&self.backing, self.is_shared) {
-            (Backing::Shared(_), _) => Contents::Shared,
             (Backing::Copy, _) => Contents::All,
             (_, true) => Contents::None,
             (_, false) => Contents::Modified,
@@ -105,11 +102,27 @@ impl Mapping {
     }
 
     pub(crate) fn is_restored_from_file(&self) -> bool {
-        matches!(self.backing, Backing::File { .. } | Backing::Unnamed { .. })
+        !matches!(
+            self.backing,
+            Backing::Anonymous | Backing::Stack | Backing::Copy
+        )
+    }
+
+    /// Returns the object whose contents are stored once for all of its mappings.
+    pub(crate) fn object(&self) -> Option<&ObjectId> {
+        match &self.backing {
+            Backing::Code(id) | Backing::Shared(id) => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Returns the mapped part of the file.
+    pub(crate) fn offsets(&self) -> Range<u64> {
+        self.offset..self.offset + self.span()[1]
     }
 
     /// Returns whether the mapping is restored as private anonymous memory of a fixed size.
-    pub(super) fn is_private_memory(&self) -> bool {
+    pub(crate) fn is_private_memory(&self) -> bool {
         matches!(self.backing, Backing::Anonymous | Backing::Copy)
             && !self.is_shared
             && self.attributes.allows_lazy_loading()
@@ -138,8 +151,8 @@ impl Mapping {
     }
 }
 
-/// Describes the mappings of the paused process, which has the `unnamed` files open.
-pub(super) fn capture(process: &Target<'_>, unnamed: &[(usize, File)]) -> Result<Vec<Mapping>> {
+/// Describes the mappings of the paused process. The job has the `unnamed` files open.
+pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Result<Vec<Mapping>> {
     let mut maps = procfs::maps(process.pid)?;
     let is_kernel = |it: &Vma| {
         ["[vvar", "[vsyscall]", "[uprobes]"]
@@ -154,6 +167,9 @@ pub(super) fn capture(process: &Target<'_>, unnamed: &[(usize, File)]) -> Result
         return unsupported(text);
     }
     maps.retain(|it| !RESERVED.contains(&it.range.start) && !is_kernel(it));
+    if maps.last().is_some_and(|it| it.range.end > ADDRESS_END) {
+        return unsupported("has a mapping above the 47-bit address space");
+    }
     let code = maps
         .iter()
         .filter(|it| it.protection & libc::PROT_EXEC != 0);
@@ -165,17 +181,13 @@ pub(super) fn capture(process: &Target<'_>, unnamed: &[(usize, File)]) -> Result
                 || process.files.is_mapped_for_writing(it.inode)
                 || SHARED_MEMORY_NAMES.iter().any(|name| it.is_named(name)))
     };
-    let objects = maps
-        .iter()
-        .filter(can_change)
-        .map(|it| (it.inode, &it.name));
-    let objects: BTreeMap<_, _> = objects.zip(0..).collect();
+    let shared = BTreeSet::from_iter(maps.iter().filter(can_change).map(ObjectId::of_shared));
     let describe = |vma: &Vma| {
         let mut backing = backing(process, vma, code.contains(&vma.inode), unnamed)?;
-        if let (Backing::Copy, Some(object)) = (&backing, objects.get(&(vma.inode, &vma.name))) {
-            backing = Backing::Shared(*object);
+        if matches!(backing, Backing::Copy) && shared.contains(&ObjectId::of_shared(vma)) {
+            backing = Backing::Shared(ObjectId::of_shared(vma));
         }
-        let is_shared = vma.is_shared && !matches!(backing, Backing::Copy);
+        let is_shared = vma.is_shared && !matches!(backing, Backing::Copy | Backing::Code(_));
         Ok(Mapping {
             range: vma.range.clone(),
             protection: vma.protection,
@@ -189,7 +201,7 @@ pub(super) fn capture(process: &Target<'_>, unnamed: &[(usize, File)]) -> Result
 }
 
 fn backing(
-    process: &Target<'_>,
+    process: &mut Target<'_>,
     vma: &Vma,
     is_code: bool,
     unnamed: &[(usize, File)],
@@ -216,6 +228,11 @@ fn backing(
             () => Backing::Anonymous,
         });
     }
+    let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
+    let id = ObjectId::of_code(vma);
+    if !is_writable && process.code.contains(&id) {
+        return Ok(Backing::Code(id));
+    }
     let other_name = process
         .files
         .other_name(vma.inode)
@@ -230,10 +247,11 @@ fn backing(
             }),
         );
     }
-    let is_writable = vma.is_shared && process.files.is_mapped_for_writing(vma.inode);
-    let is_system = is_system_file(vma);
-    if !is_writable && (is_code || is_system) {
-        return Ok(Backing::Copy);
+    if !is_writable && (is_code || is_system_file(vma)) {
+        return Ok(process
+            .code
+            .open(&id)
+            .map_or(Backing::Copy, |()| Backing::Code(id)));
     }
     let location = other_name
         .cloned()
@@ -252,7 +270,7 @@ fn backing(
 pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
     for it in mappings
         .iter()
-        .filter(|it| it.contents() == Contents::Shared)
+        .filter(|it| matches!(it.backing, Backing::Shared(_)))
     {
         let text = match it.is_shared {
             false => "maps a closed file without a name both shared and privately",
@@ -267,44 +285,59 @@ pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
     Ok(())
 }
 
-/// Opens the file behind `group`, which is one mapping or all mappings of a [`Backing::Shared`].
-fn open(group: &[&Mapping], files: &mut Files, unnamed: &[(usize, File)]) -> Result<Option<File>> {
-    Ok(Some(match &group[0].backing {
-        Backing::File { file, is_writable } => {
-            let flags = if *is_writable {
-                libc::O_RDWR
-            } else {
-                libc::O_RDONLY
-            };
-            let file = file.open(files.root(), flags)?;
-            if *is_writable {
-                files.on_mapped_for_writing(file.metadata().context("inspect a file")?.ino());
+impl Mapping {
+    /// Opens the named or unnamed file behind the mapping, if it has one.
+    pub(super) fn open(
+        &self,
+        files: &mut Files,
+        unnamed: &[(usize, File)],
+    ) -> Result<Option<File>> {
+        Ok(Some(match &self.backing {
+            Backing::File { file, is_writable } => {
+                let flags = if *is_writable {
+                    libc::O_RDWR
+                } else {
+                    libc::O_RDONLY
+                };
+                let file = file.open(files.root(), flags)?;
+                if *is_writable {
+                    files.on_mapped_for_writing(file.metadata().context("inspect a file")?.ino());
+                }
+                file
             }
-            file
+            Backing::Unnamed {
+                index,
+                is_write_sealed,
+            } => {
+                let path = procfs::path_of(&unnamed[unnamed.partition_point(|it| it.0 < *index)].1);
+                // A mapping that could become writable would prevent the seal.
+                File::options()
+                    .read(true)
+                    .write(!is_write_sealed)
+                    .open(path)
+                    .context(ACTION)?
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Adds the calls that map and close the descriptor `file`, or that map anonymous memory.
+    pub(super) fn map(&self, batch: &mut Batch, file: Option<u64>) {
+        let (source, number, offset) =
+            file.map_or((MAP_ANONYMOUS, !0, 0), |it| (0, it, self.offset));
+        let kind = match self.backing {
+            _ if self.is_shared => MAP_SHARED,
+            Backing::Stack => MAP_PRIVATE | MAP_GROWSDOWN,
+            _ => MAP_PRIVATE,
+        };
+        let flags = (kind | source | self.attributes.flags | MAP_FIXED_NOREPLACE) as u64;
+        let [start, length] = self.span();
+        let arguments = [start, length, self.protection as u64, flags, number, offset];
+        batch.call(ACTION, libc::SYS_mmap, &arguments);
+        if file.is_some() {
+            batch.call(ACTION, libc::SYS_close, &[number]);
         }
-        Backing::Unnamed {
-            index,
-            is_write_sealed,
-        } => {
-            let path = procfs::path_of(&unnamed[unnamed.partition_point(|it| it.0 < *index)].1);
-            // A mapping that could become writable would prevent the seal.
-            File::options()
-                .read(true)
-                .write(!is_write_sealed)
-                .open(path)
-                .context(ACTION)?
-        }
-        Backing::Shared(_) if group.len() > 1 => {
-            let file =
-                File::from(memfd_create("plurix-shared", MemfdFlags::CLOEXEC).context(ACTION)?);
-            let size = group.iter().map(|it| it.offset + it.span()[1]).max();
-            file.set_len(size.unwrap_or(0)).context(ACTION)?;
-            file
-        }
-        Backing::Anonymous | Backing::Stack | Backing::Copy | Backing::Shared(_) => {
-            return Ok(None);
-        }
-    }))
+    }
 }
 
 /// Returns the calls that unmap everything in a new process, and move its `vdso` to [`VDSO`].
@@ -336,74 +369,13 @@ pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
     Ok(batch)
 }
 
-/// Replaces all mappings of a new process. Returns the kernel's `vdso` at its new place.
-pub(super) fn replace(
-    process: &mut Target<'_>,
-    mappings: &[Mapping],
-    (channel, unnamed): (&Channel, &[(usize, File)]),
-    mut vdso: Vdso,
-) -> Result<Vdso> {
-    let mut batch = clear_address_space(process.pid, &mut vdso)?;
-    attributes::restore_registrations(process, &mut batch);
-    let object = |it: &&Mapping| match it.backing {
-        Backing::Shared(object) => Some(object),
-        _ => None,
-    };
-    let mut sorted = Vec::from_iter(mappings);
-    sorted.sort_by_key(object);
-    let groups = sorted.chunk_by(|one, next| object(one).is_some() && object(one) == object(next));
-    for groups in Vec::from_iter(groups).chunks(MAPPINGS_PER_BATCH) {
-        for group in groups {
-            let file = open(group, process.files, unnamed)?;
-            let file = file
-                .map(|it| channel.pass(process, &mut batch, it.as_fd()))
-                .transpose()?;
-            group.iter().for_each(|it| map(&mut batch, it, file));
-            if let Some(file) = file {
-                batch.call(ACTION, libc::SYS_close, &[file]);
-            }
-        }
-        process.run(&mut std::mem::take(&mut batch))?;
-    }
-    process.program.kernel_code = vdso.range.clone();
-    Ok(vdso)
-}
-
-/// Adds the calls that create a mapping of the descriptor `file`, or of anonymous memory.
-fn map(batch: &mut Batch, mapping: &Mapping, file: Option<u64>) {
-    let sharing = if mapping.is_shared {
-        MAP_SHARED
-    } else {
-        MAP_PRIVATE
-    };
-    let (source, file, offset) = file.map_or((MAP_ANONYMOUS, !0, 0), |it| (0, it, mapping.offset));
-    let (growth, protection) = match mapping.backing {
-        Backing::Stack => (MAP_GROWSDOWN, mapping.protection),
-        // The companion can override only the protection of private memory.
-        Backing::Shared(_) => (0, libc::PROT_READ | libc::PROT_WRITE),
-        _ => (0, mapping.protection),
-    };
-    let flags = sharing | source | growth | mapping.attributes.flags | MAP_FIXED_NOREPLACE;
-    let [start, length] = mapping.span();
-    batch.call(
-        ACTION,
-        libc::SYS_mmap,
-        &[start, length, protection as u64, flags as u64, file, offset],
-    );
-    mapping.attributes.restore_placement(batch, mapping.span());
-}
-
 /// Restricts the access to mappings after their pages have been written.
 pub(super) fn protect(process: &mut Target<'_>, mappings: &[Mapping]) -> Result<()> {
     for mappings in mappings.chunks(MAPPINGS_PER_BATCH) {
         let mut batch = Batch::default();
         for it in mappings {
-            let ([start, length], protection) = (it.span(), it.protection as u64);
-            if it.contents() == Contents::Shared {
-                batch.call(ACTION, libc::SYS_mprotect, &[start, length, protection]);
-            }
             it.attributes
-                .restore_access(&mut batch, it.span(), protection);
+                .restore_access(&mut batch, it.span(), it.protection as u64);
         }
         process.run(&mut batch)?;
     }

@@ -1,15 +1,18 @@
-//! The state of a process apart from the contents of its memory.
+//! The state of a job's processes apart from the contents of their memory.
 //!
-//! A restore executes the program again, stops it before its first instruction, and replaces its
-//! whole address space. Each submodule captures and restores one kind of state. The kinds are
-//! registered in [`resource`] and [`open_files`].
+//! A restore executes the program again, stops it before its first instruction, and empties its
+//! address space. That process forks the [`tree`], whose members then get their state. Each
+//! submodule captures and restores one kind of state. The kinds are registered in [`resource`] and
+//! [`open_files`].
 
+mod address_space;
 mod async_io;
 mod attributes;
 mod channel;
 mod clocks;
 mod context;
 mod descriptors;
+mod directory;
 mod layout;
 mod limits;
 mod locks;
@@ -20,26 +23,29 @@ mod settings;
 mod signals;
 mod threads;
 mod timers;
+mod tree;
 mod tunables;
 mod vdso;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Result, unsupported};
 use crate::files::{self, Files, Location, Unsynced};
-use crate::memory::{self, Loader, PAGE_BYTES, PageSource, Tracker, file_position, whole_pages};
+use crate::memory::{Loader, PageIndex, PageSource, Tracker};
 use crate::sys::namespaces::Namespaces;
 use crate::sys::{self, Limit, Pid};
 use crate::tracer::{
-    Executable, Host, Launch, Observed, Process, Skeleton, Target, Tracee, set_limits,
+    Batch, Executable, Exit, Host, Launch, Observed, Process, Skeleton, StopSignals, Target,
+    set_limits,
 };
-use crate::{RangeSet, procfs};
+use address_space::Builder;
 pub use attributes::MappingFlags;
 use channel::Channel;
 pub(crate) use clocks::{CpuTime, add_cpu_time, monotonic_clocks};
@@ -50,15 +56,18 @@ use open_files::{Collector, OpenFiles, Opener, is_of_process};
 use resource::{Resource, Resources};
 pub(crate) use settings::Setting;
 use threads::Thread;
+use tree::Tree;
 pub(crate) use vdso::Vdso;
 
-/// A mapping with at least this many stored bytes is loaded while the program runs.
-const LAZY_BYTES_MIN: u64 = 4 << 20;
-
-/// Everything that is needed to restore a process, except for the contents of its pages.
+/// Everything that is needed to restore a job, except for the contents of its pages.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Image {
-    process: ProcessImage,
+    tree: Tree,
+    /// The running processes. There is at least one.
+    processes: Vec<ProcessImage>,
+    /// How the first process has ended, if others have outlived it.
+    exit: Option<Exit>,
+    stop_signals: StopSignals,
     open_files: OpenFiles,
     listings: Vec<files::SavedListing>,
     /// The most recently assigned process or thread id.
@@ -74,9 +83,6 @@ struct ProcessImage {
     mappings: Vec<Mapping>,
     descriptors: Descriptors,
     resources: Resources,
-    /// The working directory, unless it has been deleted.
-    directory: Option<Location>,
-    umask: u32,
     limits: Vec<Limit>,
 }
 
@@ -89,34 +95,41 @@ impl Image {
 
     /// Returns by how much the monotonic clocks of the restored process are ahead of this one's.
     pub(crate) fn clock_shifts(&self) -> [i64; 2] {
-        self.process.resources.clocks.shifts()
+        let all = self.processes.iter().map(|it| it.resources.clocks.shifts());
+        all.max().unwrap_or_default()
     }
 
     pub(crate) fn cpu(&self) -> &crate::CpuFeatures {
-        &self.process.executable.cpu
+        let root = self.processes.iter().find(|it| it.pid() == self.tree.root);
+        &root.unwrap_or(&self.processes[0]).executable.cpu
     }
 
     pub(crate) fn has_locks(&self) -> bool {
-        self.process.descriptors.has_locks()
+        self.processes.iter().any(|it| it.descriptors.has_locks())
     }
 
     pub(crate) fn files(&self) -> &files::Snapshot {
         &self.files
     }
 
-    /// Iterates over the named files that the process has open or mapped, and its directory.
+    fn mappings(&self) -> impl Iterator<Item = &Mapping> {
+        self.processes.iter().flat_map(|it| &it.mappings)
+    }
+
+    /// Iterates over the named files that the job has open or mapped, and its working directories.
     pub(crate) fn open_files(&self) -> impl Iterator<Item = &Location> {
-        let mapped = self.process.mappings.iter().filter_map(Mapping::named_file);
-        let directory = self.process.directory.iter().filter(|it| !it.is_root());
+        let mapped = self.mappings().filter_map(Mapping::named_file);
+        let directory = self
+            .processes
+            .iter()
+            .flat_map(|it| &it.resources.directory.location);
+        let directory = directory.filter(|it| !it.is_root());
         self.open_files.named().chain(mapped).chain(directory)
     }
 
     /// Iterates over the named files that the process can change through a mapping.
     pub(crate) fn writable_files(&self) -> impl Iterator<Item = &Location> {
-        self.process
-            .mappings
-            .iter()
-            .filter_map(Mapping::writable_file)
+        BTreeSet::from_iter(self.mappings().filter_map(Mapping::writable_file)).into_iter()
     }
 
     /// Checks that this host's CPU can run the process.
@@ -124,7 +137,9 @@ impl Image {
     /// # Errors
     /// [`crate::Error::Incompatible`] if it cannot.
     pub fn check_cpu(&self) -> Result<()> {
-        self.cpu().check_host()
+        self.processes
+            .iter()
+            .try_for_each(|it| it.executable.cpu.check_host())
     }
 
     /// Checks that this host's hard limits permit a restore. Returns a warning for each limit that
@@ -133,19 +148,38 @@ impl Image {
     /// # Errors
     /// [`crate::Error::Unsupported`] if the program already uses more than a limit.
     pub fn check_limits(&self) -> Result<Vec<String>> {
-        self.process.check_limits()
+        let mut warnings = BTreeSet::new();
+        for process in &self.processes {
+            warnings.extend(process.check_limits()?);
+        }
+        Ok(warnings.into_iter().collect())
     }
 
     /// Starts to track the writes to the current mappings of the [paused](Process::pause) program,
     /// so that pages can be copied before the capture. Pass the tracker of the previous checkpoint.
-    pub fn prepare(process: &mut Process, tracker: Option<Tracker>) -> Result<Tracker> {
-        let process = &mut process.target();
+    pub fn prepare(job: &mut Process, tracker: &mut Option<Tracker>) -> Result<()> {
         // Do not copy pages again and again for checkpoints that will be refused.
-        if process.program.was_refused {
-            ProcessImage::capture(process, &mut Collector::default())?;
+        if job.was_refused {
+            Self::examine(job, &mut Collector::default())?;
         }
-        let mappings = mappings::capture(process, &[])?;
-        Tracker::update(tracker, process, &mappings)
+        let mappings = job.for_each(|process| mappings::capture(process, &[]))?;
+        tracker
+            .get_or_insert_with(|| Tracker::new(job))
+            .update(job, &mappings)
+    }
+
+    /// Examines a paused job, and fails if it has state that cannot be restored.
+    fn examine(job: &mut Process, collector: &mut Collector) -> Result<(Tree, Vec<ProcessImage>)> {
+        job.was_refused = true;
+        let tree = Tree::capture(job)?;
+        // A process may map an unnamed file that only another process has open.
+        let mut tables = job.for_each(|process| Descriptors::capture(process, collector))?;
+        let processes = job.for_each(|process| {
+            let descriptors = tables.remove(&process.pid).ok_or(crate::Error::Gone)?;
+            ProcessImage::capture(process, descriptors, &collector.unnamed)
+        })?;
+        job.was_refused = false;
+        Ok((tree, processes.into_values().collect()))
     }
 
     /// Captures the [paused](Process::pause) program. `tracker` is updated, or created if it is
@@ -155,32 +189,37 @@ impl Image {
     /// # Errors
     /// [`crate::Error::Unsupported`] if the program holds a resource that cannot be restored.
     pub fn capture(
-        process: &mut Process,
+        job: &mut Process,
         host: &mut dyn Host,
         tracker: &mut Option<Tracker>,
     ) -> Result<(Self, Unsynced)> {
-        let (process, mut collector) = (&mut process.target(), Collector::default());
-        let image = ProcessImage::capture(process, &mut collector)?;
-        let listings = process.file_calls.listings.capture(process.pid)?;
+        let mut collector = Collector::default();
+        let (tree, processes) = Self::examine(job, &mut collector)?;
         let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
-
-        files::inspect(process.files, process.pid, &collector.unnamed)?;
-        let updated = Tracker::update(tracker.take(), process, &image.mappings)?;
-        let tracker = tracker.insert(updated);
-        let is_mapped = |index| image.mappings.iter().any(|it| it.maps_unnamed(index));
-        let changed = process.files.take_unnamed(collector.unnamed, is_mapped);
+        let mut image = Self {
+            tree,
+            processes,
+            exit: job.exit,
+            stop_signals: job.stop_signals.clone(),
+            open_files: collector.files,
+            listings: job.file_calls.listings.capture(&job.programs.ids())?,
+            last_pid: last_pid.trim().parse().unwrap_or(job.id()),
+            files: files::Snapshot::default(),
+        };
+        files::inspect(&mut job.files, &job.programs.ids(), &collector.unnamed)?;
+        let mappings = image
+            .processes
+            .iter()
+            .map(|it| (it.pid(), it.mappings.clone()));
+        let tracker = tracker.get_or_insert_with(|| Tracker::new(job));
+        tracker.update(job, &mappings.collect())?;
+        let is_mapped = |index| image.mappings().any(|it| it.maps_unnamed(index));
+        let changed = job.files.take_unnamed(collector.unnamed, is_mapped);
         tracker
             .set_files(changed)
             .context("inspect an unnamed file")?;
-        let writable = image.mappings.iter().filter_map(Mapping::writable_file);
-        let (files, unsynced) = process.files.checkpoint(host, writable)?;
-        let image = Self {
-            process: image,
-            open_files: collector.files,
-            listings,
-            last_pid: last_pid.trim().parse().unwrap_or(process.pid),
-            files,
-        };
+        let (files, unsynced) = job.files.checkpoint(host, image.writable_files())?;
+        image.files = files;
         Ok((image, unsynced))
     }
 
@@ -195,38 +234,80 @@ impl Image {
         namespaces: Namespaces,
         launch: &Launch,
         files: Files,
-        pages: &RangeSet,
+        pages: &PageIndex,
         source: &mut dyn PageSource,
     ) -> Result<(Process, Option<Loader>)> {
         const ACTION: &str = "restore an unnamed file";
-        let (image, mut unnamed) = (&self.process, Vec::new());
+        let mut unnamed = Vec::new();
         for (index, it) in self.open_files.unnamed() {
             unnamed.push((index, it.allocate(files.root()).context(ACTION)?));
         }
-        let (mut process, channel) = image.spawn(namespaces, launch, files)?;
-        let target = &mut process.target();
-        let loader = image.restore_memory(target, (&channel, &unnamed), pages, source)?;
+        let (mut job, socket) = self.spawn(namespaces, launch, files)?;
+        let mut memory = Builder::new((self, pages), source, &unnamed, &mut job.target(job.id()))?;
+        self.tree.restore(&mut job)?;
+        let (mut channels, mut loader) = (Vec::new(), None);
+        for image in &self.processes {
+            let process = &mut job.target(image.pid());
+            process.program.observed = image.observed.clone();
+            let channel = Channel::new(process, Arc::clone(&socket), image.descriptors.spare())?;
+            loader = memory.restore(image, process, &channel)?;
+            if image.executable.path != launch.path {
+                image.restore_executable(process, &channel)?;
+            }
+            image.resources.threads.create(process)?;
+            channels.push(channel);
+        }
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed);
-        image.descriptors.restore(target, channel, &mut opener)?;
+        for (image, channel) in self.processes.iter().zip(channels) {
+            image
+                .descriptors
+                .restore(&mut job.target(image.pid()), channel, &mut opener)?;
+        }
         for (it, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
             it.protect(file).context(ACTION)?;
         }
-        target
-            .file_calls
-            .listings
-            .restore(target.pid, &self.listings)?;
-        image.resources.threads.create(target)?;
-        image.resources.restore(target)?;
-
-        process.confine(launch, true, self.last_pid)?;
-        // Locked memory and lower limits could have made the steps above fail.
-        attributes::restore_future_locks(&mut process.target())?;
-        set_limits(process.id(), &image.limits)?;
-        process.tasks.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
-        for tid in process.threads() {
-            process.tasks.resume(tid, 0)?;
+        job.file_calls.listings.restore(&self.listings)?;
+        for image in &self.processes {
+            image.resources.restore(&mut job.target(image.pid()))?;
         }
-        Ok((process, loader))
+        job.confine(launch, true, self.last_pid)?;
+        // Locked memory and lower limits could have made the steps above fail.
+        for image in &self.processes {
+            attributes::restore_future_locks(&mut job.target(image.pid()))?;
+            set_limits(image.pid(), &image.limits)?;
+        }
+        job.tasks.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
+        job.resume()?;
+        Ok((job, loader))
+    }
+
+    /// Creates the job's first process. It is stopped, has no memory, and its only descriptor is
+    /// the peer of the returned socket.
+    fn spawn(
+        &self,
+        namespaces: Namespaces,
+        launch: &Launch,
+        files: Files,
+    ) -> Result<(Process, Arc<UnixDatagram>)> {
+        let (socket, peer) = UnixDatagram::pair().context("create a socket")?;
+        let directory = File::open("/").context("open /")?;
+        let skeleton = Skeleton {
+            pid: self.tree.root,
+            descriptors: vec![(0, peer.as_fd())],
+            directory: directory.as_fd(),
+            umask: 0,
+            limits: &self.limits_while_restoring(&launch.limits),
+            clock_shifts: Some(self.clock_shifts()),
+        };
+        let mut job = Process::spawn(namespaces, launch, files, &skeleton)?;
+        (job.exit, job.stop_signals) = (self.exit, self.stop_signals.clone());
+        let families = self.processes.iter().map(|it| it.executable.family);
+        job.programs.last_space += families.max().unwrap_or(0);
+        let mut process = job.target(skeleton.pid);
+        let mut batch = clear_address_space(process.pid, &mut process.program.executable.vdso)?;
+        process.program.kernel_code = process.program.executable.vdso.range.clone();
+        process.run(&mut batch)?;
+        Ok((job, socket.into()))
     }
 }
 
@@ -239,137 +320,40 @@ pub(crate) fn check_running(process: &Target<'_>) -> Result<()> {
 }
 
 impl ProcessImage {
-    /// Examines a paused process, and fails if it has state that cannot be restored.
-    fn capture(process: &mut Target<'_>, collector: &mut Collector) -> Result<Self> {
-        process.program.was_refused = true;
-        let descriptors = Descriptors::capture(process, collector)?;
+    fn pid(&self) -> Pid {
+        self.resources.threads.0[0].tid
+    }
+
+    /// Examines a paused process. The job has the `unnamed` files open.
+    fn capture(
+        process: &mut Target<'_>,
+        descriptors: Descriptors,
+        unnamed: &[(usize, File)],
+    ) -> Result<Self> {
         let resources = Resources::capture(process)?;
-        let mut mappings = mappings::capture(process, &collector.unnamed)?;
+        let mut mappings = mappings::capture(process, unnamed)?;
         mappings::check_shared(&mappings)?;
         limits::check(descriptors.required_limit(), mappings.len())?;
         attributes::capture(process, &mut mappings)?;
-        process.program.was_refused = false;
-        let directory = std::fs::read_link(format!("/proc/{}/cwd", process.pid));
-        let directory = directory.context("read the program's working directory")?;
         Ok(Self {
             executable: process.program.executable.clone(),
             observed: process.program.observed.clone(),
             mappings,
             descriptors,
             resources,
-            directory: (!files::is_unlinked(&directory))
-                .then(|| process.files.root().locate(&directory)),
-            umask: procfs::status(process.pid)?.umask.unwrap_or(0o22),
             limits: sys::limits_of(process.pid).context("read the program's resource limits")?,
         })
     }
 
-    /// Creates a stopped process whose only descriptor is the peer of the returned channel.
-    fn spawn(
-        &self,
-        namespaces: Namespaces,
-        launch: &Launch,
-        files: Files,
-    ) -> Result<(Process, Channel)> {
-        let (socket, peer) = UnixDatagram::pair().context("create a socket")?;
-        let directory = files.root().open_directory(self.directory.as_ref())?;
-        let skeleton = Skeleton {
-            pid: self.resources.threads.0[0].tid,
-            descriptors: vec![(0, peer.as_fd())],
-            directory: directory.as_fd(),
-            umask: self.umask,
-            limits: &self.limits_while_restoring(&launch.limits),
-            clock_shifts: Some(self.resources.clocks.shifts()),
-        };
-        let mut process = Process::spawn(namespaces, launch, files, &skeleton)?;
-        let channel = Channel::new(&mut process.target(), socket, self.descriptors.spare())?;
-        Ok((process, channel))
-    }
-
-    /// Replaces the address space of a new process.
-    fn restore_memory(
-        &self,
-        process: &mut Target<'_>,
-        (channel, unnamed): (&Channel, &[(usize, File)]),
-        pages: &RangeSet,
-        source: &mut dyn PageSource,
-    ) -> Result<Option<Loader>> {
-        let vdso = std::mem::replace(&mut process.program.executable, self.executable.clone()).vdso;
-        process.program.observed = self.observed.clone();
-        let vdso = mappings::replace(process, &self.mappings, (channel, unnamed), vdso)?;
-        self.resources.threads.0[0].prepare_loading(process)?;
-        let loader = self.load_pages(process, pages, unnamed, source)?;
-        let main = Tracee::main(process.pid);
-        self.executable.vdso.redirect(main, &vdso)?;
-        mappings::protect(process, &self.mappings)?;
-        Ok(loader)
-    }
-
-    /// Returns the mappings whose stored `pages` are loaded while the program runs.
-    fn lazy_mappings(&self, pages: &RangeSet) -> Vec<std::ops::Range<u64>> {
-        let stored = |it: &Mapping| pages.within(it.range.clone()).collect::<RangeSet>().len();
-        let lazy = self
-            .mappings
-            .iter()
-            .filter(|it| it.is_private_memory() && stored(it) >= LAZY_BYTES_MIN);
-        lazy.map(|it| it.range.clone()).collect()
-    }
-
-    /// Returns the pages that the restore modifies, or that the kernel accesses on its own.
-    fn pinned_pages(&self) -> RangeSet {
-        let addresses = self
-            .resources
-            .threads
-            .0
-            .iter()
-            .flat_map(Thread::kernel_addresses);
-        let pages = addresses.map(|it| whole_pages(it..it + PAGE_BYTES));
-        pages.chain([self.executable.vdso.range.clone()]).collect()
-    }
-
-    /// Loads the pages that the program needs first. Returns the loader of the others, which
-    /// system calls cannot access yet.
-    fn load_pages(
-        &self,
-        process: &mut Target<'_>,
-        pages: &RangeSet,
-        unnamed: &[(usize, File)],
-        source: &mut dyn PageSource,
-    ) -> Result<Option<Loader>> {
-        let pages = &pages.within(0..memory::NAMED_FILES).collect();
-        let lazy = self.lazy_mappings(pages);
-        let userfault = if lazy.is_empty() {
-            None
-        } else {
-            process.events.userfault(process.pid, 0)?
-        };
-        let mut loader = userfault.and_then(|it| Loader::new(it, lazy.clone(), pages).ok());
-        let eager = match &mut loader {
-            Some(loader) => {
-                loader.preload(source, &self.pinned_pages())?;
-                &pages.difference(&lazy.into_iter().collect())
-            }
-            None => pages,
-        };
-        let main = Tracee::main(process.pid);
-        let of_files = self.mappings.iter().filter(|it| it.is_restored_from_file());
-        let of_files: RangeSet = of_files.map(|it| it.range.clone()).collect();
-        memory::load(source, eager, |range, bytes| {
-            match file_position(range.start) {
-                // Other memory is zero already.
-                None if bytes.is_empty() => of_files.within(range).try_for_each(|it| {
-                    main.write(it.start, &vec![0_u8; (it.end - it.start) as usize][..])
-                }),
-                None => main.write(range.start, bytes),
-                Some((index, offset)) => {
-                    let mut files = unnamed.iter().filter(|it| it.0 == index);
-                    files.try_for_each(|(_, file)| {
-                        let count = file.metadata()?.len().saturating_sub(offset);
-                        file.write_all_at(&bytes[..bytes.len().min(count as usize)], offset)
-                    })
-                }
-            }
-        })?;
-        Ok(loader)
+    /// Lets the process open or execute `/proc/self/exe`, which is that of the job's first process
+    /// so far. An empty file stands in if this host lacks the executable.
+    fn restore_executable(&self, process: &mut Target<'_>, channel: &Channel) -> Result<()> {
+        let empty = || memfd_create("missing", MemfdFlags::CLOEXEC).map(File::from);
+        let file = File::open(&self.executable.path).or_else(|_| empty());
+        let (file, mut batch) = (file.context("open an executable")?, Batch::default());
+        let number = channel.pass(process, &mut batch, file.as_fd())?;
+        self.resources.layout.set_executable(&mut batch, number);
+        batch.try_call(libc::SYS_close, &[number]);
+        process.run(&mut batch)
     }
 }

@@ -50,4 +50,5 @@ resources! {
     tunables::Tunables,
     async_io::AsyncIo,
     layout::Layout,
+    directory::Directory,
 }

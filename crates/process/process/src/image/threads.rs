@@ -195,7 +195,9 @@ impl Thread {
             let arguments = [batch.put(&CAPABILITY_HEADER), batch.put(&[0_u32; 6])];
             batch.call(ACTION, SYS_capset, &arguments);
         }
-        process.tasks.get(tid).cpu_time = self.cpu_time;
+        let is_suspended = process.tasks.get(pid).is_suspended;
+        let task = process.tasks.get(tid);
+        (task.cpu_time, task.is_suspended, task.is_paused) = (self.cpu_time, is_suspended, true);
         process.events.run(Tracee { tid, pid }, &mut batch)?;
         if let Some(cpus) = &self.affinity {
             let mut set = rustix::thread::CpuSet::new();

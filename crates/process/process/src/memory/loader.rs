@@ -15,7 +15,7 @@ use linux_raw_sys::general::UFFDIO_REGISTER_MODE_MISSING;
 use plurix_sys::userfault::{Fill, Userfault};
 use rustix::event::{EventfdFlags, eventfd};
 
-use super::{PAGE_BYTES, PageSource, whole_pages};
+use super::{PAGE_BYTES, PageSource, Shifted, whole_pages};
 use crate::RangeSet;
 use crate::error::{Context as _, Result};
 use crate::sys::ptrace::Syscall;
@@ -119,6 +119,8 @@ impl Progress {
 #[derive(Debug)]
 pub struct Loader {
     userfault: Userfault,
+    /// The address of the process's memory in the checkpoint.
+    base: u64,
     mappings: Vec<Range<u64>>,
     /// The pages that have contents in the checkpoint. Other pages are zero.
     stored: RangeSet,
@@ -139,6 +141,7 @@ impl Loader {
     /// allocates nor collapses huge pages over the missing pages of a registered mapping.
     pub(crate) fn new(
         userfault: Userfault,
+        base: u64,
         mappings: Vec<Range<u64>>,
         stored: &RangeSet,
     ) -> Result<Self> {
@@ -155,6 +158,7 @@ impl Loader {
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).context(ACTION)?;
         Ok(Self {
             userfault,
+            base,
             mappings,
             stored,
             requested: RangeSet::default(),
@@ -184,6 +188,7 @@ impl Loader {
     ///
     /// After an error the program must not continue, so the companion has to exit.
     pub fn run(&mut self, source: &mut dyn PageSource) -> Result<()> {
+        let source = &mut Shifted(source, self.base);
         loop {
             for fault in self.userfault.faults().context(ACTION)? {
                 self.fetch(source, whole_pages(fault.address..fault.address + 1))?;

@@ -1,12 +1,20 @@
 //! The contents of the program's memory: which pages a checkpoint must store, and how they are
 //! loaded again.
 //!
-//! Pages are identified by their address. The contents of an open file that has no name get
-//! addresses too, above those of the process.
+//! Every stored page has a 64-bit address:
+//!
+//! ```text
+//!   0                FIRST_POOL     FIRST_OBJECT          FIRST_FILE      NAMED_FILES
+//!   │ address spaces │ shared pages │ code, shared memory │ unnamed files │ named files
+//! ```
 
 mod loader;
+mod objects;
+mod pool;
+mod space;
 mod tracker;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
@@ -14,18 +22,66 @@ use bytes::Bytes;
 use plurix_sys::userfault::{self, Userfault};
 pub use plurix_undo::PAGE_BYTES;
 pub(crate) use plurix_undo::{NAMED_FILES, data_pages, whole_pages};
+use serde::{Deserialize, Serialize};
 
+use crate::RangeSet;
 use crate::error::{Context as _, Result};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, Tracee};
 pub use loader::Loader;
 pub(crate) use loader::{Progress, load};
+pub(crate) use objects::{CodeFiles, ObjectId};
 pub use tracker::Tracker;
 
 /// Size of the address range of each unnamed file.
 const FILE_BYTES_MAX: u64 = 1 << 44;
-/// The address of the first unnamed file. It is above every address of a process.
-const FIRST_FILE: u64 = 1 << 57;
+/// Size of the address range of each process and of each pool.
+const SPACE_BYTES: u64 = 1 << 47;
+const FIRST_POOL: u64 = 1 << 59;
+const FIRST_OBJECT: u64 = 1 << 60;
+const FIRST_FILE: u64 = 1 << 61;
+/// Number of bytes that one page table or one huge page maps.
+pub(crate) const TABLE_BYTES: u64 = 2 << 20;
+
+/// The pages of a checkpoint, and what they belong to.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct PageIndex {
+    /// The addresses of the stored pages. All other pages are zero, or come from a mapped file.
+    pub pages: RangeSet,
+    /// For each process, its first address, and those of its pages that are in a pool.
+    pub(crate) spaces: BTreeMap<Pid, (u64, RangeSet)>,
+    /// The first address of each family's pool.
+    pub(crate) pools: BTreeMap<u64, u64>,
+    pub(crate) objects: BTreeMap<ObjectId, Range<u64>>,
+}
+
+pub(crate) fn shift(range: Range<u64>, distance: u64) -> Range<u64> {
+    range.start + distance..range.end + distance
+}
+
+/// Iterates over the `pages` in the address space or pool at `base`, as a process addresses them.
+pub(crate) fn relative_to(pages: &RangeSet, base: u64) -> impl Iterator<Item = Range<u64>> {
+    (pages.within(base..base + SPACE_BYTES)).map(move |it| it.start - base..it.end - base)
+}
+
+/// Fills `buffer` by calling `read`. A page for which that returns zero is `unreadable`.
+fn read_pages<E>(
+    mut address: u64,
+    mut buffer: &mut [u8],
+    unreadable: &mut RangeSet,
+    read: impl Fn(u64, &mut [u8]) -> Result<usize, E>,
+) -> Result<(), E> {
+    while !buffer.is_empty() {
+        let mut count = read(address, buffer)?;
+        if count == 0 {
+            count = (PAGE_BYTES - address % PAGE_BYTES) as usize;
+            buffer[..count].fill(0);
+            unreadable.insert(whole_pages(address..address + 1));
+        }
+        (address, buffer) = (address + count as u64, &mut buffer[count..]);
+    }
+    Ok(())
+}
 
 /// Returns the address of the contents of unnamed file `index`.
 pub(crate) fn file_address(index: usize) -> u64 {
@@ -46,6 +102,20 @@ pub trait PageSource {
     /// Waits until requested pages have arrived, or until one of `wake` is readable. Returns ranges
     /// of pages with their contents, which are empty if the pages are zero.
     fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>>;
+}
+
+/// The pages of the address space with the given first address, as its process addresses them.
+pub(crate) struct Shifted<'a>(pub(crate) &'a mut dyn PageSource, pub(crate) u64);
+
+impl PageSource for Shifted<'_> {
+    fn request(&mut self, range: Range<u64>) -> Result<()> {
+        self.0.request(shift(range, self.1))
+    }
+
+    fn receive(&mut self, wake: &[BorrowedFd<'_>]) -> Result<Vec<(Range<u64>, Bytes)>> {
+        let all = self.0.receive(wake)?.into_iter();
+        Ok((all.map(|(it, bytes)| (it.start - self.1..it.end - self.1, bytes))).collect())
+    }
 }
 
 impl Events {

@@ -17,6 +17,7 @@ pub(crate) const F_GETSIG: c_int = general::F_GETSIG as c_int;
 pub(crate) const F_SETOWN_EX: c_int = general::F_SETOWN_EX as c_int;
 pub(crate) const F_GETOWN_EX: c_int = general::F_GETOWN_EX as c_int;
 pub(crate) const KCMP_FILE: c_int = 0;
+pub(crate) const KCMP_VM: c_int = 1;
 pub(crate) const KCMP_FILES: c_int = 2;
 pub(crate) const KCMP_FS: c_int = 3;
 pub(crate) const KCMP_EPOLL_TFD: c_int = 7;

@@ -32,9 +32,9 @@ pub(crate) struct Registers {
     pub(crate) rbx: u64,
     r11: u64,
     pub(crate) r10: u64,
-    r9_r8: [u64; 2],
+    pub(crate) r9_r8: [u64; 2],
     pub(crate) rax: i64,
-    rcx: u64,
+    pub(crate) rcx: u64,
     pub(crate) rdx: u64,
     pub(crate) rsi: u64,
     pub(crate) rdi: u64,
@@ -54,6 +54,11 @@ impl Registers {
     pub(crate) fn arguments(&self) -> [u64; 6] {
         let [r9, r8] = self.r9_r8;
         [self.rdi, self.rsi, self.rdx, self.r10, r8, r9]
+    }
+
+    pub(crate) fn is_64_bit(&self) -> bool {
+        const USER_CS: u64 = 0x33;
+        self.cs_eflags[0] == USER_CS
     }
 
     /// Returns whether the integer registers equal those of `other`, apart from `rip` and the

@@ -64,7 +64,7 @@ impl Batch {
     }
 
     /// Adds a call that maps readable memory with the additional `access`.
-    fn map(&mut self, action: &'static str, range: Range<u64>, access: i32) {
+    pub(crate) fn map(&mut self, action: &'static str, range: Range<u64>, access: i32) {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         let flags = (flags | libc::MAP_FIXED_NOREPLACE) as u64;
         let (length, access) = (range.end - range.start, (access | libc::PROT_READ) as u64);
@@ -153,6 +153,15 @@ impl Events {
         }
     }
 
+    /// Waits until thread `tid`, which is about to exit, has done so, and discards that event.
+    pub(crate) fn wait_for_exit(&mut self, tid: Pid) -> Result<()> {
+        while self.wait_for(tid).is_ok() {
+            ptrace::resume(tid, 0, false).context("end a process")?;
+        }
+        self.deferred.retain(|it| it.0 != tid);
+        Ok(())
+    }
+
     /// Lets a thread execute the system call at which it has stopped, and returns the result. The
     /// call must not wait for another thread.
     pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
@@ -170,14 +179,17 @@ impl Events {
         // Borrow the page of the entry point for the code, and unused stack for the table.
         self.complete_syscall(tracee.tid)?;
         let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        if !registers.is_64_bit() {
+            return unsupported("runs 32-bit code");
+        }
         let (code, table) = (
             registers.rip & !(PAGE_BYTES - 1),
             registers.rsp - PAGE_BYTES,
         );
         let original: [u8; stub::BYTES] = tracee.read(code).context(ACTION)?;
         tracee.write(code, &stub::CODE).context(ACTION)?;
-        self.run_at(tracee, &mut batch, code, table)?;
-        tracee.write(code, &original).context(ACTION)?;
+        let mapped = self.run_at(tracee, &mut batch, code, table);
+        mapped.and(tracee.write(code, &original).context(ACTION))?;
         tracee.write(RESERVED.start, &stub::CODE).context(ACTION)
     }
 

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::{Batch, Events, Process, Program, StopSignals, Tracee, observed, seccomp};
+use super::{Batch, Events, Process, Program, Programs, StopSignals, Tracee, observed, seccomp};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
 use crate::sys::abi::{BpfInstruction, BpfProgram};
@@ -80,20 +80,16 @@ impl Process {
             clock_shifts: None,
         };
         let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
-        process.program.find_loader()?;
-        process.program.executable.path = launch.path.clone().into();
-        let name = Path::new(
-            launch
-                .arguments
-                .first()
-                .unwrap_or(&process.program.executable.path),
-        );
+        let program = process.first();
+        program.find_loader()?;
+        program.executable.path = launch.path.clone().into();
+        let name = launch.arguments.first().map_or(&*launch.path, Path::new);
         let mut batch = Batch::default();
         let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
         batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
-        process.target().run(&mut batch)?;
+        process.target(skeleton.pid).run(&mut batch)?;
         process.confine(launch, false, skeleton.pid)?;
-        process.tasks.resume(process.program.pid, 0)?;
+        process.tasks.resume(skeleton.pid, 0)?;
         Ok(process)
     }
 
@@ -113,10 +109,12 @@ impl Process {
             (metadata.file_type().is_fifo() || stream.is_terminal()).then(|| FileId::of(&metadata))
         };
         let mut process = Self {
-            program: Program {
-                pid,
-                ..Program::default()
-            },
+            pid,
+            programs: Programs::default(),
+            paused: Vec::new(),
+            was_refused: false,
+            code: Default::default(),
+            allocations: Default::default(),
             namespaces,
             events: Events::default(),
             tasks: Default::default(),
@@ -141,7 +139,12 @@ impl Process {
             }
         }
         process.tasks.get(pid);
-        process.program.on_executed(&mut process.events)?;
+        let mut program = Program {
+            pid,
+            ..Program::default()
+        };
+        program.on_executed(&mut process.events, process.programs.last_space)?;
+        process.programs.by_id.insert(pid, program);
         Ok(process)
     }
 
@@ -153,27 +156,26 @@ impl Process {
         adjusts_cpu_time: bool,
         last_pid: Pid,
     ) -> Result<()> {
-        if !self.program.executable.xsave.contains(&xsave::HOST) {
-            self.program.executable.xsave.push(xsave::HOST.clone());
-        }
         if launch.is_distributed {
             self.files.numbers = Default::default();
         }
-        let filter = seccomp::filter(
-            &self.program.executable,
-            adjusts_cpu_time,
-            &self.files,
-            launch,
-        );
-        install_filter(&mut self.events, self.program.pid, &filter)?;
-        self.program.observed.credentials = observed::credentials(self.program.pid)?;
+        self.for_each(|process| {
+            let executable = &mut process.program.executable;
+            if !executable.xsave.contains(&xsave::HOST) {
+                executable.xsave.push(xsave::HOST.clone());
+            }
+            let filter = seccomp::filter(executable, adjusts_cpu_time, process.files, launch);
+            process.program.observed.credentials = observed::credentials(process.pid)?;
+            install_filter(process.events, process.pid, &filter)
+        })?;
         let path = "/proc/sys/kernel/ns_last_pid";
         std::fs::write(path, last_pid.to_string()).context(format_args!("write {path}"))?;
         // The companion changes files on the program's behalf, so it must have the same rights.
         if self.namespaces.is_unprivileged {
             namespaces::drop_capabilities().context("drop capabilities")?;
         }
-        check_descriptors(self.program.pid)
+        self.for_each(|process| check_descriptors(process.pid))
+            .map(drop)
     }
 }
 

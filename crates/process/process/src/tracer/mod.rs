@@ -4,24 +4,30 @@ mod allocations;
 mod inject;
 mod launch;
 mod observed;
+mod pause;
 mod program;
+mod programs;
 mod seccomp;
 mod stop_signals;
 mod syscalls;
 mod task;
 mod tasks;
 mod tracee;
+mod transfer;
 
+use std::collections::BTreeMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, poll};
+use serde::{Deserialize, Serialize};
 
 use crate::distributed::Home;
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Error, Result, unsupported};
 use crate::files::{FileCalls, FileId, Files};
-use crate::image::{self, MappingFlags};
+use crate::image::MappingFlags;
+use crate::memory::CodeFiles;
 use crate::procfs;
 use crate::sys::namespaces::Namespaces;
 use crate::sys::ptrace::{self, Stop};
@@ -32,7 +38,8 @@ pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
 pub(crate) use observed::Observed;
 pub(crate) use program::{Executable, Program, Target};
-use stop_signals::StopSignals;
+use programs::Programs;
+pub(crate) use stop_signals::StopSignals;
 pub(crate) use task::TimedWait;
 pub(crate) use tasks::Tasks;
 pub(crate) use tracee::Tracee;
@@ -87,31 +94,41 @@ pub enum Library {
 }
 
 /// How the program has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exit {
     /// The program has exited with this code.
     Code(i32),
     /// The program has crashed or has terminated itself with this signal.
     Signal(i32),
-    /// The kernel or an unrelated process has terminated the program with this signal.
+    /// The kernel or an unrelated process has terminated one of the processes with this signal.
     Killed(i32),
 }
 
-/// A running program. All methods must be called on the companion's main thread.
+/// A running program with its descendants. All methods must be called on the companion's main
+/// thread.
 #[derive(Debug)]
 pub struct Process {
-    pub(crate) program: Program,
+    /// The first process, whose exit status is that of the job.
+    pid: Pid,
+    pub(crate) programs: Programs,
+    /// The processes at the latest pause.
+    paused: Vec<Pid>,
+    /// Whether the last capture has failed.
+    pub(crate) was_refused: bool,
+    pub(crate) code: CodeFiles,
+    /// Those of the first process, if it is [profiled](Launch::is_profiling).
+    pub(crate) allocations: Allocations,
     pub(crate) namespaces: Namespaces,
     pub(crate) events: Events,
     pub(crate) tasks: Tasks,
     pub(crate) files: Files,
-    file_calls: FileCalls,
+    pub(crate) file_calls: FileCalls,
     /// The standard streams that the [`Host`] serves.
     streams: [Option<FileId>; 3],
     /// Set if the threads may run on other hosts.
     pub(crate) home: Option<Box<Home>>,
-    stop_signals: StopSignals,
-    exit: Option<Exit>,
+    pub(crate) stop_signals: StopSignals,
+    pub(crate) exit: Option<Exit>,
     /// When to warn that the job waits for processes which outlive the program.
     report_orphans_at: Option<Instant>,
     /// The companion does not poll for events before this time, because all cores are busy.
@@ -163,11 +180,10 @@ impl Process {
         if due.is_some()
             && let Some(tid) = self.tasks.by_id.keys().next()
         {
-            let name = procfs::read_text(*tid, "comm").unwrap_or_default();
             host.warn(format!(
                 "the program has exited; waiting for the processes that it has left running \
                  ({})",
-                name.trim_end()
+                procfs::name(*tid)
             ));
         }
     }
@@ -198,7 +214,7 @@ impl Process {
     /// Sends `signal` to the program.
     pub fn signal(&self, signal: i32) {
         // The program may have exited.
-        let _ = sys::kill(self.program.pid, signal);
+        let _ = sys::kill(self.pid, signal);
     }
 
     /// Returns the program's changes to files.
@@ -209,7 +225,28 @@ impl Process {
     /// Returns the program's process id in the companion's namespace.
     #[must_use]
     pub fn id(&self) -> i32 {
-        self.program.pid
+        self.pid
+    }
+
+    /// Returns the ids of all running processes in the companion's namespace.
+    #[must_use]
+    pub fn ids(&self) -> Vec<i32> {
+        self.programs.ids()
+    }
+
+    /// Returns the state of the first process, which must be running.
+    pub(crate) fn first(&mut self) -> &mut Program {
+        self.programs.get(self.pid)
+    }
+
+    /// Returns the program of the first process, unless that has exited.
+    pub(crate) fn executable(&self) -> Result<&Executable> {
+        Ok(&self
+            .programs
+            .by_id
+            .get(&self.pid)
+            .ok_or(Error::Gone)?
+            .executable)
     }
 
     /// Looks for a stop signal that causes no event, because the program blocks it. Call this
@@ -221,14 +258,33 @@ impl Process {
     /// Shortens the next [capture](crate::Image::capture) with `flags` that have just been read.
     /// They are used only if the program has set nothing but performance hints, which may be out of
     /// date.
-    pub fn set_mapping_flags(&mut self, flags: MappingFlags) {
-        self.program.mapping_flags = Some(flags);
+    pub fn set_mapping_flags(&mut self, pid: i32, flags: MappingFlags) {
+        (self.programs.by_id.entry(pid)).and_modify(|it| it.mapping_flags = Some(flags));
     }
 
-    pub(crate) fn target(&mut self) -> Target<'_> {
+    /// Calls `action` for each process. A refusal names the process unless it is the first.
+    pub(crate) fn for_each<T>(
+        &mut self,
+        mut action: impl FnMut(&mut Target<'_>) -> Result<T>,
+    ) -> Result<BTreeMap<Pid, T>> {
+        let results = self
+            .ids()
+            .into_iter()
+            .map(|pid| match action(&mut self.target(pid)) {
+                Err(Error::Unsupported(reason)) if pid != self.pid => {
+                    let name = procfs::name(pid);
+                    unsupported(format!("has a process ({name}, id {pid}) that {reason}"))
+                }
+                result => Ok((pid, result?)),
+            });
+        results.collect()
+    }
+
+    pub(crate) fn target(&mut self, pid: Pid) -> Target<'_> {
         Target {
-            pid: self.program.pid,
-            program: &mut self.program,
+            pid,
+            program: self.programs.get(pid),
+            code: &mut self.code,
             tasks: &mut self.tasks,
             events: &mut self.events,
             files: &mut self.files,
@@ -244,10 +300,7 @@ impl Process {
             self.on_exit(tid, stop);
             return Ok(());
         }
-        let task = self.tasks.get(tid);
-        task.is_suspended = stop == Stop::Suspended;
-        task.follow_vdso_signal(stop, &self.program.kernel_code)?;
-        let tracee = task.id;
+        let tracee = self.on_stop(tid, stop)?;
         match stop {
             Stop::Suspended => return ptrace::listen(tid).context("suspend the program"),
             Stop::Seccomp => {
@@ -258,24 +311,48 @@ impl Process {
             }
             Stop::Syscall => return self.on_syscall_stop(tracee),
             Stop::Signal(number) => return self.on_signal_stop(tracee, number),
-            Stop::Interrupted => self.hide_interruption(tracee)?,
+            Stop::Interrupted => {
+                self.hide_interruption(tracee)?;
+                return self.tasks.resume_interrupted(tid, 0);
+            }
             Stop::Executed => {
                 let former =
                     ptrace::child(tid).context("find the thread that has called execve")?;
                 self.tasks.on_executed(tid, former);
-                if tid == self.program.pid {
-                    self.program.on_executed(&mut self.events)?;
+                if tid == self.pid {
+                    self.allocations = Allocations::default();
+                }
+                // A filter that the program has installed could kill it for injected calls.
+                match self.tasks.get(tid).obstacle.clone() {
+                    None => self.programs.on_executed(tid, &mut self.events)?,
+                    obstacle => self.programs.get(tid).obstacle = obstacle,
                 }
             }
             Stop::Spawned => {
                 let child = ptrace::child(tid).context("find a new thread")?;
                 if procfs::stat(child).is_ok_and(|it| !matches!(it.state, 'Z' | 'X')) {
                     self.tasks.on_spawned(tid, child);
+                    if self.tasks.get(child).id.pid == child {
+                        self.programs.on_forked(tracee.pid, child);
+                    }
                 }
             }
             Stop::Exited(_) | Stop::Killed(_) => {}
         }
         self.tasks.resume(tid, 0)
+    }
+
+    /// Updates the state of a thread that has stopped for any reason.
+    fn on_stop(&mut self, tid: Pid, stop: Stop) -> Result<Tracee> {
+        let task = self.tasks.get(tid);
+        task.is_suspended = stop == Stop::Suspended;
+        if let Stop::Interrupted | Stop::Suspended | Stop::Signal(_) = stop
+            && let Some(transfer) = task.transfer.take()
+        {
+            transfer.end(task.id, None)?;
+        }
+        task.follow_vdso_signal(stop, &self.programs.get(task.id.pid).kernel_code)?;
+        Ok(task.id)
     }
 
     fn on_syscall_stop(&mut self, tracee: Tracee) -> Result<()> {
@@ -286,8 +363,12 @@ impl Process {
             .timed_wait
             .take_if(|it| it.is_over(&call));
         if call.has_returned() {
+            let task = self.tasks.get(tid);
+            if let Some(transfer) = task.transfer.take() {
+                transfer.end(tracee, Some(call.number))?;
+            }
             // This stop has canceled the interrupt, at which the call would be restarted.
-            if self.tasks.get(tid).timed_wait.is_some() {
+            if task.timed_wait.is_some() {
                 ptrace::interrupt(tid).context("stop the program")?;
             }
             self.on_syscall_return(tracee, call.number)?;
@@ -308,146 +389,47 @@ impl Process {
         self.hide_interruption(tracee)?;
         let info = ptrace::signal_info(tid).context("read a signal")?;
         if sys::stop_signals::intercept(&info) {
-            return self.tasks.resume(tid, 0);
+            return self.tasks.resume_interrupted(tid, 0);
         }
-        self.stop_signals.on_delivery(tracee, &info);
+        if let libc::SIGSTOP..=libc::SIGTTOU = number {
+            // A sender outside the PID namespace has no id.
+            let is_external = info.code == libc::SI_USER && info.sender == 0;
+            self.programs.get(tracee.pid).is_stopped_externally = is_external;
+        }
         // The kernel cannot write a signal frame to a page that is not loaded.
         if self.tasks.loading.is_some() {
             self.tasks.held.push((tid, number));
             return Ok(());
         }
-        self.tasks.resume(tid, number)
+        self.tasks.resume_interrupted(tid, number)
     }
 
     fn on_exit(&mut self, tid: Pid, stop: Stop) {
-        self.tasks.by_id.remove(&tid);
-        if let Some(exit) = self.stop_signals.on_exit(tid, stop) {
-            self.exit = Some(exit);
-            self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
-        }
+        let is_sandboxed = self
+            .tasks
+            .by_id
+            .remove(&tid)
+            .is_some_and(|it| it.obstacle.is_some());
+        self.stop_signals.on_exit(tid);
+        let Some(program) = self.programs.on_exit(tid) else {
+            return;
+        };
+        let is_first = tid == self.pid && self.exit.is_none();
+        let is_intended = program.expects_kill
+            || (!is_first && (program.observed.has_requested_kill || is_sandboxed));
+        self.exit = Some(match stop {
+            // The other processes must not react to the loss, so the whole job rolls back.
+            Stop::Killed(libc::SIGKILL) if !is_intended => Exit::Killed(libc::SIGKILL),
+            Stop::Killed(signal) if is_first => Exit::Signal(signal),
+            Stop::Exited(code) if is_first => Exit::Code(code),
+            _ => return,
+        });
+        self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
     }
 
     /// Returns the ids of the program's threads. The main thread is first.
     pub(crate) fn threads(&self) -> Vec<Pid> {
-        self.tasks.threads(self.program.pid)
-    }
-
-    /// Stops all threads of the program until [`resume`](Self::resume) is called.
-    ///
-    /// # Errors
-    /// [`Error::Unsupported`] if no checkpoint can be taken now. The program then keeps running.
-    pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
-        // Check first, because a stop cuts a blocking write to a pipe or a socket short.
-        self.check_obstacles()?;
-        image::check_running(&self.target())?;
-        if self.with_home(|home, process| home.pause(process, host))? {
-            return Ok(());
-        }
-        self.pause_locally(host)
-    }
-
-    /// Stops the threads while all of them run in this process.
-    pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
-        let paused = self
-            .stop_threads(host)
-            .and_then(|()| self.check_obstacles());
-        let paused = paused.and_then(|()| self.check_threads());
-        if paused.is_err() {
-            self.resume()?;
-        }
-        paused
-    }
-
-    /// Checks that the paused program has not been killed. Otherwise, memory that was read during
-    /// the pause may be incomplete.
-    pub fn check_paused(&self) -> Result<()> {
-        ptrace::registers(self.program.pid)
-            .map(drop)
-            .context("inspect the program")
-    }
-
-    /// Resumes the threads after [`pause`](Self::pause). Does nothing if they are running.
-    pub fn resume(&mut self) -> Result<()> {
-        if self.is_distributed() {
-            return self.with_home(Home::resume);
-        }
-        for tid in self.threads() {
-            let task = self.tasks.by_id.get_mut(&tid);
-            if task.is_some_and(|it| std::mem::take(&mut it.is_paused)) {
-                ignore_gone(self.tasks.resume(tid, 0))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if the program has ended, or has state that prevents a checkpoint. No system calls may
-    /// then be injected, because a seccomp filter could kill the program for them.
-    pub(crate) fn check_obstacles(&self) -> Result<()> {
-        if self.exit.is_some() {
-            return Err(Error::Gone);
-        }
-        self.program.observed.check_objects(self.program.pid)?;
-        self.tasks.check(self.program.pid)
-    }
-
-    /// Checks that each paused thread can be restored.
-    fn check_threads(&mut self) -> Result<()> {
-        let threads = self.threads();
-        for tid in &threads {
-            self.tasks.get(*tid).check_vdso_signal()?;
-        }
-        self.program
-            .observed
-            .check_threads(self.program.pid, &threads)
-    }
-
-    fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
-        let interrupt = |tid| ignore_gone(ptrace::interrupt(tid).context("stop the program"));
-        self.threads().into_iter().try_for_each(interrupt)?;
-        let pid = self.program.pid;
-        loop {
-            if self.exit.is_some()
-                || self
-                    .tasks
-                    .iter()
-                    .any(|it| it.id.pid != pid || it.is_suspended)
-            {
-                // A thread may wait for its new child, and would not stop until the child exits.
-                return self.check_obstacles();
-            }
-            if self.tasks.iter().all(|task| task.is_paused) {
-                // A thread that was just created is unknown until its first event.
-                if procfs::status(pid)?.threads == self.tasks.by_id.len() as u64 {
-                    return Ok(());
-                }
-            }
-            let Some((tid, stop)) = self.events.next(true)? else {
-                continue;
-            };
-            // The code of the vDSO differs between kernels, so a thread must leave it first.
-            if stop == Stop::Interrupted
-                && self.tasks.get(tid).id.pid == pid
-                && ptrace::registers(tid)
-                    .is_ok_and(|it| !self.program.kernel_code.contains(&it.rip))
-            {
-                self.tasks.get(tid).is_paused = true;
-                ignore_gone(self.hide_interruption(Tracee { tid, pid }))?;
-                continue;
-            }
-            ignore_gone(self.handle(host, tid, stop))?;
-            if self
-                .tasks
-                .by_id
-                .get(&tid)
-                .is_some_and(|task| task.id.pid == pid)
-            {
-                if stop == Stop::Interrupted {
-                    // Let the thread advance before it is interrupted again.
-                    std::thread::sleep(Duration::from_micros(1));
-                }
-                interrupt(tid)?;
-            }
-        }
+        self.tasks.threads(self.pid)
     }
 
     /// Handles a stop that the program must not notice.

@@ -38,6 +38,8 @@ pub(super) const CALLS: &[c_long] = &[
 pub(super) const CALLS_WITH: &[(c_long, u32, &[c_int])] = &[
     (SYS_madvise, 2, &[MADV_DONTFORK, MADV_WIPEONFORK, abi::MADV_GUARD_INSTALL]),
     (SYS_fcntl, 1, &[F_SETOWN, abi::F_SETOWN_EX, abi::F_SETSIG, F_NOTIFY]),
+    (SYS_setrlimit, 0, &[RLIMIT_CPU as c_int]),
+    (SYS_prlimit64, 1, &[RLIMIT_CPU as c_int]),
     (SYS_keyctl, 0, &[KEYCTL_JOIN_SESSION_KEYRING as c_int]),
     (SYS_membarrier, 0, &[
         MEMBARRIER_CMD_REGISTER_GLOBAL_EXPEDITED, MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED,
@@ -56,7 +58,7 @@ pub(super) const CALLS_EXCEPT: &[(c_long, &[c_int])] = &[
         PR_GET_KEEPCAPS, PR_GET_TIMING, PR_SET_TIMING, PR_GET_SECCOMP, PR_CAPBSET_READ, PR_GET_TSC,
         PR_GET_SECUREBITS, PR_GET_TIMERSLACK, PR_MCE_KILL_GET, PR_GET_CHILD_SUBREAPER,
         PR_GET_THP_DISABLE, PR_GET_SPECULATION_CTRL, abi::PR_GET_MDWE, abi::PR_GET_MEMORY_MERGE,
-        abi::PR_GET_AUXV, abi::PR_FUTEX_HASH, PR_SET_PTRACER, PR_TASK_PERF_EVENTS_DISABLE,
+        abi::PR_GET_AUXV, abi::PR_FUTEX_HASH, PR_TASK_PERF_EVENTS_DISABLE,
         PR_TASK_PERF_EVENTS_ENABLE,
     ]),
     (SYS_arch_prctl, &[
@@ -89,6 +91,10 @@ pub(crate) struct Observed {
     pub(crate) has_owners: bool,
     /// Whether an eventfd may be a semaphore.
     pub(crate) has_semaphores: bool,
+    /// The argument of `PR_SET_PTRACER`, with which MPI ranks let others access their memory.
+    pub(crate) permitted_tracer: Option<u64>,
+    /// Whether the program has asked for a SIGKILL when its parent exits or its CPU time is up.
+    pub(super) has_requested_kill: bool,
     has_set_credentials: bool,
     /// The [`credentials`] that the program was started or restored with.
     #[serde(skip)]
@@ -167,6 +173,10 @@ impl Observed {
     /// Notes what a checkpoint must query because of `call`. Returns whether its result matters.
     pub(super) fn on_entry(&mut self, call: &Syscall) -> bool {
         let [first, second, third, ..] = call.arguments;
+        self.has_requested_kill |= match call.number {
+            SYS_prctl => [first, second].map(|it| it as c_int) == [PR_SET_PDEATHSIG, SIGKILL],
+            number => number == SYS_setrlimit || (number == SYS_prlimit64 && third != 0),
+        };
         if let Some(setting) = Setting::changed_by(call) {
             self.settings.insert(setting);
             return false;
@@ -180,6 +190,7 @@ impl Observed {
             SYS_madvise | SYS_process_madvise | SYS_mlock | SYS_mlock2 | SYS_mseal => {
                 self.memory.has_flags = true;
             }
+            SYS_prctl if first as c_int == PR_SET_PTRACER => self.permitted_tracer = Some(second),
             SYS_eventfd2 => self.has_semaphores = true,
             SYS_mbind => self.memory.has_policies = true,
             SYS_fcntl if second as c_int != F_NOTIFY => self.has_owners = true,

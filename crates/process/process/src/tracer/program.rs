@@ -1,16 +1,19 @@
 //! The state that the companion keeps about one process, as opposed to the whole job.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, Batch, Events, Observed, RESERVED, Tasks, Tracee};
+use super::{Batch, Events, Observed, RESERVED, Tasks, Tracee};
 use crate::error::{Context as _, Result};
 use crate::files::{FileCalls, FileId, Files, Outcome};
 use crate::image::{CpuTime, MappingFlags, Vdso};
+use crate::memory::CodeFiles;
 use crate::sys::ptrace::{self, Syscall};
 use crate::sys::{Pid, stub};
 use crate::{CpuFeatures, procfs, xsave};
@@ -19,25 +22,37 @@ use crate::{CpuFeatures, procfs, xsave};
 #[derive(Debug, Default)]
 pub(crate) struct Program {
     pub(crate) pid: Pid,
+    /// The parent at the time of the creation or the restore.
+    pub(crate) parent: Pid,
     pub(crate) executable: Executable,
     pub(crate) observed: Observed,
     /// See [`set_mapping_flags`](super::Process::set_mapping_flags).
     pub(crate) mapping_flags: Option<MappingFlags>,
-    /// Whether the last capture has failed.
-    pub(crate) was_refused: bool,
-    /// Number of programs that the process has executed. Each has its own address space.
-    pub(crate) executions: u64,
+    /// Identifies the address space. Each `fork` and each `execve` creates a new one.
+    pub(crate) space: u64,
+    /// Why the address space has no stub, phrased to follow "the program".
+    pub(super) obstacle: Option<String>,
+    /// Set while the process uses the address space of its parent, as after `vfork`.
+    pub(super) borrows_memory_since: Option<Instant>,
+    /// Whether the process was created with `CLONE_FILES` or `CLONE_FS`.
+    pub(super) may_share_files: bool,
+    /// Whether the job has sent SIGKILL to the process.
+    pub(super) expects_kill: bool,
+    /// Whether the latest signal that stops a process has come from outside the job.
+    pub(crate) is_stopped_externally: bool,
     /// The code of the kernel's vDSO, in which no thread may be paused.
     pub(crate) kernel_code: Range<u64>,
     /// The CPU time that the process and its children have used before it was restored.
     pub(crate) cpu_time: [CpuTime; 2],
-    /// Recorded only if the program is [profiled](super::Launch::is_profiling).
-    pub(crate) allocations: Allocations,
+    /// The CPU time that each exited child has used before it was restored.
+    pub(crate) exited_children: BTreeMap<Pid, CpuTime>,
 }
 
 /// The facts about a program that are fixed when it is executed.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Executable {
+    /// The [`Program::space`] that the program was executed in. Forked processes inherit it.
+    pub(crate) family: u64,
     /// The target of `/proc/self/exe`.
     pub(crate) path: OsString,
     /// The code of the dynamic loader, if its files come from the [`Host`](crate::Host).
@@ -51,6 +66,22 @@ pub(crate) struct Executable {
 }
 
 impl Program {
+    /// Returns the state that the child of a `fork` inherits.
+    pub(super) fn inherit(&self) -> Self {
+        let (mut executable, mut observed) = (self.executable.clone(), self.observed.clone());
+        executable.has_main_exited = false;
+        (observed.memory.lock_flags, observed.permitted_tracer) = (0, None);
+        Self {
+            executable,
+            observed,
+            obstacle: self.obstacle.clone(),
+            // A signal to a process group also reaches a child that is being created.
+            expects_kill: self.expects_kill,
+            kernel_code: self.kernel_code.clone(),
+            ..Self::default()
+        }
+    }
+
     /// Locates the dynamic loader of a new process, if it has one.
     pub(super) fn find_loader(&mut self) -> Result<()> {
         let (auxv, maps) = (procfs::read(self.pid, "auxv")?, procfs::maps(self.pid)?);
@@ -65,23 +96,29 @@ impl Program {
     }
 
     /// Prepares the new address space after the process has executed a program.
-    pub(super) fn on_executed(&mut self, events: &mut Events) -> Result<()> {
+    pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
         let main = Tracee::main(self.pid);
+        let former = std::mem::take(&mut self.executable).path;
+        (self.observed.memory, self.mapping_flags) = Default::default();
+        (self.space, self.borrows_memory_since) = (space, None);
         events.install_stub(main)?;
         xsave::make_portable(main)?;
         let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
+        // A program that executes itself again runs the in-memory copy of its file.
+        let name = Path::new(&former).file_name().unwrap_or_default().display();
+        let path = path
+            .ok()
+            .filter(|it| *it != *format!("/memfd:{name} (deleted)"));
         let vdso = Vdso::find(main)?;
         self.kernel_code = vdso.range.clone();
         self.executable = Executable {
-            path: path.unwrap_or_default().into(),
+            family: space,
+            path: path.map_or(former, Into::into),
             vdso,
             cpu: CpuFeatures::of_host(),
             xsave: vec![xsave::HOST.clone()],
             ..Executable::default()
         };
-        self.allocations = Default::default();
-        (self.observed.memory, self.mapping_flags) = Default::default();
-        self.executions += 1;
         Ok(())
     }
 
@@ -135,6 +172,7 @@ pub(crate) struct Target<'a> {
     pub(crate) events: &'a mut Events,
     pub(crate) files: &'a mut Files,
     pub(crate) file_calls: &'a mut FileCalls,
+    pub(crate) code: &'a mut CodeFiles,
     pub(crate) streams: [Option<FileId>; 3],
     /// Whether the job runs in a user namespace of its own.
     pub(crate) is_unprivileged: bool,

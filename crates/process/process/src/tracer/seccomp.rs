@@ -186,6 +186,7 @@ pub(super) fn filter(
     if adjusts_cpu_time || launch.is_distributed {
         program.trace(SYS_getrusage, &[]);
         program.trace(SYS_times, &[]);
+        program.trace(SYS_wait4, &[has(3, !0)]);
         program.trace(SYS_clock_gettime, &[equals(0, CLOCK_PROCESS_CPUTIME_ID)]);
         program.trace(SYS_clock_gettime, &[equals(0, CLOCK_THREAD_CPUTIME_ID)]);
         // The CPU-time clock of a given process or thread has a negative id.

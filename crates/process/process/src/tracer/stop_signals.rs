@@ -5,13 +5,15 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::syscalls::repeat_syscall;
-use super::{Exit, OVERFLOW, Tasks, Tracee};
+use super::{OVERFLOW, Tasks, Tracee};
 use crate::error::{Context as _, Result};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::sys::abi::SignalInfo;
-use crate::sys::ptrace::{self, Stop, Syscall};
+use crate::sys::ptrace::{self, Syscall};
 use crate::sys::stop_signals::{MASK, intercept, is_external, set_accepted};
 
 const ACTION: &str = "examine a signal";
@@ -35,12 +37,11 @@ pub(super) fn signal_argument(call: i64) -> usize {
 }
 
 /// Follows the senders of the signals that can end a process.
-#[derive(Debug, Default)]
-pub(super) struct StopSignals {
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct StopSignals {
     pid: Pid,
-    /// The latest signal that the process has received, and whether it came from outside.
-    last_signal: (i32, bool),
     /// Set while a stop signal is pending: whether its sender has been examined.
+    #[serde(skip)]
     is_pending_examined: Option<bool>,
     /// The mask that was requested for each signalfd, by process and descriptor.
     signalfds: BTreeMap<(Pid, i32), u64>,
@@ -54,26 +55,8 @@ impl StopSignals {
         }
     }
 
-    pub(super) fn on_delivery(&mut self, tracee: Tracee, info: &SignalInfo) {
-        if tracee.pid == self.pid {
-            // A sender outside the PID namespace has no id.
-            self.last_signal = (info.signal, info.code == libc::SI_USER && info.sender == 0);
-        }
-    }
-
-    /// Handles the end of thread `tid`. If it is the main thread, returns how the process has
-    /// ended.
-    pub(super) fn on_exit(&mut self, tid: Pid, stop: Stop) -> Option<Exit> {
+    pub(super) fn on_exit(&mut self, tid: Pid) {
         self.signalfds.retain(|(pid, _), _| *pid != tid);
-        match stop {
-            _ if tid != self.pid => None,
-            Stop::Killed(signal @ libc::SIGKILL) if self.last_signal != (signal, false) => {
-                Some(Exit::Killed(signal))
-            }
-            Stop::Killed(signal) => Some(Exit::Signal(signal)),
-            Stop::Exited(code) => Some(Exit::Code(code)),
-            _ => None,
-        }
     }
 
     /// Makes the signalfd `number` ignore future stop signals, because its reads are not traced.
@@ -92,13 +75,10 @@ impl StopSignals {
         Ok(())
     }
 
-    /// Prepares for a SIGKILL or a stop signal from within the job, which a signalfd must accept.
+    /// Prepares for a stop signal from within the job, which a signalfd must accept.
     pub(super) fn before_send(&mut self, tasks: &Tasks, call: &Syscall) {
         let target = call.arguments[0] as i32;
         if call.arguments[signal_argument(call.number)] as i32 == libc::SIGKILL {
-            if [0, self.pid, -self.pid].contains(&target) {
-                self.last_signal = (libc::SIGKILL, false);
-            }
             return;
         }
         for (&(creator, number), mask) in &self.signalfds {
@@ -167,22 +147,4 @@ pub(super) fn after_sigpending(tracee: Tracee, call: &Syscall) -> Result<()> {
         (tracee.write(call.arguments[0], &(set & !(1 << (info.signal - 1))))).context(ACTION)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use zerocopy::FromZeros as _;
-
-    use super::*;
-
-    #[test]
-    fn only_a_sigkill_from_outside_the_job_is_a_failure() {
-        let (mut signals, mut call) = (StopSignals::new(7), Syscall::new_zeroed());
-        assert_eq!(signals.on_exit(8, Stop::Killed(9)), None);
-        for (target, exit) in [(8, Exit::Killed(9)), (7, Exit::Signal(9))] {
-            (call.number, call.arguments) = (libc::SYS_kill, [target, 9, 0, 0, 0, 0]);
-            signals.before_send(&Tasks::default(), &call);
-            assert_eq!(signals.on_exit(7, Stop::Killed(9)), Some(exit));
-        }
-    }
 }

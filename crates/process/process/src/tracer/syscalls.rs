@@ -25,10 +25,10 @@ impl Process {
         tracee: Tracee,
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
-        let is_program = tracee.pid == self.program.pid;
-        self.program.observed.memory.has_flags |= is_program
-            && call.number == libc::SYS_mmap
-            && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
+        let program = self.programs.get(tracee.pid);
+        let has_stub = program.obstacle.is_none();
+        program.observed.memory.has_flags |=
+            call.number == libc::SYS_mmap && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
         files::check_paths(&self.files, host, tracee, &call)?;
         let outcome = match call.number {
             _ if !call.is_64_bit() => {
@@ -36,13 +36,14 @@ impl Process {
                 Outcome::Proceed
             }
             libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
-                if is_program && self.program.executable.loader.contains(&call.instruction) =>
+                if program.executable.loader.contains(&call.instruction) =>
             {
                 self.find_library(host, tracee, call)?
             }
-            libc::SYS_readlink | libc::SYS_readlinkat if is_program => {
-                self.program.read_link(tracee, &call)
+            libc::SYS_readlink | libc::SYS_readlinkat if has_stub => {
+                program.read_link(tracee, &call)
             }
+
             libc::SYS_chown..=libc::SYS_lchown | libc::SYS_fchownat
                 if self.namespaces.is_unprivileged =>
             {
@@ -52,11 +53,12 @@ impl Process {
                 return xsave::return_from_handler(
                     &mut self.events,
                     tracee,
-                    &self.program.executable.xsave,
+                    &program.executable.xsave,
                 );
             }
-            libc::SYS_exit if is_program => self.program.exit_thread(&mut self.events, tracee)?,
+            libc::SYS_exit if has_stub => program.exit_thread(&mut self.events, tracee)?,
             number if SEND_CALLS.contains(&number) => {
+                self.programs.before_send(tracee, &call);
                 self.stop_signals.before_send(&self.tasks, &call);
                 Outcome::Proceed
             }
@@ -66,15 +68,15 @@ impl Process {
             | libc::SYS_signalfd4 => {
                 // These calls reveal a signal without delivering it.
                 self.tasks.get(tracee.tid).pending = Some(call);
-                before_sigtimedwait(tracee, &call, is_program)?;
+                before_sigtimedwait(tracee, &call, has_stub)?;
                 Outcome::Proceed
             }
-            libc::SYS_getrusage | libc::SYS_times | libc::SYS_clock_gettime => {
-                self.tasks.get(tracee.tid).pending = is_program.then_some(call);
+            libc::SYS_getrusage | libc::SYS_wait4 | libc::SYS_times | libc::SYS_clock_gettime => {
+                self.tasks.get(tracee.tid).pending = Some(call);
                 Outcome::Proceed
             }
             number if observed::is_observed(number) => {
-                let needs_result = is_program && self.program.observed.on_entry(&call);
+                let needs_result = program.observed.on_entry(&call);
                 self.tasks.get(tracee.tid).pending = needs_result.then_some(call);
                 Outcome::Proceed
             }
@@ -103,7 +105,7 @@ impl Process {
                 self.change_file(host, tracee, call)?
             }
             number if Allocations::CALLS.contains(&number) => {
-                self.tasks.get(tracee.tid).pending = is_program.then_some(call);
+                self.tasks.get(tracee.tid).pending = (tracee.pid == self.pid).then_some(call);
                 Outcome::Proceed
             }
             _ => self.change_file(host, tracee, call)?,
@@ -203,18 +205,19 @@ impl Process {
             _ => {}
         }
         if observed::is_observed(call.number) {
-            self.program
-                .observed
-                .on_return(&mut self.tasks, tracee, &call, result as u64);
+            self.programs.get(tracee.pid).observed.on_return(
+                &mut self.tasks,
+                tracee,
+                &call,
+                result as u64,
+            );
             return Ok(());
         }
         if Allocations::CALLS.contains(&call.number) {
-            self.program
-                .allocations
-                .record(tracee, &call, result as u64);
+            self.allocations.record(tracee, &call, result as u64);
             return Ok(());
         }
-        image::add_cpu_time(&self.target(), tracee, &call).context(ACTION)
+        image::add_cpu_time(&self.target(tracee.pid), tracee, &call, result).context(ACTION)
     }
 }
 

@@ -3,7 +3,10 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use rustix::net::sockopt::{Timeout, socket_timeout};
+
 use super::Tracee;
+use super::transfer::Transfer;
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
 use crate::sys::abi::Time;
@@ -16,13 +19,14 @@ pub(crate) struct Task {
     /// Whether the thread is stopped for a checkpoint.
     pub(crate) is_paused: bool,
     /// Whether a signal such as SIGSTOP has stopped the thread.
-    pub(super) is_suspended: bool,
+    pub(crate) is_suspended: bool,
     /// A system call whose result must be adjusted when it returns.
     pub(super) pending: Option<Syscall>,
     /// A signal that has interrupted the vDSO, until its handler has ended.
     pub(super) vdso_signal: Option<i32>,
     /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
     pub(super) obstacle: Option<String>,
+    pub(super) transfer: Option<Transfer>,
     pub(crate) timed_wait: Option<TimedWait>,
     /// The system call that `restart_syscall` would continue.
     pub(crate) interrupted_call: i64,
@@ -34,7 +38,10 @@ impl Task {
     /// Returns whether the thread must stop at its next system call, or at the end of the current
     /// one.
     pub(super) fn is_watched(&self) -> bool {
-        self.pending.is_some() || self.timed_wait.is_some() || self.vdso_signal.is_some()
+        self.pending.is_some()
+            || self.transfer.is_some()
+            || self.timed_wait.is_some()
+            || self.vdso_signal.is_some()
     }
 
     /// Notes when a signal interrupts the code of the `vdso`, and when its handler has ended. The
@@ -54,7 +61,12 @@ impl Task {
     }
 
     /// Checks that the paused thread will not return to the vDSO, whose code a restore replaces.
-    pub(super) fn check_vdso_signal(&mut self) -> Result<()> {
+    pub(super) fn check_vdso(&mut self, vdso: &Range<u64>) -> Result<()> {
+        if self.is_suspended
+            && ptrace::registers(self.id.tid).is_ok_and(|it| vdso.contains(&it.rip))
+        {
+            return unsupported("was stopped by a signal while it was reading a clock");
+        }
         self.follow_vdso_signal(Stop::Interrupted, &(0..0))?;
         if self.vdso_signal.is_some() {
             return unsupported(
@@ -115,7 +127,18 @@ fn timeout(tracee: Tracee, registers: &Registers) -> Option<(Duration, i64)> {
         Err(_) => Duration::MAX,
     };
     let again = -i64::from(libc::EAGAIN);
+    let of_socket =
+        |kind| socket_timeout(tracee.descriptor(registers.rdi as i32).ok()?, kind).ok()?;
     Some(match registers.orig_rax {
+        libc::SYS_read
+        | libc::SYS_readv
+        | libc::SYS_recvfrom
+        | libc::SYS_recvmsg
+        | libc::SYS_accept
+        | libc::SYS_accept4 => (of_socket(Timeout::Recv)?, again),
+        libc::SYS_write | libc::SYS_writev | libc::SYS_sendto | libc::SYS_sendmsg => {
+            (of_socket(Timeout::Send)?, again)
+        }
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => {
             let milliseconds = u64::try_from(registers.r10 as i32);
             (milliseconds.map_or(Duration::MAX, Duration::from_millis), 0)

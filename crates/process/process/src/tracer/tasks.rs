@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::task::Task;
+use super::transfer::Transfer;
 use super::{Tracee, ignore_gone};
 use crate::error::{Context as _, Result, unsupported};
 use crate::memory::Progress;
@@ -52,11 +53,30 @@ impl Tasks {
         ptrace::resume(tid, signal, stops).context("resume the program")
     }
 
+    /// Like [`resume`](Self::resume), for a thread that has stopped in signal delivery.
+    pub(super) fn resume_interrupted(&mut self, tid: Pid, signal: i32) -> Result<()> {
+        let task = self.get(tid);
+        if task.is_suspended {
+            // The thread reports its group stop again before it executes an instruction.
+            ptrace::interrupt(tid).context("suspend the program")?;
+        } else if let Some(transfer) = Transfer::resume(task.id)? {
+            // Without a tracer, only a signal with a handler would have ended the transfer.
+            match signal != 0 && procfs::status(tid)?.sigcgt >> (signal - 1) & 1 == 1 {
+                true => transfer.end(task.id, None)?,
+                false => task.transfer = Some(transfer),
+            }
+        }
+        self.resume(tid, signal)
+    }
+
     /// Resumes the held threads if all pages are loaded.
     pub(super) fn release_held(&mut self) -> Result<()> {
         if self.loading.take_if(|it| it.is_complete()).is_some() {
             for (tid, signal) in std::mem::take(&mut self.held) {
-                ignore_gone(self.resume(tid, signal))?;
+                ignore_gone(match signal {
+                    0 => self.resume(tid, 0),
+                    _ => self.resume_interrupted(tid, signal),
+                })?;
             }
         }
         Ok(())
@@ -77,29 +97,34 @@ impl Tasks {
         self.get(pid).obstacle = obstacle;
     }
 
-    /// Fails if a thread or a child prevents a checkpoint of process `pid`.
+    pub(super) fn check_loaded(&self) -> Result<()> {
+        self.loading
+            .as_ref()
+            .map_or(Ok(()), |_| unsupported("is still being restored"))
+    }
+
+    /// Fails if a thread prevents a checkpoint of process `pid`.
     pub(super) fn check(&self, pid: Pid) -> Result<()> {
-        if let Some(obstacle) = self.iter().find_map(|it| it.obstacle.as_ref()) {
-            return unsupported(obstacle);
+        let mut threads = self.iter().filter(|it| it.id.pid == pid);
+        threads
+            .find_map(|it| it.obstacle.as_ref())
+            .map_or(Ok(()), unsupported)
+    }
+
+    /// Fails if the paused process `pid` is between running and being stopped by a signal. The
+    /// stub's SIGSTOP would interfere with that transition.
+    pub(super) fn check_job_control(&self, pid: Pid) -> Result<()> {
+        let status = procfs::status(pid)?;
+        let threads = self.iter().filter(|it| it.id.pid == pid);
+        let [stop, resume] = [libc::SIGSTOP, libc::SIGCONT].map(|it| 1 << (it - 1));
+        let is_changing = match threads.filter(|it| it.is_suspended).count() as u64 {
+            0 => status.shdpnd & !status.sigblk & (stop | resume) != 0,
+            count => count < status.threads || status.shdpnd & resume != 0,
+        };
+        match is_changing {
+            true => unsupported("is being stopped or continued by a signal"),
+            false => Ok(()),
         }
-        if self.loading.is_some() {
-            return unsupported("is still being restored");
-        }
-        if self.iter().any(|task| task.is_suspended) {
-            return unsupported("is stopped by a signal");
-        }
-        let running = self.iter().map(|it| it.id.pid).find(|it| *it != pid);
-        // A child that has exited is no longer traced, but its parent may still wait for it.
-        let child = running.or_else(|| {
-            self.threads(pid).into_iter().find_map(|tid| {
-                let children = procfs::read_text(pid, &format!("task/{tid}/children"));
-                children.ok()?.split(' ').next()?.parse::<Pid>().ok()
-            })
-        });
-        child.map_or(Ok(()), |child| {
-            let name = procfs::read_text(child, "comm").unwrap_or_default();
-            unsupported(format!("has a child process ({})", name.trim_end()))
-        })
     }
 }
 

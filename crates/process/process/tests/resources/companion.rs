@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 const DEADLINE: Duration = Duration::from_secs(120);
 /// The file that passes the checkpoint and the undo log to the next companion.
 const SAVED: &str = "checkpoint";
+/// The environment variable that selects the tree of `random_tree.c`.
+const SEED: &str = "PLURIX_TEST_SEED";
 
 pub(crate) fn run(generation: u32) -> Result<(), Failed> {
     let namespaces = enter_namespaces(std::os::unix::process::parent_id() as i32);
@@ -114,11 +116,12 @@ fn launch(input: OwnedFd) -> io::Result<Launch> {
     // `limits.c` exhausts this limit.
     let (current, maximum) = (Some(256), Some(256));
     setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
+    let seed = std::env::var(SEED).unwrap_or("1".into());
     Ok(Launch {
         executable: File::open("program")?,
         path: fs::canonicalize("program")?,
         arguments: vec!["program".into()],
-        environment: vec!["HAS_COMPANION=1".into()],
+        environment: vec!["HAS_COMPANION=1".into(), format!("{SEED}={seed}").into()],
         limits: limits()?,
         umask: 0o22,
         streams: [input, io::pipe()?.1.into(), io::pipe()?.1.into()],
@@ -130,7 +133,7 @@ fn launch(input: OwnedFd) -> io::Result<Launch> {
 /// The pages of a checkpoint, by address.
 #[derive(Default, Serialize, Deserialize)]
 struct Pages {
-    needed: RangeSet,
+    needed: PageIndex,
     contents: BTreeMap<u64, Bytes>,
     requested: Vec<u64>,
 }

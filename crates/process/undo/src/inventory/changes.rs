@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{Entry, Inventory, Role, Status, Usage, Written, places};
 use crate::RangeSet;
@@ -51,12 +51,12 @@ impl Changes {
 }
 
 impl Files {
-    /// Updates the inventory while the program is paused. `descriptors` and `directory` are links
-    /// to its open files and its working directory. `writable` is a subset of the `mapped` files.
+    /// Updates the inventory while the program is paused. `descriptors` and `directories` are
+    /// links to its open files and working directories. `writable` is a subset of `mapped`.
     pub fn update_inventory<'a>(
         &mut self,
         descriptors: impl Iterator<Item = fs::DirEntry>,
-        directory: &Path,
+        directories: impl Iterator<Item = PathBuf>,
         mapped: impl Iterator<Item = &'a Location>,
         writable: impl Iterator<Item = &'a Location>,
     ) {
@@ -69,20 +69,20 @@ impl Files {
         let mapped = mapped.map(|it| (it.clone(), Usage::Open, libc::S_IRUSR));
         let mut used: Vec<_> = open.chain(mapped).collect();
         used.extend(writable.map(|it| (it.clone(), Usage::MappedForWriting, libc::S_IRWXU)));
-        let directory = locate(directory);
+        let directories = directories.filter_map(|it| locate(&it)).collect();
         let changes = std::mem::take(&mut self.changes);
-        self.inventory.lock().apply(changes, used, directory);
+        self.inventory.lock().apply(changes, used, directories);
     }
 }
 
 impl Inventory {
     /// Takes over the `changes` of the paused program, which has the `used` files open or mapped,
-    /// and is in `directory`.
+    /// and is in `directories`.
     pub(super) fn apply(
         &mut self,
         changes: Changes,
         used: Vec<(Location, Usage, u32)>,
-        directory: Option<Location>,
+        mut directories: Vec<Location>,
     ) {
         self.catalog.backed_up.extend(changes.backed_up);
         for event in changes.events {
@@ -92,8 +92,8 @@ impl Inventory {
             }
         }
         let places = &self.catalog.places;
-        let directory = directory.filter(|it| places.is_scratch(it));
-        for directory in places.named.clone().into_iter().chain(directory) {
+        directories.retain(|it| places.is_scratch(it));
+        for directory in places.named.clone().into_iter().chain(directories) {
             self.touch(directory, Role::Parent);
         }
         let everything = RangeSet::from(0..u64::MAX);

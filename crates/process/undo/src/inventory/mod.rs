@@ -345,7 +345,7 @@ impl Inventory {
 
     /// Reports where the scratch files of a program that has ended are, if they have moved.
     pub(super) fn report_remaining(&mut self, host: &mut dyn Host, changes: Changes) {
-        self.apply(changes, Vec::new(), None);
+        self.apply(changes, Vec::new(), Vec::new());
         let mut files = self
             .catalog
             .entries

@@ -190,7 +190,7 @@ impl Job {
     }
 
     fn capture(&mut self, files: &mut Files) -> Result<Snapshot> {
-        files.update_inventory(empty(), Path::new(""), empty(), empty());
+        files.update_inventory(empty(), empty(), empty(), empty());
         Ok(files.checkpoint(&mut self.log, empty())?.0)
     }
 

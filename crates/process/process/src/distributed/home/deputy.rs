@@ -127,7 +127,7 @@ impl Home {
         let (registers, tracee) = (it.call.registers, Tracee { tid, pid });
         let (number, is_pinned) = (registers.orig_rax, it.stage == Stage::Pinning);
         let memory = is_pinned.then_some(tracee);
-        let is_loader = process.program.executable.loader.contains(&registers.rip);
+        let is_loader = process.executable()?.loader.contains(&registers.rip);
         let plan = match number {
             libc::SYS_exit_group => {
                 self.exiting = Some(tid);
@@ -311,7 +311,7 @@ impl Home {
     fn on_result(&mut self, process: &mut Process, tid: Pid, result: i64) -> Result<()> {
         let it = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
         if Allocations::CALLS.contains(&it.call.registers.orig_rax) {
-            (process.program.allocations).set_caller(result as u64, it.call.registers);
+            (process.allocations).set_caller(result as u64, it.call.registers);
         }
         let is_open = matches!(
             it.call.registers.orig_rax,
@@ -329,7 +329,7 @@ impl Home {
         if !it.plan.changes_layout {
             return self.finish(tid, result);
         }
-        let layout = Layout::read(process.id(), &process.program.executable.vdso.range)?;
+        let layout = Layout::read(process.id(), &process.executable()?.vdso.range)?;
         let changes = self.layout.changes(&layout);
         let remapped = changes.iter().filter(|change| {
             change.protection.is_none() || self.layout.find(change.range.start).is_none()

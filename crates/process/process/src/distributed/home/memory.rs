@@ -50,7 +50,7 @@ pub(super) fn store(process: &Process, contents: &Contents) -> Result<()> {
         .runs()
         .filter(|it| main.write(it.0.start, it.1).is_err())
     {
-        let layout = Layout::read(process.id(), &process.program.executable.vdso.range)?;
+        let layout = Layout::read(process.id(), &process.executable()?.vdso.range)?;
         let addresses = range.step_by(PAGE_BYTES as usize);
         for (address, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
             let written = main.write(address, page);

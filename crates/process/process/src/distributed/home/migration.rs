@@ -54,13 +54,14 @@ impl Home {
 
     fn distribute(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
         // Check before stopping the threads, which the program can notice.
-        let check = |process: &Process| {
+        let check = |process: &mut Process| {
             process.check_obstacles()?;
+            process.check_alone()?;
             memory::check_descriptors(process)?;
-            if process.program.executable.has_main_exited {
+            if process.executable()?.has_main_exited {
                 return Err(Error::Unsupported("has no main thread".to_owned()));
             }
-            Layout::read(process.id(), &process.program.executable.vdso.range)
+            Layout::read(process.id(), &process.executable()?.vdso.range)
         };
         // A node that has failed while the threads were at home has lost nothing.
         self.peers.append(&mut self.joining);
@@ -79,7 +80,7 @@ impl Home {
             return Err(Error::Unsupported("uses the AMX tile registers".to_owned()));
         }
         self.phase = Phase::Paused;
-        let vdso = &process.program.executable.vdso;
+        let vdso = &process.executable()?.vdso;
         let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
         (Tracee::main(process.id()).read_bytes(vdso.range.start, &mut code)).context(ACTION)?;
         self.broadcast(|| ToNode::Reset(vdso.clone(), code.clone()))?;
@@ -261,7 +262,7 @@ fn has_cpu_timer(process: &mut Process) -> Result<bool> {
     let mut batch = Batch::default();
     let timers = [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF]
         .map(|it| batch.query::<TimerSetting>(libc::SYS_getitimer, &[it as u64], 1));
-    process.target().run(&mut batch)?;
+    process.target(process.id()).run(&mut batch)?;
     // The ids of CPU-time clocks are negative.
     Ok(timers
         .into_iter()

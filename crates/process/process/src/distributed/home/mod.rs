@@ -448,7 +448,7 @@ impl Home {
                 }
                 self.peers[node].usage = usage;
                 for (tid, time) in times {
-                    process.program.cpu_time[0].add_user(time);
+                    process.first().cpu_time[0].add_user(time);
                     process
                         .tasks
                         .by_id
@@ -520,7 +520,7 @@ impl Process {
 
     /// Returns the measurements of a program that has ended.
     pub fn take_profile(&mut self) -> super::Profile {
-        let allocations = std::mem::take(&mut self.program.allocations);
+        let allocations = std::mem::take(&mut self.allocations);
         let profile = self.home.as_mut().map(|it| it.take_profile(allocations));
         profile.unwrap_or_default()
     }

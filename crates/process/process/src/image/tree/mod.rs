@@ -1,0 +1,232 @@
+//! The ids and relations of a job's processes, and those that are stopped or have exited.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::procfs;
+use crate::sys::abi::{CloneArguments, SignalInfo, Time};
+use crate::sys::ptrace::{self, Stop};
+use crate::sys::{self, Pid, stub};
+use crate::tracer::{Batch, Events, Process, RESERVED, Tracee};
+use plan::{Action, INIT, Member};
+
+const NAMESPACES: [&str; 5] = ["user", "pid", "mnt", "net", "uts"];
+const ACTION: &str = "restore the program's process tree";
+
+/// All processes of a job.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Tree {
+    /// The job's first process, which may have exited.
+    pub(super) root: Pid,
+    actions: Vec<(Pid, Action)>,
+    nodes: BTreeMap<Pid, Node>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Node {
+    parent: Pid,
+    exit_signal: c_int,
+    state: State,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum State {
+    Running,
+    /// `is_reported` is set if the parent has already waited for the stop.
+    Stopped {
+        is_reported: bool,
+    },
+    /// `status` is as for `wait(2)`.
+    Zombie {
+        status: c_int,
+        name: String,
+    },
+}
+
+impl Tree {
+    /// Describes the processes of a paused job.
+    pub(super) fn capture(job: &mut Process) -> Result<Self> {
+        let (mut members, mut nodes) = (BTreeMap::new(), BTreeMap::new());
+        let own_namespaces = namespaces(INIT);
+        for pid in procfs::processes() {
+            let stat = procfs::stat(pid)?;
+            let (parent, group, session) = (stat.ppid, stat.pgrp, stat.session);
+            let state = match job.programs.by_id.get(&pid) {
+                // The companion and its own children are in a session outside the namespace.
+                None if session == 0 || (parent == INIT && stat.state == 'Z') => continue,
+                None if stat.state == 'Z' => State::Zombie {
+                    status: stat.exit_code.unwrap_or(0),
+                    name: stat.comm,
+                },
+                None => return unsupported(format!("has an untraced process ({})", stat.comm)),
+                Some(_) if namespaces(pid) != own_namespaces => {
+                    return unsupported(format!("has started {} in another namespace", stat.comm));
+                }
+                // No process of the job would continue one that was stopped from outside.
+                Some(it) if job.tasks.get(pid).is_suspended && !it.is_stopped_externally => {
+                    let is_reported = !wait(&mut job.events, parent, pid, WSTOPPED | WNOWAIT)?;
+                    State::Stopped { is_reported }
+                }
+                Some(_) => State::Running,
+            };
+            let exit_signal = stat.exit_signal.unwrap_or(SIGCHLD);
+            members.insert(
+                pid,
+                Member {
+                    parent,
+                    group,
+                    session,
+                },
+            );
+            nodes.insert(
+                pid,
+                Node {
+                    parent,
+                    exit_signal,
+                    state,
+                },
+            );
+        }
+        let root = job.id();
+        match plan::plan(root, &members) {
+            Some(actions) => Ok(Self {
+                root,
+                actions,
+                nodes,
+            }),
+            None => unsupported("has sessions or process groups that cannot be constructed again"),
+        }
+    }
+
+    /// Creates all processes as stopped copies of the job's only process.
+    pub(super) fn restore(&self, job: &mut Process) -> Result<()> {
+        for &(pid, action) in &self.actions {
+            self.perform(&mut job.events, pid, action)?;
+        }
+        for (&pid, node) in &self.nodes {
+            if let State::Zombie { status, name } = &node.state {
+                terminate(&mut job.events, pid, *status, name)?;
+            } else {
+                job.programs.on_forked(self.root, pid);
+                job.programs.get(pid).parent = node.parent;
+            }
+        }
+        job.programs
+            .by_id
+            .retain(|pid, _| self.nodes.contains_key(pid));
+        job.tasks.by_id.clear();
+        // This follows all exits, which can make the kernel continue an orphaned process group.
+        for (&pid, node) in &self.nodes {
+            if let State::Stopped { is_reported } = node.state {
+                stop(&mut job.events, pid)?;
+                job.tasks.get(pid).is_suspended = true;
+                if is_reported {
+                    wait(&mut job.events, node.parent, pid, WSTOPPED)?;
+                }
+            }
+        }
+        (job.programs.ids().into_iter()).try_for_each(|it| discard_signals(&mut job.events, it))
+    }
+
+    fn perform(&self, events: &mut Events, pid: Pid, action: Action) -> Result<()> {
+        let mut batch = Batch::default();
+        match action {
+            Action::Fork(child) => {
+                let options = CloneArguments {
+                    exit_signal: self.nodes.get(&child).map_or(SIGCHLD, |it| it.exit_signal) as u64,
+                    ids: batch.put(&child),
+                    id_count: 1,
+                    ..CloneArguments::default()
+                };
+                let arguments = [batch.put(&options), size_of_val(&options) as u64];
+                let action = "create a process within 'ulimit -u' and kernel.pid_max";
+                batch.call(action, SYS_clone3, &arguments);
+                events.run(Tracee::main(pid), &mut batch)?;
+                return events.wait_for(child).map(drop);
+            }
+            Action::Exit(parent) => {
+                terminate(events, pid, 0, "")?;
+                return wait(events, parent, pid, WEXITED).map(drop);
+            }
+            Action::StartSession => batch.call(ACTION, SYS_setsid, &[]),
+            Action::JoinGroup(group) => batch.call(ACTION, SYS_setpgid, &[0, group as u64]),
+            Action::SetSubreaper(it) => batch.call(
+                ACTION,
+                SYS_prctl,
+                &[PR_SET_CHILD_SUBREAPER as u64, it.into()],
+            ),
+        };
+        events.run(Tracee::main(pid), &mut batch)
+    }
+}
+
+fn namespaces(pid: Pid) -> impl PartialEq {
+    NAMESPACES.map(|it| fs::read_link(format!("/proc/{pid}/ns/{it}")).ok())
+}
+
+/// Makes `parent` call `waitid(2)` without blocking. Returns whether `child` had a status.
+fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<bool> {
+    let mut batch = Batch::default();
+    let arguments = [
+        P_PID.into(),
+        child as u64,
+        0,
+        (flags | WNOHANG | __WALL) as u64,
+    ];
+    let info = batch.query::<SignalInfo>(SYS_waitid, &arguments, 2);
+    if parent != INIT {
+        events.run(Tracee::main(parent), &mut batch)?;
+    }
+    Ok(batch.get::<SignalInfo>(info).sender == child)
+}
+
+/// Makes a new process a zombie with the given `status` and `name`.
+fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result<()> {
+    let mut batch = Batch::default();
+    let name = batch.put(format!("{name}\0").as_bytes());
+    batch.call(ACTION, SYS_prctl, &[PR_SET_NAME as u64, name]);
+    // This limit prevents a core dump even if `kernel.core_pattern` is a pipe.
+    let limit = batch.put(&[1_u64; 2]);
+    batch.try_call(SYS_setrlimit, &[RLIMIT_CORE.into(), limit]);
+    events.run(Tracee::main(pid), &mut batch)?;
+    let mut registers = ptrace::registers(pid).context(ACTION)?;
+    (registers.rip, registers.orig_rax) = (RESERVED.start + stub::CALL, -1);
+    (registers.rax, registers.rdi) = (SYS_exit_group, WEXITSTATUS(status) as u64);
+    ptrace::set_registers(pid, registers).context(ACTION)?;
+    let signal = WTERMSIG(status);
+    ptrace::set_signal_mask(pid, !(1_u128 << signal >> 1) as u64).context(ACTION)?;
+    ptrace::resume(pid, signal, false).context(ACTION)?;
+    events.wait_for_exit(pid)
+}
+
+/// Puts a new process into a group stop. It can still make system calls for the companion.
+fn stop(events: &mut Events, pid: Pid) -> Result<()> {
+    ptrace::set_signal_mask(pid, !0).context(ACTION)?;
+    sys::kill(pid, SIGSTOP).context(ACTION)?;
+    for (signal, expected) in [(0, Stop::Signal(SIGSTOP)), (SIGSTOP, Stop::Suspended)] {
+        ptrace::resume(pid, signal, false).context(ACTION)?;
+        if events.wait_for(pid)? != expected {
+            return Err(Error::Gone);
+        }
+    }
+    Ok(())
+}
+
+/// Discards the signals that the construction of the tree has caused.
+fn discard_signals(events: &mut Events, pid: Pid) -> Result<()> {
+    let mut batch = Batch::default();
+    for info in ptrace::pending_signals(pid, true).context(ACTION)? {
+        if !sys::stop_signals::is_external(&info) {
+            let set = batch.put(&(1_u64 << (info.signal - 1)));
+            let timeout = batch.put(&Time::default());
+            batch.try_call(SYS_rt_sigtimedwait, &[set, 0, timeout, 8]);
+        }
+    }
+    events.run(Tracee::main(pid), &mut batch)
+}

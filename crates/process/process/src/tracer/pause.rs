@@ -1,0 +1,188 @@
+//! Stops all processes of a job at one consistent moment.
+//!
+//! The threads stop one by one. Whatever a running thread sends to a stopped one stays in a kernel
+//! queue, which the checkpoint contains.
+
+use std::time::{Duration, Instant};
+
+use rustix::event::poll;
+
+use super::{Host, Process, ignore_gone};
+use crate::distributed::Home;
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::sys::ptrace::{self, Stop};
+use crate::sys::{self, Pid, abi};
+use crate::{image, procfs};
+
+/// Time for the child of a `vfork` to execute a program. Its parent cannot stop until then.
+const VFORK_TIMEOUT: Duration = Duration::from_millis(200);
+const ACTION: &str = "stop the program";
+
+impl Process {
+    /// Looks for state that prevents a checkpoint, as far as that is possible without a pause.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] names the state and its process.
+    pub fn check(&mut self) -> Result<()> {
+        self.check_obstacles()?;
+        let checked = self.for_each(|process| match image::check_running(process) {
+            // The process is exiting.
+            Err(Error::System { .. } | Error::Gone) => Ok(()),
+            result => result,
+        });
+        checked.map(drop)
+    }
+
+    /// Stops all threads of the job until [`resume`](Self::resume) is called.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if no checkpoint can be taken now. The job then keeps running.
+    pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
+        self.tasks.check_loaded()?;
+        self.check()?;
+        if !self.with_home(|home, process| home.pause(process, host))? {
+            self.pause_locally(host)?;
+        }
+        self.paused = self.programs.ids();
+        Ok(())
+    }
+
+    /// Stops the threads while all of them run on this host.
+    pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
+        let paused = self.stop_threads(host).and_then(|()| self.check_stopped());
+        if paused.is_err() {
+            self.resume()?;
+        }
+        paused
+    }
+
+    /// Checks that no paused process has been killed. Otherwise, memory that was read during the
+    /// pause may be incomplete.
+    pub fn check_paused(&self) -> Result<()> {
+        let check = |pid: &Pid| ptrace::registers(*pid).map(drop);
+        (self.paused.iter().try_for_each(check)).context("inspect the program")
+    }
+
+    /// Resumes the threads after [`pause`](Self::pause). Does nothing if they are running.
+    pub fn resume(&mut self) -> Result<()> {
+        if self.is_distributed() {
+            return self.with_home(Home::resume);
+        }
+        let paused = self.tasks.iter().filter(|it| it.is_paused);
+        for tid in Vec::from_iter(paused.map(|it| it.id.tid)) {
+            self.tasks.get(tid).is_paused = false;
+            ignore_gone(self.tasks.resume_interrupted(tid, 0))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the job has ended, or has state that prevents a checkpoint. No system calls may
+    /// then be injected, because a seccomp filter could kill a process for them.
+    pub(crate) fn check_obstacles(&mut self) -> Result<()> {
+        if self.has_ended() {
+            return Err(Error::Gone);
+        }
+        let checked = self.for_each(|process| {
+            let program = &process.program;
+            if (program.borrows_memory_since).is_some_and(|it| it.elapsed() >= VFORK_TIMEOUT) {
+                return unsupported("shares its address space with another process");
+            }
+            program.obstacle.as_ref().map_or(Ok(()), unsupported)?;
+            program.observed.check_objects(process.pid)?;
+            process.tasks.check(process.pid)
+        });
+        checked.map(drop)
+    }
+
+    /// Checks that each paused thread can be restored.
+    fn check_stopped(&mut self) -> Result<()> {
+        self.check_obstacles()?;
+        let all = self.programs.ids();
+        let checked = self.for_each(|process| {
+            let (pid, program) = (process.pid, &mut *process.program);
+            let shares_with = |other: &Pid| {
+                let shares = |kind| sys::is_shared([pid, *other], kind, [0; 2]).unwrap_or(false);
+                *other != pid && (shares(abi::KCMP_FILES) || shares(abi::KCMP_FS))
+            };
+            if program.may_share_files && all.iter().any(shares_with) {
+                return unsupported("shares its descriptor table or working directory");
+            }
+            let threads = process.tasks.threads(pid);
+            for tid in &threads {
+                process.tasks.get(*tid).check_vdso(&program.kernel_code)?;
+            }
+            process.tasks.check_job_control(pid)?;
+            program.observed.check_threads(pid, &threads)
+        });
+        checked.map(drop)
+    }
+
+    fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
+        let running = self.tasks.iter().filter(|it| !it.is_paused);
+        for tid in Vec::from_iter(running.map(|it| it.id.tid)) {
+            self.interrupt(tid)?;
+        }
+        let mut checked_at = Instant::now();
+        while !self.has_ended() {
+            match self.events.next(false)? {
+                Some((tid, stop)) => ignore_gone(self.on_event_while_stopping(host, tid, stop))?,
+                // A thread stops only after it has reported the threads that it has created.
+                None if self.tasks.iter().all(|it| it.is_paused) => return Ok(()),
+                None => {
+                    let timeout = VFORK_TIMEOUT.try_into().ok();
+                    // The result is irrelevant, because the loop checks all conditions again.
+                    let _ = poll(&mut [self.namespaces.poll_children()], timeout.as_ref());
+                    self.namespaces.reset_children();
+                }
+            }
+            if checked_at.elapsed() >= VFORK_TIMEOUT {
+                self.check_obstacles()?;
+                checked_at = Instant::now();
+            }
+        }
+        Err(Error::Gone)
+    }
+
+    fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        if let Stop::Interrupted | Stop::Suspended = stop {
+            let tracee = self.on_stop(tid, stop)?;
+            let program = self.programs.get(tracee.pid);
+            // The code of the vDSO differs between kernels, so a thread must leave it first.
+            let instruction = ptrace::registers(tid).context(ACTION)?.rip;
+            let can_stay = stop == Stop::Suspended || !program.kernel_code.contains(&instruction);
+            if can_stay && program.borrows_memory_since.is_none() {
+                self.tasks.get(tid).is_paused = true;
+                return self.hide_interruption(tracee);
+            }
+        }
+        self.handle(host, tid, stop)?;
+        if stop == Stop::Interrupted {
+            // Let the thread advance before it is interrupted again.
+            std::thread::sleep(Duration::from_micros(1));
+        }
+        self.interrupt(tid)
+    }
+
+    fn interrupt(&mut self, tid: Pid) -> Result<()> {
+        match self.tasks.by_id.get(&tid) {
+            Some(it) if self.programs.get(it.id.pid).borrows_memory_since.is_none() => {
+                ignore_gone(ptrace::interrupt(tid).context(ACTION))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the job is one running process, as [distribution](crate::distributed) requires.
+    pub(crate) fn check_alone(&self) -> Result<()> {
+        if let Some(other) = self.tasks.iter().find(|it| it.id.pid != self.pid) {
+            return unsupported(format!(
+                "has a child process ({})",
+                procfs::name(other.id.pid)
+            ));
+        }
+        match self.tasks.iter().any(|it| it.is_suspended) {
+            true => unsupported("is stopped by a signal"),
+            false => Ok(()),
+        }
+    }
+}
