@@ -122,7 +122,7 @@ fn slow_job_resumes_after_its_directory_was_moved_and_its_executable_deleted() {
     let native = sandbox.native("../files");
     let mut run = sandbox.start(&format!("exec {RUN} ../files"));
     run.advance();
-    // The program's socket prevents the final checkpoint, which a further Ctrl-C skips.
+    // The program's packet pipe prevents the final checkpoint, which a further Ctrl-C skips.
     crate::common::wait_until("the warning", || {
         run.signal(Signal::INT);
         std::thread::sleep(std::time::Duration::from_millis(400));
@@ -173,7 +173,7 @@ fn slow_program_and_files_survive_the_silent_loss_of_the_host() {
     let native = sandbox.native("../files");
     let mut run = sandbox.start_on(&cluster, "../files");
     run.wait_for_log("point 1");
-    // The socket that the program opens next would prevent the checkpoint, if there is none yet.
+    // The packet pipe that the program opens next would prevent the first checkpoint.
     run.wait_for_remote_checkpoint(&cluster);
     sandbox.release(1);
     run.wait_for_log("point 2");

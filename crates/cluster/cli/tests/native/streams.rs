@@ -54,7 +54,7 @@ fn lines_with_timings_appear_once_and_held_output_is_exact() {
             // The second hold point is not announced, because its message is held too.
             run.wait_for_log("point 1");
             sandbox.release(1);
-            run.wait_for_log("socket");
+            run.wait_for_log("packet mode");
             run.kill_and_finish()
         };
         let words: Vec<Vec<_>> = outcome
@@ -107,7 +107,7 @@ fn paused_checkpoints_are_reported_and_signals_are_forwarded() {
     };
     sandbox.release(1);
     let mut run = sandbox.start(&format!("exec {RUN} ../streams signal"));
-    run.wait_for_log("checkpoints are paused: the program has a socket open");
+    run.wait_for_log("checkpoints are paused: the program has a pipe in packet mode open");
     sandbox.release(2);
     run.wait_for_log("checkpoints have resumed");
     run.signal(Signal::USR1);

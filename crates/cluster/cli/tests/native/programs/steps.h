@@ -1,9 +1,9 @@
 /* A loop of 200 steps, with two points at which a test can hold the program.
  *
  * If STEPS_CONTROL names a directory, the program waits at step 60 until the file `1` exists there,
- * and at step 140 for the file `2`. In between it has a socket open, which prevents checkpoints. A
- * failure at the second point therefore rolls back exactly 80 steps. Once the file `started`
- * exists, a program that starts over fails.
+ * and at step 140 for the file `2`. In between it has a pipe in packet mode open, which prevents
+ * checkpoints. A failure at the second point therefore rolls back exactly 80 steps. Once the file
+ * `started` exists, a program that starts over fails.
  */
 #ifndef _GNU_SOURCE
 #define _GNU_SOURCE
@@ -14,7 +14,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/socket.h>
 #include <unistd.h>
 
 enum { STEPS = 200 };
@@ -36,7 +35,7 @@ static void hold(const char *control, int point) {
 
 /* Call this at the start of each step. STEPS_DELAY makes a step take that many microseconds. */
 static void begin_step(int step) {
-    static int blocker = -1;
+    static int blocker[2];
     const char *control = getenv("STEPS_CONTROL"), *delay = getenv("STEPS_DELAY");
     if (delay) usleep(atoi(delay));
     if (control && step == 1) {
@@ -45,9 +44,9 @@ static void begin_step(int step) {
         CHECK(access(started, F_OK) != 0);
     } else if (control && step == 60) {
         hold(control, 1);
-        CHECK((blocker = socket(AF_UNIX, SOCK_DGRAM, 0)) >= 0);
+        CHECK(pipe2(blocker, O_DIRECT) == 0);
     } else if (control && step == 140) {
         hold(control, 2);
-        close(blocker);
+        close(blocker[0]), close(blocker[1]);
     }
 }
