@@ -17,8 +17,8 @@ pub enum JobError {
         /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The file is not an ELF executable. It may be a script.
-    #[error("{0} is not an ELF executable; to run a script, name its interpreter first")]
+    /// The file is neither an ELF executable nor a script.
+    #[error("{0} is neither an ELF executable nor a script; name its interpreter first")]
     NotExecutable(PathBuf),
     /// The executable was built for another CPU architecture.
     #[error("{path} was built for {found}, but this machine is {expected}; recompile it here")]

@@ -42,7 +42,11 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
     let machine = bytes.get(MACHINE_OFFSET..).and_then(<[u8]>::first_chunk);
     let machine = machine.copied().map(u16::from_le_bytes);
     let Some(machine) = machine.filter(|_| bytes.starts_with(b"\x7fELF")) else {
-        return Err(JobError::NotExecutable(path));
+        // Like a shell, take a file for a script unless its first line is binary.
+        return match bytes.iter().find(|it| b"\n\0".contains(it)) {
+            Some(0) if !bytes.starts_with(b"#!") => Err(JobError::NotExecutable(path)),
+            _ => Ok(Language::Native),
+        };
     };
     let found = match MACHINES.iter().find(|known| known.0 == machine) {
         Some((_, name)) => (*name).to_owned(),
@@ -95,7 +99,9 @@ mod tests {
         let native = MACHINES.iter().find(|it| it.1 == std::env::consts::ARCH);
         let native = native.unwrap().0;
         let script = check(Path::new("x"), b"#!/bin/sh");
-        assert!(matches!(script, Err(NotExecutable(_))));
+        assert_eq!(script.unwrap(), Language::Native);
+        let binary = check(Path::new("x"), b"MZ\0");
+        assert!(matches!(binary, Err(NotExecutable(_))));
         let check = |machine, marker: &str| check(Path::new("x"), &elf_file(machine, marker));
         assert!(matches!(check(999, ""), Err(WrongArchitecture { .. })));
         assert_eq!(check(native, "").unwrap(), Language::Native);

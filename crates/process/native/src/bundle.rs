@@ -2,7 +2,7 @@
 //! client.
 //!
 //! ```text
-//!   length of the manifest (u64) │ manifest │ executable │ dynamic loader │ libraries …
+//!   length of the manifest (u64) │ manifest │ executable │ script │ dynamic loader │ libraries …
 //! ```
 //!
 //! The program runs from in-memory copies of these files, so it does not matter whether a host has
@@ -27,10 +27,10 @@ use plurix_process::{CpuFeatures, Library, Limit, Result};
 use rustix::fs::{MemfdFlags, Mode, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use crate::{WorkerError, host_error};
+use crate::{WorkerError, host_error, script};
 
 /// Raise the version when any type in a [`Manifest`] changes.
-const FORMAT: Format = Format::new("bundle manifest", 1);
+const FORMAT: Format = Format::new("bundle manifest", 2);
 /// The index that the dynamic loader uses to find libraries.
 const LOADER_CACHE: &str = "/etc/ld.so.cache";
 /// The name of the in-memory copy of the dynamic loader.
@@ -56,6 +56,8 @@ pub struct BundleOptions {
     pub is_attached: bool,
     /// Whether output is released only once a checkpoint contains it.
     pub holds_output: bool,
+    /// Whether the job fails if its checkpoints are paused.
+    pub requires_checkpoints: bool,
     /// Whether the heap is deleted when the job ends.
     pub is_temporary: bool,
     /// Whether to print a profile of the distributed threads when the program exits.
@@ -80,10 +82,22 @@ pub(crate) enum InputKind {
     Terminal,
 }
 
+/// A script, whose interpreter is the executable of the bundle.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Script {
+    /// The canonical path of the interpreter.
+    pub(crate) interpreter: OsString,
+    /// The arguments that replace the program's name. The last is the path of the script.
+    pub(crate) command: Vec<OsString>,
+    /// `None` once the interpreter has opened the script.
+    contents: Option<Range<usize>>,
+}
+
 /// The start of a bundle. File ranges are relative to its end.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     executable: Range<usize>,
+    pub(crate) script: Option<Script>,
     /// The dynamic loader, and where the executable has its path.
     loader: Option<(Range<usize>, Range<usize>)>,
     /// The libraries by the path at which the loader has found them.
@@ -98,16 +112,26 @@ pub(crate) struct Manifest {
     pub(crate) directory_inode: u64,
 }
 
-/// Builds the bundle for `executable`, the contents of the file at `path`.
+/// Builds the bundle for `executable`, the contents of the ELF file or script at `path`.
 ///
 /// # Errors
-/// [`BundleError::Unsupported`] for a setuid executable, or if a library is missing.
+/// [`BundleError::Unsupported`] for a setuid executable, or a missing library or interpreter.
 pub fn bundle(
     path: &Path,
     executable: &[u8],
     input: &crate::Input,
     options: BundleOptions,
 ) -> Result<Vec<u8>, BundleError> {
+    let (script, resolved) = (
+        path,
+        script::is_script(executable)
+            .then(|| script::resolve(path))
+            .transpose()?,
+    );
+    let (path, executable) = match &resolved {
+        Some((command, interpreter)) => (Path::new(&command[0]), &interpreter[..]),
+        None => (path, executable),
+    };
     let unsupported = |reason: String| BundleError::Unsupported(path.to_owned(), reason);
     let failed = |path: &Path| {
         let path = path.to_owned();
@@ -132,6 +156,7 @@ pub fn bundle(
     };
     let mut manifest = Manifest {
         executable: 0..executable.len(),
+        script: None,
         loader: None,
         libraries: Vec::new(),
         options,
@@ -143,6 +168,13 @@ pub fn bundle(
         cpu: CpuFeatures::of_host(),
         directory_inode: fs::metadata(".").map_err(failed(Path::new(".")))?.ino(),
     };
+    if let Some((command, _)) = &resolved {
+        manifest.script = Some(Script {
+            interpreter: path.canonicalize().map_err(failed(path))?.into(),
+            command: command.clone(),
+            contents: Some(add(script)?),
+        });
+    }
     if let Some((name, header)) = loader {
         let (loader, start) = (
             Path::new(OsStr::from_bytes(name)),
@@ -246,6 +278,15 @@ impl Bundle {
     /// Records that the program is past its startup, because it is being restored.
     pub(crate) fn skip_startup(&mut self) {
         self.unloaded.clear();
+        (self.manifest.script.iter_mut()).for_each(|it| it.contents = None);
+    }
+
+    /// Returns the job's script the first time that an interpreter opens it as `path`.
+    pub(crate) fn script(&mut self, station: &mut Station, path: &Path) -> Result<Option<File>> {
+        let script = self.manifest.script.as_mut();
+        let script = script.filter(|it| it.command.last().is_some_and(|it| it == path));
+        let contents = script.and_then(|it| it.contents.take());
+        contents.map(|it| self.fetch(station, path, it)).transpose()
     }
 
     fn fetch(&self, station: &mut Station, name: &Path, range: Range<usize>) -> Result<File> {

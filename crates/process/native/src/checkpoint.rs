@@ -27,6 +27,7 @@ use tracing::debug;
 
 use crate::error::CheckpointError::{self, NotStored, Process};
 use crate::fallback::Fallback;
+use crate::obstacles::Obstacles;
 use crate::output::Output;
 use crate::page_map::{PageMap, STATE, Source, TABLE, encode};
 use crate::worker::{MainThread, Shared};
@@ -108,6 +109,7 @@ pub(crate) struct Checkpointer {
     previous_pages: (u64, u64),
     /// How long the next obstacle must last to be reported.
     warn_after: Duration,
+    obstacles: Obstacles,
 }
 
 /// A period in which no checkpoint has been possible.
@@ -125,6 +127,7 @@ impl Checkpointer {
         store: CheckpointStore,
         job: &plurix_jobs::Job,
         latest: Option<(PageMap, State)>,
+        obstacles: Obstacles,
     ) -> Self {
         let restored = latest.as_ref().map(|(_, it)| it.number);
         let fallback = latest.as_ref().and_then(|(_, it)| it.fallback);
@@ -147,6 +150,7 @@ impl Checkpointer {
             journal_bytes: positions.total(),
             previous_pages: (0, 0),
             warn_after: WARN_AFTER,
+            obstacles,
         }
     }
 
@@ -182,6 +186,9 @@ impl Checkpointer {
         let (mut resident, mut measure_at) = (0, Instant::now());
         loop {
             self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
+            if is_enabled {
+                self.obstacles.poll(&self.main, &self.shared.heap)?;
+            }
             let state = self
                 .shared
                 .heap
@@ -225,11 +232,8 @@ impl Checkpointer {
             }
             match result {
                 Ok(()) => {
-                    if obstacle.take().is_some_and(|it| it.is_reported) {
-                        self.shared
-                            .heap
-                            .notify(tag::WARNING, "checkpoints have resumed")?;
-                    }
+                    obstacle = None;
+                    self.obstacles.on_checkpoint(&self.shared.heap)?;
                 }
                 Err(Process(Error::Gone)) => {}
                 Err(Process(error @ (Error::Host { .. } | Error::NodeLost(_)))) => {
@@ -280,8 +284,8 @@ impl Checkpointer {
             // An obstacle that recurs must not flood the output.
             self.warn_after *= 4;
             obstacle.is_reported = true;
-            let text = format!("warning: checkpoints are paused: {cause}");
-            self.shared.heap.notify(tag::WARNING, &text)?;
+            self.obstacles
+                .report(&self.shared.heap, cause.to_string())?;
         }
         if self.shared.has_much_held_output() && obstacle.since.elapsed() >= WARN_AFTER {
             let text =

@@ -31,6 +31,8 @@ pub(crate) enum WorkerError {
     Irreproducible(#[from] Diverged),
     #[error("the program printed more than 1 GiB; write large results to a file")]
     TooMuchOutput,
+    #[error("stopped because of --require-checkpoints: {0}")]
+    Unprotected(String),
 }
 
 /// The reason why one checkpoint was not committed.
@@ -49,7 +51,9 @@ pub(crate) fn host_error(error: impl Into<WorkerError>) -> Error {
     let error = error.into();
     let exit_code = match &error {
         WorkerError::Cluster(it) => WorkerEnvironment::restart_code(it).unwrap_or(EXIT_RETRY),
-        WorkerError::Irreproducible(_) | WorkerError::TooMuchOutput => 1,
+        WorkerError::Irreproducible(_)
+        | WorkerError::TooMuchOutput
+        | WorkerError::Unprotected(_) => 1,
         _ => EXIT_RETRY,
     };
     let message = error.to_string();

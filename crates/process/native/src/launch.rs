@@ -19,12 +19,17 @@ use crate::{host_error, lock};
 pub(crate) fn prepare(
     shared: &Shared,
     bundle: &mut Bundle,
-    program: Program,
+    mut program: Program,
     saved: Option<&State>,
     is_distributed: bool,
 ) -> Result<(Launch, [OwnedFd; 2])> {
     if saved.is_some() {
         bundle.skip_startup();
+    }
+    let name = program.arguments[0].clone();
+    if let Some(script) = &bundle.manifest.script {
+        program.path = script.interpreter.clone().into();
+        program.arguments.splice(..1, script.command.clone());
     }
     let executable = bundle.executable(&mut shared.heap.station(), &program.path)?;
     let Manifest {
@@ -64,6 +69,7 @@ pub(crate) fn prepare(
     let launch = Launch {
         executable,
         path: program.path,
+        name,
         arguments: program.arguments,
         environment: program.environment,
         limits: limits.clone(),

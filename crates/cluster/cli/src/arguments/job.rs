@@ -19,7 +19,10 @@ use crate::{executable, run};
 const OPTIONS: [(&str, &str); 5] = [
     ("Common options", "dir hosts stations checkpoint-interval"),
     ("Cluster", "hostfile ssh page-servers failure-timeout"),
-    ("Checkpoints", "checkpoint-overhead mtbf replicas backup-to"),
+    (
+        "Checkpoints",
+        "checkpoint-overhead mtbf backup-to require-checkpoints",
+    ),
     ("Job", "workers always-distribute timeout kill"),
     ("Output", "hold-output profile json quiet verbose"),
 ];
@@ -89,7 +92,7 @@ impl Args for Job {
             .hide_short_help(true)
             .help(
                 "Pass an option of 'plurix page-server' to the job's page servers, such as \
-                 heap-bytes=4TiB, backup-keep=2 or restore=3. May be repeated",
+                 heap-bytes=4TiB, replicas=3 or restore=3. May be repeated",
             );
         command
             .arg(server_option)

@@ -27,6 +27,9 @@ const SESSION_PREFIXES: &str = "CARGO CLICOLOR LC_ LD_ PLURIX_ RUST SLURM SSH_ T
 /// The description of the job's options. Their value starts with the number of workers.
 const OPTIONS: &str = "the workers or the model";
 
+/// Programs whose first operand is a script, without their version numbers.
+const INTERPRETERS: &str = "sh ash bash dash ksh mksh zsh csh tcsh perl python Rscript";
+
 const VARIABLE: &str = "the environment variable";
 const EXECUTABLE: &str = "the executable";
 
@@ -112,6 +115,17 @@ impl Inputs {
             );
         }
         differs
+    }
+
+    /// Accepts the `original` run's version of the script in a command such as `bash job.sh`.
+    /// Returns its name if it differs.
+    pub(crate) fn adopt_script(&mut self, original: &Self, command: &Submission) -> Option<String> {
+        let program = command.path.file_name()?.to_str()?;
+        let program = program.trim_end_matches(|it: char| !it.is_alphabetic());
+        INTERPRETERS.split(' ').find(|it| *it == program)?;
+        let mut arguments = command.arguments.iter().map(|it| it.display().to_string());
+        let script = arguments.find(|it| !it.starts_with('-'))?;
+        (*original.files.get(&script)? != self.files.remove(&script)?).then_some(script)
     }
 
     /// Describes an input that differs from that of the `original` run. If that run has `ended`, a

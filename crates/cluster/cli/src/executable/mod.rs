@@ -139,8 +139,14 @@ impl App for JobApp {
                     self.inputs.adopt_workers(&original);
                 }
                 let is_resumable = job.language == Language::Native && job.state == State::Running;
-                if is_resumable && self.inputs.adopt_executable(&original) {
-                    let path = self.submission.path.display();
+                let mut changed = Vec::new();
+                if is_resumable {
+                    changed.extend(self.inputs.adopt_script(&original, &self.submission));
+                    if self.inputs.adopt_executable(&original) {
+                        changed.push(self.submission.path.display().to_string());
+                    }
+                }
+                for path in changed {
                     let _ = writeln!(
                         io::stderr().lock(),
                         "warning: {path} has changed since the job started; the job continues with \

@@ -53,10 +53,12 @@ impl Native {
                 argument.display()
             )));
         }
+        check_mpi_rank(start.require_checkpoints)?;
         let (input, stored) = Input::open().map_err(AppError::file("standard input"))?;
         let options = BundleOptions {
             is_attached,
             holds_output: start.hold_output,
+            requires_checkpoints: start.require_checkpoints,
             is_temporary: start.is_temporary,
             is_profiling: start.profile,
             always_distributes: start.always_distribute
@@ -165,6 +167,24 @@ impl Native {
         }
         Ok(())
     }
+}
+
+/// Warns or fails if an MPI launcher has started this process as one of several ranks.
+fn check_mpi_rank(is_fatal: bool) -> Result<(), AppError> {
+    let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+    let size = number("OMPI_COMM_WORLD_SIZE").or(number("PMI_SIZE"));
+    let Some(size @ 2..) = size.or(number("PMIX_RANK").and(number("SLURM_STEP_NUM_TASKS"))) else {
+        return Ok(());
+    };
+    let text = format!(
+        "this is one of {size} MPI ranks, which cannot be restored separately if they communicate; \
+         MPI across hosts is not supported, so use 'plurix run mpirun -np {size} PROGRAM' on one host"
+    );
+    if is_fatal {
+        return Err(AppError::Input(text));
+    }
+    output::eprint_line(format_args!("warning: {text}"));
+    Ok(())
 }
 
 /// Deletes the hidden backups of the files of a job that will not be resumed.

@@ -46,6 +46,10 @@ pub(crate) struct StartOptions {
     /// output exact for a program that prints something else when it repeats work after a failure
     #[arg(long)]
     pub(crate) hold_output: bool,
+    /// Unmodified executables only: fail instead of warning if checkpoints are impossible, for
+    /// example because the program uses a GPU
+    #[arg(long)]
+    pub(crate) require_checkpoints: bool,
     /// Unmodified executables only: when the program exits, report where its threads have spent
     /// their time on each station, and which data has moved between the stations
     #[arg(long)]
@@ -92,6 +96,9 @@ impl StartOptions {
             Language::Rust if self.hold_output => {
                 "--hold-output applies only to executables that are not linked with Plurix"
             }
+            Language::Rust if self.require_checkpoints => {
+                "--require-checkpoints applies only to executables that are not linked with Plurix"
+            }
             _ => return Ok(()),
         };
         Err(AppError::Usage(text))
@@ -121,6 +128,11 @@ impl StartOptions {
             }
         };
         self.check(language)?;
+        if self.require_checkpoints && checkpoints.is_none() {
+            return Err(AppError::Usage(
+                "--require-checkpoints conflicts with --checkpoint none",
+            ));
+        }
         let directory = std::env::current_dir().map_err(AppError::file("."))?;
         let mut submission = Submission {
             path,
@@ -143,10 +155,12 @@ impl StartOptions {
     }
 }
 
-/// Looks for the program `name` in `PATH`, as a shell does.
+/// Looks for the program `name` in `PATH`, as `execvp(3)` does.
 fn search_path(name: &OsStr) -> Option<PathBuf> {
-    let directories =
-        std::env::var_os("PATH").filter(|_| !name.as_encoded_bytes().contains(&b'/'))?;
+    if name.as_encoded_bytes().contains(&b'/') {
+        return None;
+    }
+    let directories = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
     let mut candidates = std::env::split_paths(&directories).map(|it| it.join(name));
     candidates.find(|it| it.is_file() && access(it, Access::EXEC_OK).is_ok())
 }

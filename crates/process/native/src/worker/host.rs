@@ -95,6 +95,10 @@ impl Host for JobHost {
         Ok(())
     }
 
+    fn script(&mut self, path: &Path) -> Result<Option<std::fs::File>> {
+        self.bundle.script(&mut self.shared.heap.station(), path)
+    }
+
     fn library(&mut self, path: &Path) -> Result<Library> {
         self.bundle.library(&mut self.shared.heap.station(), path)
     }

@@ -17,6 +17,7 @@ use super::{JobHost, MainThread, Shared, Waker, fail, run_streams, spawn};
 use crate::bundle::Bundle;
 use crate::checkpoint::{Checkpointer, State};
 use crate::heap::Heap;
+use crate::obstacles::Obstacles;
 use crate::output::Output;
 use crate::page_map::{PageMap, Source};
 use crate::watchdog::Watchdog;
@@ -131,8 +132,15 @@ impl Startup {
         loader: Option<Loader>,
     ) -> Result<JobHost> {
         let shared = Arc::clone(&self.host.shared);
-        let mut checkpointer =
-            Checkpointer::new(shared, main.clone(), self.store, &self.job, self.latest);
+        let obstacles = Obstacles::new(self.host.bundle.manifest.options.requires_checkpoints);
+        let mut checkpointer = Checkpointer::new(
+            shared,
+            main.clone(),
+            self.store,
+            &self.job,
+            self.latest,
+            obstacles,
+        );
         let is_enabled = self.job.checkpoint_policy.is_some();
         spawn("plurix-checkpoint", move || {
             // A failure must end the process while the loader exists, or missing pages become zero.

@@ -127,7 +127,7 @@ fn gather(
 }
 
 /// Converts a path argument of the program to one that has the same meaning in the companion.
-pub(super) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
+pub(crate) fn translate(tracee: Tracee, directory: u64, address: u64) -> Option<PathBuf> {
     let (path, own) = (
         tracee.read_path(address).ok()?,
         PathBuf::from(format!("/proc/{}", tracee.tid)),

@@ -23,7 +23,7 @@ use crate::image::Mapping;
 use crate::procfs::{self, Vma};
 use crate::sys::{Pid, namespaces};
 use crate::{Host, Image, PageSource, Result, memory};
-pub(crate) use decode::decode;
+pub(crate) use decode::{decode, translate};
 pub(crate) use listings::SavedListing;
 pub(crate) use lookups::{check_paths, path_calls};
 

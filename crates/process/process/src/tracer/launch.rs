@@ -30,6 +30,8 @@ pub struct Launch {
     pub executable: File,
     /// The path that the program sees as the target of `/proc/self/exe`.
     pub path: PathBuf,
+    /// The command or script after which the process is named.
+    pub name: OsString,
     /// The arguments, starting with the program's name.
     pub arguments: Vec<OsString>,
     /// The environment variables, as `NAME=value`.
@@ -83,12 +85,13 @@ impl Process {
         let program = process.first();
         program.find_loader()?;
         program.executable.path = launch.path.clone().into();
-        let name = launch.arguments.first().map_or(&*launch.path, Path::new);
+        let name = Path::new(&launch.name);
         let mut batch = Batch::default();
         let name = batch.put(c_string(name.file_name().unwrap_or_default())?.as_bytes_with_nul());
         batch.try_call(libc::SYS_prctl, &[libc::PR_SET_NAME as u64, name]);
         process.target(skeleton.pid).run(&mut batch)?;
         process.confine(launch, false, skeleton.pid)?;
+        process.tasks.get(skeleton.pid).examine_command();
         process.tasks.resume(skeleton.pid, 0)?;
         Ok(process)
     }

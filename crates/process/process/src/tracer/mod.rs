@@ -1,12 +1,14 @@
 //! The companion's event loop, which follows the program's threads and child processes.
 
 mod allocations;
+mod commands;
 mod inject;
 mod launch;
 mod observed;
 mod pause;
 mod program;
 mod programs;
+mod scripts;
 mod seccomp;
 mod stop_signals;
 mod syscalls;
@@ -69,6 +71,11 @@ pub trait Host: plurix_undo::Host {
 
     /// Decides what the dynamic loader finds at `path`.
     fn library(&mut self, path: &Path) -> Result<Library>;
+
+    /// Returns a stored script that an interpreter gets instead of the file at `path`.
+    fn script(&mut self, _path: &Path) -> Result<Option<std::fs::File>> {
+        Ok(None)
+    }
 }
 
 /// The thread that has written some output.
@@ -309,7 +316,10 @@ impl Process {
                 host.set_waiting(false);
                 handled?;
             }
-            Stop::Syscall => return self.on_syscall_stop(tracee),
+            Stop::Syscall => {
+                self.follow_script(host, tracee)?;
+                return self.on_syscall_stop(tracee);
+            }
             Stop::Signal(number) => return self.on_signal_stop(tracee, number),
             Stop::Interrupted => {
                 self.hide_interruption(tracee)?;
@@ -327,6 +337,7 @@ impl Process {
                     None => self.programs.on_executed(tid, &mut self.events)?,
                     obstacle => self.programs.get(tid).obstacle = obstacle,
                 }
+                self.tasks.get(tid).examine_command();
             }
             Stop::Spawned => {
                 let child = ptrace::child(tid).context("find a new thread")?;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt::{Timeout, socket_timeout};
 
 use super::Tracee;
+use super::scripts::Script;
 use super::transfer::Transfer;
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
@@ -27,6 +28,7 @@ pub(crate) struct Task {
     /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
     pub(super) obstacle: Option<String>,
     pub(super) transfer: Option<Transfer>,
+    pub(super) script: Option<Script>,
     pub(crate) timed_wait: Option<TimedWait>,
     /// The system call that `restart_syscall` would continue.
     pub(crate) interrupted_call: i64,
@@ -42,6 +44,7 @@ impl Task {
             || self.transfer.is_some()
             || self.timed_wait.is_some()
             || self.vdso_signal.is_some()
+            || self.script.is_some()
     }
 
     /// Notes when a signal interrupts the code of the `vdso`, and when its handler has ended. The

@@ -120,6 +120,7 @@ fn launch(input: OwnedFd) -> io::Result<Launch> {
     Ok(Launch {
         executable: File::open("program")?,
         path: fs::canonicalize("program")?,
+        name: "program".into(),
         arguments: vec!["program".into()],
         environment: vec!["HAS_COMPANION=1".into(), format!("{SEED}={seed}").into()],
         limits: limits()?,

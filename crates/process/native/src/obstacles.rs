@@ -1,0 +1,121 @@
+//! Reports state that prevents checkpoints as soon as it appears. The next checkpoint may be due
+//! only in an hour.
+
+use std::time::{Duration, Instant};
+
+use plurix_jobs::native::tag;
+use plurix_process::{Error, Result};
+
+use crate::heap::Heap;
+use crate::worker::MainThread;
+use crate::{WorkerError, host_error};
+
+/// Minimum time between two checks.
+const PERIOD: Duration = Duration::from_millis(200);
+/// The time between two checks is at least this multiple of the duration of one.
+const COST_FACTOR: u32 = 200;
+
+/// Remedies, each with the words that identify its obstacles. The first match applies.
+const REMEDIES: [(&[&str], &str); 4] = [
+    (
+        &["MPI ranks"],
+        "MPI across hosts is not supported, so start all ranks on one host with 'mpirun -np N'",
+    ),
+    (
+        &["/dev/nvidia", "/dev/dri/", "/dev/kfd", "/dev/dxg"],
+        "the state of a GPU cannot be saved, so run on the CPU or port the program to plurix-gpu",
+    ),
+    (
+        &[
+            "infiniband",
+            "/dev/hfi1",
+            "/dev/cxi",
+            "/dev/knem",
+            "/dev/xpmem",
+        ],
+        "the state of InfiniBand and similar devices cannot be saved, so make MPI use plain shared \
+         memory, for example with OMPI_MCA_pml=ob1 and OMPI_MCA_btl=self,vader",
+    ),
+    (
+        &["/dev/"],
+        "the state of a device cannot be saved, so close it before the long computation",
+    ),
+];
+
+/// Looks for obstacles between checkpoints, and reports each pause of the checkpoints once.
+pub(crate) struct Obstacles {
+    are_fatal: bool,
+    is_reported: bool,
+    next_check: Instant,
+    /// The start of the period in which every check has found an obstacle.
+    since: Option<Instant>,
+    /// How long an obstacle must last. Libraries open devices briefly in order to probe them.
+    grace: Duration,
+}
+
+impl Obstacles {
+    pub(crate) fn new(are_fatal: bool) -> Self {
+        Self {
+            are_fatal,
+            is_reported: false,
+            next_check: Instant::now() + PERIOD,
+            since: None,
+            grace: PERIOD,
+        }
+    }
+
+    /// Examines the running program if a check is due.
+    pub(crate) fn poll(&mut self, main: &MainThread, heap: &Heap) -> Result<()> {
+        if self.is_reported || Instant::now() < self.next_check {
+            return Ok(());
+        }
+        let (result, cost) = main.call(|process, _| {
+            let start = cpu_time();
+            Ok((process.check(), cpu_time() - start))
+        })?;
+        let Err(cause @ Error::Unsupported(_)) = result else {
+            (self.since, self.next_check) = (None, Instant::now() + PERIOD.max(cost * COST_FACTOR));
+            return Ok(());
+        };
+        if self.since.get_or_insert_with(Instant::now).elapsed() >= self.grace {
+            self.report(heap, cause.to_string())?;
+        }
+        self.next_check = Instant::now() + PERIOD;
+        Ok(())
+    }
+
+    /// Warns that `cause` prevents checkpoints, or fails if they are required.
+    pub(crate) fn report(&mut self, heap: &Heap, mut cause: String) -> Result<()> {
+        let applies = |words: &[&str]| {
+            words.iter().any(|it| cause.contains(it)) && !cause.contains("/dev/shm")
+        };
+        if let Some((_, remedy)) = REMEDIES.iter().find(|it| applies(it.0)) {
+            cause = format!("{cause}; {remedy}");
+        }
+        if self.are_fatal {
+            return Err(host_error(WorkerError::Unprotected(cause)));
+        }
+        if std::mem::replace(&mut self.is_reported, true) {
+            return Ok(());
+        }
+        // A program that opens a device in a loop must not flood its output.
+        self.grace *= 4;
+        heap.notify(
+            tag::WARNING,
+            &format!("warning: checkpoints are paused: {cause}"),
+        )
+    }
+
+    pub(crate) fn on_checkpoint(&mut self, heap: &Heap) -> Result<()> {
+        self.since = None;
+        match std::mem::take(&mut self.is_reported) {
+            true => heap.notify(tag::WARNING, "checkpoints have resumed"),
+            false => Ok(()),
+        }
+    }
+}
+
+fn cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    time.try_into().unwrap_or_default()
+}

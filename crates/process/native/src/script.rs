@@ -1,0 +1,64 @@
+//! Finds the interpreter of a script by the rules of `execve(2)` and `execvp(3)`.
+//!
+//! The kernel cannot do this, because the job runs a stored copy of the interpreter.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use rustix::fs::{Access, access};
+
+use crate::BundleError;
+
+/// The kernel's limits for the length of a `#!` line and for the number of nested scripts.
+const LINE_BYTES_MAX: usize = 255;
+const DEPTH_MAX: usize = 5;
+
+pub(crate) fn is_script(contents: &[u8]) -> bool {
+    !contents.starts_with(b"\x7fELF")
+}
+
+/// Returns the command that runs `script`, and the ELF executable that its first word names.
+pub(crate) fn resolve(script: &Path) -> Result<(Vec<OsString>, Vec<u8>), BundleError> {
+    let unsupported = |reason| BundleError::Unsupported(script.to_owned(), reason);
+    let mut command = vec![OsString::from(script)];
+    for depth in 0..=DEPTH_MAX {
+        let path = &command[0];
+        let permitted = access(path, Access::EXEC_OK).map_err(Into::into);
+        let contents = permitted
+            .and_then(|()| std::fs::read(path))
+            .map_err(|error| {
+                unsupported(match depth {
+                    0 => "is not executable; use 'chmod +x', or name its interpreter first"
+                        .to_owned(),
+                    _ => format!("needs the interpreter {path:?}: {error}; correct its #! line"),
+                })
+            })?;
+        if !is_script(&contents) {
+            return Ok((command, contents));
+        }
+        command = match interpreter(&contents) {
+            Some(words) => [words, command].concat(),
+            None => vec!["/bin/sh".into(), script.into()],
+        };
+    }
+    Err(unsupported(format!(
+        "has more than {DEPTH_MAX} nested interpreters; correct its #! line"
+    )))
+}
+
+/// Parses a `#!` line into a path and at most one argument, which may contain blanks.
+fn interpreter(contents: &[u8]) -> Option<Vec<OsString>> {
+    let head = contents[..contents.len().min(LINE_BYTES_MAX)].strip_prefix(b"#!")?;
+    let line = trim(head.split(|it| b"\n\0".contains(it)).next()?)?;
+    let words = line.splitn(2, is_blank).filter_map(trim);
+    Some(words.map(|it| OsStr::from_bytes(it).into()).collect())
+}
+
+fn is_blank(byte: &u8) -> bool {
+    b" \t".contains(byte)
+}
+
+fn trim(text: &[u8]) -> Option<&[u8]> {
+    text.get(text.iter().position(|it| !is_blank(it))?..=text.iter().rposition(|it| !is_blank(it))?)
+}
