@@ -132,6 +132,8 @@ benchmarks! {
         "native-startup" native::startup: "added start-up and exit time"
         "native-checkpoints" native::checkpoints: "longest pause and peak memory with 1 GiB"
         "native-recovery" native::recovery: "time from a kill until the program computes again"
+        "native-sharing" native::trees::sharing: "checkpoint size and memory of forked readers"
+        "native-tree-pause" native::trees::pause: "longest pause with 32 processes"
         "native-threads" native::threads::run: "OpenMP operations across two stations"
     }
     "Startup and recovery" {

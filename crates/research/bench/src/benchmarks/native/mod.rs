@@ -1,6 +1,7 @@
 //! Unmodified executables under `plurix run`, against the same executables run natively.
 
 pub(crate) mod threads;
+pub(crate) mod trees;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Lines};
@@ -211,22 +212,28 @@ pub(crate) fn checkpoints(plan: &Plan) -> Result<Vec<Measurement>> {
     ])
 }
 
+fn pss_kibibytes((pid, _): (u32, String)) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+    text.split_once("Pss:")?
+        .1
+        .split_whitespace()
+        .next()?
+        .parse::<u64>()
+        .ok()
+}
+
 fn peak_megabytes(run: &mut Run) -> Result<f64> {
     let (pid, is_done) = (run.child.id(), AtomicBool::new(false));
-    let kibibytes = |(pid, _): (u32, String)| {
-        let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-        text.split_once("Pss:")?
-            .1
-            .split_whitespace()
-            .next()?
-            .parse::<u64>()
-            .ok()
-    };
     let mut peak = 0;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
-                peak = peak.max(process_tree(pid).into_iter().filter_map(kibibytes).sum());
+                peak = peak.max(
+                    process_tree(pid)
+                        .into_iter()
+                        .filter_map(pss_kibibytes)
+                        .sum(),
+                );
                 std::thread::sleep(Duration::from_millis(20));
             }
         });
