@@ -81,7 +81,7 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path) -> Result<PathBuf> {
     let mut strip = Command::new("strip");
     strip.arg(plurix).arg("-o").arg(contents.join("plurix"));
     run_checked(&mut strip, "cannot copy the plurix executable")?;
-    for script in ["init", "alignment"] {
+    for script in ["init", "alignment", "pipeline"] {
         fs::copy(root.join(GUEST_FILES).join(script), contents.join(script))?;
     }
     for (folder, name) in [

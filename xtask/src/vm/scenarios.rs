@@ -20,12 +20,15 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 11] = [
+pub(super) const ALL: [(&str, Scenario); 12] = [
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
     ("power-cut", |it| power_cut(it, HASWELL, SKYLAKE, "journal")),
     ("power-cut-older-kernel", |it| {
         power_cut(it, WESTMERE, HASWELL, "files")
+    }),
+    ("process-tree", |it| {
+        power_cut(it, HASWELL, SKYLAKE, "pipeline")
     }),
     ("nfs-3", |it| nfs_rollback(it, "3")),
     ("nfs-4.2", |it| nfs_rollback(it, "4.2")),

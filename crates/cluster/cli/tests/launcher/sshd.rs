@@ -7,7 +7,7 @@ use plurix_skip::{require_program, skip};
 
 use super::{JACOBI, Launcher, assert_clean, path_with, script, start_long_job};
 use crate::common::network::{Host, Network};
-use crate::common::{KillOnDrop, PLURIX, TestPath, wait_until, write_file};
+use crate::common::{KillOnDrop, PLURIX, TestPath, assert_succeeds, wait_until, write_file};
 
 pub(super) const HOSTS: usize = 4;
 const SSHD: &str = "/usr/sbin/sshd";
@@ -69,6 +69,21 @@ impl Cluster {
         let ssh = format!("PATH=${{PATH#*:}} exec ssh -F {config} \"$@\"");
         script(&dir, "ssh", &ssh);
         Some(cluster)
+    }
+
+    /// Makes all logins run as `user`. Returns a shell of that user which can reach the hosts, and
+    /// takes a script as its argument.
+    pub(crate) fn unprivileged_shell(&self, user: u32) -> Command {
+        let dir = self.network.dir();
+        let shell = format!("--reuid {user} --regid {user} --clear-groups sh -c");
+        let prepare = format!(
+            r#"chown {user} key tmp?; chmod 755 . ssh; sed -i '1i User root' ssh.conf
+            sed -i 's/^/command="exec setpriv {shell} \\"$SSH_ORIGINAL_COMMAND\\"" /' key.pub"#
+        );
+        assert_succeeds(Command::new("sh").args(["-ec", &prepare]).current_dir(dir));
+        let mut command = self.network.switch().command("setpriv", &shell);
+        command.env("PATH", path_with(dir));
+        command
     }
 
     /// The temporary directory of a host.

@@ -9,10 +9,12 @@ mod packages;
 mod platform;
 mod process;
 mod profile;
+mod scripts;
 mod stops;
 mod streams;
 mod suspension;
 mod undo;
+mod workloads;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

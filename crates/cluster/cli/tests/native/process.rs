@@ -153,6 +153,9 @@ fn unsupported_commands_are_refused_with_a_remedy() {
     for (script, code, text) in [
         ("cp /bin/true a; chmod u+s a; $PLURIX run ./a", 1, "setuid"),
         ("echo '#!/bin/sh' >b; $PLURIX run ./b", 1, "interpreter"),
+        ("echo '#!/no' >c; chmod +x c; $PLURIX run ./c", 1, "\"/no\""),
+        ("echo '#!d' >d; chmod +x d; $PLURIX run ./d", 1, "nested"),
+        ("PMI_SIZE=2 $PLURIX run true", 0, "MPI across hosts"),
         ("$PLURIX run cat /dev/fd/63", 1, "process substitution"),
         ("$PLURIX demo run --model weak true", 2, "--invalidation"),
         ("$PLURIX run --dir heap ./missing", 1, "missing"),

@@ -1,0 +1,75 @@
+//! Scripts as jobs, and the reports of commands that cannot be protected.
+
+use rustix::process::Signal;
+
+use super::{RESTORED, Sandbox};
+use crate::common::{assert_contains, concurrently};
+
+const JOB: &str = "$PLURIX run --dir ../heap --checkpoint-interval 1h";
+
+#[test]
+fn scripts_get_the_arguments_that_execvp_gives_them() {
+    let sandbox = Sandbox::new();
+    sandbox.native(
+        r#"echo 'echo "$0" "$@"; cat /proc/$$/cmdline; readlink -f "$0"' >plain
+        (echo '#! /bin/sh  -e '; cat plain; echo 'cat /proc/$$/comm') >direct
+        (echo '#!/usr/bin/env bash'; cat plain) >indirect
+        echo '#!./direct one  argument' >nested; chmod +x *"#,
+    );
+    let run = |prefix| {
+        let scripts = "./plain direct ./indirect ./nested";
+        sandbox.native(&format!(
+            "PATH=$PWD:$PATH; for it in {scripts}; do {prefix} $it 'a b'; done"
+        ))
+    };
+    run("$PLURIX run").assert_equals(&run("env"));
+}
+
+#[test]
+fn changes_to_running_scripts_do_not_affect_the_job() {
+    let overwrite = "for it in outer inner; do yes exit 9 | head -9999 >$it; done";
+    let cases = [
+        ("./outer", overwrite, "rm outer inner"),
+        ("bash outer", "sed -i s/end/other/ inner", overwrite),
+    ];
+    concurrently(cases, |(command, while_running, while_stopped)| {
+        let sandbox = Sandbox::new();
+        // The padding exceeds the shells' buffers.
+        let mut run = sandbox.start(&format!(
+            r"write() {{ printf '#!/bin/%s\n%s\n%20000s\necho end of $0\n' $1 'eval $'$2 >$2; }}
+            export outer=./inner inner='echo point 1 >&2; until test -e ../1; do :; done'
+            write bash outer; write sh inner; chmod +x *; exec {JOB} {command}"
+        ));
+        run.wait_for_log("point 1");
+        sandbox.start(while_running).finish();
+        run.signal(Signal::TERM);
+        run.finish().assert_fails(85, "");
+        sandbox.release(1);
+        let outcome = sandbox
+            .start(&format!("{while_stopped}; {JOB} {command}"))
+            .finish();
+        outcome.assert_fails(0, RESTORED);
+        let outer = command.trim_start_matches("bash ");
+        assert_eq!(outcome.text(), format!("end of ./inner\nend of {outer}\n"));
+    });
+}
+
+#[test]
+fn obstacles_are_reported_before_a_checkpoint_is_due() {
+    let device = r#"python3 -c 'import os, time; os.open("/dev/tty", os.O_PATH); time.sleep(99)'"#;
+    let remote = "sh -c 'sleep 99; :' ssh node1 orted -mca orte_hnp_uri 1.0";
+    if !plurix_skip::require_program("python3", &["--version"]) {
+        return;
+    }
+    concurrently(
+        [(device, "state of a device"), (remote, "MPI across hosts")],
+        |(command, remedy)| {
+            let sandbox = Sandbox::new();
+            let mut run = sandbox.start(&format!("exec {JOB} {command}"));
+            let required = sandbox.native(&format!("$PLURIX run --require-checkpoints {command}"));
+            required.assert_fails(1, remedy);
+            run.wait_for_log(remedy);
+            assert_contains(&run.log(), "warning: checkpoints are paused");
+        },
+    );
+}
