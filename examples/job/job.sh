@@ -3,9 +3,10 @@
 # Usage: job.sh [SIZE]
 set -euo pipefail
 first=100000000000000
+last=$((first + ${1:-1} * 200000))
 
 date '+%T.%N factor' >progress
-seq $first $((first + ${1:-1} * 200000)) | factor | gzip >factors.gz
+seq $first $last | factor | gzip >factors.gz
 
 date '+%T.%N compute' >>progress
 zcat factors.gz | python3 "$(dirname "$0")/totients.py" >totients
