@@ -103,6 +103,7 @@ impl Startup {
                 .image
                 .restore(namespaces, launch, files, &it.index, source)?,
         };
+        started.0.warnings().for_each(|it| self.host.warn(it));
         self.host.set_waiting(false);
         Ok(started)
     }

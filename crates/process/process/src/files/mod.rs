@@ -32,6 +32,7 @@ pub(crate) use lookups::{check_paths, path_calls};
 pub(crate) struct FileCalls {
     pub(crate) listings: listings::Listings,
     pub(crate) uses_direct_io: bool,
+    pub(crate) sockets: crate::image::SocketNotes,
     has_warned_unlogged: bool,
     has_warned_of_group: bool,
 }

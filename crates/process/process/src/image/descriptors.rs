@@ -53,7 +53,7 @@ impl Descriptors {
     ) -> Result<()> {
         let mut batch = Batch::default();
         for it in &self.0 {
-            let file = opener.open(it.description, process, it.number)?;
+            let file = opener.open(it.description, process, (process.pid, it.number))?;
             let number = channel.pass(process, &mut batch, file.as_fd())?;
             renumber(&mut batch, number, it.number as u64);
             process.run(&mut std::mem::take(&mut batch))?;

@@ -52,6 +52,7 @@ pub(crate) use clocks::{CpuTime, add_cpu_time, monotonic_clocks};
 pub(crate) use context::Context;
 use descriptors::Descriptors;
 pub(crate) use mappings::{ADDRESS_END, Contents, Mapping, clear_address_space, is_system_file};
+pub(crate) use open_files::SocketNotes;
 use open_files::{Collector, OpenFiles, Opener, is_of_process};
 use resource::{Resource, Resources};
 pub(crate) use settings::Setting;
@@ -174,6 +175,8 @@ impl Image {
         let tree = Tree::capture(job)?;
         // A process may map an unnamed file that only another process has open.
         let mut tables = job.for_each(|process| Descriptors::capture(process, collector))?;
+        let any = *job.ids().first().ok_or(crate::Error::Gone)?;
+        collector.add_sockets(&mut job.target(any))?;
         let processes = job.for_each(|process| {
             let descriptors = tables.remove(&process.pid).ok_or(crate::Error::Gone)?;
             ProcessImage::capture(process, descriptors, &collector.unnamed)
@@ -258,11 +261,13 @@ impl Image {
             channels.push(channel);
         }
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed);
+        opener.create_sockets(&mut job.target(self.processes[0].pid()))?;
         for (image, channel) in self.processes.iter().zip(channels) {
             image
                 .descriptors
                 .restore(&mut job.target(image.pid()), channel, &mut opener)?;
         }
+        opener.fill_sockets(&mut job.target(self.processes[0].pid()))?;
         for (it, (_, file)) in self.open_files.unnamed().values().zip(&unnamed) {
             it.protect(file).context(ACTION)?;
         }

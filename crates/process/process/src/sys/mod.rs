@@ -5,6 +5,7 @@ pub(crate) mod abi;
 pub(crate) mod namespaces;
 pub(crate) mod pagemap;
 pub(crate) mod ptrace;
+pub(crate) mod socket;
 pub(crate) mod stop_signals;
 pub(crate) mod stub;
 

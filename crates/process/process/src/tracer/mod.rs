@@ -143,6 +143,11 @@ pub struct Process {
 }
 
 impl Process {
+    /// Returns a warning for each connection or address that the restore could not preserve.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.file_calls.sockets.warnings.iter().cloned()
+    }
+
     /// Handles the program's events. Returns when the program and its descendants have ended, or
     /// with `None` when `wake` is readable.
     pub fn run(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<Option<Exit>> {

@@ -147,6 +147,9 @@ impl Process {
                 Ok(Ok(bytes.len()))
             })?);
         }
+        if let Operation::Create(path, libc::S_IFSOCK) = &operation {
+            self.file_calls.sockets.on_bind(path);
+        }
         let mut request = Request {
             thread,
             is_alone,

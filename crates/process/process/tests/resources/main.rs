@@ -6,6 +6,8 @@
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod companion;
 
+use std::net::TcpListener;
+use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -50,6 +52,15 @@ fn test(source: &Path) -> Result<(), Failed> {
         companion.uid(NOBODY).gid(NOBODY);
     }
     companion.current_dir(&job);
+    // `socket_outside.c` connects to these services.
+    let [service, log] = ["service", "log"].map(|it| job.path().join(it));
+    let _local = (UnixListener::bind(&service)?, UnixDatagram::bind(&log)?);
+    let _ = give_away(&service).and(give_away(&log));
+    let remote = TcpListener::bind("127.0.0.1:0")?;
+    fs::write(
+        job.path().join("port"),
+        remote.local_addr()?.port().to_ne_bytes(),
+    )?;
     for generation in 0..=RESTORES {
         if !run(companion.env(GENERATION, generation.to_string()))? {
             return Ok(());

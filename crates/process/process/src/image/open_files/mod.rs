@@ -12,6 +12,7 @@
 mod epoll;
 mod eventfd;
 mod file;
+mod in_flight;
 mod named;
 mod pipe;
 mod socket;
@@ -34,6 +35,7 @@ use crate::procfs;
 use crate::sys::{self, Pid, abi};
 use crate::tracer::{Batch, Target, Tracee};
 pub(super) use file::{OpenFile, is_of_process};
+pub(crate) use socket::SocketNotes;
 
 /// The flags of `open(2)` that remain in effect afterwards.
 const STATUS_FLAGS: c_int =
@@ -68,6 +70,7 @@ struct Creation<'a> {
     root: &'a Root,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
+    sockets: &'a socket::Restorer<'a>,
 }
 
 type Capture = fn(&OpenFile, &mut Target<'_>) -> Result<Object>;
@@ -120,6 +123,7 @@ kinds! {
 pub(super) struct OpenFiles {
     descriptions: Vec<Description>,
     objects: Vec<Object>,
+    sockets: socket::Sockets,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -158,12 +162,20 @@ impl OpenFiles {
 /// A process and the number of one of its descriptors.
 type Holder = (Pid, i32);
 
+fn take((pid, number): Holder) -> std::io::Result<File> {
+    Tracee::main(pid).descriptor(number)
+}
+
 /// Captures each open file description and each object once.
 #[derive(Default)]
 pub(super) struct Collector {
     pub(super) files: OpenFiles,
     /// The unnamed files, each with its index.
     pub(super) unnamed: Vec<(usize, File)>,
+    /// The sockets that have not been captured yet, by inode number.
+    sockets: Vec<(u32, Holder)>,
+    /// The files that are only in the queues of sockets.
+    in_flight: Vec<OwnedFd>,
     /// The indexes of the descriptions, by file and offset.
     descriptions: BTreeMap<(FileId, u64), Vec<(usize, Holder)>>,
     /// The indexes of the objects that are [inodes](Kind::IS_INODE).
@@ -207,19 +219,23 @@ impl Collector {
             let contents = File::open(file.link()).context(CAPTURE)?;
             self.unnamed.push((it.index, contents));
         }
+        if let Object::Socket(it) = &object {
+            self.sockets.push((it.0, (file.pid, file.number)));
+        }
         self.files.objects.push(object);
         Ok(index)
     }
 }
 
 /// Restores each open file description and each object once. It takes them back from their first
-/// holder when they are needed again, so the companion keeps no descriptors.
+/// holder when they are needed again, so the companion keeps only the sockets.
 pub(super) struct Opener<'a> {
     files: &'a OpenFiles,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     descriptions: BTreeMap<usize, Holder>,
     objects: BTreeMap<usize, Holder>,
+    sockets: socket::Restorer<'a>,
 }
 
 impl<'a> Opener<'a> {
@@ -234,17 +250,22 @@ impl<'a> Opener<'a> {
             unnamed,
             descriptions: BTreeMap::new(),
             objects: BTreeMap::new(),
+            sockets: socket::Restorer::new(&files.sockets),
         }
     }
 
-    /// Returns description `index`. It must be descriptor `number` of `process` before the next
-    /// call.
-    pub(super) fn open(&mut self, index: usize, process: &Target<'_>, number: i32) -> Result<File> {
-        let take = |(pid, number)| Tracee::main(pid).descriptor(number).context(RESTORE);
+    /// Returns description `index`. `holder` must refer to it before the next call.
+    pub(super) fn open(
+        &mut self,
+        index: usize,
+        process: &Target<'_>,
+        holder: Holder,
+    ) -> Result<File> {
+        let take = |holder| take(holder).context(RESTORE);
         if let Some(holder) = self.descriptions.get(&index) {
             return take(*holder);
         }
-        let (it, holder) = (&self.files.descriptions[index], (process.pid, number));
+        let it = &self.files.descriptions[index];
         let (object, flags) = (&self.files.objects[it.object], it.flags & STATUS_FLAGS);
         self.descriptions.insert(index, holder);
         let mut file = match self.objects.insert(it.object, holder) {
@@ -254,6 +275,7 @@ impl<'a> Opener<'a> {
                 root: process.files.root(),
                 streams: self.streams,
                 unnamed: self.unnamed,
+                sockets: &self.sockets,
             })?),
         };
         let flags = OFlags::from_bits_retain(flags as u32);

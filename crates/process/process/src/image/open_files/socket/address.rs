@@ -1,0 +1,85 @@
+//! Socket addresses of all supported families.
+
+use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::{fmt, io};
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+
+use super::word;
+use crate::sys::socket::{address, option};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Address {
+    #[default]
+    Unnamed,
+    Path(OsString),
+    Abstract(Vec<u8>),
+    /// An IPv4-mapped address is stored as IPv4, so that both ends of a connection agree.
+    Inet(SocketAddr),
+    Netlink {
+        port: u32,
+        groups: u32,
+    },
+}
+
+impl Address {
+    /// Returns the addresses of a socket and of its peer.
+    pub(super) fn of(socket: &OwnedFd) -> io::Result<[Self; 2]> {
+        let own = address(socket, false)?;
+        // The option also works while TCP is connecting.
+        let peer = address(socket, true)
+            .or_else(|_| option(socket, (SOL_SOCKET, SO_PEERNAME), own.len() as u32));
+        Ok([own, peer.unwrap_or_default()].map(|it| Self::parse(&it)))
+    }
+
+    /// Parses a `sockaddr`.
+    pub(super) fn parse(bytes: &[u8]) -> Self {
+        let Some((family, rest)) = bytes.split_first_chunk() else {
+            return Self::Unnamed;
+        };
+        match (u16::from_ne_bytes(*family).into(), rest) {
+            (AF_UNIX, [0, name @ ..]) => Self::Abstract(name.to_vec()),
+            (AF_UNIX, [path @ .., 0]) => Self::Path(OsString::from_vec(path.to_vec())),
+            (AF_INET, _) => Self::Inet(parse_inet(AF_INET, &bytes[4..], rest)),
+            (AF_INET6, _) => Self::Inet(parse_inet(AF_INET6, &bytes[8..], rest)),
+            (AF_NETLINK, _) => Self::Netlink {
+                port: word(bytes, 1),
+                groups: word(bytes, 2),
+            },
+            _ => Self::Unnamed,
+        }
+    }
+
+    /// Returns the IP address and the port, which are zero for other kinds of addresses.
+    pub(super) fn inet(&self) -> SocketAddr {
+        match self {
+            Self::Inet(address) => *address,
+            _ => ([0; 4], 0).into(),
+        }
+    }
+}
+
+/// Parses the starts of `ip` and `port`, which are in network byte order.
+pub(super) fn parse_inet(family: c_int, ip: &[u8], port: &[u8]) -> SocketAddr {
+    let ip = match family {
+        AF_INET => IpAddr::from(ip.as_chunks::<4>().0[0]),
+        _ => IpAddr::from(ip.as_chunks::<16>().0[0]),
+    };
+    (ip.to_canonical(), u16::from_be_bytes([port[0], port[1]])).into()
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unnamed => write!(out, "an unnamed socket"),
+            Self::Path(path) => path.display().fmt(out),
+            Self::Abstract(name) => write!(out, "@{}", name.escape_ascii()),
+            Self::Inet(address) => address.fmt(out),
+            Self::Netlink { port, .. } => write!(out, "netlink port {port}"),
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Binding TCP and UDP sockets. The job shares the host's ports, which may still be in use after a
+//! failure, and another host has other IP addresses.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use libc::*;
+use rustix::net;
+
+use super::diag::{self, InetStatus, state};
+use super::options::{self, Override};
+use super::{Address, Class, Endpoint, Restorer, Transport};
+
+/// Maximum time to wait for a port that a process has. The failed job may still be exiting.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time to wait for a port that closed connections have, in FIN-WAIT-2 and in TIME-WAIT.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(130);
+
+impl Class {
+    /// Converts a canonical address to this family.
+    pub(super) fn address(self, address: SocketAddr) -> SocketAddr {
+        match address.ip() {
+            IpAddr::V4(ip) if self.family == AF_INET6 => {
+                (ip.to_ipv6_mapped(), address.port()).into()
+            }
+            _ => address,
+        }
+    }
+
+    /// Creates a socket at `address`. For TCP, the port remains available to the job's other
+    /// sockets.
+    pub(super) fn open_at(self, address: SocketAddr) -> io::Result<OwnedFd> {
+        let family = if address.is_ipv6() {
+            AF_INET6
+        } else {
+            self.family
+        };
+        let socket = Self { family, ..self }.open()?;
+        options::set(
+            &socket,
+            (SOL_SOCKET, SO_REUSEADDR),
+            (self.kind == SOCK_STREAM).into(),
+        )?;
+        let _ = options::set(&socket, (SOL_IPV6, IPV6_V6ONLY), 0);
+        net::bind(&socket, &self.address(address))?;
+        Ok(socket)
+    }
+}
+
+impl Restorer<'_> {
+    /// Creates a socket that others find by its address, which therefore must not change.
+    pub(super) fn bind_exactly(&mut self, it: &Endpoint) -> io::Result<OwnedFd> {
+        let (socket, name) = (self.open_inet(it)?, it.name.inet());
+        if name.port() == 0 && name.ip().is_unspecified() {
+            return Ok(socket);
+        } else if !is_local(name.ip()) {
+            self.warnings.insert(format!("the program's socket at {name} is unreachable, because this host has other addresses"));
+        }
+        let options = Override::new(
+            &socket,
+            &[
+                ((SOL_IP, IP_FREEBIND), 1),
+                ((SOL_IP, IP_BIND_ADDRESS_NO_PORT), 1),
+            ],
+        );
+        let start = Instant::now();
+        while let Err(error) = net::bind(&socket, &it.class.address(name)) {
+            let timeout = if end_time_wait(it.class, name.port()) {
+                LINGER_TIMEOUT
+            } else {
+                EXIT_TIMEOUT
+            };
+            if error.kind() != ErrorKind::AddrInUse || start.elapsed() > timeout {
+                return Err(error.into());
+            }
+            std::thread::sleep((start.elapsed() / 4).min(EXIT_TIMEOUT));
+        }
+        drop(options);
+        Ok(socket)
+    }
+
+    /// Creates an unbound socket that can share its port with the same sockets as before.
+    pub(super) fn open_inet(&self, it: &Endpoint) -> io::Result<OwnedFd> {
+        let socket = it.class.open()?;
+        it.options.restore_before_bind(&socket)?;
+        for id in [(SOL_SOCKET, SO_REUSEADDR), (SOL_SOCKET, SO_REUSEPORT)] {
+            let shares = |(_, other): (_, &Endpoint)| {
+                other.name.inet().port() == it.name.inet().port()
+                    && other.options.changed.contains_key(&id)
+            };
+            if (it.transport, id.1) == (Transport::Tcp, SO_REUSEADDR)
+                || self.saved.of(it.transport).any(shares)
+            {
+                options::set(&socket, id, 1)?;
+            }
+        }
+        Ok(socket)
+    }
+
+    /// Warns if `socket` has not got the address of the socket that it replaces.
+    pub(super) fn check_name(&mut self, socket: &OwnedFd, it: &Endpoint) -> io::Result<()> {
+        if Address::of(socket)?[0] != it.name {
+            self.warnings.insert(format!(
+                "the program's socket at {} has a new address, because the old one is unavailable",
+                it.name
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Ends the TIME-WAIT state of the connections between `port` and other ports of this host. Returns
+/// whether closed connections, and no listener, had the port.
+///
+/// Such a socket answers a new SYN with an old ACK, which provokes a reset (RFC 1337).
+pub(super) fn end_time_wait(class: Class, port: u16) -> bool {
+    let all = diag::inet(class.protocol, port).unwrap_or_default();
+    if all.iter().any(|it| it.state == state::LISTEN) {
+        return false;
+    }
+    let send_syn = |it: &InetStatus| -> io::Result<()> {
+        let socket = class.open_at(it.peer_name)?;
+        rustix::io::ioctl_fionbio(&socket, true)?;
+        Ok(net::connect(&socket, &class.address(it.name))?)
+    };
+    for it in all.iter().filter(|it| it.state == state::TIME_WAIT) {
+        let _ = send_syn(it);
+    }
+    all.iter().any(|it| it.inode == 0)
+}
+
+pub(super) fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
+}
+
+/// Replaces an IP address that this host lacks with the loopback address.
+pub(super) fn localize(address: SocketAddr) -> SocketAddr {
+    match address.ip() {
+        ip if is_local(ip) && !ip.is_unspecified() => address,
+        IpAddr::V6(_) if is_local(Ipv6Addr::LOCALHOST.into()) => {
+            (Ipv6Addr::LOCALHOST, address.port()).into()
+        }
+        _ => (Ipv4Addr::LOCALHOST, address.port()).into(),
+    }
+}
+
+/// Returns whether a socket that is bound to `name` receives the packets for `destination`.
+pub(super) fn serves(name: &Address, destination: SocketAddr) -> bool {
+    let name = name.inet();
+    let is_wildcard = name.ip().is_unspecified() && (name.is_ipv6() || destination.is_ipv4());
+    name == destination
+        || (name.port() == destination.port() && is_wildcard && is_local(destination.ip()))
+}

@@ -1,0 +1,383 @@
+//! Unix, TCP, UDP and netlink sockets.
+//!
+//! Sockets refer to each other, so they are captured together, after all other descriptors. A
+//! restore uses only ordinary calls: it binds and connects new sockets, and sends the queued data
+//! again. A temporary *stand-in* replaces each peer that is not part of the job. A peer outside the
+//! job cannot be rolled back, so its stand-in resets the connection.
+
+mod address;
+mod diag;
+mod inet;
+mod netlink;
+mod options;
+mod queue;
+mod tcp;
+mod tcp_queue;
+mod udp;
+mod unix;
+mod unix_name;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::PathBuf;
+
+use libc::*;
+use rustix::event::{PollFd, PollFlags};
+use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType};
+use serde::{Deserialize, Serialize};
+
+use super::{Collector, Creation, Kind, OpenFile};
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::sys;
+use crate::tracer::Target;
+use address::Address;
+use options::Options;
+use queue::Message;
+
+const CAPTURE: &str = "inspect a socket of the program";
+const RESTORE: &str = "restore a socket of the program";
+/// The bits of [`Endpoint::shutdown`], as in the kernel.
+const RCV_SHUTDOWN: u8 = 1;
+const SEND_SHUTDOWN: u8 = 2;
+const FULL_SHUTDOWN: u8 = RCV_SHUTDOWN | SEND_SHUTDOWN;
+
+/// The inode number that a socket had at the checkpoint.
+type Inode = u32;
+/// The companion's descriptors of sockets.
+type Handles = BTreeMap<Inode, OwnedFd>;
+
+/// A reference to one of the job's [`Sockets`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Socket(pub(super) Inode);
+
+impl Kind for Socket {
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        // An `O_PATH` descriptor of a socket's file has the same type.
+        let is_socket = file.metadata.file_type().is_socket() && !file.path.is_absolute();
+        if is_socket && let Ok(class) = file.duplicate().and_then(|it| Class::of(&it.into())) {
+            class.transport()?;
+        }
+        Ok(is_socket)
+    }
+
+    fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        Ok(Self(file.metadata.ino() as Inode))
+    }
+
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+        context.sockets.handles[&self.0]
+            .try_clone()
+            .context(RESTORE)
+    }
+}
+
+/// The arguments of `socket(2)`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Class {
+    family: c_int,
+    kind: c_int,
+    protocol: c_int,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Transport {
+    Unix,
+    Tcp,
+    Udp,
+    Netlink,
+}
+
+impl Class {
+    fn of(socket: &OwnedFd) -> io::Result<Self> {
+        Ok(Self {
+            family: options::get(socket, (SOL_SOCKET, SO_DOMAIN))?,
+            kind: options::get(socket, (SOL_SOCKET, SO_TYPE))?,
+            protocol: options::get(socket, (SOL_SOCKET, SO_PROTOCOL))?,
+        })
+    }
+
+    fn transport(self) -> Result<Transport> {
+        match (self.family, self.kind, self.protocol) {
+            (AF_UNIX, ..) => Ok(Transport::Unix),
+            (AF_INET | AF_INET6, SOCK_STREAM, IPPROTO_TCP) => Ok(Transport::Tcp),
+            (AF_INET | AF_INET6, SOCK_DGRAM, IPPROTO_UDP) => Ok(Transport::Udp),
+            (AF_NETLINK, ..) => Ok(Transport::Netlink),
+            (family, kind, protocol) => unsupported(format!(
+                "has a socket of family {family}, type {kind} and protocol {protocol} open"
+            )),
+        }
+    }
+
+    fn open(self) -> io::Result<OwnedFd> {
+        let family = AddressFamily::from_raw(self.family as u16);
+        let kind = SocketType::from_raw(self.kind as u32);
+        let protocol = std::num::NonZero::new(self.protocol as u32).map(net::Protocol::from_raw);
+        Ok(net::socket_with(
+            family,
+            kind,
+            SocketFlags::CLOEXEC,
+            protocol,
+        )?)
+    }
+}
+
+/// The state of one socket.
+#[derive(Debug, Serialize, Deserialize)]
+struct Endpoint {
+    class: Class,
+    transport: Transport,
+    state: State,
+    name: Address,
+    peer_name: Address,
+    file: Option<unix_name::SocketFile>,
+    shutdown: u8,
+    options: Options,
+    /// Everything that has been sent to this socket and not yet read.
+    queue: Vec<Message>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum State {
+    Unconnected,
+    Listening {
+        backlog: u32,
+    },
+    /// Connected to a socket of the job.
+    Connected(Inode),
+    /// Waiting in the accept queue of a listener of the job.
+    Unaccepted {
+        listener: Inode,
+        position: usize,
+    },
+    /// Connected to a socket outside the job.
+    Outside,
+    /// The peer has closed the connection.
+    Closed,
+    /// The connection has failed, and the program has not yet received the error.
+    Reset,
+}
+
+impl Endpoint {
+    /// Reads the state that all transports have in common.
+    fn new(socket: &OwnedFd) -> Result<Self> {
+        let class = Class::of(socket).context(CAPTURE)?;
+        if is_ready(socket, PollFlags::PRI) {
+            return unsupported("has unread out-of-band data in a socket");
+        }
+        let [name, peer_name] = Address::of(socket).context(CAPTURE)?;
+        Ok(Self {
+            class,
+            transport: class.transport()?,
+            state: match options::get(socket, (SOL_SOCKET, SO_ACCEPTCONN)) {
+                Ok(1) => State::Listening { backlog: 0 },
+                _ => State::Unconnected,
+            },
+            name,
+            peer_name,
+            file: None,
+            shutdown: u8::from(is_ready(socket, PollFlags::RDHUP)) * RCV_SHUTDOWN,
+            options: Options::capture(socket, class)?,
+            queue: Vec::new(),
+        })
+    }
+
+    fn is_listening(&self) -> bool {
+        matches!(self.state, State::Listening { .. })
+    }
+
+    /// Returns the error for an address that this host cannot provide.
+    fn cannot_bind(&self, error: io::Error) -> Error {
+        Error::Incompatible(format!(
+            "cannot bind the program's socket to {} again: {error}; make the address available, or \
+             resume the job on another host",
+            self.name
+        ))
+    }
+}
+
+/// Facts about the sockets of a running job that the kernel does not report.
+#[derive(Debug, Default)]
+pub(crate) struct SocketNotes {
+    /// The directories in which the job has bound sockets.
+    directories: BTreeSet<PathBuf>,
+    /// The sockets that may hold datagrams that cannot be peeked at again.
+    unreadable: BTreeSet<Inode>,
+    /// Descriptions of the state that the restore has lost.
+    pub(crate) warnings: BTreeSet<String>,
+}
+
+/// All sockets of a job.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Sockets {
+    endpoints: BTreeMap<Inode, Endpoint>,
+    /// Descriptions of the state that a restore loses.
+    warnings: BTreeSet<String>,
+}
+
+impl Sockets {
+    /// Captures the sockets that `collector` has found, and adds the files in their queues to it.
+    pub(super) fn capture(collector: &mut Collector, job: &mut Target<'_>) -> Result<Self> {
+        let (mut all, mut handles) = (Self::default(), Handles::new());
+        let limit = sys::prlimit(0, RLIMIT_NOFILE, None).context(CAPTURE)?.soft;
+        // A queue can contain further sockets.
+        while let Some((inode, holder)) = collector.sockets.pop() {
+            // A restore may also hold a stand-in and a file for each socket.
+            if 3 * (handles.len() + collector.in_flight.len()) as u64 > limit {
+                return unsupported(
+                    "has too many sockets for the limit on open files (ulimit -Hn)",
+                );
+            }
+            let socket = super::take(holder).context(CAPTURE)?.into();
+            let mut endpoint = Endpoint::new(&socket)?;
+            if matches!(endpoint.transport, Transport::Unix | Transport::Udp)
+                && !endpoint.is_listening()
+            {
+                endpoint.queue = queue::capture(&socket, inode, endpoint.class, collector, job)?;
+            }
+            all.endpoints.insert(inode, endpoint);
+            handles.insert(inode, socket);
+        }
+        all.capture_unix(&handles, job)?;
+        all.capture_udp(&handles)?;
+        all.capture_netlink(&handles)?;
+        all.capture_tcp(&handles)?;
+        let outside = all
+            .endpoints
+            .values()
+            .filter(|it| it.state == State::Outside);
+        all.warnings.extend(outside.map(outside_warning));
+        Ok(all)
+    }
+
+    fn of(&self, transport: Transport) -> impl Iterator<Item = (Inode, &Endpoint)> {
+        let all = self.endpoints.iter().map(|(inode, it)| (*inode, it));
+        all.filter(move |it| it.1.transport == transport)
+    }
+
+    /// Returns whether a socket is created together with its peer, or with a stand-in for it.
+    fn is_paired(&self, inode: Inode) -> bool {
+        match self.endpoints[&inode].state {
+            State::Connected(peer) => {
+                peer != inode && self.endpoints[&peer].state == State::Connected(inode)
+            }
+            state => matches!(state, State::Outside | State::Closed | State::Reset),
+        }
+    }
+
+    /// Iterates over the open file descriptions in all queues.
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = usize> {
+        let messages = self.endpoints.values().flat_map(|it| &it.queue);
+        messages.flat_map(|it| it.files.iter().copied())
+    }
+}
+
+fn outside_warning(it: &Endpoint) -> String {
+    let fate = if it.class.kind == SOCK_DGRAM {
+        "interrupted"
+    } else {
+        "reset"
+    };
+    format!(
+        "the program's connection to {} was {fate}, because the peer is not part of the job; \
+         requests since the checkpoint may be repeated",
+        it.peer_name
+    )
+}
+
+fn unaccepted_warning(listener: &Endpoint) -> String {
+    format!(
+        "unaccepted connections from outside the job to {} were lost",
+        listener.name
+    )
+}
+
+/// Refuses a checkpoint because only `accept` gives access to the data, and cannot be undone.
+fn refuse_unaccepted<T>(listener: &Address) -> Result<T> {
+    unsupported(format!(
+        "has not yet accepted a connection to {listener} that may hold data"
+    ))
+}
+
+/// Holds the sockets of a job during a restore.
+pub(super) struct Restorer<'a> {
+    saved: &'a Sockets,
+    handles: Handles,
+    /// The stand-in for the peer of each Unix socket that needs one.
+    stand_ins: Handles,
+    /// How to reach each named Unix socket.
+    routes: BTreeMap<Inode, unix_name::Route>,
+    warnings: BTreeSet<String>,
+}
+
+impl<'a> Restorer<'a> {
+    pub(super) fn new(saved: &'a Sockets) -> Self {
+        Self {
+            saved,
+            handles: Handles::new(),
+            stand_ins: Handles::new(),
+            routes: BTreeMap::new(),
+            warnings: saved.warnings.clone(),
+        }
+    }
+
+    /// Creates, binds and connects all sockets.
+    pub(super) fn create(&mut self, job: &mut Target<'_>) -> Result<()> {
+        self.restore_unix(job)?;
+        self.restore_tcp()?;
+        self.restore_udp()?;
+        self.restore_netlink().context(RESTORE)
+    }
+
+    /// Queues the messages of Unix sockets, which contain `files`. Then applies the state that
+    /// would have prevented sending, and closes the companion's descriptors.
+    pub(super) fn fill(
+        &mut self,
+        files: &BTreeMap<usize, OwnedFd>,
+        job: &mut Target<'_>,
+    ) -> Result<()> {
+        for (inode, it) in self.saved.of(Transport::Unix) {
+            self.fill_unix(inode, it, files).context(RESTORE)?;
+        }
+        for (inode, it) in &self.saved.endpoints {
+            let socket = &self.handles[inode];
+            self.warnings
+                .extend(it.options.restore(socket, it.class).context(RESTORE)?);
+            for (bit, direction) in [
+                (RCV_SHUTDOWN, Shutdown::Read),
+                (SEND_SHUTDOWN, Shutdown::Write),
+            ] {
+                if it.shutdown & bit != 0 {
+                    // An unconnected socket reports an error, but is shut down nevertheless.
+                    let _ = net::shutdown(socket, direction);
+                }
+            }
+        }
+        self.handles.clear();
+        self.routes.clear();
+        job.file_calls.sockets.warnings.append(&mut self.warnings);
+        Ok(())
+    }
+}
+
+/// Polls for `event`. Unlike other calls, this does not clear a pending error.
+fn is_ready(socket: &OwnedFd, event: PollFlags) -> bool {
+    let mut polled = [PollFd::new(socket, event)];
+    let _ = rustix::event::poll(&mut polled, Some(&Default::default()));
+    polled[0].revents().contains(event)
+}
+
+/// Returns the number of unread bytes of a stream, or the length of the first datagram.
+fn unread(socket: &OwnedFd) -> usize {
+    rustix::io::ioctl_fionread(socket).unwrap_or(0) as usize
+}
+
+/// Returns the 32-bit word `index` of a kernel structure, or 0 if the structure is shorter.
+fn word(bytes: &[u8], index: usize) -> u32 {
+    bytes
+        .as_chunks()
+        .0
+        .get(index)
+        .map_or(0, |it| u32::from_ne_bytes(*it))
+}

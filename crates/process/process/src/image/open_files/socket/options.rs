@@ -1,0 +1,186 @@
+//! Socket options and filters. Only values that differ from those of a new socket are saved, so the
+//! others follow the defaults of the host that restores the job.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
+
+use super::{CAPTURE, Class, word};
+use crate::error::{Context as _, Result, unsupported};
+use crate::sys::socket::{OptionId, option, set_option};
+
+pub(super) const SEND_BUFFER: OptionId = (SOL_SOCKET, SO_SNDBUF);
+pub(super) const RECEIVE_BUFFER: OptionId = (SOL_SOCKET, SO_RCVBUF);
+/// Since Linux 5.15. Bits 0 and 1 turn off the autotuning of the send and receive buffers.
+pub(super) const BUFFER_LOCK: OptionId = (SOL_SOCKET, SO_BUF_LOCK);
+pub(super) const PEEK_OFFSET: OptionId = (SOL_SOCKET, SO_PEEK_OFF);
+const VALUE_BYTES_MAX: u32 = 64;
+
+/// The options that determine which addresses a socket can have.
+const BEFORE_BIND: [OptionId; 2] = [(SOL_IPV6, IPV6_V6ONLY), (SOL_SOCKET, SO_BINDTODEVICE)];
+
+/// The other options by level. An option precedes those that it changes as a side effect.
+#[rustfmt::skip]
+const AFTER_BIND: [(c_int, &[c_int]); 6] = [
+    (SOL_IP, &[
+        IP_TOS, IP_TTL, IP_OPTIONS, IP_RECVOPTS, IP_RETOPTS, IP_PKTINFO, IP_MTU_DISCOVER,
+        IP_RECVERR, IP_RECVTTL, IP_RECVTOS, IP_FREEBIND, IP_TRANSPARENT, IP_RECVORIGDSTADDR,
+        IP_MINTTL, IP_BIND_ADDRESS_NO_PORT, IP_MULTICAST_IF, IP_MULTICAST_TTL, IP_MULTICAST_LOOP,
+        IP_MULTICAST_ALL, IP_UNICAST_IF,
+    ]),
+    (SOL_IPV6, &[
+        IPV6_UNICAST_HOPS, IPV6_MULTICAST_LOOP, IPV6_MTU_DISCOVER, IPV6_RECVERR, IPV6_RECVPKTINFO,
+        IPV6_RECVHOPLIMIT, IPV6_RECVTCLASS, IPV6_TCLASS, IPV6_DONTFRAG, IPV6_RECVORIGDSTADDR,
+        IPV6_MULTICAST_IF, IPV6_MULTICAST_HOPS, IPV6_UNICAST_IF,
+    ]),
+    (SOL_TCP, &[
+        TCP_NODELAY, TCP_CORK, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT, TCP_SYNCNT, TCP_LINGER2,
+        TCP_DEFER_ACCEPT, TCP_CONGESTION, TCP_USER_TIMEOUT, TCP_FASTOPEN, TCP_NOTSENT_LOWAT,
+        TCP_THIN_LINEAR_TIMEOUTS, TCP_INQ, TCP_ULP,
+    ]),
+    (SOL_UDP, &[UDP_CORK, UDP_SEGMENT, UDP_GRO]),
+    (SOL_NETLINK, &[
+        NETLINK_PKTINFO, NETLINK_BROADCAST_ERROR, NETLINK_NO_ENOBUFS, NETLINK_CAP_ACK,
+        NETLINK_EXT_ACK, NETLINK_GET_STRICT_CHK,
+    ]),
+    (SOL_SOCKET, &[
+        SO_REUSEADDR, SO_REUSEPORT, SO_DONTROUTE, SO_BROADCAST, SO_KEEPALIVE, SO_OOBINLINE,
+        SO_NO_CHECK, SO_PRIORITY, SO_LINGER, SO_PASSCRED, SO_PASSSEC, SO_PASSPIDFD, SO_RCVLOWAT,
+        SO_RCVTIMEO, SO_SNDTIMEO, SO_TIMESTAMP, SO_TIMESTAMPNS, SO_TIMESTAMPING, SO_MARK,
+        SO_RXQ_OVFL, SO_PEEK_OFF, SO_LOCK_FILTER, SO_BUSY_POLL, SO_MAX_PACING_RATE, SO_ZEROCOPY,
+        SO_SNDBUF, SO_RCVBUF, SO_BUF_LOCK,
+    ]),
+];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Options {
+    pub(super) changed: BTreeMap<OptionId, Vec<u8>>,
+    /// A classic BPF program.
+    pub(super) filter: Vec<u8>,
+}
+
+impl Options {
+    pub(super) fn capture(socket: &OwnedFd, class: Class) -> Result<Self> {
+        let Ok(filter) = option(socket, (SOL_SOCKET, SO_GET_FILTER), BPF_MAXINSNS as u32) else {
+            return unsupported("has a socket with an eBPF filter");
+        };
+        let (new, locks) = (
+            class.open().context(CAPTURE)?,
+            get(socket, BUFFER_LOCK).unwrap_or(0),
+        );
+        let is_chosen = |id, value: &Vec<u8>| match id {
+            SEND_BUFFER if is_tcp(class) => locks & 1 != 0,
+            RECEIVE_BUFFER if is_tcp(class) => locks & 2 != 0,
+            // An accepted socket reports properties of the SYN here.
+            (SOL_IP, IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_IF | IPV6_MULTICAST_HOPS)
+                if is_tcp(class) =>
+            {
+                false
+            }
+            _ => read(&new, id).as_ref() != Some(value),
+        };
+        let all = after_bind()
+            .chain(BEFORE_BIND)
+            .filter_map(|id| Some((id, read(socket, id)?)));
+        let changed = all.filter(|(id, value)| is_chosen(*id, value)).collect();
+        Ok(Self {
+            changed,
+            filter: filter.as_slice().into(),
+        })
+    }
+
+    pub(super) fn restore_before_bind(&self, socket: &OwnedFd) -> io::Result<()> {
+        let mut early = self.changed.iter().filter(|it| BEFORE_BIND.contains(it.0));
+        early.try_for_each(|(id, value)| write(socket, *id, value))
+    }
+
+    /// Sets the options, and resets those that the restore has used. Returns a warning for each
+    /// value that this host rejects.
+    pub(super) fn restore(&self, socket: &OwnedFd, class: Class) -> io::Result<Vec<String>> {
+        if !self.filter.is_empty() {
+            // This is a `sock_fprog`.
+            let program = [
+                self.filter.len() / size_of::<sock_filter>(),
+                self.filter.as_ptr() as usize,
+            ];
+            set_option(socket, (SOL_SOCKET, SO_ATTACH_FILTER), program.as_bytes())?;
+        }
+        let mut warnings = Vec::new();
+        for id @ (level, name) in after_bind() {
+            let value = match (self.changed.get(&id), id) {
+                (Some(value), _) => &value[..],
+                (None, (SOL_SOCKET, SO_REUSEADDR | SO_REUSEPORT)) if class.family != AF_UNIX => {
+                    &[0; 4]
+                }
+                (None, _) => continue,
+            };
+            if let Err(error) = write(socket, id, value) {
+                warnings.push(format!(
+                    "cannot restore socket option {name} at level {level}: {error}"
+                ));
+            }
+        }
+        Ok(warnings)
+    }
+}
+
+fn is_tcp(class: Class) -> bool {
+    (class.kind, class.protocol) == (SOCK_STREAM, IPPROTO_TCP)
+}
+
+fn after_bind() -> impl Iterator<Item = OptionId> {
+    AFTER_BIND
+        .iter()
+        .flat_map(|(level, names)| names.iter().map(|it| (*level, *it)))
+}
+
+fn read(socket: &OwnedFd, id: OptionId) -> Option<Vec<u8>> {
+    option(socket, id, VALUE_BYTES_MAX).ok()
+}
+
+/// Sets an option so that [`read`] returns `value`.
+fn write(socket: &OwnedFd, id: OptionId, value: &[u8]) -> io::Result<()> {
+    match id {
+        // The kernel doubles these values.
+        SEND_BUFFER | RECEIVE_BUFFER => set_option(socket, id, (word(value, 0) / 2).as_bytes()),
+        _ => set_option(socket, id, value),
+    }
+}
+
+pub(super) fn get(socket: &OwnedFd, id: OptionId) -> io::Result<c_int> {
+    option(socket, id, 4).map(|it| word(&it, 0) as c_int)
+}
+
+pub(super) fn set(socket: &OwnedFd, id: OptionId, value: c_int) -> io::Result<()> {
+    write(socket, id, value.as_bytes())
+}
+
+/// Changes integer options until it is dropped. Options that the socket lacks are ignored.
+pub(super) struct Override<'a>(&'a OwnedFd, Vec<(OptionId, c_int)>);
+
+impl<'a> Override<'a> {
+    pub(super) fn new(socket: &'a OwnedFd, values: &[(OptionId, c_int)]) -> Self {
+        let replace = |&(id, value)| {
+            let old = get(socket, id).ok()?;
+            set(socket, id, value).ok().map(|()| (id, old))
+        };
+        Self(socket, values.iter().filter_map(replace).collect())
+    }
+
+    /// Gives a buffer the largest size that a program can request.
+    pub(super) fn enlarge(socket: &'a OwnedFd, buffer: OptionId) -> Self {
+        Self::new(socket, &[(BUFFER_LOCK, 3), (buffer, c_int::MAX)])
+    }
+}
+
+impl Drop for Override<'_> {
+    fn drop(&mut self) {
+        for (id, value) in self.1.iter().rev() {
+            let _ = set(self.0, *id, *value);
+        }
+    }
+}

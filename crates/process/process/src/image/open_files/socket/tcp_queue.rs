@@ -1,0 +1,212 @@
+//! The data in one direction of a TCP connection.
+//!
+//! Only the receive queue can be peeked at. If the send queue holds data as well, the capture reads
+//! everything from the receiver, and writes it to the sender again, as DMTCP does. The same data
+//! may need more memory the second time, so this is done only if the buffers can still grow.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use libc::*;
+use rustix::io::Errno;
+use rustix::net::{self, RecvFlags, SendFlags};
+
+use super::options::{self, BUFFER_LOCK, Override, PEEK_OFFSET, RECEIVE_BUFFER, SEND_BUFFER};
+use super::{CAPTURE, unread};
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::sys::socket::{OptionId, unsent};
+
+const UNSENT_LIMIT: OptionId = (SOL_TCP, TCP_NOTSENT_LOWAT);
+/// The options with which a sender holds nothing back.
+const NO_DELAY: [(OptionId, c_int); 3] = [
+    ((SOL_TCP, TCP_CORK), 0),
+    ((SOL_TCP, TCP_NODELAY), 1),
+    (UNSENT_LIMIT, c_int::MAX),
+];
+/// The size of a segment on the loopback device.
+const SEGMENT_BYTES: usize = 64 << 10;
+/// Maximum duration of a transfer that may be abandoned, and of one that must succeed.
+const PULL_TIMEOUT: Duration = Duration::from_millis(50);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Half of the maximum sizes of the receive buffer and the send buffer, which data can always fill.
+static CAPACITY: LazyLock<[usize; 2]> = LazyLock::new(|| {
+    ["tcp_rmem", "tcp_wmem"].map(|name| {
+        let text =
+            std::fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap_or_default();
+        text.split_whitespace()
+            .nth(2)
+            .and_then(|it| it.parse().ok())
+            .unwrap_or(4 << 20)
+            / 2
+    })
+});
+
+/// Returns the data that `sender` has written and `receiver` has not read.
+pub(super) fn capture(sender: &OwnedFd, receiver: &OwnedFd, is_shut_down: bool) -> Result<Vec<u8>> {
+    if is_flushed(sender) {
+        return peek_all(receiver);
+    }
+    acknowledge(receiver);
+    // Before Linux 5.15, a buffer whose size the program has set cannot grow.
+    if is_flushed(sender) || is_shut_down || options::get(receiver, BUFFER_LOCK).is_err() {
+        return flush(sender, receiver).and_then(|()| peek_all(receiver));
+    }
+    let send_buffer = options::get(sender, SEND_BUFFER).context(CAPTURE)? as usize;
+    let bytes = unread(receiver) + unsent(sender).context(CAPTURE)?;
+    if bytes > CAPACITY[0] + CAPACITY[1].min(send_buffer / 2) {
+        // Smaller buffers permit a checkpoint as soon as the receiver has read some of the data.
+        options::set(receiver, RECEIVE_BUFFER, CAPACITY[0] as c_int / 2).context(CAPTURE)?;
+        limit_unsent(sender).context(CAPTURE)?;
+        return refuse();
+    }
+    let refill = |data: Vec<u8>| fill(sender, receiver, &data).map(|()| data);
+    // The job must not continue without the data, so a failure has the effect of a kill.
+    drain(sender, receiver, bytes)
+        .and_then(refill)
+        .map_err(|error| Error::Host {
+            message: format!("cannot refill a TCP connection of the program: {error}"),
+            exit_code: crate::Namespaces::EXIT_KILLED,
+        })
+}
+
+fn refuse<T>() -> Result<T> {
+    unsupported("has more unread data in a TCP connection than its buffers could take back")
+}
+
+/// Copies as much of the receive queue as a new connection can hold.
+pub(super) fn peek(socket: &OwnedFd) -> io::Result<Vec<u8>> {
+    let mut data = vec![0; unread(socket).min(CAPACITY.iter().sum())];
+    // Reading an empty queue would consume a pending error.
+    if !data.is_empty() {
+        let _offset = Override::new(socket, &[(PEEK_OFFSET, -1)]);
+        let (count, _) = net::recv(socket, &mut data[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
+        data.truncate(count);
+    }
+    Ok(data)
+}
+
+/// Copies the whole receive queue, or refuses the checkpoint.
+pub(super) fn peek_all(socket: &OwnedFd) -> Result<Vec<u8>> {
+    let data = peek(socket).context(CAPTURE)?;
+    if data.len() < unread(socket) {
+        refuse()
+    } else {
+        Ok(data)
+    }
+}
+
+/// Moves the contents of the send queue to the receive queue.
+pub(super) fn flush(sender: &OwnedFd, receiver: &OwnedFd) -> Result<()> {
+    let _options = Override::new(sender, &NO_DELAY);
+    pull(receiver, || is_flushed(sender))
+}
+
+/// Makes room in the receive queue until the sender `is_done`.
+pub(super) fn pull(receiver: &OwnedFd, is_done: impl Fn() -> bool) -> Result<()> {
+    acknowledge(receiver);
+    if !is_done() {
+        grow(receiver, CAPACITY[0]);
+    }
+    transfer(receiver, PULL_TIMEOUT, || Ok(is_done())).or_else(|_| refuse())
+}
+
+/// Empties both queues, which hold at most `bytes`.
+fn drain(sender: &OwnedFd, receiver: &OwnedFd, bytes: usize) -> io::Result<Vec<u8>> {
+    let _sender = Override::new(sender, &NO_DELAY);
+    // Autotuning would take this for a fast reader, and enlarge the buffer at every checkpoint.
+    let _receiver = Override::new(receiver, &[(BUFFER_LOCK, 3), (PEEK_OFFSET, -1)]);
+    let mut data = Vec::with_capacity(bytes);
+    transfer(receiver, TRANSFER_TIMEOUT, || {
+        while let count @ 1.. = unread(receiver) {
+            data.reserve(count);
+            net::recv(
+                receiver,
+                rustix::buffer::spare_capacity(&mut data),
+                RecvFlags::DONTWAIT,
+            )?;
+        }
+        Ok(is_flushed(sender) && unread(receiver) == 0)
+    })?;
+    Ok(data)
+}
+
+/// Writes `data` to a connection that is not being read.
+pub(super) fn fill(sender: &OwnedFd, receiver: &OwnedFd, mut data: &[u8]) -> io::Result<()> {
+    let is_fixed = options::get(sender, BUFFER_LOCK).is_ok_and(|it| it & 1 != 0);
+    let overrides = (
+        Override::new(sender, &NO_DELAY),
+        is_fixed.then(|| Override::enlarge(sender, SEND_BUFFER)),
+    );
+    let mut room = 0;
+    transfer(receiver, TRANSFER_TIMEOUT, || {
+        match net::send(sender, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+            Err(Errno::AGAIN) => {
+                room = room.max(unread(receiver) / 2) + SEGMENT_BYTES;
+                grow(receiver, room);
+            }
+            sent => data = &data[sent?..],
+        }
+        Ok(data.is_empty())
+    })?;
+    drop(overrides);
+    // Otherwise the program would fill the added room, and the next capture would need more.
+    if room > 0 {
+        limit_unsent(sender)
+    } else {
+        Ok(())
+    }
+}
+
+/// Repeats `step` until it returns `true`.
+fn transfer(
+    receiver: &OwnedFd,
+    timeout: Duration,
+    mut step: impl FnMut() -> io::Result<bool>,
+) -> io::Result<()> {
+    let start = Instant::now();
+    while !step()? {
+        if start.elapsed() > timeout {
+            return Err(io::Error::other(
+                "its data exceeds net.ipv4.tcp_rmem and tcp_wmem",
+            ));
+        }
+        acknowledge(receiver);
+        std::thread::sleep(Duration::from_micros(20));
+    }
+    Ok(())
+}
+
+fn is_flushed(sender: &OwnedFd) -> bool {
+    unsent(sender).is_ok_and(|it| it == 0)
+}
+
+/// Makes `receiver` send a delayed acknowledgment and a window update immediately.
+fn acknowledge(receiver: &OwnedFd) {
+    // An even value applies only to the pending acknowledgment.
+    let _ = options::set(receiver, (SOL_TCP, TCP_QUICKACK), 2);
+    if unread(receiver) > 0 {
+        let _offset = Override::new(receiver, &[(PEEK_OFFSET, -1)]);
+        let _ = net::recv(receiver, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    }
+}
+
+/// Enlarges the receive buffer for `bytes` of data. Unlike `SO_RCVBUF`, a low-water mark does so
+/// beyond `net.core.rmem_max`.
+fn grow(receiver: &OwnedFd, bytes: usize) {
+    let mark = bytes.min(CAPACITY[0]) as c_int;
+    Override::new(
+        receiver,
+        &[(BUFFER_LOCK, 0), ((SOL_SOCKET, SO_RCVLOWAT), mark)],
+    );
+}
+
+/// Reserves half of the send buffer for captures, unless the program has set a limit.
+fn limit_unsent(sender: &OwnedFd) -> io::Result<()> {
+    match options::get(sender, UNSENT_LIMIT)? {
+        0 => options::set(sender, UNSENT_LIMIT, options::get(sender, SEND_BUFFER)? / 2),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,140 @@
+//! Socket calls with untyped options and addresses.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use libc::*;
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::{adopt, check};
+
+/// The level and the name of a socket option.
+pub(crate) type OptionId = (c_int, c_int);
+
+/// Reads an option of at most `length` bytes, or instructions in the case of a filter.
+pub(crate) fn option(socket: impl AsFd, id: OptionId, mut length: u32) -> io::Result<Vec<u8>> {
+    let unit = match id {
+        (SOL_SOCKET, SO_GET_FILTER) => size_of::<sock_filter>(),
+        _ => 1,
+    };
+    let (socket, mut value) = (socket.as_fd().as_raw_fd(), vec![0; length as usize * unit]);
+    // SAFETY: `value` has room for `length` units.
+    check(unsafe { getsockopt(socket, id.0, id.1, value.as_mut_ptr().cast(), &mut length) })?;
+    value.truncate(length as usize * unit);
+    Ok(value)
+}
+
+pub(crate) fn set_option(socket: impl AsFd, id: OptionId, value: &[u8]) -> io::Result<()> {
+    let (socket, length) = (socket.as_fd().as_raw_fd(), value.len() as u32);
+    // SAFETY: the kernel only reads `value`.
+    check(unsafe { setsockopt(socket, id.0, id.1, value.as_ptr().cast(), length) }).map(drop)
+}
+
+/// Returns the `sockaddr` of a socket, or that of its peer.
+pub(crate) fn address(socket: &OwnedFd, of_peer: bool) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; size_of::<sockaddr_storage>()];
+    let mut length = bytes.len() as u32;
+    let call = if of_peer { getpeername } else { getsockname };
+    // SAFETY: the kernel writes at most `length` bytes.
+    check(unsafe { call(socket.as_raw_fd(), bytes.as_mut_ptr().cast(), &mut length) })?;
+    bytes.truncate(length as usize);
+    Ok(bytes)
+}
+
+/// Returns the size of the send queue.
+pub(crate) fn unsent(socket: &OwnedFd) -> io::Result<usize> {
+    let mut count: c_int = 0;
+    // SAFETY: the request writes one integer.
+    check(unsafe { ioctl(socket.as_raw_fd(), TIOCOUTQ, &raw mut count) })?;
+    Ok(count as usize)
+}
+
+/// The result of [`peek`].
+#[derive(Debug, Default)]
+pub(crate) struct Peeked {
+    /// The number of bytes copied from a stream, or the whole length of a datagram.
+    pub(crate) length: usize,
+    /// A `sockaddr`.
+    pub(crate) sender: Vec<u8>,
+    pub(crate) sender_pid: Option<i32>,
+    pub(crate) files: Vec<OwnedFd>,
+}
+
+/// Copies a message of a Unix or UDP socket. `rustix` cannot represent a sender with the id 0.
+pub(crate) fn peek(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Peeked> {
+    let (mut sender, mut control) = ([0_u8; size_of::<sockaddr_storage>()], [0_u64; 512]);
+    let mut data = [super::iovec(
+        buffer.as_mut_ptr() as u64,
+        buffer.len() as u64,
+    )];
+    let mut header = message_header(&mut data);
+    (header.msg_name, header.msg_namelen) = (sender.as_mut_ptr().cast(), sender.len() as u32);
+    header.msg_control = control.as_mut_ptr().cast();
+    header.msg_controllen = size_of_val(&control) as _;
+    let flags = MSG_PEEK | MSG_DONTWAIT | MSG_TRUNC | MSG_CMSG_CLOEXEC;
+    // SAFETY: `header` describes buffers that outlive the call.
+    let length = check(unsafe { recvmsg(socket.as_raw_fd(), &mut header, flags) } as c_long)?;
+    let mut peeked = Peeked {
+        length: length as usize,
+        sender: sender[..header.msg_namelen as usize].to_vec(),
+        ..Peeked::default()
+    };
+    let mut rest = control.as_bytes();
+    while let Ok(([length @ (16..), _, level, kind], _)) = <[i32; 4]>::read_from_prefix(rest) {
+        let values = rest[size_of::<cmsghdr>()..length as usize].as_chunks().0;
+        let mut values = values.iter().map(|it| i32::from_ne_bytes(*it));
+        match (level, kind) {
+            // SAFETY: the kernel has just created the descriptors.
+            (SOL_SOCKET, SCM_RIGHTS) => peeked
+                .files
+                .extend(values.flat_map(|it| unsafe { adopt(it) })),
+            (SOL_SOCKET, SCM_CREDENTIALS) => peeked.sender_pid = values.next(),
+            _ => {}
+        }
+        rest = &rest[(length as usize).next_multiple_of(8)..];
+    }
+    match header.msg_flags & MSG_CTRUNC {
+        0 => Ok(peeked),
+        _ => Err(io::Error::from_raw_os_error(EMFILE)),
+    }
+}
+
+/// Returns where the last message in the next `length` bytes of a Unix stream starts. The buffer's
+/// last byte is inaccessible, so the kernel counts only the messages before that one.
+pub(crate) fn last_message_start(socket: &OwnedFd, length: usize) -> io::Result<usize> {
+    let mut buffer = vec![0_u8; length - 1];
+    let mut data = [
+        super::iovec(buffer.as_mut_ptr() as u64, buffer.len() as u64),
+        super::iovec(0, 1),
+    ];
+    let mut header = message_header(&mut data);
+    // SAFETY: the kernel can write only to `buffer`.
+    let count = unsafe { recvmsg(socket.as_raw_fd(), &mut header, MSG_PEEK | MSG_DONTWAIT) };
+    match check(count as c_long) {
+        Err(error) if error.raw_os_error() == Some(EFAULT) => Ok(0),
+        count => Ok(count? as usize),
+    }
+}
+
+fn message_header(data: &mut [iovec]) -> msghdr {
+    // SAFETY: the structure consists of integers and raw pointers.
+    let mut header: msghdr = unsafe { std::mem::zeroed() };
+    (header.msg_iov, header.msg_iovlen) = (data.as_mut_ptr(), data.len() as _);
+    header
+}
+
+/// Runs `work` in a thread whose root and working directory are `directory`.
+pub(crate) fn in_root(
+    directory: &std::path::Path,
+    work: impl FnOnce() -> io::Result<()> + Send,
+) -> io::Result<()> {
+    let run = || {
+        // SAFETY: the descriptor table remains shared.
+        check(unsafe { unshare(CLONE_FS) })?;
+        std::env::set_current_dir(directory)?;
+        std::os::unix::fs::chroot(".")?;
+        work()
+    };
+    let result = std::thread::scope(|it| it.spawn(run).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
