@@ -35,7 +35,7 @@ static void close_slot(struct slot *it) {
 
 static void open_slot(struct slot *it) {
     char name[64];
-    enum kind kind = model->objects[it->object = ++model->object_count].kind = choose(SOCKET);
+    enum kind kind = model->objects[it->object = ++model->object_count].kind = choose(KINDS);
     if (kind == PIPE) return CHECK(pipe(it->ends) == 0);
     if (kind == SOCKET) return CHECK(socketpair(AF_UNIX, SOCK_STREAM, 0, it->ends) == 0);
     sprintf(name, "file-%d", it->object);
