@@ -22,7 +22,7 @@ use crate::protocol::Reply;
 
 /// For the restart policy, a member has made progress if its process has run for this long.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
-/// Replaces [`PROGRESS_AFTER`] for a process that ran out of memory, which takes time to fill.
+/// Replaces [`PROGRESS_AFTER`] for the count of OOM kills, because memory takes time to fill.
 const OOM_PROGRESS_AFTER: Duration = Duration::from_secs(3600);
 /// Time that a live station has to rejoin after the cluster has dropped it.
 const REJOIN_GRACE: Duration = Duration::from_millis(200);
@@ -59,6 +59,7 @@ pub(super) struct Process {
 struct Slot {
     start_at: Duration,
     restarts: Restarts,
+    oom_restarts: Restarts,
 }
 
 /// The members that this host is responsible for.
@@ -163,27 +164,36 @@ impl Slots {
         } else {
             message
         };
-        let (cause, progress_after) = match exit {
-            ExitCause::Injected => (Cause::Interrupted, Duration::ZERO),
-            ExitCause::StopSignal(_) => (Cause::Interrupted, PROGRESS_AFTER),
+        let cause = match exit {
+            ExitCause::Injected | ExitCause::StopSignal(_) => Cause::Interrupted,
             // The error is about the user's options or data directory.
             _ if cx.job.is_local && !cx.job.is_committed => return Err(Failure::Error(reason)),
             ExitCause::Code(code) if *code == i32::from(EXIT_FATAL) => {
                 return Err(Failure::Fatal(member, reason));
             }
-            ExitCause::OutOfMemory(_) => (Cause::OutOfMemory, OOM_PROGRESS_AFTER),
-            ExitCause::Killed | ExitCause::Unresponsive => (Cause::Interrupted, PROGRESS_AFTER),
-            ExitCause::Code(1) => (Cause::Error, PROGRESS_AFTER),
-            _ if process.ready_at.is_none() => (Cause::Error, PROGRESS_AFTER),
+            ExitCause::OutOfMemory(_) => Cause::OutOfMemory,
+            ExitCause::Killed | ExitCause::Unresponsive => Cause::Interrupted,
+            ExitCause::Code(1) => Cause::Error,
+            _ if process.ready_at.is_none() => Cause::Error,
             // A task may have crashed its station. Such a task is abandoned after a few attempts.
-            _ => (Cause::Interrupted, PROGRESS_AFTER),
+            _ => Cause::Interrupted,
         };
         let slot = self.slots.entry(member).or_default();
         let lifetime = cx.now - process.started_at;
-        if lifetime >= progress_after || cx.has(Mutant::ForgetFailures) {
+        // A station that is not ready may only have been waiting for the page servers.
+        let has_started = process.ready_at.is_some() || !member.is_server();
+        let has_progressed = has_started && lifetime >= PROGRESS_AFTER;
+        if has_progressed || *exit == ExitCause::Injected || cx.has(Mutant::ForgetFailures) {
             slot.restarts = Restarts::default();
         }
-        let (delay, count) = (slot.restarts.fail(cause, lifetime), slot.restarts.count());
+        if has_started && lifetime >= OOM_PROGRESS_AFTER {
+            slot.oom_restarts = Restarts::default();
+        }
+        let restarts = match cause {
+            Cause::OutOfMemory => &mut slot.oom_restarts,
+            _ => &mut slot.restarts,
+        };
+        let (delay, count) = (restarts.fail(cause, lifetime), restarts.count());
         let delay = delay.ok_or_else(|| match cause {
             Cause::OutOfMemory => Failure::OutOfMemory(member, count, exit.clone()),
             _ => Failure::CrashLoop(member, count, reason),
