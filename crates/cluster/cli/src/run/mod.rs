@@ -52,6 +52,7 @@ pub(crate) fn run(
         .map(|it| format!("error: {it}"));
     let Ok(Outcome::Finished(report)) = outcome else {
         monitor.abort(&options);
+        backup_error.iter().for_each(output::eprint_line);
         let exit = match outcome {
             Err(Error::App(error)) => return Err(error.into()),
             Err(error) => return Err(error.into()),
@@ -59,7 +60,6 @@ pub(crate) fn run(
             Ok(Outcome::Preempted) => Exit::Code(EXIT_PREEMPTED),
             Ok(_) => Exit::Interrupted,
         };
-        backup_error.iter().for_each(output::eprint_line);
         if let Some(dir) = &options.dir {
             monitor.view.info(format_args!(
                 "interrupted; the heap is in {}, run the same command to resume",

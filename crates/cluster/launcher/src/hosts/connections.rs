@@ -68,7 +68,7 @@ pub(crate) struct Host {
     pub(crate) answer: Option<Reply>,
     /// The agent's latest report of its stations.
     pub(crate) stations: Option<StationList>,
-    /// Set once the agent has stopped its processes because the host has been drained.
+    /// Set once the agent has stopped its processes, after a drain or at the end of the run.
     pub(crate) has_left: bool,
     pub(crate) last_seen: Duration,
     /// Set if the host cannot run stations.
@@ -319,7 +319,7 @@ impl Connections {
         match reply {
             Reply::Hello(running_job) => {
                 (host.state, host.running_job) = (State::Up, running_job);
-                (host.is_retired, host.is_leaving) = (false, false);
+                (host.is_retired, host.is_leaving, host.has_left) = (false, false, false);
                 if host.reconnects > 0 {
                     events.push(notice(format!("reconnected to host {name}")));
                 }
@@ -486,15 +486,13 @@ impl Connections {
             return;
         }
         self.await_agents(STOP_TIMEOUT + BACKUP_GRACE * u32::from(has_backup), &emit);
+        if has_backup && self.is_owner && self.job.iter().any(|it| self.is_backup_unconfirmed(it)) {
+            let event = Event::BackupFailed(Failure::BackupUnconfirmed);
+            emit(Instant::now(), event);
+        }
         let started_at = self.clock.now();
         for host in &mut self.hosts {
             if host.is_linked && is_up(host) {
-                if has_backup && self.is_owner {
-                    emit(
-                        Instant::now(),
-                        Event::BackupFailed(Failure::BackupUnconfirmed),
-                    );
-                }
                 unconfirmed.push(host.name.clone());
             }
             host.requests = None;
@@ -516,6 +514,14 @@ impl Connections {
             );
             emit(Instant::now(), Event::Message(Level::Failures, text));
         }
+    }
+
+    /// Whether a voter's host was lost during the shutdown, or all of them before it.
+    fn is_backup_unconfirmed(&self, job: &Job) -> bool {
+        let votes = |host: &Host| job.servers.iter().any(|it| job.hosts[it.host] == host.name);
+        let mut voters = self.hosts.iter().filter(|it| self.is_local() || votes(it));
+        let has_backup = voters.clone().any(|it| it.has_left);
+        voters.any(|it| !it.has_left && (it.state == State::Up || !has_backup))
     }
 
     /// Waits until the reachable agents have exited. Another Ctrl-C kills the processes of a local
@@ -545,6 +551,7 @@ impl Connections {
                     match event {
                         LinkEvent::Closed(_) => self.hosts[index].is_linked = false,
                         LinkEvent::Reply(Reply::Stopped) if self.is_local() => self.hosts.clear(),
+                        LinkEvent::Reply(Reply::Stopped) => self.hosts[index].has_left = true,
                         LinkEvent::Reply(Reply::BackupFailed(it)) => {
                             emit(at, Event::BackupFailed(it))
                         }

@@ -21,6 +21,7 @@
 //!    timeouts. The Raft membership then converges to the layout.
 //! 7. **Ordered shutdown.** Nothing starts during a shutdown, and page servers outlive stations.
 //! 8. **Bounded shutdown.** A shutdown ends even if no process responds, and leaves no process.
+//! 9. **Confirmed backup.** A voter that stops without its final backup is reported.
 
 pub(crate) mod obstacles;
 pub(crate) mod preemption;
@@ -105,6 +106,7 @@ enum Mutant {
     ReplaceVoterEarly,
     StopServersFirst,
     WaitForever,
+    AssumeBackup,
 }
 
 /// What the parts of a [`Supervisor`] share.
@@ -211,6 +213,9 @@ impl Supervisor {
             }
             Event::Committed => cx.job.is_committed = true,
             Event::Stop => {
+                if !matches!(self.phase, Phase::Stopping { .. }) {
+                    report_missing_backup(|it| !slots.processes.contains_key(&it), cx);
+                }
                 // A temporary heap needs a final checkpoint only for its backup.
                 let is_graceful = cx.job.dir.is_some() || cx.job.settings.backup.is_some();
                 self.phase = Phase::Stopping { is_graceful };
@@ -285,6 +290,8 @@ impl Supervisor {
                 cx.reply(Reply::Member(member, Report::Stopped));
                 if member.is_server() && process.ready_at.is_some() {
                     check_final_exit(&cause, message, cx);
+                } else {
+                    report_missing_backup(|it| it == member, cx);
                 }
                 return;
             }
@@ -336,6 +343,15 @@ impl Supervisor {
         }
         self.stations.unsettle();
         cx.reply(Reply::Layout(Box::new(cx.job.layout())));
+    }
+}
+
+/// Reports that the final backup is missing if a voter on this host `is_down`.
+fn report_missing_backup(is_down: impl Fn(MemberId) -> bool, cx: &mut Context) {
+    let is_due = cx.job.settings.backup.is_some() && cx.job.is_committed;
+    let mut voters = cx.job.servers.iter().filter(|it| it.host == cx.host);
+    if is_due && voters.any(|it| is_down(it.member)) && !cx.has(Mutant::AssumeBackup) {
+        cx.reply(Reply::BackupFailed(Failure::BackupUnconfirmed));
     }
 }
 

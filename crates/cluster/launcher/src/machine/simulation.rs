@@ -10,6 +10,7 @@ use rand_chacha::rand_core::{RngCore, SeedableRng};
 use super::*;
 use crate::config::Recovery;
 use crate::job::{Server, agent_number};
+use crate::member::EXIT_FATAL;
 
 const SEEDS: u64 = 100;
 const RESOLUTION: Duration = Duration::from_millis(100);
@@ -46,6 +47,9 @@ struct Host {
     tasks: Vec<Task>,
     /// Whether a checkpoint has committed that no handover has used yet.
     is_saved: bool,
+    /// The members that were ready when they were asked to shut down.
+    backed_up: BTreeSet<MemberId>,
+    has_failed_backup: bool,
     is_retired: bool,
     is_stopping: bool,
     has_exited: bool,
@@ -72,6 +76,7 @@ impl World {
         (job.dir, job.voter_count) = (Some("dir".into()), 3);
         job.settings.recovery = Recovery::Checkpoint;
         job.settings.failure_timeout = FAILURE_TIMEOUT;
+        job.settings.backup = seed.is_multiple_of(3).then(Default::default);
         job.homes = (0..STATIONS).map(|it| it % count).collect();
         let voter = |it| Server::new(it as u32 + 1, it % count, it, format!("server-{it}"));
         job.servers = (0..3).map(voter).collect();
@@ -152,9 +157,11 @@ impl World {
                     require(7, !member.is_server() || !has_station)?;
                     require(5, host.is_stopping || was_saved)?;
                     host.is_saved = false;
-                    if host.processes[&member] != Process::Hung {
-                        host.processes
-                            .insert(member, Process::Exiting(ExitCause::Code(0)));
+                    let process = host.processes.get_mut(&member).unwrap();
+                    let is_ready = *process == Process::Ready;
+                    host.backed_up.extend(is_ready.then_some(member));
+                    if is_ready || *process == Process::Starting {
+                        *process = Process::Exiting(ExitCause::Code(0));
                     }
                 }
                 Command::Kill(member) => {
@@ -168,6 +175,7 @@ impl World {
                 Command::PollStatus(period) => host.period = Some(period),
                 Command::Run(task) => host.tasks.push(task),
                 Command::Reply(Reply::Retired(_)) => host.is_retired = true,
+                Command::Reply(Reply::BackupFailed(_)) => host.has_failed_backup = true,
                 Command::Reply(_) => {}
                 Command::Exit => host.has_exited = true,
             }
@@ -344,12 +352,29 @@ impl World {
         }
         self.run_for(30 * FAILURE_TIMEOUT)?;
         self.check_convergence()?;
+        let Server { host, member, .. } = self.job.servers[0];
+        let exit = Process::Exiting(match self.below(3) {
+            0 => ExitCause::Killed,
+            1 => ExitCause::OutOfMemory(String::new()),
+            _ => ExitCause::Code(EXIT_FATAL.into()),
+        });
+        let voter = self.hosts[host].processes.entry(member);
+        voter.and_modify(|it| *it = exit);
+        self.run_for(RESOLUTION)?;
         for index in 0..self.hosts.len() {
             self.inject(2);
             self.hosts[index].is_stopping = true;
             self.deliver(index, Event::Stop)?;
         }
         self.run_for(STATION_GRACE + SERVER_GRACE + 4 * FAILURE_TIMEOUT)?;
+        if self.job.settings.backup.is_some() {
+            self.now += BACKUP_GRACE;
+            self.run_for(4 * FAILURE_TIMEOUT)?;
+            for Server { host, member, .. } in &self.job.servers {
+                let host = &self.hosts[*host];
+                require(9, host.has_failed_backup || host.backed_up.contains(member))?;
+            }
+        }
         let is_clean = |host: &Host| host.has_exited && host.processes.is_empty();
         require(8, self.hosts.iter().all(is_clean))
     }
@@ -373,8 +398,31 @@ fn each_invariant_catches_its_mutant() {
         (6, Mutant::ReplaceVoterEarly),
         (7, Mutant::StopServersFirst),
         (8, Mutant::WaitForever),
+        (9, Mutant::AssumeBackup),
     ] {
         let is_caught = |seed| World::new(seed, Some(mutant)).run() == Err(invariant);
         assert!((0..SEEDS).any(is_caught), "{mutant:?} survives");
+    }
+}
+
+#[test]
+fn a_page_server_that_keeps_failing_slowly_is_given_up() {
+    let (oom, error) = (ExitCause::OutOfMemory(String::new()), ExitCause::Code(1));
+    for (is_ready, causes) in [
+        (true, vec![&oom, &error, &oom, &error, &oom]),
+        (true, vec![&ExitCause::Code(EXIT_FATAL.into())]),
+        (false, vec![&error; 5]),
+    ] {
+        let mut host = World::new(3, None).supervisors.remove(0);
+        let member = MemberId::Server(1);
+        let mut handle = |event| host.handle(host.cx.now + Duration::from_secs(3), event);
+        for cause in causes {
+            assert!(matches!(handle(Event::Committed)[0], Command::Start(_)));
+            is_ready.then(|| handle(Event::Ready(member)));
+            handle(Event::Exited(member, cause.clone(), String::new()));
+        }
+        assert_eq!(host.phase, Phase::Failed);
+        let first = host.handle(host.cx.now, Event::Stop).remove(0);
+        assert!(matches!(first, Command::Reply(Reply::BackupFailed(_))));
     }
 }
