@@ -84,6 +84,8 @@ pub enum ExitCause {
     Unresponsive,
     #[error("host {0} failed; restarting")]
     HostLost(String),
+    #[error("unknown exit status")]
+    Unknown,
 }
 
 /// Why an agent cannot do its part of a job.

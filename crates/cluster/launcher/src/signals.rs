@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use rustix::process::Signal;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
 use crate::error::{Context, Result};
@@ -51,6 +51,14 @@ pub fn survive_user_signals() {
         // Registration fails only for signals that cannot be caught.
         let _ = signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false)));
     }
+}
+
+/// Stops ignoring SIGCHLD, which would make the kernel discard the exit statuses of children.
+pub(crate) fn retain_exit_statuses() -> Result<()> {
+    if is_ignored(SIGCHLD) {
+        signal_hook::flag::register(SIGCHLD, Arc::default())?;
+    }
+    Ok(())
 }
 
 fn is_ignored(signal: i32) -> bool {

@@ -77,6 +77,7 @@ struct JsonLine {
 impl Agent {
     /// Starts to run the members of `job` that belong on `host`.
     pub(crate) fn spawn(job: Job, host: usize, site: Site, replies: Sink<Reply>) -> Result<Self> {
+        crate::signals::retain_exit_statuses()?;
         let (sender, inbox) = channel();
         let (requests, inputs) = (sink(&sender, Input::Request), sink(&sender, |it| it));
         let report = move |at, status| drop(sender.send(Input::Status(at, status)));

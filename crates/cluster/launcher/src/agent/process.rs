@@ -93,8 +93,9 @@ impl Process {
 
     /// Reaps the process, after it has closed its output.
     pub(super) fn wait(&mut self) -> ExitCause {
-        // The status is lost if this process was started with SIGCHLD ignored.
-        let status = self.child.wait().unwrap_or_default();
+        let Ok(status) = self.child.wait() else {
+            return ExitCause::Unknown;
+        };
         match status.signal() {
             None => ExitCause::Code(status.code().unwrap_or_default()),
             Some(SIGKILL) if self.fault.is_some() => ExitCause::Injected,
