@@ -90,7 +90,8 @@ impl PageMap {
             if !self.chunks.contains_key(&address) {
                 let chunk = self.free.pop().unwrap_or(self.addresses.len() as u32);
                 if chunk >= capacity / CHUNK_PAGES {
-                    let text = "uses more memory than the heap has; raise --heap-bytes";
+                    let text = "uses more memory than the heap has; raise the page server's \
+                                heap-bytes, as in 'plurix run --server-option heap-bytes=4TiB'";
                     return Err(Error::Unsupported(text.to_owned()));
                 }
                 self.addresses

@@ -323,7 +323,7 @@ fn check_movable(job: &Job) -> Result<()> {
     ensure!(
         job.settings.recovery != Recovery::Restart,
         Refused: "the job takes no checkpoints, so moving a station would restart it from the \
-         beginning; run it without --checkpoint none"
+         beginning; run it with checkpoints enabled"
     );
     Ok(())
 }
