@@ -133,8 +133,9 @@ fn accept_any_socket_path(command: clap::Command) -> clap::Command {
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<(Command, LogArgs, ArgMatches), ExitCode> {
+    let arguments = Vec::from_iter(arguments);
     let parsed = definition()
-        .try_get_matches_from(arguments)
+        .try_get_matches_from(&arguments)
         .and_then(|mut matches| {
             let parsed = Arguments::from_arg_matches(&matches)?;
             while let Some((_, inner)) = matches.remove_subcommand() {
@@ -143,7 +144,7 @@ pub(crate) fn parse(
             Ok((parsed.command, parsed.logging, matches))
         });
     parsed.map_err(|error| {
-        if let Some(message) = explain_run_error(&error) {
+        if let Some(message) = explain_run_error(&error, &arguments) {
             output::eprint_line(format_args!("error: {message}"));
             return ExitCode::from(EXIT_USAGE);
         }
@@ -156,20 +157,20 @@ pub(crate) fn parse(
 }
 
 /// Returns a better message than clap's for an option that belongs to another command.
-fn explain_run_error(error: &clap::Error) -> Option<String> {
+fn explain_run_error(error: &clap::Error, arguments: &[OsString]) -> Option<String> {
     let context = |kind| error.get(kind).map(ContextValue::to_string);
     let is_unknown = error.kind() == ErrorKind::UnknownArgument;
     let option = context(ContextKind::InvalidArg).filter(|_| is_unknown)?;
-    let usage = context(ContextKind::Usage)?;
-    let is_run = usage.contains("plurix run");
-    if (is_run || usage.contains("plurix demo"))
-        && matches!(&*option, "--message-logging" | "--block-size")
+    let lenient = definition().ignore_errors(true);
+    let matches = lenient.try_get_matches_from(arguments).ok()?;
+    let command = matches.subcommand_name()?;
+    if matches!(command, "run" | "demo") && matches!(&*option, "--message-logging" | "--block-size")
     {
         return Some(format!(
             "{option} must follow the name of a built-in team, as in 'plurix demo jacobi {option}'"
         ));
     }
-    job::explain_rejected(&option).filter(|_| is_run)
+    job::explain_rejected(&option).filter(|_| command == "run")
 }
 
 #[cfg(test)]
