@@ -1,6 +1,7 @@
 //! The failures of a worker, and the exit codes that select its station's reaction.
 
 use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, WorkerEnvironment};
+use plurix_jobs::JobError;
 use plurix_process::{Diverged, Error, Namespaces};
 
 use crate::ClientError;
@@ -16,7 +17,7 @@ pub(crate) enum WorkerError {
     #[error(transparent)]
     System(#[from] rustix::io::Errno),
     #[error(transparent)]
-    Job(#[from] plurix_jobs::JobError),
+    Job(#[from] JobError),
     #[error(transparent)]
     CleanUp(#[from] ClientError),
     #[error("invalid environment of a worker: {0}")]
@@ -48,7 +49,9 @@ pub(crate) enum CheckpointError {
 pub(crate) fn host_error(error: impl Into<WorkerError>) -> Error {
     let error = error.into();
     let exit_code = match &error {
-        WorkerError::Cluster(it) => WorkerEnvironment::restart_code(it).unwrap_or(EXIT_RETRY),
+        WorkerError::Cluster(it) | WorkerError::Job(JobError::Heap(it)) => {
+            WorkerEnvironment::restart_code(it).unwrap_or(EXIT_RETRY)
+        }
         WorkerError::Irreproducible(_) | WorkerError::TooMuchOutput => 1,
         _ => EXIT_RETRY,
     };
