@@ -281,7 +281,7 @@ impl Files {
         let (backup, from) = (Self::backup_name(&entry.location), entry.location.clone());
         let change = Change::Renamed {
             from,
-            is_exchange: false,
+            partner: None,
         };
         let position = self.log(host, &backup, entry.id(), change)?;
         self.flush(host)?;
@@ -383,7 +383,7 @@ impl Files {
         }
         let change = Change::Renamed {
             from: from.location.clone(),
-            is_exchange,
+            partner: to.id().filter(|_| is_exchange).map(|it| it.inode),
         };
         let position = self.log(request.host, &to.location, from.id(), change)?;
         self.unsynced.insert(from.location.sibling(""));

@@ -10,7 +10,7 @@ use crate::backups::{Extract, Purpose};
 use crate::{FileId, Location, Result, durability, inventory};
 
 /// Raise the version when any type in a [`Record`] changes.
-pub(crate) const FORMAT: Format = Format::new("undo record", 1);
+pub(crate) const FORMAT: Format = Format::new("undo record", 2);
 
 /// A record of the undo log. The change that it describes may not have happened, so undoing it
 /// checks the file first.
@@ -45,7 +45,8 @@ pub(crate) enum Change {
     /// The file is moved here from `from`. A backup may be linked instead.
     Renamed {
         from: Location,
-        is_exchange: bool,
+        /// In an exchange, the inode number of the file that moves to `from`.
+        partner: Option<u64>,
     },
     /// The first change to the contents in an epoch.
     Modified {
@@ -96,6 +97,8 @@ pub(crate) enum Change {
     /// The backups of the earlier records are deleted for lack of [space](crate::space).
     Forfeited,
     Relocated(inventory::Relocation),
+    /// The files in `TMPDIR` at the first start. A rollback leaves this record in the log.
+    Staged(inventory::Names),
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Record> {

@@ -72,7 +72,7 @@ impl Files {
         files.former_paths = snapshot.paths.iter().map(Into::into).collect();
         (files.former_paths).retain(|it| files.root_path.as_ref().is_some_and(|root| it != root));
         if is_start {
-            files.inventory.lock().add_staged(host);
+            files.add_staged(host)?;
         }
         files.find_backups(&mut |end| host.last_record(0..end), snapshot.log_position)?;
         let mapped = writable.iter().copied();
@@ -141,14 +141,14 @@ impl Files {
         let mut directories = BTreeSet::new();
         for (position, record) in records.into_iter().rev() {
             // Only the rename of a directory moves backups.
-            if let Change::Renamed { from, is_exchange } = &record.change
+            if let Change::Renamed { from, partner } = &record.change
                 && (directories.contains(from)
-                    || (*is_exchange && directories.contains(&record.file)))
+                    || (partner.is_some() && directories.contains(&record.file)))
             {
                 for Backup { location, .. } in &mut self.backups {
                     if location.path().starts_with(from.path()) {
                         location.on_rename(from, &record.file);
-                    } else if *is_exchange {
+                    } else if partner.is_some() {
                         location.on_rename(&record.file, from);
                     } else {
                         continue;

@@ -3,7 +3,7 @@
 //! checked, and a missing one stops the job only when the program looks for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::{fs, path::Path};
+use std::{fs, mem::replace, path::Path};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,12 +11,14 @@ use super::verify::OVERRIDE;
 use super::{Entry, Inventory, Recovery, Role, Status, Usage, is_own};
 use crate::Host;
 use crate::error::{Error, Result};
-use crate::{Files, Location, Root, location::has_name_prefix};
+use crate::{Change, Files, Location, Root, location::has_name_prefix};
 
 const FILES_MAX: usize = 1000;
 pub(super) const BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of files whose loss is noticed. It bounds the delay of the job's start.
 const NAMES_MAX: usize = 200_000;
+/// The prefixes of the names that Plurix creates in `TMPDIR`.
+const INTERNAL: &str = ".plurix- plurix-doctor- plurix-scratch- plurix-temporary-";
 
 /// A compact set of files: the checksums of their names, by directory.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -65,6 +67,20 @@ impl Names {
 }
 
 impl Files {
+    /// Adds the staged files of a program that is about to start. The first start logs their names,
+    /// so that a restart without a checkpoint notices their loss.
+    pub(crate) fn add_staged(&mut self, host: &mut dyn Host) -> Result<()> {
+        let mut inventory = self.inventory.lock();
+        let logged = replace(&mut inventory.catalog.unlisted, self.lost.clone());
+        let names = inventory.add_staged(host);
+        drop(inventory);
+        if logged.is_empty() && !names.is_empty() {
+            self.log_global(host, Change::Staged(names))?;
+            self.flush(host)?;
+        }
+        Ok(())
+    }
+
     /// Fails if `entry` is a lost staged file.
     pub(crate) fn check_staged(&self, entry: &Path) -> Result<()> {
         let names = self.lost.0.get(&parent(&self.root.locate(entry)));
@@ -99,12 +115,13 @@ impl Entry {
 fn is_internal(file: &Path) -> bool {
     let has = |name| file.join(name).is_file() || file.join("server-1").join(name).is_file();
     let is_heap = has("cluster") && has("lock");
-    is_heap || has_name_prefix(file, "plurix-") || has_name_prefix(file, ".plurix-")
+    is_heap || INTERNAL.split(' ').any(|it| has_name_prefix(file, it))
 }
 
 impl Inventory {
-    /// Adds the staged files of a program that is about to start.
-    pub(crate) fn add_staged(&mut self, host: &mut dyn Host) {
+    /// Adds the staged files, and returns their names.
+    fn add_staged(&mut self, host: &mut dyn Host) -> Names {
+        let (mut names, mut has_omitted) = (Names::default(), false);
         let (catalog, job) = (&mut self.catalog, self.root.path().unwrap_or_default());
         let mut pending = VecDeque::from(catalog.places.named.clone());
         pending.retain(|it| it.path().has_root() && !job.starts_with(it.path()));
@@ -118,6 +135,7 @@ impl Inventory {
                 continue;
             } else if catalog.entries.len() > FILES_MAX {
                 catalog.unlisted.insert(&file);
+                has_omitted = true;
             } else {
                 let entry = catalog.entries.entry(file.clone()).or_default();
                 entry.is_staged = true;
@@ -126,19 +144,23 @@ impl Inventory {
                     entry.role = Role::Parent;
                 }
             }
+            if !catalog.places.named.contains(&file) {
+                names.insert(&file);
+            }
             if is_directory {
                 let children = fs::read_dir(file.path()).into_iter().flatten().flatten();
                 pending.extend(children.map(|it| file.child(&it.file_name())));
             }
         }
         let sizes = catalog.entries.values().map(|it| it.status.size);
-        if !catalog.unlisted.is_empty() || sizes.fold(0, u64::saturating_add) > BYTES_MAX {
+        if has_omitted || sizes.fold(0, u64::saturating_add) > BYTES_MAX {
             host.warn(format!(
                 "TMPDIR has more than {FILES_MAX} files or {} MiB, and checkpoints omit the rest; \
                  keep such inputs on a file system that all hosts share",
                 BYTES_MAX >> 20
             ));
         }
+        names
     }
 }
 

@@ -107,6 +107,7 @@ impl Recovery {
                     (recovery.last_write).get_or_insert(it.times.end + WRITE_DELAY_SECONDS);
                 }
                 Change::Relocated(relocation) => relocations.push(relocation),
+                Change::Staged(names) => recovery.catalog.unlisted = names,
                 _ => recovery.on_record(position, record, &mut deleted),
             }
             end = position;

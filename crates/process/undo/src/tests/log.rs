@@ -14,6 +14,9 @@ pub(super) struct Log {
     /// The position and the previous record of each change since the last sync.
     unsynced: Vec<(u64, Option<Vec<u8>>)>,
     generation: u32,
+    /// Set for a job that is not resumed after a power failure.
+    pub(super) is_temporary: bool,
+    pub(super) warnings: Vec<String>,
     /// Number of crash points that are passed before the crash.
     pub(super) crash_after: Option<u32>,
 }
@@ -52,7 +55,7 @@ impl Host for Log {
     }
 
     fn log_generation(&self) -> Option<u32> {
-        Some(self.generation)
+        (!self.is_temporary).then_some(self.generation)
     }
 
     fn last_record(&mut self, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
@@ -77,5 +80,7 @@ impl Host for Log {
         Ok(())
     }
 
-    fn warn(&mut self, _: String) {}
+    fn warn(&mut self, text: String) {
+        self.warnings.push(text);
+    }
 }

@@ -121,3 +121,17 @@ fn change_after_a_power_failure_is_preserved() {
     assert_eq!(Vec::from_iter(copies.map(|it| it.1)), [b"new, and foreign"]);
     assert!(now == original);
 }
+
+#[test]
+fn staged_file_that_is_lost_before_the_first_checkpoint_is_refused() {
+    let (job, mut log) = (directory(), Log::default());
+    let staged = tempfile::TempDir::with_prefix_in("plurix-", "/dev/shm").unwrap();
+    let environment = [format!("TMPDIR={}", staged.path().display()).into()];
+    let input = staged.path().join("plurix-input.dat");
+    for is_present in [true, false, false, true] {
+        is_present.then(|| fs::write(&input, "").unwrap());
+        let files = Files::roll_back(root(job.path()), &mut log, None, &environment).unwrap();
+        assert_eq!(files.check_path(&mut log, &input).is_ok(), is_present);
+        let _ = fs::remove_file(&input);
+    }
+}

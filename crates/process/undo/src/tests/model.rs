@@ -225,15 +225,16 @@ impl Job {
         let result = action(self);
         assert!(matches!(result, Ok(()) | Err(Error::Host(_))), "{result:?}");
         self.log.crash_after = None;
-        if let Some(count) = crash.lost {
+        if let Some(count) = crash.lost.filter(|_| !self.log.is_temporary) {
             self.log.lose_power(count);
         }
     }
 }
 
 /// Runs a job whose file `d/a` initially has `size` bytes.
-fn check(size: u64, executions: &[Execution]) {
+fn check(size: u64, is_temporary: bool, executions: &[Execution]) {
     let mut job = Job::new(size);
+    job.log.is_temporary = is_temporary;
     let mut files = job.roll_back().unwrap();
     for (events, crash, later_crashes) in executions {
         job.crash_in(*crash, |job| job.run(files, events));
@@ -244,6 +245,7 @@ fn check(size: u64, executions: &[Execution]) {
     }
     Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end)).unwrap();
     job.assert_matches_model(true);
+    assert_eq!(job.log.warnings, [""; 0]);
 }
 
 /// Sequences that random jobs rarely contain, with a crash at each point of their rollback.
@@ -274,23 +276,19 @@ fn rare_sequences_are_rolled_back() {
             // Deleting a file reveals whether the rollback took it for that of another process.
             let deletions = (vec![unlink("a"), unlink("b")], kill, vec![]);
             let crashes = vec![Crash { after, lost }, kill];
-            check(20, &[(events.clone(), kill, crashes), deletions]);
+            check(20, false, &[(events.clone(), kill, crashes), deletions]);
         }
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        rng_algorithm: prop::test_runner::RngAlgorithm::XorShift,
-        ..ProptestConfig::default()
-    })]
-
     #[test]
     fn files_match_the_model_after_any_crashes(
         // The old contents of a large file are saved in a backup instead of the log.
         size in prop_oneof![15 => Just(20), 1 => Just(1_100_000)],
+        is_temporary in prop::bool::weighted(0.25),
         executions in vec(execution(), 1..4),
     ) {
-        check(size, &executions);
+        check(size, is_temporary, &executions);
     }
 }

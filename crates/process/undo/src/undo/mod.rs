@@ -55,6 +55,8 @@ struct Undo<'a> {
     overgrown: BTreeSet<FileId>,
     /// The inodes that the program deleted without a backup after the current record.
     deleted: BTreeSet<u64>,
+    /// The inodes that an exchange has displaced. They may have no records of their own.
+    partners: BTreeSet<u64>,
     /// Whether the previously undone record has identified a new entry.
     is_identified: bool,
     visited: BTreeSet<Location>,
@@ -86,6 +88,7 @@ impl Files {
             claimed: BTreeSet::new(),
             overgrown: BTreeSet::new(),
             deleted: BTreeSet::new(),
+            partners: BTreeSet::new(),
             is_identified: false,
             visited: BTreeSet::new(),
             batch: Vec::new(),
@@ -98,7 +101,8 @@ impl Files {
         let mut end = u64::MAX;
         while let Some((position, bytes)) = undo.host.last_record(snapshot.log_position..end)? {
             let record = decode(&bytes)?;
-            if !matches!(record.change, Change::Window(_) | Change::Relocated(_)) {
+            use Change::{Relocated, Staged, Window};
+            if !matches!(record.change, Window(_) | Relocated(_) | Staged(_)) {
                 let is_undone = undo.undo(position, &record)?;
                 if let Change::Renamed { .. } = record.change {
                     // A rename that has not happened could also apply to an older state.
@@ -161,6 +165,7 @@ impl Undo<'_> {
                 }
                 match record.change {
                     Change::Spare { spare, .. } => history.spares.push(spare.inode),
+                    Change::Renamed { partner, .. } => self.partners.extend(partner),
                     Change::Modified { .. } | Change::Extended { .. } => {
                         history.last_bound = history.last_bound.max(position);
                     }
@@ -297,8 +302,8 @@ impl Undo<'_> {
         match &record.change {
             Change::Creating { kind } => self.undo_unconfirmed(record, inode, *kind),
             Change::Created { size, is_link, .. } => self.remove(record, inode, *size, *is_link),
-            Change::Renamed { from, is_exchange } => self
-                .move_back(&record.file, inode, from, *is_exchange)
+            Change::Renamed { from, partner } => self
+                .move_back(&record.file, inode, from, partner.is_some())
                 .map(|()| true),
             Change::Mode(mode) if *mode != inode.metadata.mode() => {
                 let mode = PermissionsExt::from_mode(*mode);

@@ -77,9 +77,8 @@ impl Undo<'_> {
             .inode
             .is_some_and(|it| id.matches(it, record.created));
         // If an exchange has not happened, the name still belongs to the program's other file.
-        let is_exchange =
-            matches!(record.change, Change::Renamed { is_exchange, .. } if is_exchange);
-        if is_exchange || (self.is_known(id) && !is_reused) {
+        let is_rename = matches!(record.change, Change::Renamed { .. });
+        if (is_rename && self.partners.contains(&id.inode)) || (self.is_known(id) && !is_reused) {
             return Ok(());
         }
         // The program needs the name again. A sticky directory prevents the move.
