@@ -11,15 +11,10 @@
 //! which of the predicted positions to request.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
-/// Number of streams that are tracked concurrently.
-const STREAMS: usize = 16;
 /// Number of recent misses that are searched for a stride, since other access patterns may be
 /// interleaved with it.
 const STRIDE_HISTORY: usize = 8;
-/// Number of recent misses that are remembered.
-const HISTORY: usize = 64;
 /// A prefetched position causes no miss, so its use cannot be observed. After this many
 /// repetitions, the length of a stream is therefore learned again.
 const REPETITIONS_MAX: u32 = 16;
@@ -70,7 +65,7 @@ impl Stream {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 struct TrackedStream {
     latest: Stream,
     /// The first position of the stream's first request.
@@ -79,17 +74,16 @@ struct TrackedStream {
     repetitions: u32,
 }
 
-/// The streams and the recent misses of one cache.
+/// The streams and the recent misses of one cache. At most `STREAMS` streams are tracked.
 #[derive(Debug, Clone, Default)]
-pub struct Detector {
-    streams: [TrackedStream; STREAMS],
-    /// Index of the stream to replace next.
-    oldest: usize,
+pub struct Detector<const STREAMS: usize = 16> {
+    /// The streams, most recently used first.
+    streams: VecDeque<TrackedStream>,
     /// The recent misses, latest first.
     misses: VecDeque<i64>,
 }
 
-impl Detector {
+impl<const STREAMS: usize> Detector<STREAMS> {
     /// Returns the stream that a miss at `position` [continues](Stream::is_continued_by), and
     /// whether that stream has been continued before.
     pub fn stream(&self, position: i64, tolerance: u64) -> Option<(Stream, bool)> {
@@ -98,19 +92,17 @@ impl Detector {
     }
 
     /// Records the request for a miss at `position`. The request replaces the stream that the miss
-    /// continues, or else the oldest stream.
+    /// continues, or else the least recently used stream.
     pub fn record_request(&mut self, position: i64, tolerance: u64, request: Stream) {
-        if let Some(at) = self.index(position, tolerance) {
-            self.streams[at].latest = request;
-            self.streams[at].is_continued = true;
-        } else {
-            self.streams[self.oldest] = TrackedStream {
-                latest: request,
-                origin: request.first,
-                ..TrackedStream::default()
-            };
-            self.oldest = (self.oldest + 1) % STREAMS;
-        }
+        let at = self.index(position, tolerance);
+        let continued = at.and_then(|at| self.streams.remove(at));
+        self.streams.truncate(STREAMS - 1);
+        self.streams.push_front(TrackedStream {
+            latest: request,
+            origin: continued.map_or(request.first, |it| it.origin),
+            is_continued: continued.is_some(),
+            repetitions: continued.map_or(0, |it| it.repetitions),
+        });
     }
 
     /// If a stream started at `position` and none ends there, records and returns one request for
@@ -119,36 +111,31 @@ impl Detector {
         if self.index(position, 0).is_some() {
             return None;
         }
-        let mut streams = self.streams.iter_mut();
-        let stream = streams.find(|it| it.latest.window > 0 && it.origin == position)?;
+        let mut streams = self.streams.iter();
+        let at = streams.position(|it| it.latest.window > 0 && it.origin == position)?;
+        let mut stream = self.streams.remove(at)?;
         stream.repetitions += 1;
         if stream.repetitions >= REPETITIONS_MAX {
-            *stream = TrackedStream::default();
             return None;
         }
         let length = (stream.latest.end() - position) / stream.latest.stride;
         stream.latest.first = position;
         stream.latest.window = length.min(window_max.into()).max(1) as u32;
+        self.streams.push_front(stream);
         Some(stream.latest)
-    }
-
-    /// Returns the number of recent misses in `range`.
-    pub fn misses_within(&self, range: Range<i64>) -> usize {
-        self.misses.iter().filter(|it| range.contains(it)).count()
     }
 
     /// Records a miss that may start a stride.
     pub fn record_miss(&mut self, position: i64) {
-        self.misses.truncate(HISTORY - 1);
+        self.misses.truncate(STRIDE_HISTORY - 1);
         self.misses.push_front(position);
     }
 
     /// Returns the stride if `position` and two recent misses are equally spaced, within
     /// `tolerance`. Strides that are not longer than `ignored` are skipped.
     pub fn stride(&self, position: i64, tolerance: u64, ignored: u64) -> Option<i64> {
-        let recent = || self.misses.iter().take(STRIDE_HISTORY);
-        let was_missed = |at: i64| recent().any(|it| it.abs_diff(at) <= tolerance);
-        let mut strides = recent().map(|previous| position - previous);
+        let was_missed = |at: i64| self.misses.iter().any(|it| it.abs_diff(at) <= tolerance);
+        let mut strides = self.misses.iter().map(|previous| position - previous);
         strides.find(|it| it.unsigned_abs() > ignored && was_missed(position - 2 * it))
     }
 

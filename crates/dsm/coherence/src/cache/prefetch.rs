@@ -10,10 +10,12 @@ const WINDOW_MAX: u32 = 512;
 /// Maximum growth of the window per fault, in pages. It limits how far a sweep overshoots into the
 /// data of other nodes.
 const GROWTH_MAX: u32 = 32;
+/// Number of tracked streams. Each thread of a node may sweep over several arrays.
+pub(super) const STREAMS: usize = 64;
 
 /// The sweeps over consecutive pages, for reading and for writing.
 #[derive(Debug, Default)]
-pub(super) struct Prefetcher([Detector; 2]);
+pub(super) struct Prefetcher([Detector<STREAMS>; 2]);
 
 impl Prefetcher {
     /// Returns the addresses of the pages to fetch for a fault at `address`. `is_new_block` is set
@@ -74,6 +76,12 @@ mod tests {
         let pages = 6400..12800;
         assert!(sweep(&mut Prefetcher::default(), pages.clone()).0 < 50);
         assert!(sweep(&mut Prefetcher::default(), pages.rev()).0 < 50);
+    }
+
+    #[test]
+    fn interleaved_sweeps_cause_few_faults() {
+        let pages = (0..1000).flat_map(|page| (0..32).map(move |it| it * 6400 + page));
+        assert!(sweep(&mut Prefetcher::default(), pages).0 < 32 * 20);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use plurix_prefetch::{Detector, Stream};
 
+use super::prefetch::STREAMS;
 use crate::{Access, PAGE_BYTES};
 
 /// Maximum difference between two strides that count as equal, in bytes.
@@ -11,7 +12,7 @@ const DEPTH_MAX: u32 = 32;
 
 /// The recent faults and the streams, for reading and for writing.
 #[derive(Debug, Default)]
-pub(super) struct Strides([Detector; 2]);
+pub(super) struct Strides([Detector<STREAMS>; 2]);
 
 impl Strides {
     /// Returns the addresses to prefetch after a fault at `address`.

@@ -86,11 +86,10 @@ impl<V: View> Sequential<'_, V> {
 
     /// Records a miss, and returns whether its cluster has had enough misses to request the rest.
     fn record_miss(&mut self, page: PageNumber) -> bool {
-        let (detector, settings) = (&mut self.pages.recent_misses, &self.context.settings);
-        detector.record_miss(page.0.into());
-        let first = i64::from(page.0 - page.0 % settings.cluster_pages);
-        let cluster = first..first + i64::from(settings.cluster_pages);
-        detector.misses_within(cluster) > usize::from(settings.cluster_miss_threshold)
+        let cluster = page.0 / self.context.settings.cluster_pages;
+        let misses = self.pages.cluster_misses.entry(cluster).or_default();
+        *misses = misses.saturating_add(1);
+        *misses > self.context.settings.cluster_miss_threshold
     }
 
     /// Requests the missing pages around `page` that pass `filter`.

@@ -28,7 +28,6 @@ mod serve;
 mod state;
 mod update_push;
 
-use plurix_prefetch::Detector;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Grant, GrantContent, Pages, SequentialMessage, ToPeer};
 use plurix_wire::mutant::{self, Mutant};
@@ -64,8 +63,8 @@ pub(super) struct SequentialPages {
     write_predictor: NoDebug<StridePrefetcher>,
     /// Detects reads that are followed by a write.
     migratory: NoDebug<MigratoryDetector>,
-    /// The latest misses since the last barrier.
-    recent_misses: NoDebug<Detector>,
+    /// Number of misses in each cluster of pages since the last barrier.
+    cluster_misses: NoDebug<FxHashMap<u32, u8>>,
     /// Predicts the copies that other stations need after a barrier.
     pushes: PushPredictor,
     /// Pages whose ownership moved to another station since the last barrier. Faults on many of
@@ -276,7 +275,7 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
 
     fn quiesce(&mut self) -> bool {
         self.pages.migratory = NoDebug::default();
-        self.pages.recent_misses = NoDebug::default();
+        self.pages.cluster_misses.clear();
         self.pages.lost_pages.clear();
         self.context.hold_window.reset_contention();
         self.retry_deferred();
