@@ -226,3 +226,14 @@ impl Listings {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn entries_have_the_layouts_of_the_kernel() {
+        let (inode, kind, name) = (1, libc::DT_REG, b"abc".to_vec());
+        let entry = super::Entry { inode, kind, name };
+        assert_eq!(entry.encode(2, false)[16..], *b"\x18\0\x08abc\0\0");
+        assert_eq!(entry.encode(2, true)[16..], *b"\x18\0abc\0\0\x08");
+    }
+}
