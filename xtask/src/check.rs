@@ -11,9 +11,12 @@ use crate::verify::{Step, verify};
 use crate::{metadata, runners};
 
 /// Crates that the simulator is built from.
-const SIMULATOR_CRATES: [&str; 8] = [
+const SIMULATOR_CRATES: [&str; 11] = [
     "plurix",
+    "plurix-checkpoint",
+    "plurix-coherence",
     "plurix-memory",
+    "plurix-prefetch",
     "plurix-protocol",
     "plurix-server",
     "plurix-sim",
