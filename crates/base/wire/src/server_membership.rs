@@ -12,6 +12,7 @@
 //! Consensus Algorithm", USENIX ATC 2014, section 6).
 
 use crate::ids::{ServerId, Term};
+use crate::message::RaftRole;
 
 /// Maximum number of page servers in a cluster.
 pub const SERVERS_MAX: usize = 16;
@@ -38,14 +39,14 @@ impl Role {
     /// All roles, in the order of their declaration. A role's index is its code in the encoding.
     const ALL: [Self; 4] = [Self::Learner, Self::Joining, Self::Voter, Self::Leaving];
 
-    /// Returns the name used in output.
+    /// Returns the role that a status reports for a reachable follower.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub fn reported(self) -> RaftRole {
         match self {
-            Self::Learner => "learner",
-            Self::Joining => "joining",
-            Self::Voter => "voter",
-            Self::Leaving => "leaving",
+            Self::Learner => RaftRole::Learner,
+            Self::Joining => RaftRole::Joining,
+            Self::Voter => RaftRole::Voter,
+            Self::Leaving => RaftRole::Leaving,
         }
     }
 }

@@ -68,7 +68,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 pub(crate) fn print_servers(status: &Status) {
     let rows = status.servers.iter().map(|it| {
         let newest = or_dash(it.checkpoint.as_ref().map(describe_checkpoint));
-        vec![it.address.clone(), it.role.clone(), or_dash(it.lag), newest]
+        vec![
+            it.address.clone(),
+            it.role.to_string(),
+            or_dash(it.lag),
+            newest,
+        ]
     });
     table::print("page server|role|records behind|newest checkpoint", rows);
 }

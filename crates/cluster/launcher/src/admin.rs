@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use plurix::net::Address;
 use plurix::team::request_checkpoint;
-use plurix::{Station, Status};
+use plurix::{RaftRole, Station, Status};
 use serde::Serialize;
 
 use crate::checkpoint::REQUEST_PERIOD;
@@ -186,7 +186,8 @@ impl Admin {
         moved_stations: Option<Vec<u32>>,
     ) -> Result<Report> {
         let servers = self.status()?.servers;
-        let voters = servers.iter().filter(|it| it.role != "invited").count();
+        let members = servers.iter().filter(|it| it.role != RaftRole::Invited);
+        let voters = members.count();
         if matches!(voters, 1 | 2) {
             (self.print)(
                 "warning: fewer than three page servers vote, so the cluster does not survive the \

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
-use plurix::{CheckpointTiming, Options, Station, Status};
+use plurix::{CheckpointTiming, Options, RaftRole, Station, Status};
 
 use crate::pacer::{Pacer, backoff};
 use crate::threads::{lock, spawn};
@@ -62,8 +62,8 @@ impl Cluster {
             let new = Vec::from_iter(listed.filter(|it| !servers.contains(it)));
             servers.extend(new);
             servers.sort_by_cached_key(|server| match role(&status, &server.to_string()) {
-                Some("leader") => 0,
-                Some("unreachable") | None => 2,
+                Some(RaftRole::Leader) => 0,
+                Some(RaftRole::Unreachable) | None => 2,
                 _ => 1,
             });
         }
@@ -95,8 +95,8 @@ pub fn checkpoint_timings(status: &Status) -> impl Iterator<Item = (u32, Checkpo
 }
 
 /// Returns the Raft role of the page server at `address`, if it is a member.
-pub(crate) fn role<'a>(status: &'a Status, address: &str) -> Option<&'a str> {
-    Some(&status.servers.iter().find(|it| it.address == address)?.role)
+pub(crate) fn role(status: &Status, address: &str) -> Option<RaftRole> {
+    Some(status.servers.iter().find(|it| it.address == address)?.role)
 }
 
 pub(crate) fn is_listed(status: &Status, station: u32) -> bool {

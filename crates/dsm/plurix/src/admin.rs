@@ -14,7 +14,7 @@ pub use plurix_wire::message::introspection::{
 use plurix_wire::message::introspection::{Query, QueryResponse};
 use plurix_wire::message::shards::{StoreRequest, StoreResponse};
 pub use plurix_wire::message::{
-    CheckpointStatus, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus,
+    CheckpointStatus, RaftRole, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus,
 };
 use plurix_wire::message::{ToLeader, ToStation};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use plurix::net::{Address, Credentials, Secret};
-use plurix::{Options, ServerStatus, Station, Status};
+use plurix::{Options, RaftRole, ServerStatus, Station, Status};
 use rustix::process::Signal;
 
 use crate::checker::evidence::HEAP_BYTES;
@@ -183,11 +183,11 @@ impl Cluster {
             self.check_processes()?;
             let servers = self.files.status().map_or(Vec::new(), |it| it.servers);
             let is_caught_up = |server: &ServerStatus| {
-                matches!(server.role.as_str(), "leader" | "voter") && server.lag == Some(0)
+                matches!(server.role, RaftRole::Leader | RaftRole::Voter) && server.lag == Some(0)
             };
             let all_caught_up =
                 servers.len() == self.scenario.servers && servers.iter().all(is_caught_up);
-            let leader = servers.iter().find(|server| server.role == "leader");
+            let leader = servers.iter().find(|it| it.role == RaftRole::Leader);
             let address = leader.filter(|_| all_caught_up).map(|it| &it.address);
             Ok((0..self.scenario.servers).find(|it| Some(&self.server_address(*it)) == address))
         });

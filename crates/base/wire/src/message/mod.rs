@@ -29,7 +29,9 @@ pub use commit::{Commit, CommitRejection, PageCacheLines, WriteBack};
 use introspection::{Query, QueryResponse, StationStats};
 pub use rejection::{SessionRejection, Violation};
 use shards::{Holder, ShardRef, StoreOrders, StoreReport};
-pub use status::{CheckpointStatus, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus};
+pub use status::{
+    CheckpointStatus, RaftRole, ServerStatus, ShardStatus, StationStatus, Status, StoreStatus,
+};
 use team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
 
 /// Maximum size of a commit's write set, in bytes. A larger transaction fails with a typed error.

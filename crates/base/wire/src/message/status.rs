@@ -99,9 +99,8 @@ pub struct ServerStatus {
     pub id: u64,
     /// The address at which other servers connect to this server.
     pub address: String,
-    /// One of `leader`, `voter`, `learner`, `joining`, `leaving`, `unreachable`
-    /// or `invited` (expected to join).
-    pub role: String,
+    /// The server's role.
+    pub role: RaftRole,
     /// Replication lag: the number of log records that the server may lack. Only the leader reports
     /// it.
     pub lag: Option<u64>,
@@ -109,6 +108,33 @@ pub struct ServerStatus {
     pub checkpoint: Option<CheckpointStatus>,
     /// Why the leader refused the latest request to remove this member, if it did.
     pub removal_refused: Option<String>,
+}
+
+/// The role of a page server in a [`ServerStatus`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RaftRole {
+    /// The current leader.
+    Leader,
+    /// A follower that votes.
+    Voter,
+    /// Receives the log but does not vote.
+    Learner,
+    /// Votes only in the new configuration of a membership change.
+    Joining,
+    /// Votes only in the old configuration of a membership change.
+    Leaving,
+    /// A member that is not connected to the reporting server.
+    Unreachable,
+    /// Expected to join, but not a member yet.
+    #[default]
+    Invited,
+}
+
+impl std::fmt::Display for RaftRole {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The leader's view of one station.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use plurix::{Monitor, Status};
+use plurix::{Monitor, RaftRole, Status};
 
 use crate::UsageError;
 use crate::backup::{BackupStatus, SharedBackupStatus};
@@ -94,5 +94,5 @@ fn handle_request(path: &str, server: Option<&Monitor>, backups: &Mutex<BackupSt
 /// Returns whether the page server is standalone or the cluster has a leader.
 fn has_leader(status: &Status) -> bool {
     let servers = &status.servers;
-    servers.is_empty() || servers.iter().any(|server| server.role == "leader")
+    servers.is_empty() || servers.iter().any(|server| server.role == RaftRole::Leader)
 }

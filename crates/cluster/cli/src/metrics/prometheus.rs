@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use plurix::{
-    CheckpointStatus, LatencyHistogram, ServerStatus, ShardStatus, StationStats, StationStatus,
-    Status, StoreStatus,
+    CheckpointStatus, LatencyHistogram, RaftRole, ServerStatus, ShardStatus, StationStats,
+    StationStatus, Status, StoreStatus,
 };
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
@@ -125,8 +125,8 @@ const STATION_STATS: Metrics<StationStats> = metrics! { |it|
 };
 
 const REPLICA: Metrics<ServerStatus> = metrics! { |it|
-    plurix_server_is_leader Gauge(u32::from(it.role == "leader")) "Whether the page server is the leader."
-    plurix_server_reachable Gauge(u32::from(it.role != "unreachable")) "Whether the page server is reachable."
+    plurix_server_is_leader Gauge(u32::from(it.role == RaftRole::Leader)) "Whether the page server is the leader."
+    plurix_server_reachable Gauge(u32::from(it.role != RaftRole::Unreachable)) "Whether the page server is reachable."
 };
 
 const LAG: Metrics<u64> = metrics! { |it|
@@ -236,14 +236,17 @@ mod tests {
             stats: Some(Box::new(stats)),
             ..StationStatus::default()
         };
-        let server = |role: &str, lag| ServerStatus {
-            role: role.to_owned(),
+        let server = |role, lag| ServerStatus {
+            role,
             lag,
             ..ServerStatus::default()
         };
         let status = Status {
             checkpoint: Some(Default::default()),
-            servers: vec![server("leader", Some(0)), server("voter", Some(7))],
+            servers: vec![
+                server(RaftRole::Leader, Some(0)),
+                server(RaftRole::Voter, Some(7)),
+            ],
             stations: vec![station],
             ..Status::default()
         };

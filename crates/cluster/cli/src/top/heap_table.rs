@@ -63,8 +63,8 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
         line(LineKind::Plain, server),
     ];
     let servers = heap.status.servers.iter().map(|server| {
-        let (address, role) = (&server.address, &server.role);
-        let lag = server.lag.filter(|_| role != "leader");
+        let (address, role) = (&server.address, server.role);
+        let lag = server.lag.filter(|_| role != plurix::RaftRole::Leader);
         let lag = lag.map(|records| format!(", {records} records behind"));
         let text = format!("page server {address}: {role}{}", lag.unwrap_or_default());
         line(LineKind::Plain, text)

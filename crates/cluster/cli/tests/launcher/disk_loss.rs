@@ -66,8 +66,8 @@ fn lose_hosts(cluster: &Cluster, victims: [usize; 2], iterations: u64) -> Option
         let stores = &status.shards.stores;
         let servers = status.servers.iter();
         let live = servers.filter(|server| stores.iter().any(|it| it.address == server.address));
-        let roles = live.map(|it| it.role.as_str());
-        let voters = roles.filter(|it| matches!(*it, "leader" | "voter")).count();
+        let roles = [plurix::RaftRole::Leader, plurix::RaftRole::Voter];
+        let voters = live.filter(|it| roles.contains(&it.role)).count();
         // The voter on the second victim is not replaced, because no host is left for that.
         let has_voters = hosts < 3 || (voters, status.servers.len()) == (3, 3);
         has_voters && stores.len() == hosts && status.shards.min_copies >= Some(2)

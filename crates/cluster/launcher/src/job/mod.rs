@@ -9,8 +9,8 @@ pub(crate) mod stores;
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
 
-use plurix::Status;
 use plurix::net::Address;
+use plurix::{RaftRole, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, role};
@@ -95,8 +95,9 @@ impl Server {
     }
 
     pub(crate) fn votes(&self, status: &Status) -> bool {
+        let role = role(status, &self.address);
         self.member == MemberId::Server(0)
-            || matches!(role(status, &self.address), Some("leader" | "voter"))
+            || matches!(role, Some(RaftRole::Leader | RaftRole::Voter))
     }
 
     /// Whether the server's shard store reports to the leader.

@@ -15,7 +15,7 @@ use plurix_protocol::leader::{Event, Settings};
 use plurix_protocol::replication::{self, Command, HardState, InitialState, Replica};
 use plurix_store::{AppendError, Disk, LogSpace, Recovered, Store};
 use plurix_wire::message::replication::{LogId, ToServer};
-use plurix_wire::message::{CheckpointStatus, ServerStatus};
+use plurix_wire::message::{CheckpointStatus, RaftRole, ServerStatus};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{Durability, ServerId, Term};
@@ -325,14 +325,14 @@ impl<D: Disk> Core<D> {
             let match_index = match_index.unwrap_or(if is_leader { end } else { 0 });
             let lag = end.saturating_sub(match_index);
             let role = match replica.is_connected_to(server.id) {
-                _ if is_leader => "leader",
-                false => "unreachable",
-                true => server.role.name(),
+                _ if is_leader => RaftRole::Leader,
+                false => RaftRole::Unreachable,
+                true => server.role.reported(),
             };
             ServerStatus {
                 id: server.id.0,
                 address: server.address.clone(),
-                role: role.to_owned(),
+                role,
                 lag: leads.then_some(lag),
                 checkpoint: self.checkpoint_of(server.id),
                 removal_refused: replica
@@ -345,7 +345,7 @@ impl<D: Disk> Core<D> {
         let awaited = invited.filter(|it| members.iter().all(|server| server.address != **it));
         let awaited = awaited.map(|address| ServerStatus {
             address: address.clone(),
-            role: "invited".to_owned(),
+            role: RaftRole::Invited,
             ..ServerStatus::default()
         });
         status.chain(awaited).collect()

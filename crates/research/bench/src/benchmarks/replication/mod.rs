@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use plurix::net::Address;
-use plurix::{Options, Station};
+use plurix::{Options, RaftRole, Station};
 use plurix_apps::bank::SplitMix64;
 use plurix_wire::CheckpointStrategy;
 
@@ -124,7 +124,7 @@ impl Cluster {
     /// Returns the index of the current leader.
     fn leader(&self) -> Result<usize> {
         let status = plurix::status(&self.address()?, None)?;
-        let leader = status.servers.iter().find(|server| server.role == "leader");
+        let leader = status.servers.iter().find(|it| it.role == RaftRole::Leader);
         let leader = leader.context("the cluster has no leader")?;
         let found = self.addresses.iter().position(|it| *it == leader.address);
         found.context("the leader has an unknown address")
