@@ -94,7 +94,8 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path) -> Result<PathBuf> {
         let mut compile = command("cc", root);
         compile.arg(format!("{folder}/{name}.c"));
         // With huge pages, the default stride makes `process.c` too large for an emulated guest.
-        compile.arg("-DSPARSE_SHIFT=16");
+        // Each tick of its timer starts a traced thread, which can take longer than a default tick.
+        compile.args(["-DSPARSE_SHIFT=16", "-DTICK_NS=500000000"]);
         compile.args(["-I", TEST_PROGRAMS, "-O1", "-fopenmp", "-lm", "-o"]);
         let compile = compile.arg(contents.join(name));
         run_checked(compile, &format!("cannot compile {name}.c"))?;

@@ -19,6 +19,10 @@
 #define SPARSE_SHIFT 28
 #endif
 
+#ifndef TICK_NS
+#define TICK_NS 20000000
+#endif
+
 #ifndef SHARING
 #define SHARING MAP_SHARED
 #endif
@@ -133,7 +137,7 @@ int main(int count, char **arguments) {
         if (i > 0) timer_delete(timer);
         CHECK(timer_create(CLOCK_MONOTONIC, &notification, &timer) == 0);
     }
-    timer_settime(timer, 0, &(struct itimerspec){{0, 20000000}, {0, 20000000}}, NULL);
+    timer_settime(timer, 0, &(struct itimerspec){{0, TICK_NS}, {0, TICK_NS}}, NULL);
     CHECK(pipe2(channel, O_CLOEXEC) == 0 && (event = eventfd(0, 0)) >= 0);
     struct epoll_event interest = {EPOLLIN, {.u64 = 1UL << 40}};
     CHECK(epoll_ctl(poll_set = epoll_create1(0), EPOLL_CTL_ADD, event, &interest) == 0);
