@@ -300,6 +300,12 @@ impl Files {
         metadata.nlink() > self.backups.iter().filter(|it| it.id == id).count() as u64
     }
 
+    /// Returns whether the program has deleted a name of this file since the last checkpoint.
+    pub fn has_backup(&self, device: u64, inode: u64) -> bool {
+        let mut ids = self.backups.iter().filter_map(|it| it.id);
+        ids.any(|it| (it.device, it.inode) == (device, inode))
+    }
+
     fn backup_of(&self, id: FileId) -> Option<&Location> {
         let backup = self.backups.iter().rfind(|it| it.id == Some(id));
         backup.map(|it| &it.location)

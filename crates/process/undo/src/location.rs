@@ -270,12 +270,16 @@ impl NamedFile {
     }
 
     /// Opens the file with the `flags` of `open(2)`. The rollback has checked its contents.
-    pub fn open(&self, root: &Root, flags: i32) -> Result<File> {
+    pub fn open(&self, root: &Root, mut flags: i32) -> Result<File> {
         let path = match root.substitutes.get(&self.location) {
             None => root.resolve(&self.location),
             Some(copy) if flags & libc::O_ACCMODE == libc::O_RDONLY => procfs::path_of(copy),
             Some(_) => return Err(root.unavailable(&self.location, "it is missing or has changed")),
         };
+        // An `O_PATH` descriptor may refer to a symbolic link itself.
+        if flags & libc::O_PATH != 0 && root.resolve(&self.location).is_symlink() {
+            flags |= libc::O_NOFOLLOW;
+        }
         let file = super::access::open_as_owner(&path, OFlags::from_bits_retain(flags as u32));
         file.map_err(|error| root.unavailable(&self.location, error))
     }

@@ -12,6 +12,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 
 use plurix_undo::{BACKUP_PREFIX, Checkpoint};
 pub(crate) use plurix_undo::{
@@ -21,7 +22,9 @@ pub(crate) use plurix_undo::{
 
 use crate::image::Mapping;
 use crate::procfs::{self, Vma};
+use crate::sys::ptrace::Syscall;
 use crate::sys::{Pid, namespaces};
+use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use decode::{decode, translate};
 pub(crate) use listings::SavedListing;
@@ -33,11 +36,38 @@ pub(crate) struct FileCalls {
     pub(crate) listings: listings::Listings,
     pub(crate) uses_direct_io: bool,
     pub(crate) sockets: crate::image::SocketNotes,
+    /// The paths of the files that have been watched with inotify, by inode and device.
+    pub(crate) watched: BTreeMap<u64, BTreeMap<u64, PathBuf>>,
     has_warned_unlogged: bool,
     has_warned_of_group: bool,
 }
 
 impl FileCalls {
+    /// Records the path in a `call` of `inotify_add_watch(2)`.
+    pub(crate) fn on_add_watch(&mut self, tracee: Tracee, call: &Syscall) -> Outcome {
+        use rustix::fs::OFlags;
+        let mut flags = OFlags::PATH | OFlags::CLOEXEC;
+        flags.set(
+            OFlags::NOFOLLOW,
+            call.arguments[2] as u32 & libc::IN_DONT_FOLLOW != 0,
+        );
+        if let Some(path) = translate(tracee, libc::AT_FDCWD as u64, call.arguments[1])
+            && let Ok(file) = rustix::fs::open(path, flags, 0.into())
+        {
+            self.note_watched(&file.into());
+        }
+        Outcome::Proceed
+    }
+
+    pub(crate) fn note_watched(&mut self, file: &File) {
+        if let (Ok(it), Ok(path)) = (file.metadata(), fs::read_link(procfs::path_of(file))) {
+            self.watched
+                .entry(it.ino())
+                .or_default()
+                .insert(it.dev(), path);
+        }
+    }
+
     /// Warns once that some changes bypass the log. `reason` is phrased to follow "the program".
     pub(crate) fn warn_unlogged(&mut self, host: &mut dyn Host, reason: &str) {
         if !std::mem::replace(&mut self.has_warned_unlogged, true) {

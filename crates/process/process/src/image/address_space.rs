@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::Write as _;
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
@@ -22,6 +23,7 @@ use crate::memory::{
     self, Loader, ObjectId, PageIndex, PageSource, Shifted, TABLE_BYTES, relative_to, shift,
     whole_pages,
 };
+use crate::sys::ipc::Attachment;
 use crate::tracer::{Batch, RESERVED, Target, Tracee};
 use crate::{PAGE_BYTES, RangeSet, procfs};
 
@@ -65,8 +67,28 @@ impl<'a> Builder<'a> {
         for (index, file) in unnamed {
             builder.load_file(file, memory::file_address(*index))?;
         }
+        builder.load_segments()?;
         builder.stage(process)?;
         Ok(builder)
+    }
+
+    /// Fills the System V segments that some process has attached.
+    fn load_segments(&mut self) -> Result<()> {
+        let segments = self
+            .image
+            .mappings()
+            .filter_map(|it| it.segment().zip(it.object()));
+        for (id, object) in BTreeMap::from_iter(segments) {
+            let (mut segment, addresses) = (
+                Attachment::new(id).context(ACTION)?,
+                &self.index.objects[object],
+            );
+            let pages = self.index.pages.within(addresses.clone()).collect();
+            memory::load(self.source, &pages, |range, bytes| {
+                (&mut segment.bytes()[(range.start - addresses.start) as usize..]).write_all(bytes)
+            })?;
+        }
+        Ok(())
     }
 
     /// Fills `file` with the pages from address `base` on.
@@ -132,7 +154,7 @@ impl<'a> Builder<'a> {
         for mappings in image.mappings.chunks(MAPPINGS_PER_BATCH) {
             for it in mappings {
                 if self.in_pool(image, it).is_none() {
-                    let file = match it.object() {
+                    let file = match it.object().filter(|_| it.segment().is_none()) {
                         Some(id) => Some(self.open_object(id, process)?),
                         None => it.open(process.files, self.unnamed)?.map(Arc::new),
                     };

@@ -1,37 +1,94 @@
 //! The working directory and the file mode creation mask of a process.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
 use serde::{Deserialize, Serialize};
 
 use super::Resource;
-use crate::error::{Context as _, Result};
-use crate::files::{Location, is_unlinked};
+use super::open_files::{Deleted, OpenFile, Proc, is_of_process};
+use crate::error::{Context as _, Result, unsupported};
+use crate::files::{FileId, Location, is_unlinked};
 use crate::procfs;
-use crate::tracer::{Batch, Target};
+use crate::tracer::{Batch, Target, Tracee};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Directory {
-    /// `None` if the directory has been deleted.
-    pub(super) location: Option<Location>,
+    place: Place,
     umask: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Place {
+    Named(Location),
+    /// Every access fails, as in a deleted directory on NFS.
+    Stale,
+    /// The process has the directory open as this descriptor.
+    Open(i32),
+    Proc(Proc),
+    Deleted(Deleted),
+}
+
+impl Place {
+    fn capture(process: &Target<'_>) -> Result<Self> {
+        const ACTION: &str = "read the program's working directory";
+        let link = format!("/proc/{}/cwd", process.pid);
+        let path = fs::read_link(&link).context(ACTION)?;
+        if !is_unlinked(&path) && !is_of_process(&path) {
+            return Ok(Self::Named(process.files.root().locate(&path)));
+        }
+        let Ok(metadata) = fs::metadata(&link) else {
+            return Ok(Self::Stale);
+        };
+        let is_same = |it: &OpenFile| FileId::of(&it.metadata) == FileId::of(&metadata);
+        let open = OpenFile::list(process.pid)?.into_iter().find(is_same);
+        if let Some(file) = open.filter(|_| !is_of_process(&path)) {
+            Ok(Self::Open(file.number))
+        } else if !is_of_process(&path) {
+            Ok(Self::Deleted(Deleted::new(
+                process.files.root(),
+                &path,
+                metadata.mode(),
+            )))
+        } else {
+            match Proc::describe(path, &metadata, libc::O_PATH) {
+                Some(Proc::Reaped { .. }) => Ok(Self::Stale),
+                Some(it) => Ok(Self::Proc(it)),
+                None => unsupported("has its working directory in Plurix's part of /proc"),
+            }
+        }
+    }
+}
+
+impl Directory {
+    pub(super) fn location(&self) -> Option<&Location> {
+        match &self.place {
+            Place::Named(it) => Some(it),
+            _ => None,
+        }
+    }
 }
 
 impl Resource for Directory {
     fn capture(process: &mut Target<'_>) -> Result<Self> {
-        let path = std::fs::read_link(format!("/proc/{}/cwd", process.pid));
-        let path = path.context("read the program's working directory")?;
+        let umask = procfs::status(process.pid)?.umask.unwrap_or(0o22);
         Ok(Self {
-            location: (!is_unlinked(&path)).then(|| process.files.root().locate(&path)),
-            umask: procfs::status(process.pid)?.umask.unwrap_or(0o22),
+            place: Place::capture(process)?,
+            umask,
         })
     }
 
     fn restore(&self, process: &mut Target<'_>) -> Result<()> {
         const ACTION: &str = "restore the program's working directory";
-        let directory = process
-            .files
-            .root()
-            .open_directory(self.location.as_ref())?;
-        let mut batch = Batch::default();
+        let (root, mut batch) = (process.files.root(), Batch::default());
+        let directory = match &self.place {
+            Place::Named(_) | Place::Stale => root.open_directory(self.location())?,
+            Place::Open(number) => Tracee::main(process.pid)
+                .descriptor(*number)
+                .context(ACTION)?,
+            Place::Proc(it) => it.open(libc::O_PATH).context(ACTION)?.into(),
+            Place::Deleted(it) => it.open(root).context(ACTION)?,
+        };
         let path = batch.put(format!("{}\0", procfs::path_of(&directory).display()).as_bytes());
         batch.call(ACTION, libc::SYS_chdir, &[path]);
         batch.call(ACTION, libc::SYS_umask, &[self.umask.into()]);

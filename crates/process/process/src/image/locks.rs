@@ -1,4 +1,5 @@
-//! File locks: those of `flock(2)`, POSIX record locks, and open file description locks.
+//! File locks: those of `flock(2)`, POSIX record locks, open file description locks, and read
+//! leases. A write lease is refused, because a checkpoint reads the file, which would break it.
 
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::open_files::OpenFile;
 use crate::error::{Error, Result};
+use crate::files::is_unlinked;
 use crate::sys::abi::FileLock;
 use crate::tracer::{Batch, Target};
 
@@ -19,11 +21,20 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(240);
 pub(super) enum Lock {
     Whole { operation: i32 },
     Range { command: i32, range: FileLock },
+    ReadLease,
 }
 
 impl Lock {
-    /// Parses a line in the format of `/proc/locks`. Returns `None` for a lease.
+    /// Parses a line in the format of `/proc/locks`. Returns `None` for other leases.
     fn parse(line: &str) -> Option<Self> {
+        if line
+            .split_whitespace()
+            .skip(1)
+            .take(3)
+            .eq(["LEASE", "ACTIVE", "READ"])
+        {
+            return Some(Self::ReadLease);
+        }
         let lock = Locks::from_buf_read(line.as_bytes()).ok()?.0.pop()?;
         let (operation, kind) = match lock.kind {
             LockKind::Write => (LOCK_EX | LOCK_NB, F_WRLCK),
@@ -48,6 +59,7 @@ impl Lock {
         let (call, command, argument) = match self {
             Self::Whole { operation } => (SYS_flock, *operation, 0),
             Self::Range { command, range } => (SYS_fcntl, *command, batch.put(range)),
+            Self::ReadLease => (SYS_fcntl, F_SETLEASE, F_RDLCK as u64),
         };
         let arguments = [number, command as u64, argument];
         batch.call("take a file lock that the program held", call, &arguments);
@@ -56,7 +68,11 @@ impl Lock {
 
 pub(super) fn capture(file: &OpenFile) -> Result<Vec<Lock>> {
     let lines = file.info.lines().filter_map(|it| it.strip_prefix("lock:"));
-    let locks: Option<_> = lines.map(Lock::parse).collect();
+    // The companion has a deleted file open for writing while it restores the file.
+    let is_possible = |it: &Lock| !matches!(it, Lock::ReadLease) || !is_unlinked(&file.path);
+    let locks: Option<_> = lines
+        .map(|it| Lock::parse(it).filter(is_possible))
+        .collect();
     locks.ok_or_else(|| Error::Unsupported(format!("holds a lease on {}", file.path.display())))
 }
 

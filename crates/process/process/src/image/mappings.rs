@@ -67,6 +67,8 @@ enum Backing {
     Code(ObjectId),
     /// Shared memory without a descriptor.
     Shared(ObjectId),
+    /// A System V segment, with its id and the flags of `shmat(2)`.
+    Segment(ObjectId, i32, i32),
     File {
         file: NamedFile,
         is_writable: bool,
@@ -111,7 +113,15 @@ impl Mapping {
     /// Returns the object whose contents are stored once for all of its mappings.
     pub(crate) fn object(&self) -> Option<&ObjectId> {
         match &self.backing {
-            Backing::Code(id) | Backing::Shared(id) => Some(id),
+            Backing::Code(id) | Backing::Shared(id) | Backing::Segment(id, ..) => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Returns the id of the System V segment.
+    pub(super) fn segment(&self) -> Option<i32> {
+        match self.backing {
+            Backing::Segment(_, id, _) => Some(id),
             _ => None,
         }
     }
@@ -206,6 +216,20 @@ fn backing(
     is_code: bool,
     unnamed: &[(usize, File)],
 ) -> Result<Backing> {
+    if vma.is_named("/SYSV") && super::system_v::is_isolated() {
+        let link = format!(
+            "/proc/{}/map_files/{:x}-{:x}",
+            process.pid, vma.range.start, vma.range.end
+        );
+        let is_read_only = fs::symlink_metadata(link).is_ok_and(|it| it.permissions().readonly());
+        let flags = if is_read_only { libc::SHM_RDONLY } else { 0 };
+        // The inode number is the id, so only the name tells a segment from other shared memory.
+        return Ok(Backing::Segment(
+            ObjectId::of_code(vma),
+            vma.inode as i32,
+            flags,
+        ));
+    }
     let refuse = || unsupported(format!("maps {}", vma.name.display()));
     if [
         "/SYSV",
@@ -270,7 +294,7 @@ fn backing(
 pub(super) fn check_shared(mappings: &[Mapping]) -> Result<()> {
     for it in mappings
         .iter()
-        .filter(|it| matches!(it.backing, Backing::Shared(_)))
+        .filter(|it| matches!(it.backing, Backing::Shared(_) | Backing::Segment(..)))
     {
         let text = match it.is_shared {
             false => "maps a closed file without a name both shared and privately",
@@ -323,6 +347,18 @@ impl Mapping {
 
     /// Adds the calls that map and close the descriptor `file`, or that map anonymous memory.
     pub(super) fn map(&self, batch: &mut Batch, file: Option<u64>) {
+        let [start, length] = self.span();
+        if let Backing::Segment(_, id, flags) = self.backing {
+            if self.offset == 0 {
+                batch.call(ACTION, libc::SYS_shmat, &[id as u64, start, flags as u64]);
+            }
+            batch.call(
+                ACTION,
+                libc::SYS_mprotect,
+                &[start, length, self.protection as u64],
+            );
+            return;
+        }
         let (source, number, offset) =
             file.map_or((MAP_ANONYMOUS, !0, 0), |it| (0, it, self.offset));
         let kind = match self.backing {
@@ -331,7 +367,6 @@ impl Mapping {
             _ => MAP_PRIVATE,
         };
         let flags = (kind | source | self.attributes.flags | MAP_FIXED_NOREPLACE) as u64;
-        let [start, length] = self.span();
         let arguments = [start, length, self.protection as u64, flags, number, offset];
         batch.call(ACTION, libc::SYS_mmap, &arguments);
         if file.is_some() {

@@ -6,7 +6,6 @@
 //! [`open_files`].
 
 mod address_space;
-mod async_io;
 mod attributes;
 mod channel;
 mod clocks;
@@ -19,8 +18,11 @@ mod locks;
 mod mappings;
 mod open_files;
 mod resource;
+mod semaphore_undo;
 mod settings;
 mod signals;
+pub(crate) mod system_v;
+mod terminals;
 mod threads;
 mod timers;
 mod tree;
@@ -36,7 +38,7 @@ use std::sync::Arc;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Context as _, Result, unsupported};
+use crate::error::{Context as _, Result};
 use crate::files::{self, Files, Location, Unsynced};
 use crate::memory::{Loader, PageIndex, PageSource, Tracker};
 use crate::sys::namespaces::Namespaces;
@@ -53,9 +55,11 @@ pub(crate) use context::Context;
 use descriptors::Descriptors;
 pub(crate) use mappings::{ADDRESS_END, Contents, Mapping, clear_address_space, is_system_file};
 pub(crate) use open_files::SocketNotes;
-use open_files::{Collector, OpenFiles, Opener, is_of_process};
+use open_files::{Collector, OpenFiles, Opener};
 use resource::{Resource, Resources};
 pub(crate) use settings::Setting;
+use system_v::SystemV;
+use terminals::Terminals;
 use threads::Thread;
 use tree::Tree;
 pub(crate) use vdso::Vdso;
@@ -70,6 +74,8 @@ pub struct Image {
     exit: Option<Exit>,
     stop_signals: StopSignals,
     open_files: OpenFiles,
+    terminals: Terminals,
+    system_v: SystemV,
     listings: Vec<files::SavedListing>,
     /// The most recently assigned process or thread id.
     last_pid: Pid,
@@ -123,7 +129,7 @@ impl Image {
         let directory = self
             .processes
             .iter()
-            .flat_map(|it| &it.resources.directory.location);
+            .flat_map(|it| it.resources.directory.location());
         let directory = directory.filter(|it| !it.is_root());
         self.open_files.named().chain(mapped).chain(directory)
     }
@@ -170,7 +176,10 @@ impl Image {
     }
 
     /// Examines a paused job, and fails if it has state that cannot be restored.
-    fn examine(job: &mut Process, collector: &mut Collector) -> Result<(Tree, Vec<ProcessImage>)> {
+    fn examine(
+        job: &mut Process,
+        collector: &mut Collector,
+    ) -> Result<(Tree, Vec<ProcessImage>, Terminals, SystemV)> {
         job.was_refused = true;
         let tree = Tree::capture(job)?;
         // A process may map an unnamed file that only another process has open.
@@ -181,8 +190,10 @@ impl Image {
             let descriptors = tables.remove(&process.pid).ok_or(crate::Error::Gone)?;
             ProcessImage::capture(process, descriptors, &collector.unnamed)
         })?;
+        let terminals = Terminals::capture(&collector.files.terminals(), processes.keys())?;
+        let system_v = SystemV::capture(processes.values().flat_map(|it| &it.mappings))?;
         job.was_refused = false;
-        Ok((tree, processes.into_values().collect()))
+        Ok((tree, processes.into_values().collect(), terminals, system_v))
     }
 
     /// Captures the [paused](Process::pause) program. `tracker` is updated, or created if it is
@@ -197,13 +208,15 @@ impl Image {
         tracker: &mut Option<Tracker>,
     ) -> Result<(Self, Unsynced)> {
         let mut collector = Collector::default();
-        let (tree, processes) = Self::examine(job, &mut collector)?;
+        let (tree, processes, terminals, system_v) = Self::examine(job, &mut collector)?;
         let last_pid = std::fs::read_to_string("/proc/sys/kernel/ns_last_pid").unwrap_or_default();
         let mut image = Self {
             tree,
             processes,
             exit: job.exit,
             stop_signals: job.stop_signals.clone(),
+            terminals,
+            system_v,
             open_files: collector.files,
             listings: job.file_calls.listings.capture(&job.programs.ids())?,
             last_pid: last_pid.trim().parse().unwrap_or(job.id()),
@@ -246,8 +259,10 @@ impl Image {
             unnamed.push((index, it.allocate(files.root()).context(ACTION)?));
         }
         let (mut job, socket) = self.spawn(namespaces, launch, files)?;
+        self.system_v.restore()?;
+        let masters = self.terminals.restore()?;
         let mut memory = Builder::new((self, pages), source, &unnamed, &mut job.target(job.id()))?;
-        self.tree.restore(&mut job)?;
+        self.tree.restore(&mut job, &self.terminals)?;
         let (mut channels, mut loader) = (Vec::new(), None);
         for image in &self.processes {
             let process = &mut job.target(image.pid());
@@ -260,7 +275,8 @@ impl Image {
             image.resources.threads.create(process)?;
             channels.push(channel);
         }
-        let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed);
+        self.system_v.remove_marked()?;
+        let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
         opener.create_sockets(&mut job.target(self.processes[0].pid()))?;
         for (image, channel) in self.processes.iter().zip(channels) {
             image
@@ -275,6 +291,9 @@ impl Image {
         for image in &self.processes {
             image.resources.restore(&mut job.target(image.pid()))?;
         }
+        let enable_notifications = opener.finish();
+        drop(unnamed);
+        enable_notifications(&self.open_files, &mut job.target(self.processes[0].pid()))?;
         job.confine(launch, true, self.last_pid)?;
         // Locked memory and lower limits could have made the steps above fail.
         for image in &self.processes {
@@ -316,11 +335,8 @@ impl Image {
     }
 }
 
-/// Fails if a running process has a descriptor or a working directory that cannot be restored.
+/// Fails if a running process has a descriptor that cannot be restored.
 pub(crate) fn check_running(process: &Target<'_>) -> Result<()> {
-    if std::fs::read_link(format!("/proc/{}/cwd", process.pid)).is_ok_and(|it| is_of_process(&it)) {
-        return unsupported("has its working directory in /proc");
-    }
     OpenFiles::check(process)
 }
 

@@ -48,7 +48,7 @@ resources! {
     signals::Signals,
     clocks::Clocks,
     tunables::Tunables,
-    async_io::AsyncIo,
+    semaphore_undo::SemaphoreUndo,
     layout::Layout,
     directory::Directory,
 }

@@ -101,6 +101,15 @@ structures! {
         kind: i32 = type_,
         id: i32 = pid,
     }
+    struct TerminalModes: general::termios2 {
+        input: u32 = c_iflag,
+        output: u32 = c_oflag,
+        control: u32 = c_cflag,
+        local: u32 = c_lflag,
+        discipline: u8 = c_line,
+        characters: [u8; 19] = c_cc,
+        speeds: [u32; 2] = c_ispeed,
+    }
     struct EpollEvent: general::epoll_event {
         events: u32 = events,
         data: [u8; 8] = data,

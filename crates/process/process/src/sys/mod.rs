@@ -2,6 +2,8 @@
 //! is in this module.
 
 pub(crate) mod abi;
+pub(crate) mod descriptors;
+pub(crate) mod ipc;
 pub(crate) mod namespaces;
 pub(crate) mod pagemap;
 pub(crate) mod ptrace;

@@ -20,7 +20,7 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use zerocopy::IntoBytes as _;
 
 use super::abi::CloneArguments;
-use super::{Pid, adopt, check, stop_signals};
+use super::{Pid, check, stop_signals};
 use crate::error::{Context as _, Error, Result};
 
 /// Proof that this process is a companion. See [`enter_namespaces`].
@@ -123,7 +123,7 @@ pub fn enter_namespaces(parent: i32) -> Result<Namespaces> {
     })
 }
 
-fn unshare(kinds: c_int) -> io::Result<()> {
+pub(crate) fn unshare(kinds: c_int) -> io::Result<()> {
     // SAFETY: the callers do not unshare the descriptor table.
     check(unsafe { libc::unshare(kinds) }).map(drop)
 }
@@ -176,6 +176,13 @@ pub(crate) fn graft(directory: &Path, path: &Path) -> io::Result<()> {
     bind(&crate::procfs::path_of(&directory), path)
 }
 
+/// Covers `/dev/pts` with an empty instance, in which `/dev/ptmx` then creates terminals.
+pub(crate) fn mount_terminals() -> io::Result<()> {
+    let (kind, options) = (c"devpts".as_ptr(), c"mode=620,ptmxmode=666".as_ptr().cast());
+    // SAFETY: the strings are NUL-terminated.
+    check(unsafe { libc::mount(kind, c"/dev/pts".as_ptr(), kind, 0, options) }).map(drop)
+}
+
 fn exit_like_child() -> ! {
     if let Ok(Some((_, status))) = process::wait(WaitOptions::empty())
         && let Some(code) = status
@@ -193,14 +200,10 @@ fn exit_like_child() -> ! {
 fn watch_children() -> io::Result<OwnedFd> {
     let mask = 1_u64 << (libc::SIGCHLD - 1) | stop_signals::MASK;
     set_signal_mask(mask)?;
-    let flags = libc::SFD_CLOEXEC | libc::SFD_NONBLOCK;
-    // SAFETY: `mask` is a kernel signal set of 8 bytes.
-    let file = unsafe { libc::syscall(libc::SYS_signalfd4, -1, &raw const mask, 8_usize, flags) };
-    // SAFETY: the call returns a new descriptor.
-    unsafe { adopt(file as c_int) }
+    super::descriptors::signalfd(mask, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK)
 }
 
-fn set_signal_mask(mask: u64) -> io::Result<()> {
+pub(super) fn set_signal_mask(mask: u64) -> io::Result<()> {
     let (call, how) = (libc::SYS_rt_sigprocmask, libc::SIG_SETMASK);
     // SAFETY: `mask` is a kernel signal set of 8 bytes.
     check(unsafe { libc::syscall(call, how, &raw const mask, 0_usize, 8_usize) }).map(drop)

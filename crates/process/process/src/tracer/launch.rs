@@ -104,6 +104,7 @@ impl Process {
         skeleton: &Skeleton<'_>,
     ) -> Result<Self> {
         let pid = skeleton.pid;
+        crate::image::system_v::isolate(&launch.environment);
         let gate = create(&namespaces, launch, skeleton)?;
         set_limits(pid, skeleton.limits)?;
         drop(gate);

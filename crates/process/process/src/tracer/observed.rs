@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Tasks, Tracee};
 use crate::error::{Context as _, Result, unsupported};
-use crate::image::Setting;
+use crate::image::{Setting, system_v};
 use crate::memory::whole_pages;
 use crate::sys::ptrace::Syscall;
 use crate::sys::{self, Pid, abi};
@@ -30,16 +30,16 @@ pub(super) const CALLS: &[c_long] = &[
     SYS_pivot_root, SYS_mount, SYS_umount2, SYS_move_mount, SYS_mount_setattr, SYS_modify_ldt,
     SYS_iopl, SYS_ioperm, SYS_setuid, SYS_setgid, SYS_setreuid, SYS_setregid, SYS_setresuid,
     SYS_setresgid, SYS_setfsuid, SYS_setfsgid, SYS_setgroups, SYS_capset, SYS_semget, SYS_msgget,
-    SYS_shmget, SYS_mq_open, SYS_mq_unlink, SYS_add_key,
+    SYS_shmget, SYS_shmat, SYS_mq_open, SYS_mq_unlink, SYS_add_key,
 ];
 
 /// Calls that are observed if the argument at an index has one of some values.
 #[rustfmt::skip]
 pub(super) const CALLS_WITH: &[(c_long, u32, &[c_int])] = &[
     (SYS_madvise, 2, &[MADV_DONTFORK, MADV_WIPEONFORK, abi::MADV_GUARD_INSTALL]),
-    (SYS_fcntl, 1, &[F_SETOWN, abi::F_SETOWN_EX, abi::F_SETSIG, F_NOTIFY]),
     (SYS_setrlimit, 0, &[RLIMIT_CPU as c_int]),
     (SYS_prlimit64, 1, &[RLIMIT_CPU as c_int]),
+    (SYS_fcntl, 1, &[F_NOTIFY]),
     (SYS_keyctl, 0, &[KEYCTL_JOIN_SESSION_KEYRING as c_int]),
     (SYS_membarrier, 0, &[
         MEMBARRIER_CMD_REGISTER_GLOBAL_EXPEDITED, MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED,
@@ -87,8 +87,6 @@ pub(crate) struct Observed {
     pub(crate) memory: ObservedMemory,
     /// The settings that any thread has changed. All others are inherited from the host.
     pub(crate) settings: BTreeSet<Setting>,
-    /// Whether a descriptor may have an owner or a signal for asynchronous I/O.
-    pub(crate) has_owners: bool,
     /// Whether an eventfd may be a semaphore.
     pub(crate) has_semaphores: bool,
     /// The argument of `PR_SET_PTRACER`, with which MPI ranks let others access their memory.
@@ -193,7 +191,7 @@ impl Observed {
             SYS_prctl if first as c_int == PR_SET_PTRACER => self.permitted_tracer = Some(second),
             SYS_eventfd2 => self.has_semaphores = true,
             SYS_mbind => self.memory.has_policies = true,
-            SYS_fcntl if second as c_int != F_NOTIFY => self.has_owners = true,
+            SYS_semget | SYS_msgget | SYS_shmget | SYS_shmat if system_v::is_isolated() => {}
             SYS_setuid..=SYS_capset => self.has_set_credentials = true,
             SYS_prctl if matches!(first as c_int, PR_CAPBSET_DROP | PR_CAP_AMBIENT) => {
                 self.has_set_credentials = true;

@@ -52,6 +52,7 @@ const TRACED: &[c_long] = &[
     SYS_readlinkat,
     SYS_rt_sigtimedwait,
     SYS_rt_sigpending,
+    SYS_inotify_add_watch,
     SYS_signalfd,
     SYS_signalfd4,
     SYS_bind,

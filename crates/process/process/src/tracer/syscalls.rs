@@ -76,6 +76,7 @@ impl Process {
                 Outcome::Proceed
             }
             number if observed::is_observed(number) => {
+                image::system_v::warn_if_hidden(host, &call);
                 let needs_result = program.observed.on_entry(&call);
                 self.tasks.get(tracee.tid).pending = needs_result.then_some(call);
                 Outcome::Proceed
@@ -85,6 +86,7 @@ impl Process {
                     (!self.files.numbers.is_empty()).then_some(call);
                 Outcome::Proceed
             }
+            libc::SYS_inotify_add_watch => self.file_calls.on_add_watch(tracee, &call),
             libc::SYS_getdents | libc::SYS_getdents64 => {
                 let processes = self.tasks.iter().map(|it| it.id.pid);
                 self.file_calls

@@ -16,7 +16,7 @@ use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, Registers,
 /// A traced thread of the program or of one of its descendants.
 #[derive(Debug, Default)]
 pub(crate) struct Task {
-    pub(super) id: Tracee,
+    pub(crate) id: Tracee,
     /// Whether the thread is stopped for a checkpoint.
     pub(crate) is_paused: bool,
     /// Whether a signal such as SIGSTOP has stopped the thread.

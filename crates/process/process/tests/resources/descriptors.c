@@ -1,12 +1,11 @@
 /* Duplicates share their offset and status flags, but not their close-on-exec flag. */
 #include "resource.h"
-#include <sys/inotify.h>
 
 static int first, second, offset = 5;
 
 static void create(void) {
-    CHECK(inotify_init() >= 0);
-    expect_refusal("inotify");
+    CHECK(open("/proc/self/fdinfo/0", O_RDONLY) >= 0);
+    expect_refusal("fdinfo/0 open");
     closefrom(3);
     first = open("file", O_CREAT | O_RDWR | O_APPEND, 0600), second = open("file", O_RDONLY);
     CHECK(dup3(first, 40, O_CLOEXEC) == 40);

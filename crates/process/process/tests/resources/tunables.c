@@ -7,7 +7,7 @@ static const char *files[][3] = {{"/proc/self/oom_score_adj", "1000", "1000\n"},
 static void create(void) {
     for (int i = 0; i < 2; i++) {
         int file = open(files[i][0], O_WRONLY);
-        expect_refusal("/proc/");
+        checkpoint();
         CHECK(write(file, files[i][1], 4) == 4 && close(file) == 0);
     }
 }

@@ -189,7 +189,9 @@ impl Recovery {
         self.prepare_directories(root)?;
         self.warn_of_foreign_directories(root, host);
         let is_known = |it| self.catalog.entries.contains_key(it) || self.is_moved(it);
-        if let Some(file) = open.find(|it| !is_known(*it) && !root.resolve(it).exists()) {
+        if let Some(file) =
+            open.find(|it| !is_known(*it) && Status::at(&root.resolve(it)).is_none())
+        {
             return Err(root.unavailable(file, "it does not exist"));
         }
         self.check(root, host, false)

@@ -1,5 +1,6 @@
 //! The interest list of an epoll instance.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Creation, Descriptors, Kind, OpenFile};
 use crate::error::{Context as _, Error, Result};
 use crate::image::channel::renumber;
-use crate::sys::{self, abi};
+use crate::sys::{self, Pid, abi};
 use crate::tracer::{Batch, Target};
 
 const ACTION: &str = "restore an epoll instance";
@@ -23,31 +24,40 @@ impl Kind for Epoll {
         Ok(file.path == *"anon_inode:[eventpoll]")
     }
 
-    fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
-        let names = crate::procfs::descriptors(file.pid).map(|it| it.file_name());
-        let open: Vec<u64> = names.filter_map(|it| it.to_str()?.parse().ok()).collect();
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let all = LazyCell::new(|| {
+            Vec::from_iter(OpenFile::of_job(process).map(|it| (it.pid, it.number as u64)))
+        });
+        let is_same = |(pid, number), kind, other| {
+            sys::is_shared([pid, file.pid], kind, [number, other]).unwrap_or(false)
+        };
+        let is_instance = |it: &(Pid, u64)| is_same(*it, abi::KCMP_FILE, file.number as u64);
+        let holders =
+            LazyCell::new(|| BTreeMap::from_iter(all.iter().copied().filter(is_instance)));
         let mut counts = BTreeMap::<u64, u32>::new();
         let describe = |[added_as, events, data]: [u64; 3]| {
             let count = counts.entry(added_as).or_default();
             // This is a `struct kcmp_epoll_slot`.
             let slot = [file.number as u32, added_as as u32, *count];
             *count += 1;
-            let is_watched = |it: &&u64| {
-                sys::is_shared(
-                    [file.pid; 2],
-                    abi::KCMP_EPOLL_TFD,
-                    [**it, slot.as_ptr() as u64],
-                )
-                .unwrap_or(false)
+            let is_watched = |it| is_same(it, abi::KCMP_EPOLL_TFD, slot.as_ptr() as u64);
+            let ((pid, current), epoll) = match (file.pid, added_as) {
+                usual if is_watched(usual) => (usual, file.number as u64),
+                _ => all
+                    .iter()
+                    .filter(|it| is_watched(**it))
+                    .find_map(|it| Some((*it, *holders.get(&it.0)?)))?,
             };
-            let current = *std::iter::once(&added_as).chain(&open).find(is_watched)?;
+            let event = abi::EpollEvent {
+                events: events as u32,
+                data: data.to_ne_bytes(),
+            };
             Some(Interest {
+                pid,
+                epoll,
                 added_as,
                 current,
-                event: abi::EpollEvent {
-                    events: events as u32,
-                    data: data.to_ne_bytes(),
-                },
+                event,
             })
         };
         let all: Option<_> = file.info.lines().filter_map(parse).map(describe).collect();
@@ -58,11 +68,14 @@ impl Kind for Epoll {
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
         epoll::create(epoll::CreateFlags::CLOEXEC).context(ACTION)
     }
+}
 
-    fn complete(&self, number: u64, table: &Descriptors, batch: &mut Batch) {
+impl Epoll {
+    /// Adds the calls that restore the interests of process `pid`, whose `table` is complete.
+    pub(super) fn watch(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
         let spare = table.spare();
-        for interest in &self.0 {
-            interest.restore(batch, number, spare, table);
+        for interest in self.0.iter().filter(|it| it.pid == pid) {
+            interest.restore(batch, interest.epoll, spare, table);
         }
     }
 }
@@ -70,6 +83,9 @@ impl Kind for Epoll {
 /// A file that an epoll instance watches.
 #[derive(Debug, Serialize, Deserialize)]
 struct Interest {
+    /// A process that has both the file and the instance open, the latter as descriptor `epoll`.
+    pid: Pid,
+    epoll: u64,
     /// The descriptor with which the file was added. It may have been closed or reused since.
     added_as: u64,
     /// A descriptor that refers to the file now.

@@ -4,10 +4,12 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
 use crate::error::{Context as _, Result, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
-use crate::tracer::Tracee;
+use crate::tracer::{Target, Tracee};
 
 /// The magic numbers of internal file systems whose objects look like regular files in `/`.
 const SPECIAL_FILES: [(i64, &str); 4] = [
@@ -47,6 +49,18 @@ impl OpenFile {
         Ok(entries.filter_map(describe).collect())
     }
 
+    /// Iterates over the descriptors of all processes in the job of `process`.
+    pub(super) fn of_job(process: &Target<'_>) -> impl Iterator<Item = Self> {
+        let processes = process.tasks.iter().filter(|it| it.id.tid == it.id.pid);
+        processes.flat_map(|it| Self::list(it.id.pid).unwrap_or_default())
+    }
+
+    /// Returns whether this is an `O_PATH` descriptor of an entry in a file system.
+    pub(super) fn is_path_only(&self) -> bool {
+        let flags = || rustix::fs::fcntl_getfl(self.duplicate().ok()?).ok();
+        self.path.is_absolute() && flags().is_some_and(|it| it.contains(rustix::fs::OFlags::PATH))
+    }
+
     /// Returns the flags of `open(2)`.
     pub(crate) fn flags(&self) -> i32 {
         procfs::field(&self.info, "flags", 8).unwrap_or(0) as i32
@@ -81,6 +95,13 @@ impl OpenFile {
         let path = self.path.to_string_lossy();
         unsupported(format!("has {} open", self.special_name().unwrap_or(&path)))
     }
+}
+
+/// Returns the events that `poll(2)` reports for `file` at present.
+pub(crate) fn readiness(file: &File) -> PollFlags {
+    let mut files = [PollFd::new(file, PollFlags::IN | PollFlags::OUT)];
+    let _ = rustix::io::retry_on_intr(|| poll(&mut files, Some(&Timespec::default())));
+    files[0].revents()
 }
 
 /// Returns whether `path` is in the directory of a process in `/proc`.

@@ -41,8 +41,15 @@ impl Collector {
         }
         // This state is restored through a descriptor of the program.
         let it = &self.files.descriptions[index];
-        let has_watches = matches!(self.files.objects[it.object], Object::Epoll(_));
-        if has_watches || it.flags & libc::O_ASYNC != 0 || file.info.contains("\nlock:") {
+        let is_late = matches!(
+            self.files.objects[it.object],
+            Object::Epoll(_) | Object::Inotify(_) | Object::Proc(_)
+        );
+        if is_late
+            || it.owner.is_some()
+            || it.flags & libc::O_ASYNC != 0
+            || file.info.contains("\nlock:")
+        {
             return unsupported(format!(
                 "is passing {} through a socket",
                 file.path.display()

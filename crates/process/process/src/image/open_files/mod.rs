@@ -9,19 +9,27 @@
 //! kind prevents a checkpoint. To add a kind, implement [`Kind`] in a new module, list it in
 //! `kinds!`, and put a program in `tests/resources`.
 
+mod deleted;
 mod epoll;
 mod eventfd;
+mod fifo;
 mod file;
 mod in_flight;
+mod inotify;
 mod named;
+mod pidfd;
 mod pipe;
+mod proc;
+mod signalfd;
 mod socket;
 mod stream;
+mod terminal;
+mod timerfd;
 pub(super) mod unnamed;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{Seek as _, SeekFrom};
+use std::io::{self, Seek as _, SeekFrom};
 use std::os::fd::OwnedFd;
 
 use libc::*;
@@ -29,13 +37,15 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use serde::{Deserialize, Serialize};
 
 use super::Descriptors;
+use super::terminals::Masters;
 use crate::error::{Context as _, Result};
 use crate::files::{FileId, Location, Root};
 use crate::procfs;
 use crate::sys::{self, Pid, abi};
 use crate::tracer::{Batch, Target, Tracee};
-pub(super) use file::{OpenFile, is_of_process};
+pub(super) use file::{OpenFile, is_of_process, readiness};
 pub(crate) use socket::SocketNotes;
+pub(super) use {deleted::Deleted, proc::Proc, terminal::Terminal};
 
 /// The flags of `open(2)` that remain in effect afterwards.
 const STATUS_FLAGS: c_int =
@@ -47,7 +57,9 @@ const RESTORE: &str = "restore the program's file descriptors";
 trait Kind: Sized {
     /// Whether the state belongs to the inode. It is then captured and created once, and opened
     /// through `/proc` for each open file description.
-    const IS_INODE: bool = false;
+    fn is_inode(&self) -> bool {
+        false
+    }
 
     /// Returns whether `file` is of this kind, or refuses the checkpoint. The process may be
     /// running.
@@ -59,8 +71,14 @@ trait Kind: Sized {
     /// Creates the object in the companion.
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd>;
 
-    /// Adds the calls that complete descriptor `number` once all descriptors in `table` exist.
-    fn complete(&self, _number: u64, _table: &Descriptors, _batch: &mut Batch) {}
+    /// Creates another open file description of an [inode](Self::is_inode).
+    fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
+        reopen(file, flags)
+    }
+}
+
+fn reopen(file: &File, flags: OFlags) -> io::Result<File> {
+    Ok(rustix::fs::open(procfs::path_of(file), flags | OFlags::CLOEXEC, 0.into())?.into())
 }
 
 /// What [`Kind::create`] may need.
@@ -68,6 +86,7 @@ struct Creation<'a> {
     /// The flags for `open(2)`.
     flags: c_int,
     root: &'a Root,
+    masters: &'a Masters,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     sockets: &'a socket::Restorer<'a>,
@@ -93,15 +112,15 @@ macro_rules! kinds {
             }
 
             fn is_inode(&self) -> bool {
-                match self { $(Self::$kind(_) => $module::$kind::IS_INODE,)* }
+                match self { $(Self::$kind(it) => it.is_inode(),)* }
             }
 
             fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
                 match self { $(Self::$kind(it) => it.create(context),)* }
             }
 
-            fn complete(&self, number: u64, table: &Descriptors, batch: &mut Batch) {
-                match self { $(Self::$kind(it) => it.complete(number, table, batch),)* }
+            fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
+                match self { $(Self::$kind(it) => it.reopen(file, flags),)* }
             }
         }
     };
@@ -114,7 +133,15 @@ kinds! {
     pipe::Pipe,
     eventfd::Eventfd,
     epoll::Epoll,
+    timerfd::Timerfd,
+    signalfd::Signalfd,
+    inotify::Inotify,
+    pidfd::Pidfd,
+    proc::Proc,
     named::Named,
+    fifo::Fifo,
+    terminal::Terminal,
+    deleted::Deleted,
     unnamed::Unnamed,
 }
 
@@ -131,6 +158,8 @@ struct Description {
     /// As for `open(2)`.
     flags: c_int,
     offset: u64,
+    /// The recipient and the signal for signal-driven I/O.
+    owner: Option<(abi::FileOwner, c_int)>,
     /// The index of the object.
     object: usize,
 }
@@ -149,6 +178,13 @@ impl OpenFiles {
         })
     }
 
+    pub(super) fn terminals(&self) -> Vec<Terminal> {
+        Vec::from_iter(self.objects.iter().filter_map(|it| match it {
+            Object::Terminal(side) => Some(*side),
+            _ => None,
+        }))
+    }
+
     /// Returns the unnamed files by index.
     pub(super) fn unnamed(&self) -> BTreeMap<usize, &unnamed::Unnamed> {
         let files = self.objects.iter().filter_map(|it| match it {
@@ -162,7 +198,7 @@ impl OpenFiles {
 /// A process and the number of one of its descriptors.
 type Holder = (Pid, i32);
 
-fn take((pid, number): Holder) -> std::io::Result<File> {
+fn take((pid, number): Holder) -> io::Result<File> {
     Tracee::main(pid).descriptor(number)
 }
 
@@ -178,7 +214,7 @@ pub(super) struct Collector {
     in_flight: Vec<OwnedFd>,
     /// The indexes of the descriptions, by file and offset.
     descriptions: BTreeMap<(FileId, u64), Vec<(usize, Holder)>>,
-    /// The indexes of the objects that are [inodes](Kind::IS_INODE).
+    /// The indexes of the objects that are [inodes](Kind::is_inode).
     inodes: BTreeMap<FileId, usize>,
 }
 
@@ -197,7 +233,9 @@ impl Collector {
         candidates.push((index, (file.pid, file.number)));
         let (flags, object) = (file.flags(), self.add_object(file, process)?);
         process.file_calls.uses_direct_io |= flags & O_DIRECT != 0;
+        let owner = sys::descriptors::owner(file.duplicate().context(CAPTURE)?).ok();
         self.files.descriptions.push(Description {
+            owner: owner.filter(|(it, signal)| it.id != 0 || *signal != 0),
             flags,
             offset,
             object,
@@ -231,6 +269,7 @@ impl Collector {
 /// holder when they are needed again, so the companion keeps only the sockets.
 pub(super) struct Opener<'a> {
     files: &'a OpenFiles,
+    masters: Masters,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     descriptions: BTreeMap<usize, Holder>,
@@ -243,8 +282,10 @@ impl<'a> Opener<'a> {
         files: &'a OpenFiles,
         streams: &'a [OwnedFd; 3],
         unnamed: &'a [(usize, File)],
+        masters: Masters,
     ) -> Self {
         Self {
+            masters,
             files,
             streams,
             unnamed,
@@ -273,6 +314,7 @@ impl<'a> Opener<'a> {
             None => File::from(object.create(&Creation {
                 flags,
                 root: process.files.root(),
+                masters: &self.masters,
                 streams: self.streams,
                 unnamed: self.unnamed,
                 sockets: &self.sockets,
@@ -280,24 +322,48 @@ impl<'a> Opener<'a> {
         };
         let flags = OFlags::from_bits_retain(flags as u32);
         if object.is_inode() {
-            let opened =
-                rustix::fs::open(procfs::path_of(&file), flags | OFlags::CLOEXEC, 0.into());
-            file = opened.context(RESTORE)?.into();
+            file = object.reopen(&file, flags).context(RESTORE)?;
         }
-        if it.offset != 0 {
+        if it.offset != 0 && !matches!(object, Object::Proc(_)) {
             file.seek(SeekFrom::Start(it.offset)).context(RESTORE)?;
         }
-        if flags.contains(OFlags::NONBLOCK) {
+        if flags.intersects(OFlags::NONBLOCK | OFlags::APPEND) {
             fcntl_setfl(&file, flags).context(RESTORE)?;
         }
         Ok(file)
     }
 
-    /// Adds the calls that complete the descriptions whose first holder is process `pid`.
+    /// Returns the last step of the restore, which enables the signals and the inotify events that
+    /// the other steps would cause.
+    pub(super) fn finish(self) -> impl FnOnce(&OpenFiles, &mut Target<'_>) -> Result<()> + use<> {
+        let holders = self.descriptions;
+        move |files, process| {
+            for (index, holder) in holders {
+                let file = || take(holder).context(RESTORE);
+                let description = &files.descriptions[index];
+                if let Some(owner) = description.owner {
+                    sys::descriptors::set_owner(file()?, owner).context(RESTORE)?;
+                }
+                match &files.objects[description.object] {
+                    Object::Inotify(it) => it.watch(&file()?, process)?,
+                    // A seek generates the contents from the restored process. It fails if that has been reaped.
+                    Object::Proc(_) => _ = file()?.seek(SeekFrom::Start(description.offset)),
+                    _ => {}
+                }
+            }
+            Ok(())
+        }
+    }
+
+    /// Adds the calls that process `pid` makes once all descriptors in its `table` exist.
     pub(super) fn complete(&self, pid: Pid, table: &Descriptors, batch: &mut Batch) {
+        for object in &self.files.objects {
+            if let Object::Epoll(it) = object {
+                it.watch(pid, table, batch);
+            }
+        }
         for (index, (_, number)) in self.descriptions.iter().filter(|(_, it)| it.0 == pid) {
             let (it, number) = (&self.files.descriptions[*index], *number as u64);
-            self.files.objects[it.object].complete(number, table, batch);
             // A signal reports the number of the descriptor through which this flag was set.
             if it.flags & O_ASYNC != 0 {
                 let arguments = [number, F_SETFL as u64, it.flags as u64];

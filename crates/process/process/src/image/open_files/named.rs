@@ -26,10 +26,8 @@ impl Kind for Named {
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
         let has_name = !is_unlinked(&file.path)
             || (file.metadata.is_file() && process.files.other_name(file.metadata.ino()).is_some());
-        Ok(
-            (has_name && file.is_ordinary())
-                || STATELESS_DEVICES.iter().any(|it| file.path == **it),
-        )
+        Ok((has_name && (file.is_ordinary() || file.is_path_only()))
+            || STATELESS_DEVICES.iter().any(|it| file.path == **it))
     }
 
     fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::FileTypeExt;
 
-use libc::{O_DIRECT, O_NONBLOCK};
+use libc::O_DIRECT;
+use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 use serde::{Deserialize, Serialize};
 
-use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, reopen};
 use crate::error::{Context as _, Result, unsupported};
 use crate::tracer::Target;
 
@@ -20,37 +21,49 @@ pub(super) struct Pipe {
 }
 
 impl Kind for Pipe {
-    const IS_INODE: bool = true;
+    fn is_inode(&self) -> bool {
+        true
+    }
 
     fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
         let is_pipe = file.path.to_string_lossy().starts_with("pipe:");
-        if is_pipe && file.flags() & O_DIRECT != 0 {
+        if file.metadata.file_type().is_fifo() && file.flags() & O_DIRECT != 0 {
             return unsupported("has a pipe in packet mode open");
         }
         Ok(is_pipe)
     }
 
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
-        peek(&file.link()).context(CAPTURE)
+        file.duplicate().and_then(peek).context(CAPTURE)
     }
 
     fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
-        let Self { capacity, contents } = self;
-        let (reader, mut writer) = io::pipe().context(RESTORE)?;
-        fcntl_setpipe_size(&writer, *capacity).context(format_args!(
-            "create a pipe of {capacity} bytes within fs.pipe-max-size and fs.pipe-user-pages-soft"
-        ))?;
-        writer.write_all(contents).context(RESTORE)?;
+        let (reader, writer) = io::pipe().context(RESTORE)?;
+        self.fill(&OwnedFd::from(writer).into())?;
         Ok(reader.into())
     }
 }
 
-/// Returns the capacity and the contents of the pipe at `path`, without consuming them.
-fn peek(path: &str) -> io::Result<Pipe> {
-    let pipe = File::options()
-        .read(true)
-        .custom_flags(O_NONBLOCK)
-        .open(path)?;
+impl Pipe {
+    /// Gives the capacity and the contents to an empty pipe.
+    pub(super) fn fill(&self, mut writer: &File) -> Result<()> {
+        let Self { capacity, contents } = self;
+        fcntl_setpipe_size(writer, *capacity).context(format_args!(
+            "create a pipe of {capacity} bytes within fs.pipe-max-size and fs.pipe-user-pages-soft"
+        ))?;
+        writer.write_all(contents).context(RESTORE)
+    }
+}
+
+/// Returns the capacity and the contents of a pipe, without consuming them.
+fn peek(mut pipe: File) -> io::Result<Pipe> {
+    // A new reader could wake a process, so it is only opened if necessary.
+    let flags = fcntl_getfl(&pipe)?;
+    if flags.contains(OFlags::PATH)
+        || (flags.contains(OFlags::WRONLY) && rustix::io::ioctl_fionread(&pipe)? > 0)
+    {
+        pipe = reopen(&pipe, OFlags::NONBLOCK)?;
+    }
     let (capacity, mut contents) = (fcntl_getpipe_size(&pipe)?, Vec::new());
     if rustix::io::ioctl_fionread(&pipe)? > 0 {
         let (mut reader, writer) = io::pipe()?;

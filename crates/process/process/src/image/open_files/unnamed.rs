@@ -43,13 +43,13 @@ pub(crate) fn is_write_sealed(file: &File) -> bool {
 }
 
 impl Kind for Unnamed {
-    const IS_INODE: bool = true;
+    fn is_inode(&self) -> bool {
+        true
+    }
 
     fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
         if !file.is_ordinary() {
             Ok(false)
-        } else if file.metadata.is_dir() {
-            unsupported("has a deleted directory open")
         } else if !file.path.to_string_lossy().contains("/.nfs")
             && process.files.has_name(&file.metadata)
         {

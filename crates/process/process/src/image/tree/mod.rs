@@ -8,6 +8,7 @@ use std::fs;
 use libc::*;
 use serde::{Deserialize, Serialize};
 
+use super::Terminals;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::procfs;
 use crate::sys::abi::{CloneArguments, SignalInfo, Time};
@@ -16,7 +17,7 @@ use crate::sys::{self, Pid, stub};
 use crate::tracer::{Batch, Events, Process, RESERVED, Tracee};
 use plan::{Action, INIT, Member};
 
-const NAMESPACES: [&str; 5] = ["user", "pid", "mnt", "net", "uts"];
+const NAMESPACES: [&str; 6] = ["user", "ipc", "pid", "mnt", "net", "uts"];
 const ACTION: &str = "restore the program's process tree";
 
 /// All processes of a job.
@@ -53,7 +54,7 @@ impl Tree {
     /// Describes the processes of a paused job.
     pub(super) fn capture(job: &mut Process) -> Result<Self> {
         let (mut members, mut nodes) = (BTreeMap::new(), BTreeMap::new());
-        let own_namespaces = namespaces(INIT);
+        let own_namespaces = namespaces(rustix::thread::gettid().as_raw_nonzero().get());
         for pid in procfs::processes() {
             let stat = procfs::stat(pid)?;
             let (parent, group, session) = (stat.ppid, stat.pgrp, stat.session);
@@ -105,10 +106,15 @@ impl Tree {
     }
 
     /// Creates all processes as stopped copies of the job's only process.
-    pub(super) fn restore(&self, job: &mut Process) -> Result<()> {
+    pub(super) fn restore(&self, job: &mut Process, terminals: &Terminals) -> Result<()> {
+        terminals.acquire(&mut job.events, self.root)?;
         for &(pid, action) in &self.actions {
             self.perform(&mut job.events, pid, action)?;
+            if let Action::StartSession = action {
+                terminals.acquire(&mut job.events, pid)?;
+            }
         }
+        terminals.restore_job_control(&mut job.events)?;
         for (&pid, node) in &self.nodes {
             if let State::Zombie { status, name } = &node.state {
                 terminate(&mut job.events, pid, *status, name)?;

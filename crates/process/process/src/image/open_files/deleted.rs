@@ -1,0 +1,100 @@
+//! Deleted directories, symbolic links and FIFOs.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use plurix_undo::BACKUP_PREFIX;
+use rustix::fs::{CWD, FileType, OFlags};
+use serde::{Deserialize, Serialize};
+
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use crate::error::{Context as _, Result};
+use crate::files::{Location, Root, is_unlinked};
+use crate::procfs;
+use crate::tracer::Target;
+
+/// An inode that has neither a name nor data. It is restored by creating and deleting an entry.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Deleted {
+    /// The last name, if it is that of a backup, which nothing else can be using.
+    backup: Option<Location>,
+    mode: u32,
+    /// The target of a symbolic link.
+    target: OsString,
+}
+
+impl Kind for Deleted {
+    fn is_inode(&self) -> bool {
+        true
+    }
+
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok((file.metadata.is_dir() || file.metadata.is_symlink()) && is_unlinked(&file.path))
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let target = rustix::fs::readlinkat(file.duplicate().context(CAPTURE)?, "", []);
+        Ok(Self {
+            target: OsString::from_vec(target.unwrap_or_default().into_bytes()),
+            ..Self::new(process.files.root(), &file.path, file.metadata.mode())
+        })
+    }
+
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+        Ok(self.open(context.root).context(RESTORE)?.into())
+    }
+}
+
+impl Deleted {
+    /// Describes an inode that `/proc` shows as `path`.
+    pub(crate) fn new(root: &Root, path: &Path, mode: u32) -> Self {
+        let path = procfs::strip_deleted(path).unwrap_or(path);
+        Self {
+            backup: is_unlinked(path).then(|| root.locate(path)),
+            mode,
+            target: OsString::new(),
+        }
+    }
+
+    /// Creates the inode, and returns an `O_PATH` descriptor.
+    pub(crate) fn open(&self, root: &Root) -> io::Result<File> {
+        let name = format!("{BACKUP_PREFIX}{:x}", RandomState::new().hash_one(0));
+        let spare = |parent: PathBuf| self.open_at(&parent.join(&name));
+        let original = self
+            .backup
+            .as_ref()
+            .and_then(|it| self.open_at(&root.resolve(it)).ok());
+        // On NFS, a deleted directory is stale.
+        let original = original.filter(|it| it.metadata().is_ok());
+        original.map_or_else(
+            || spare("/dev/shm".into()).or_else(|_| spare(std::env::temp_dir())),
+            Ok,
+        )
+    }
+
+    fn open_at(&self, path: &Path) -> io::Result<File> {
+        let kind = FileType::from_raw_mode(self.mode);
+        match kind {
+            FileType::Directory => rustix::fs::mkdir(path, 0.into())?,
+            FileType::Symlink => rustix::fs::symlink(&self.target, path)?,
+            _ => rustix::fs::mknodat(CWD, path, kind, 0.into(), 0)?,
+        }
+        let opened = rustix::fs::open(
+            path,
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            0.into(),
+        );
+        fs::remove_file(path).or_else(|_| fs::remove_dir(path))?;
+        let file = File::from(opened?);
+        if kind != FileType::Symlink {
+            fs::set_permissions(procfs::path_of(&file), PermissionsExt::from_mode(self.mode))?;
+        }
+        Ok(file)
+    }
+}

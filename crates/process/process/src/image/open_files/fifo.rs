@@ -1,0 +1,128 @@
+//! Named pipes, which may have been deleted.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+
+use rustix::event::PollFlags;
+use rustix::fs::{Access, CWD, OFlags, fcntl_setfl};
+use serde::{Deserialize, Serialize};
+
+use super::deleted::Deleted;
+use super::file::readiness;
+use super::pipe::Pipe;
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, reopen};
+use crate::error::{Context as _, Result, unsupported};
+use crate::files::{FileId, NamedFile, is_unlinked};
+use crate::tracer::Target;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Fifo {
+    node: Node,
+    pipe: Pipe,
+    /// Whether the last writer has left. Before the first writer, `poll` reports no hang-up.
+    has_hung_up: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Node {
+    Named { file: NamedFile, mode: u32 },
+    Deleted(Deleted),
+}
+
+impl Kind for Fifo {
+    fn is_inode(&self) -> bool {
+        true
+    }
+
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok(file.metadata.file_type().is_fifo() && file.flags() & libc::O_PATH == 0)
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let end = file.duplicate().context(CAPTURE)?;
+        // A restore opens both ends.
+        if rustix::fs::access(file.link(), Access::READ_OK | Access::WRITE_OK).is_err() {
+            return file.refuse();
+        }
+        // After a restore, the loss of that process would look like the end of the data.
+        if has_outside_peer(file, &end, process).context(CAPTURE)? {
+            let path = file.path.display();
+            return unsupported(format!(
+                "shares the FIFO {path} with a process outside the job"
+            ));
+        }
+        let (root, mode) = (process.files.root(), file.metadata.mode());
+        let node = match is_unlinked(&file.path) {
+            true if process.files.has_name(&file.metadata) => return file.refuse(),
+            true => Node::Deleted(Deleted::new(root, &file.path, mode)),
+            false => Node::Named {
+                file: NamedFile::new(root.locate(&file.path)),
+                mode,
+            },
+        };
+        let has_hung_up = readiness(&end).contains(PollFlags::HUP);
+        Ok(Self {
+            node,
+            pipe: Pipe::capture(file, process)?,
+            has_hung_up,
+        })
+    }
+
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+        let mut both = match &self.node {
+            Node::Deleted(it) => it
+                .open(context.root)
+                .and_then(|it| reopen(&it, OFlags::RDWR | OFlags::NONBLOCK))
+                .context(RESTORE)?,
+            Node::Named { file, mode } => {
+                // The FIFO exists unless it was on the disk of another host.
+                let _ =
+                    rustix::fs::mkfifoat(CWD, context.root.resolve(&file.location), (*mode).into());
+                file.open(
+                    context.root,
+                    libc::O_RDWR | libc::O_NONBLOCK | libc::O_NOFOLLOW,
+                )?
+            }
+        };
+        // A process outside the job may have retained data from before the failure.
+        let _ = both.read_to_end(&mut Vec::new());
+        self.pipe.fill(&both)?;
+        Ok(reopen(&both, OFlags::NONBLOCK).context(RESTORE)?.into())
+    }
+
+    fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
+        // Opening the write end fails without a reader.
+        let _reader = reopen(file, OFlags::NONBLOCK)?;
+        let end = reopen(file, flags | OFlags::NONBLOCK)?;
+        if self.has_hung_up {
+            reopen(file, OFlags::WRONLY)?;
+        }
+        if !flags.contains(OFlags::PATH) {
+            fcntl_setfl(&end, flags)?;
+        }
+        Ok(end)
+    }
+}
+
+/// Returns whether the opposite of `end` is open, but not in the job.
+fn has_outside_peer(file: &OpenFile, end: &File, process: &Target<'_>) -> io::Result<bool> {
+    let (has_peer, access) = match file.flags() & libc::O_ACCMODE {
+        _ if readiness(end).intersects(PollFlags::HUP | PollFlags::ERR) => return Ok(false),
+        libc::O_RDONLY => {
+            let ((_reader, sink), flags) = (io::pipe()?, rustix::pipe::SpliceFlags::NONBLOCK);
+            (
+                rustix::pipe::tee(end, sink, 1, flags) != Ok(0),
+                libc::S_IWUSR,
+            )
+        }
+        mode => (mode == libc::O_WRONLY, libc::S_IRUSR),
+    };
+    // The mode of a link in `/proc` shows the access mode of the descriptor.
+    let is_peer = |it: OpenFile| {
+        FileId::of(&it.metadata) == FileId::of(&file.metadata)
+            && fs::symlink_metadata(it.link()).is_ok_and(|it| it.mode() & access != 0)
+    };
+    Ok(has_peer && !OpenFile::of_job(process).any(is_peer))
+}

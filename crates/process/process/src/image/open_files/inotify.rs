@@ -1,0 +1,135 @@
+//! The watches of an inotify instance.
+//!
+//! The kernel shows only the inode number of a watched file, and opening a file by its handle needs
+//! privileges. The tracer therefore [records the paths](crate::files::FileCalls::on_add_watch).
+//! Queued events can be neither copied nor put back, so a checkpoint waits until they are read.
+
+use std::fs::{self, File, Metadata};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use serde::{Deserialize, Serialize};
+
+use super::deleted::Deleted;
+use super::{CAPTURE, Creation, Kind, OpenFile};
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::files::{NamedFile, is_unlinked};
+use crate::procfs;
+use crate::sys::Pid;
+use crate::sys::descriptors::set_next_watch;
+use crate::tracer::{Target, Tracee};
+
+const ACTION: &str = "restore an inotify instance within the limits in fs.inotify";
+
+/// The watches in ascending order of their ids.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Inotify(Vec<Watch>);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Watch {
+    id: u64,
+    mask: u32,
+    file: Watched,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Watched {
+    Named(NamedFile),
+    /// A descriptor of a process.
+    Open(Pid, i32),
+    /// The file remains only as a backup of the undo log.
+    Deleted,
+}
+
+impl Kind for Inotify {
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok(file.path == *"anon_inode:inotify")
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        if rustix::io::ioctl_fionread(file.duplicate().context(CAPTURE)?) != Ok(0) {
+            return unsupported("has unread inotify events");
+        }
+        let lines = file.info.lines().filter(|it| it.starts_with("inotify "));
+        let watches: Option<Vec<_>> = lines.map(|it| Watch::parse(it, process)).collect();
+        let text = "watches a file with inotify that has moved to an unknown directory";
+        let mut watches = watches.ok_or_else(|| Error::Unsupported(text.to_owned()))?;
+        watches.sort_by_key(|it| it.id);
+        Ok(Self(watches))
+    }
+
+    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+        inotify::init(CreateFlags::CLOEXEC).context(ACTION)
+    }
+}
+
+impl Inotify {
+    /// Adds the watches to `instance`. Any later step of the restore could cause events.
+    pub(super) fn watch(&self, instance: &File, process: &mut Target<'_>) -> Result<()> {
+        let root = process.files.root();
+        for Watch { id, mask, file } in &self.0 {
+            let file = match file {
+                Watched::Named(it) => it.open(root, libc::O_PATH).ok(),
+                Watched::Open(pid, number) => Tracee::main(*pid).descriptor(*number).ok(),
+                Watched::Deleted => None,
+            };
+            // Closing a substitute reports the deletion of a file that is gone.
+            let substitute = || Deleted::new(root, "".as_ref(), libc::S_IFREG | 0o600).open(root);
+            let file = file.map_or_else(substitute, Ok).context(ACTION)?;
+            // The kernel rejects an empty mask, and reports an unmount in any case.
+            let mask = WatchFlags::from_bits_retain(mask | libc::IN_UNMOUNT);
+            set_next_watch(instance, *id).context(ACTION)?;
+            inotify::add_watch(instance, procfs::path_of(&file), mask).context(ACTION)?;
+            process.file_calls.note_watched(&file);
+        }
+        Ok(())
+    }
+}
+
+impl Watch {
+    /// Parses a line such as `inotify wd:1 ino:2a sdev:800001 mask:2`, and finds the file.
+    fn parse(line: &str, process: &Target<'_>) -> Option<Self> {
+        let fields = line.replace(' ', "\n");
+        let [id, inode, device, mask] =
+            ["wd", "ino", "sdev", "mask"].map(|it| procfs::field(&fields, it, 16));
+        let (inode, device) = (
+            inode?,
+            libc::makedev(device? as u32 >> 20, device? as u32 & 0xf_ffff),
+        );
+        // On Btrfs and overlayfs, `stat` reports another device than `fdinfo`.
+        let devices = process.file_calls.watched.get(&inode)?;
+        let only = devices.first_key_value().filter(|_| devices.len() == 1);
+        let (device, path) = devices.get_key_value(&device).or(only)?;
+
+        let is_watched = |it: &Metadata| (it.dev(), it.ino()) == (*device, inode);
+        let at = |path: PathBuf| match fs::symlink_metadata(&path).is_ok_and(|it| is_watched(&it)) {
+            false => None,
+            true if is_unlinked(&path) => Some(Watched::Deleted),
+            true => Some(Watched::Named(NamedFile::new(
+                process.files.root().locate(&path),
+            ))),
+        };
+        let open = || OpenFile::of_job(process).find(|it| is_watched(&it.metadata));
+        let file = at(path.clone())
+            .or_else(|| open().map(|it| Watched::Open(it.pid, it.number)))
+            .or_else(|| {
+                fs::read_dir(path.parent()?)
+                    .ok()?
+                    .find_map(|it| at(it.ok()?.path()))
+            })
+            // If the directory has been deleted as well, the backup is inside another backup.
+            .or_else(|| {
+                process
+                    .files
+                    .has_backup(*device, inode)
+                    .then_some(Watched::Deleted)
+            })?;
+        Some(Self {
+            id: id?,
+            mask: mask? as u32,
+            file,
+        })
+    }
+}

@@ -1,0 +1,82 @@
+//! Descriptors that refer to a process or a thread.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::OFlags;
+use rustix::process::{PidfdFlags, pidfd_open};
+use serde::{Deserialize, Serialize};
+
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE, proc, reopen};
+use crate::error::{Context as _, Result, unsupported};
+use crate::procfs;
+use crate::sys::Pid;
+use crate::sys::descriptors::{PIDFD_GET_INFO, with_dying_child};
+use crate::tracer::Target;
+
+const PIDFS_MAGIC: u64 = 0x5049_4446;
+const PIDFD_INFO_EXIT: i32 = 8;
+const PIDFD_THREAD: i32 = libc::O_EXCL;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Pidfd {
+    /// The id, and the flags for `pidfd_open(2)`.
+    Existing(Pid, i32),
+    Reaped {
+        /// The wait status, which Linux retains since 6.15.
+        status: i32,
+        /// Whether the inode identifies the process, as it does since Linux 6.9.
+        has_inode: bool,
+    },
+}
+
+impl Kind for Pidfd {
+    fn is_inode(&self) -> bool {
+        matches!(
+            self,
+            Self::Reaped {
+                has_inode: true,
+                ..
+            }
+        )
+    }
+
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok(file.path == *"anon_inode:[pidfd]" || file.path.to_string_lossy().starts_with("pidfd:"))
+    }
+
+    fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        match procfs::field(&file.info, "Pid", 10).map(|it| it as Pid) {
+            Some(id) if proc::is_foreign(id) => {
+                unsupported("has a pidfd for a process outside the job open")
+            }
+            Some(id) => Ok(Self::Existing(id, file.flags() & PIDFD_THREAD)),
+            None => {
+                let (file, mut info) = (file.duplicate().context(CAPTURE)?, [0; 16]);
+                info[0] = PIDFD_INFO_EXIT;
+                let [.., status] = PIDFD_GET_INFO.call(&file, info).unwrap_or_default();
+                let has_inode =
+                    rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type as u64 == PIDFS_MAGIC);
+                Ok(Self::Reaped { status, has_inode })
+            }
+        }
+    }
+
+    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+        let open = |id, flags| {
+            let id = rustix::process::Pid::from_raw(id).ok_or(io::ErrorKind::InvalidData)?;
+            Ok(pidfd_open(id, PidfdFlags::from_bits_retain(flags as u32))?)
+        };
+        match *self {
+            Self::Existing(id, flags) => open(id, flags),
+            Self::Reaped { status, .. } => with_dying_child(status, |id| open(id, 0)),
+        }
+        .context(RESTORE)
+    }
+
+    fn reopen(&self, file: &File, flags: OFlags) -> io::Result<File> {
+        // Not all kernels can open a pidfd through `/proc`.
+        reopen(file, flags).or_else(|_| file.try_clone())
+    }
+}

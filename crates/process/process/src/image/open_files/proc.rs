@@ -1,0 +1,84 @@
+//! The files of a process in `/proc`, and the job's namespaces. Their paths remain valid, because
+//! a restore preserves process ids.
+
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use libc::{O_CLOEXEC, O_PATH};
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use super::{Creation, Kind, OpenFile, RESTORE, STATUS_FLAGS, is_of_process};
+use crate::error::{Context as _, Result};
+use crate::sys::Pid;
+use crate::sys::descriptors::with_dying_child;
+use crate::tracer::Target;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Proc {
+    Existing(PathBuf),
+    /// The process has been reaped, so every access fails.
+    Reaped {
+        is_directory: bool,
+    },
+}
+
+/// Returns whether `id` is outside the PID namespace or a further thread of the companion.
+pub(super) fn is_foreign(id: Pid) -> bool {
+    id == 0 || (id > 1 && Path::new(&format!("/proc/1/task/{id}")).exists())
+}
+
+/// If `file` is a namespace of the process, returns its link.
+fn namespace(file: &OpenFile, pid: Pid) -> Option<PathBuf> {
+    let link = format!("/proc/{pid}/ns/{}", file.path.to_str()?.split_once(":[")?.0);
+    (fs::read_link(&link).ok()? == file.path).then(|| link.into())
+}
+
+impl Kind for Proc {
+    fn matches(file: &OpenFile, process: &Target<'_>) -> Result<bool> {
+        Ok(is_of_process(&file.path) || namespace(file, process.pid).is_some())
+    }
+
+    fn capture(file: &OpenFile, process: &mut Target<'_>) -> Result<Self> {
+        let path = namespace(file, process.pid).unwrap_or_else(|| file.path.clone());
+        let described = Self::describe(path, &file.metadata, file.flags() & STATUS_FLAGS);
+        described.map_or_else(|| file.refuse(), Ok)
+    }
+
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+        self.open(context.flags).context(RESTORE)
+    }
+}
+
+impl Proc {
+    /// Returns `None` if a restore could not open `path` with `flags`.
+    pub(crate) fn describe(path: PathBuf, metadata: &fs::Metadata, flags: i32) -> Option<Self> {
+        let mut ids = path.iter().filter_map(|it| it.to_str()?.parse().ok());
+        // An entry of `fdinfo` may precede its descriptor.
+        if metadata.is_symlink() || path.parent()?.ends_with("fdinfo") || ids.any(is_foreign) {
+            None
+        } else if path.exists() {
+            Some(Self::Existing(path)).filter(|it| it.open(flags).is_ok())
+        } else {
+            Some(Self::Reaped {
+                is_directory: metadata.is_dir(),
+            })
+        }
+    }
+
+    pub(crate) fn open(&self, flags: i32) -> io::Result<OwnedFd> {
+        let open = |path: &Path, flags| {
+            let flags = OFlags::from_bits_retain((flags | O_CLOEXEC) as u32);
+            Ok(rustix::fs::open(path, flags, 0.into())?)
+        };
+        match self {
+            Self::Existing(path) => open(path, flags),
+            Self::Reaped { is_directory } => with_dying_child(0, |id| {
+                let name = if *is_directory { "" } else { "stat" };
+                open(format!("/proc/{id}/{name}").as_ref(), flags & O_PATH)
+            }),
+        }
+    }
+}

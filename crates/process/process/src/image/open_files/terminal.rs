@@ -1,0 +1,59 @@
+//! The two sides of a [pseudo-terminal](crate::image::terminals).
+
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+
+use libc::{major, minor};
+use serde::{Deserialize, Serialize};
+
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use crate::error::{Context as _, Result};
+use crate::image::terminals::{SLAVE_MAJOR, open_slave};
+use crate::sys::descriptors::TIOCGDEV;
+use crate::sys::{self, Pid};
+use crate::tracer::Target;
+
+const DEV_TTY: u64 = libc::makedev(5, 0);
+const DEV_PTMX: u64 = libc::makedev(5, 2);
+
+/// A side of the terminal with some index in `/dev/pts`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Terminal {
+    /// The master, with a process and its descriptor.
+    Master(u32, #[serde(skip)] (Pid, i32)),
+    Slave(u32),
+    /// A slave whose master has been closed.
+    HungUp,
+}
+
+impl Kind for Terminal {
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        let device = file.metadata.rdev();
+        Ok(file.metadata.file_type().is_char_device()
+            && (matches!(device, DEV_TTY | DEV_PTMX) || major(device) == SLAVE_MAJOR))
+    }
+
+    fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        // The request returns the slave's device for both sides.
+        match TIOCGDEV
+            .get(file.duplicate().context(CAPTURE)?)
+            .map(u64::from)
+        {
+            Ok(it) if file.metadata.rdev() == DEV_PTMX => {
+                Ok(Self::Master(minor(it), (file.pid, file.number)))
+            }
+            Ok(it) if major(it) == SLAVE_MAJOR => Ok(Self::Slave(minor(it))),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => Ok(Self::HungUp),
+            _ => file.refuse(),
+        }
+    }
+
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
+        match self {
+            Self::Master(index, _) => context.masters[index].try_clone().map(Into::into),
+            Self::Slave(index) => open_slave(*index, context.flags).map(Into::into),
+            Self::HungUp => sys::open_terminal().map(|(_, slave)| slave),
+        }
+        .context(RESTORE)
+    }
+}

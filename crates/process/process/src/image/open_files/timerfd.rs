@@ -1,0 +1,127 @@
+//! The setting of a `timerfd_create(2)` timer, and its unread expirations.
+//!
+//! An absolute timer retains its deadline, so it may expire between a checkpoint and the restore.
+//! A relative timer retains its remaining time, like the [other timers](crate::image::timers).
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::{Duration, SystemTime};
+
+use rustix::time::*;
+use serde::{Deserialize, Serialize};
+
+use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
+use crate::error::{Context as _, Result, unsupported};
+use crate::procfs;
+use crate::sys::descriptors::TFD_IOC_SET_TICKS;
+use crate::tracer::Target;
+
+const CLOCKS: [(ClockId, TimerfdClockId); 3] = [
+    (ClockId::Realtime, TimerfdClockId::Realtime),
+    (ClockId::Monotonic, TimerfdClockId::Monotonic),
+    (ClockId::Boottime, TimerfdClockId::Boottime),
+];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Timerfd {
+    /// An index into [`CLOCKS`].
+    clock: usize,
+    flags: u32,
+    ticks: u64,
+    /// Zero if the timer is disarmed.
+    remaining: Duration,
+    interval: Duration,
+    captured_at: SystemTime,
+}
+
+impl Kind for Timerfd {
+    fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
+        Ok(file.path == *"anon_inode:[timerfd]")
+    }
+
+    fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {
+        let id = procfs::field(&file.info, "clockid", 10);
+        let Some(clock) = CLOCKS.iter().position(|it| Some(it.0 as u64) == id) else {
+            return unsupported("has a timerfd for an alarm clock open");
+        };
+        // This call counts the expirations of a periodic timer, which `fdinfo` does not.
+        let timer = file.duplicate().context(CAPTURE)?;
+        let setting = timerfd_gettime(&timer).context(CAPTURE)?;
+        let info = procfs::read_text(
+            std::process::id() as _,
+            &format!("fdinfo/{}", timer.as_raw_fd()),
+        )?;
+        let mut ticks = procfs::field(&info, "ticks", 10).unwrap_or(0);
+        let [mut remaining, interval] = [setting.it_value, setting.it_interval].map(duration);
+        if remaining.is_zero() && ticks > 0 {
+            remaining = interval;
+        } else if info.contains("it_value: (0, 0)") {
+            // The timer has expired between the two queries, and will do so again after a restore.
+            ticks = ticks.saturating_sub(1);
+        }
+        let flags = procfs::field(&info, "settime flags", 8).unwrap_or(0) as u32;
+        Ok(Self {
+            clock,
+            flags,
+            ticks,
+            remaining,
+            interval,
+            captured_at: SystemTime::now(),
+        })
+    }
+
+    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+        let (clock, flags) = (
+            CLOCKS[self.clock],
+            TimerfdTimerFlags::from_bits_retain(self.flags),
+        );
+        let (missed, value) = match flags.contains(TimerfdTimerFlags::ABSTIME) {
+            true if !self.remaining.is_zero() => self.next_deadline(clock.0),
+            _ => (0, self.remaining),
+        };
+        let convert = |it| {
+            Timespec::try_from(it)
+                .map_err(io::Error::other)
+                .context(RESTORE)
+        };
+        let (it_value, it_interval) = (convert(value)?, convert(self.interval)?);
+        let timer = timerfd_create(clock.1, TimerfdFlags::CLOEXEC).context(RESTORE)?;
+        timerfd_settime(
+            &timer,
+            flags,
+            &Itimerspec {
+                it_interval,
+                it_value,
+            },
+        )
+        .context(RESTORE)?;
+        if let ticks @ 1.. = self.ticks + missed {
+            TFD_IOC_SET_TICKS.call(&timer, ticks).context(RESTORE)?;
+        }
+        Ok(timer)
+    }
+}
+
+impl Timerfd {
+    /// Returns the number of expirations since the checkpoint, and the next one, if any, on the
+    /// companion's `clock`. The kernel cannot count them, because they may precede the boot.
+    fn next_deadline(&self, clock: ClockId) -> (u64, Duration) {
+        let (elapsed, period) = (
+            self.captured_at.elapsed().unwrap_or_default(),
+            self.interval.as_nanos(),
+        );
+        let now = duration(clock_gettime(clock));
+        match elapsed.checked_sub(self.remaining).map(|it| it.as_nanos()) {
+            None => (0, now + self.remaining - elapsed),
+            Some(_) if period == 0 => (1, Duration::ZERO),
+            Some(late) => {
+                let rest = Duration::from_nanos((period - late % period) as u64);
+                (1 + (late / period) as u64, now + rest)
+            }
+        }
+    }
+}
+
+fn duration(time: Timespec) -> Duration {
+    time.try_into().unwrap_or_default()
+}

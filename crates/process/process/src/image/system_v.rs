@@ -1,0 +1,291 @@
+//! System V semaphore sets, message queues and shared memory segments.
+//!
+//! A job has its own IPC namespace. Its ids and keys are therefore free on every host, and the
+//! kernel removes its objects however the job ends. A job that needs objects of other processes
+//! sets [`SHARE_VARIABLE`], and has no checkpoints while it uses any object.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::sync::Mutex;
+
+use libc::*;
+use serde::{Deserialize, Serialize};
+
+use super::Mapping;
+use crate::error::{Context as _, Error, Result, unsupported};
+use crate::sys::ipc::{self, Attachment, Class};
+use crate::sys::namespaces;
+use crate::sys::ptrace::Syscall;
+use crate::{Host, PAGE_BYTES};
+
+const SHARE_VARIABLE: &str = "PLURIX_HOST_IPC=1";
+const CLASSES: [Class; 3] = [Class::Semaphores, Class::Queue, Class::Segment];
+/// An id is `sequence * SLOTS + slot`.
+const SLOTS: c_int = 1 << 15;
+/// The mode bit of a segment that is removed when its last process detaches.
+const SHM_DEST: c_int = 0o1000;
+/// Maximum size of all segments that no process has attached, which are part of the image.
+const DETACHED_BYTES_MAX: u64 = 64 << 20;
+
+/// The tables of the host's namespace, once the job has left it.
+static OUTSIDE: Mutex<Vec<File>> = Mutex::new(Vec::new());
+
+fn open_table(class: Class) -> io::Result<File> {
+    File::open(format!(
+        "/proc/sysvipc/{}",
+        ["sem", "msg", "shm"][class as usize]
+    ))
+}
+
+/// Moves this thread and its future children to a new IPC namespace, if the host permits that.
+pub(crate) fn isolate(environment: &[OsString]) {
+    if !environment.iter().any(|it| it == SHARE_VARIABLE)
+        && let Ok(tables) = CLASSES.into_iter().map(open_table).collect()
+        && let Ok(mut outside) = OUTSIDE.lock()
+        && namespaces::unshare(CLONE_NEWIPC).is_ok()
+    {
+        *outside = tables;
+    }
+}
+
+pub(crate) fn is_isolated() -> bool {
+    OUTSIDE.lock().is_ok_and(|it| !it.is_empty())
+}
+
+/// Warns if `call` asks for an object that exists only in the host's namespace.
+pub(crate) fn warn_if_hidden(host: &mut dyn Host, call: &Syscall) {
+    let name = call.arguments[0] as c_int;
+    let (class, is_id) = match call.number {
+        SYS_shmat => (Class::Segment, true),
+        _ if name == IPC_PRIVATE => return,
+        SYS_semget => (Class::Semaphores, false),
+        SYS_msgget => (Class::Queue, false),
+        SYS_shmget => (Class::Segment, false),
+        _ => return,
+    };
+    let has = |all: Vec<Object>| {
+        all.iter()
+            .any(|it| name == if is_id { it.id } else { it.key })
+    };
+    if let Some(Ok(outside)) = OUTSIDE
+        .lock()
+        .ok()
+        .and_then(|it| Some(read_table(class, it.get(class as usize)?)))
+        && has(outside)
+        && !list(class).is_ok_and(has)
+    {
+        host.warn(format!(
+            "the program cannot see the System V object {name:#x} of a process outside the job; \
+             set {SHARE_VARIABLE} to share such objects, which prevents checkpoints while they exist"
+        ));
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Object {
+    class: Class,
+    key: c_int,
+    pub(super) id: c_int,
+    mode: c_int,
+    /// The number of semaphores or bytes.
+    pub(super) size: u64,
+    /// The time of a semaphore set's last operation, or the number of messages.
+    activity: i64,
+}
+
+fn read_table(class: Class, mut table: &File) -> io::Result<Vec<Object>> {
+    let parse = |row: &str| {
+        let fields = Vec::from_iter(row.split_whitespace());
+        let activity = fields
+            .get(if class == Class::Queue { 4 } else { 8 })?
+            .parse()
+            .ok()?;
+        let (key, id, size) = (
+            fields[0].parse().ok()?,
+            fields[1].parse().ok()?,
+            fields[3].parse().ok()?,
+        );
+        Some(Object {
+            class,
+            key,
+            id,
+            mode: c_int::from_str_radix(fields[2], 8).ok()?,
+            size,
+            activity,
+        })
+    };
+    table.rewind()?;
+    Ok(io::read_to_string(table)?
+        .lines()
+        .filter_map(parse)
+        .collect())
+}
+
+/// Lists the objects in the job's own namespace.
+pub(super) fn list(class: Class) -> Result<Vec<Object>> {
+    match is_isolated() {
+        true => open_table(class)
+            .and_then(|it| read_table(class, &it))
+            .context("read /proc/sysvipc"),
+        false => Ok(Vec::new()),
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Contents {
+    Values(Vec<i16>),
+    Messages {
+        capacity: u64,
+        messages: Vec<Vec<u8>>,
+    },
+    /// The pages are stored like other shared memory.
+    Attached,
+    Detached(Vec<u8>),
+}
+
+/// All objects of a job, in ascending order of their ids.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SystemV(Vec<(Object, Contents)>);
+
+impl SystemV {
+    /// Captures the objects of a paused job whose processes have `mappings`.
+    pub(super) fn capture<'a>(mappings: impl Iterator<Item = &'a Mapping>) -> Result<Self> {
+        let mappings = Vec::from_iter(mappings.filter(|it| it.segment().is_some()));
+        let (mut all, mut detached) = (Vec::new(), 0);
+        for object in CLASSES
+            .into_iter()
+            .map(list)
+            .collect::<Result<Vec<_>>>()?
+            .into_iter()
+            .flatten()
+        {
+            let is_segment = object.class == Class::Segment;
+            let is_attached = is_segment && object.is_attached(&mappings)?;
+            detached += if is_segment && !is_attached {
+                object.size
+            } else {
+                0
+            };
+            if object.mode & 0o600 != 0o600 {
+                return unsupported("has a System V object without read and write permission");
+            } else if detached > DETACHED_BYTES_MAX {
+                return unsupported("has more than 64 MiB of detached System V shared memory");
+            }
+            let contents = object.read(is_attached).context("read a System V object")?;
+            all.push((object, contents));
+        }
+        all.sort_by_key(|it| it.0.id);
+        Ok(Self(all))
+    }
+
+    /// Repeats `IPC_RMID` for the segments that outlive it, once they have been attached.
+    pub(super) fn remove_marked(&self) -> Result<()> {
+        let mut marked = self.0.iter().filter(|it| it.0.mode & SHM_DEST != 0);
+        marked
+            .try_for_each(|(it, _)| it.class.remove(it.id))
+            .context("remove a System V segment")
+    }
+
+    pub(super) fn restore(&self) -> Result<()> {
+        const ACTION: &str = "restore a System V object with its id";
+        if !self.0.is_empty() && !is_isolated() {
+            let text = "cannot create an IPC namespace; check the sysctl user.max_ipc_namespaces";
+            return Err(Error::Incompatible(text.to_owned()));
+        }
+        for class in CLASSES {
+            let objects = self.0.iter().map(|it| &it.0).filter(|it| it.class == class);
+            create_all(class, objects).context(ACTION)?;
+        }
+        self.0
+            .iter()
+            .try_for_each(|(it, contents)| it.write(contents))
+            .context(ACTION)
+    }
+}
+
+/// Creates `objects` with their ids, by creating and removing those in between. The sysctl settings
+/// `kernel.*_next_id` require root before Linux 5.19.
+///
+/// The kernel assigns the free slots cyclically, and increments the sequence number when it wraps
+/// around. The cycle grows with the number of objects, so fillers occupy the slots below a target.
+fn create_all<'a>(class: Class, objects: impl Iterator<Item = &'a Object>) -> io::Result<()> {
+    let (mut last, mut occupied, mut fillers) = (-1, BTreeSet::new(), Vec::new());
+    for object in objects {
+        while last < object.id {
+            if last / SLOTS < object.id / SLOTS {
+                fillers.drain(..).try_for_each(|it| class.remove(it))?;
+            } else if (last + 1..object.id).any(|it| !occupied.contains(&(it % SLOTS))) {
+                last = class.create(IPC_PRIVATE, 1, 0)?;
+                fillers.push(last);
+                continue;
+            }
+            last = class.create(object.key, object.size, object.mode & 0o777)?;
+            if last != object.id {
+                class.remove(last)?;
+            }
+        }
+        if last > object.id {
+            return Err(io::ErrorKind::AddrNotAvailable.into());
+        }
+        occupied.insert(last % SLOTS);
+    }
+    fillers.into_iter().try_for_each(|it| class.remove(it))
+}
+
+impl Object {
+    pub(super) fn values(&self) -> io::Result<Vec<i16>> {
+        (0..self.size)
+            .map(|it| ipc::value(self.id, it as u16))
+            .collect()
+    }
+
+    /// Returns whether `mappings` contain this segment. `shmat(2)` can only map all of it.
+    fn is_attached(&self, mappings: &[&Mapping]) -> Result<bool> {
+        let own = Vec::from_iter(mappings.iter().filter(|it| it.segment() == Some(self.id)));
+        for parts in own.chunk_by(|it, next| {
+            (it.range.end, it.offsets().end) == (next.range.start, next.offsets().start)
+        }) {
+            if parts.iter().map(|it| it.span()[1]).sum::<u64>()
+                != self.size.next_multiple_of(PAGE_BYTES)
+            {
+                return unsupported("has unmapped a part of a System V shared memory segment");
+            }
+        }
+        Ok(!own.is_empty())
+    }
+
+    fn read(&self, is_attached: bool) -> io::Result<Contents> {
+        let peek = |index| ipc::peek(self.id, index, self.size as usize);
+        Ok(match self.class {
+            Class::Semaphores => Contents::Values(self.values()?),
+            Class::Queue => Contents::Messages {
+                capacity: ipc::capacity(self.id, None)?,
+                messages: (0..self.activity).map(peek).collect::<io::Result<_>>()?,
+            },
+            Class::Segment if is_attached => Contents::Attached,
+            Class::Segment => Contents::Detached(Attachment::new(self.id)?.bytes().to_vec()),
+        })
+    }
+
+    fn write(&self, contents: &Contents) -> io::Result<()> {
+        match contents {
+            Contents::Values(values) => {
+                // By convention, a time other than zero marks a set as initialized.
+                if self.activity != 0 {
+                    ipc::touch(self.id)?;
+                }
+                (0..)
+                    .zip(values)
+                    .try_for_each(|(index, it)| ipc::set_value(self.id, index, *it))
+            }
+            Contents::Messages { capacity, messages } => {
+                messages.iter().try_for_each(|it| ipc::send(self.id, it))?;
+                ipc::capacity(self.id, Some(*capacity)).map(drop)
+            }
+            Contents::Attached => Ok(()),
+            Contents::Detached(bytes) => Attachment::new(self.id)?.bytes().write_all(bytes),
+        }
+    }
+}

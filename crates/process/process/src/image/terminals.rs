@@ -1,0 +1,284 @@
+//! The pseudo-terminals whose two sides belong to the job.
+//!
+//! A restored job gets its own instance of `/dev/pts`, in which the terminals' names are free.
+//! Queued data cannot be examined in place, so a capture reads it and writes it back.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::time::{Duration, Instant};
+
+use libc::{EXTPROC, ICANON, IEXTEN, IXON, O_CLOEXEC, O_NOCTTY, O_NONBLOCK, O_RDWR};
+use libc::{VEOF, VLNEXT, VSTART, VSTOP};
+use rustix::event::PollFlags;
+use rustix::fs::OFlags;
+use rustix::io::ioctl_fionread;
+use serde::{Deserialize, Serialize};
+
+use super::open_files::{Terminal, readiness};
+use crate::error::{Context as _, Result, unsupported};
+use crate::procfs;
+use crate::sys::abi::TerminalModes;
+use crate::sys::descriptors::*;
+use crate::sys::{Pid, namespaces};
+use crate::tracer::{Batch, Events, Tracee};
+
+pub(super) const SLAVE_MAJOR: u32 = 136;
+/// The capacity of the line discipline. Further data waits in buffers whose capacity depends on
+/// the sizes of past writes, so it might not fit again.
+const QUEUE_BYTES: usize = 4095;
+const CAPTURE: &str = "inspect a pseudo-terminal";
+const RESTORE: &str = "restore a pseudo-terminal";
+
+/// The master sides by index.
+pub(super) type Masters = BTreeMap<u32, File>;
+
+/// The terminals by index.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Terminals(BTreeMap<u32, State>);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct State {
+    modes: TerminalModes,
+    window: [u16; 4],
+    /// The complete lines of input in canonical mode. An empty line is an end-of-file.
+    lines: Vec<Vec<u8>>,
+    /// The remaining input.
+    input: Vec<u8>,
+    output: Vec<u8>,
+    session: Option<Session>,
+}
+
+/// The session that a terminal controls.
+#[derive(Debug, Serialize, Deserialize)]
+struct Session {
+    leader: Pid,
+    foreground: Pid,
+    /// The members that have no controlling terminal.
+    detached: Vec<Pid>,
+}
+
+pub(super) fn open_slave(index: u32, flags: i32) -> io::Result<File> {
+    let flags = OFlags::from_bits_retain((flags | O_NOCTTY | O_CLOEXEC) as u32);
+    Ok(rustix::fs::open(format!("/dev/pts/{index}"), flags, 0.into())?.into())
+}
+
+impl Terminals {
+    /// Captures the terminals of a paused job, which has `sides` open.
+    pub(super) fn capture<'a>(
+        sides: &[Terminal],
+        processes: impl Iterator<Item = &'a Pid>,
+    ) -> Result<Self> {
+        let mut all = BTreeMap::new();
+        for side in sides {
+            if let Terminal::Master(index, (pid, number)) = *side {
+                let master = Tracee::main(pid).descriptor(number).context(CAPTURE)?;
+                let slave = check(&master, index, sides.contains(&Terminal::Slave(index)))?;
+                all.insert(index, State::capture(&master, &slave).context(CAPTURE)?);
+            }
+        }
+        for side in sides {
+            if let Terminal::Slave(index) = side
+                && !all.contains_key(index)
+            {
+                return unsupported(format!("has the outside terminal /dev/pts/{index} open"));
+            }
+        }
+        let stats = processes
+            .filter(|_| !all.is_empty())
+            .map(|it| procfs::stat(*it));
+        let stats = stats.collect::<Result<Vec<_>>>()?;
+        for (index, state) in &mut all {
+            let device = libc::makedev(SLAVE_MAJOR, *index) as i32;
+            state.session = stats.iter().find(|it| it.tty_nr == device).map(|member| {
+                let (leader, foreground) = (member.session, member.tpgid);
+                let detached = stats
+                    .iter()
+                    .filter(|it| (it.session, it.tty_nr) == (leader, 0));
+                Session {
+                    leader,
+                    foreground,
+                    detached: detached.map(|it| it.pid).collect(),
+                }
+            });
+        }
+        Ok(Self(all))
+    }
+
+    fn sessions(&self) -> impl Iterator<Item = (u32, &Session)> {
+        self.0
+            .iter()
+            .filter_map(|(index, it)| Some((*index, it.session.as_ref()?)))
+    }
+
+    /// Gives a new session its controlling terminal, which members can only inherit from `leader`.
+    pub(super) fn acquire(&self, events: &mut Events, leader: Pid) -> Result<()> {
+        let mut own = self.sessions().filter(|it| it.1.leader == leader);
+        own.try_for_each(|(index, _)| request(events, leader, index, libc::TIOCSCTTY, 0))
+    }
+
+    /// Completes the sessions once all process groups exist.
+    pub(super) fn restore_job_control(&self, events: &mut Events) -> Result<()> {
+        for (index, it) in self.sessions() {
+            // This fails if all members of the foreground group have exited.
+            let _ = request(events, it.leader, index, libc::TIOCSPGRP, it.foreground);
+            for pid in &it.detached {
+                request(events, *pid, index, libc::TIOCNOTTY, 0)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn restore(&self) -> Result<Masters> {
+        let mut masters = Masters::new();
+        let Some(&last) = self.0.keys().next_back() else {
+            return Ok(masters);
+        };
+        namespaces::mount_terminals().context("mount /dev/pts")?;
+        // The kernel assigns the lowest free index.
+        for index in 0..=last {
+            let master = File::options().read(true).write(true).open("/dev/pts/ptmx");
+            masters.insert(index, master.context(RESTORE)?);
+        }
+        masters.retain(|index, _| self.0.contains_key(index));
+        for ((index, state), master) in self.0.iter().zip(masters.values()) {
+            TIOCSPTLCK.call(master, 0).context(RESTORE)?;
+            TIOCSWINSZ.call(master, state.window).context(RESTORE)?;
+            let slave = open_slave(*index, O_RDWR | O_NONBLOCK).context(RESTORE)?;
+            state.fill(master, &slave).context(RESTORE)?;
+        }
+        Ok(masters)
+    }
+}
+
+/// Makes an `ioctl(2)` request for terminal `index` in the stopped process `pid`.
+fn request(events: &mut Events, pid: Pid, index: u32, code: libc::Ioctl, value: Pid) -> Result<()> {
+    let (mut open, mut batch) = (Batch::default(), Batch::default());
+    let path = open.put(format!("/dev/pts/{index}\0").as_bytes());
+    let call = open.call(RESTORE, libc::SYS_open, &[path, (O_RDWR | O_NOCTTY) as u64]);
+    events.run(Tracee::main(pid), &mut open)?;
+    let (slave, value) = (open.result(call).context(RESTORE)?, batch.put(&value));
+    batch.call(RESTORE, libc::SYS_ioctl, &[slave, code as _, value]);
+    batch.call(RESTORE, libc::SYS_close, &[slave]);
+    events.run(Tracee::main(pid), &mut batch)
+}
+
+/// Refuses a terminal whose queues could not be written back. Otherwise opens its slave.
+fn check(master: &File, index: u32, is_slave_open: bool) -> Result<File> {
+    let refuse = |state| unsupported(format!("has a pseudo-terminal {state}"));
+    // Closing a slave that was never open would signal a hang-up to the master.
+    if !is_slave_open && !readiness(master).contains(PollFlags::HUP) {
+        return refuse("whose slave side the job has not opened");
+    }
+    let Ok(slave) = open_slave(index, O_RDWR | O_NONBLOCK) else {
+        return refuse("that is locked");
+    };
+    let special = [
+        TIOCGPKT.get(master),
+        TIOCGETD.get(&slave),
+        TIOCGEXCL.get(&slave),
+    ];
+    let modes = TCGETS2.get(&slave).context(CAPTURE)?;
+    if special.iter().any(|it| !matches!(it, Ok(0))) || modes.local & EXTPROC != 0 {
+        return refuse("in packet or exclusive mode, or with a special line discipline");
+    }
+    let has_room = |side: &File, limit| {
+        readiness(side).contains(PollFlags::OUT)
+            && ioctl_fionread(side).is_ok_and(|it| it < limit as u64)
+    };
+    // The count of the input omits an incomplete line.
+    match has_room(master, QUEUE_BYTES) && has_room(&slave, QUEUE_BYTES / 2) {
+        true => Ok(slave),
+        false => refuse("that is stopped or full"),
+    }
+}
+
+/// Returns the results of all reads that would not block.
+fn drain(mut side: &File) -> io::Result<Vec<Vec<u8>>> {
+    let (mut reads, mut buffer) = (Vec::new(), [0; QUEUE_BYTES + 1]);
+    while readiness(side) & (PollFlags::IN | PollFlags::HUP) == PollFlags::IN {
+        let count = side.read(&mut buffer)?;
+        reads.push(buffer[..count].to_vec());
+    }
+    Ok(reads)
+}
+
+/// Waits for the kernel thread that passes input to the line discipline.
+fn wait_until(is_done: impl Fn() -> bool) -> io::Result<()> {
+    let start = Instant::now();
+    while !is_done() {
+        if start.elapsed() > Duration::from_secs(10) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        std::thread::sleep(Duration::from_micros(20));
+    }
+    Ok(())
+}
+
+impl State {
+    fn capture(master: &File, slave: &File) -> io::Result<Self> {
+        let (modes, window) = (TCGETS2.get(slave)?, TIOCGWINSZ.get(slave)?);
+        let mut state = Self {
+            modes,
+            window,
+            ..Self::default()
+        };
+        match modes.local & ICANON {
+            0 => state.input = drain(slave)?.concat(),
+            _ => state.lines = drain(slave)?,
+        }
+        // This reveals an incomplete line, or fewer bytes than `VMIN`.
+        TCSETS2.call(slave, state.raw_modes())?;
+        state.input.extend(drain(slave)?.concat());
+        state.output = drain(master)?.concat();
+        state.fill(master, slave)?;
+        Ok(state)
+    }
+
+    fn raw_modes(&self) -> TerminalModes {
+        TerminalModes {
+            control: self.modes.control,
+            speeds: self.modes.speeds,
+            ..TerminalModes::default()
+        }
+    }
+
+    /// Fills the empty queues without processing or echoing the data again, and sets the modes.
+    fn fill(&self, mut master: &File, mut slave: &File) -> io::Result<()> {
+        TCSETS2.call(slave, self.raw_modes())?;
+        slave.write_all(&self.output)?;
+        if self.modes.local & ICANON == 0 {
+            master.write_all(&self.input)?;
+            wait_until(|| ioctl_fionread(slave) == Ok(self.input.len().min(QUEUE_BYTES) as u64))?;
+        } else if !self.lines.is_empty() || !self.input.is_empty() {
+            self.type_lines(master, slave)?;
+        }
+        TCSETS2.call(slave, self.modes).map(drop)
+    }
+
+    /// Enters the input in canonical mode, because a change of mode would merge the lines.
+    fn type_lines(&self, mut master: &File, slave: &File) -> io::Result<()> {
+        let mut modes = self.raw_modes();
+        (modes.input, modes.local) = (IXON, ICANON | IEXTEN);
+        // Any distinct characters will do.
+        let [end, literal, stop, start] = [VEOF, VLNEXT, VSTOP, VSTART].map(|it| {
+            modes.characters[it] = it as u8;
+            it as u8
+        });
+        TCSETS2.call(slave, modes)?;
+        let quote = |text: &[u8], last| {
+            Vec::from_iter(text.iter().flat_map(|it| [literal, *it]).chain([last]))
+        };
+        for line in &self.lines {
+            let (text, last) = line
+                .strip_suffix(b"\n")
+                .map_or((&line[..], end), |it| (it, b'\n'));
+            master.write_all(&quote(text, last))?;
+        }
+        // The effect of flow control shows that the preceding input has been processed.
+        master.write_all(&quote(&self.input, stop))?;
+        wait_until(|| !readiness(slave).contains(PollFlags::OUT))?;
+        master.write_all(&[start])?;
+        wait_until(|| readiness(slave).contains(PollFlags::OUT))
+    }
+}

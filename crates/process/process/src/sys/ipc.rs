@@ -1,0 +1,115 @@
+//! System V semaphore sets, message queues and shared memory segments.
+
+use std::io;
+
+use libc::{IPC_NOWAIT, c_int};
+use serde::{Deserialize, Serialize};
+
+use super::check;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Class {
+    Semaphores,
+    Queue,
+    Segment,
+}
+
+impl Class {
+    /// Creates an object with `size` semaphores or bytes, and returns its id.
+    pub(crate) fn create(self, key: c_int, size: u64, mode: c_int) -> io::Result<c_int> {
+        let flags = (libc::IPC_CREAT | libc::IPC_EXCL | mode) as u64;
+        let (call, second) = match self {
+            Self::Semaphores => (libc::SYS_semget, size),
+            Self::Queue => (libc::SYS_msgget, flags),
+            Self::Segment => (libc::SYS_shmget, size),
+        };
+        // SAFETY: the calls take no pointers.
+        check(unsafe { libc::syscall(call, key, second, flags) }).map(|it| it as c_int)
+    }
+
+    pub(crate) fn remove(self, id: c_int) -> io::Result<()> {
+        let call = [libc::SYS_semctl, libc::SYS_msgctl, libc::SYS_shmctl][self as usize];
+        // SAFETY: the command takes no pointers. `semctl` expects it one position later.
+        check(unsafe { libc::syscall(call, id, libc::IPC_RMID, libc::IPC_RMID) }).map(drop)
+    }
+}
+
+/// Returns the value of one semaphore.
+pub(crate) fn value(id: c_int, index: u16) -> io::Result<i16> {
+    // SAFETY: the command has no argument.
+    check(unsafe { libc::semctl(id, index.into(), libc::GETVAL) }).map(|it| it as i16)
+}
+
+pub(crate) fn set_value(id: c_int, index: u16, value: i16) -> io::Result<()> {
+    // SAFETY: the command takes an integer.
+    check(unsafe { libc::semctl(id, index.into(), libc::SETVAL, c_int::from(value)) }).map(drop)
+}
+
+/// Sets the time of the last operation of a new semaphore set, by waiting for zero.
+pub(crate) fn touch(id: c_int) -> io::Result<()> {
+    // SAFETY: the array has the layout of one `struct sembuf`.
+    check(unsafe { libc::semop(id, [0_i16; 3].as_mut_ptr().cast(), 1) }).map(drop)
+}
+
+/// Returns the capacity of a message queue in bytes, and optionally replaces it.
+pub(crate) fn capacity(id: c_int, new: Option<u64>) -> io::Result<u64> {
+    // SAFETY: the structure consists of integers.
+    let mut status: libc::msqid_ds = unsafe { std::mem::zeroed() };
+    // SAFETY: the command writes only to `status`.
+    check(unsafe { libc::msgctl(id, libc::IPC_STAT, &raw mut status) })?;
+    if let Some(new) = new {
+        status.msg_qbytes = new;
+        // SAFETY: the command only reads `status`.
+        check(unsafe { libc::msgctl(id, libc::IPC_SET, &raw mut status) })?;
+    }
+    Ok(status.msg_qbytes)
+}
+
+/// Copies the message at `index`, which has at most `limit` bytes after its type.
+pub(crate) fn peek(id: c_int, index: i64, limit: usize) -> io::Result<Vec<u8>> {
+    const MSG_COPY: c_int = 0o40000;
+    let (mut message, flags) = (vec![0_u8; size_of::<i64>() + limit], MSG_COPY | IPC_NOWAIT);
+    // SAFETY: `message` has room for the type and `limit` bytes.
+    let length = unsafe { libc::msgrcv(id, message.as_mut_ptr().cast(), limit, index, flags) };
+    Ok(message[..size_of::<i64>() + check(length as i64)? as usize].to_vec())
+}
+
+/// Sends a message that [`peek`] has returned.
+pub(crate) fn send(id: c_int, message: &[u8]) -> io::Result<()> {
+    let length = message[size_of::<i64>()..].len();
+    // SAFETY: `message` consists of the type and `length` bytes.
+    check(unsafe { libc::msgsnd(id, message.as_ptr().cast(), length, IPC_NOWAIT) }).map(drop)
+}
+
+/// A shared memory segment that is attached to the companion while the job is stopped.
+pub(crate) struct Attachment {
+    address: u64,
+    size: u64,
+}
+
+impl Attachment {
+    pub(crate) fn new(id: c_int) -> io::Result<Self> {
+        // SAFETY: the structure consists of integers.
+        let mut status: libc::shmid_ds = unsafe { std::mem::zeroed() };
+        // SAFETY: the command writes only to `status`.
+        check(unsafe { libc::shmctl(id, libc::IPC_STAT, &raw mut status) })?;
+        // SAFETY: the kernel chooses an unused address.
+        let address = check(unsafe { libc::shmat(id, std::ptr::null(), 0) } as i64)? as u64;
+        Ok(Self {
+            address,
+            size: (status.shm_segsz as u64).next_multiple_of(crate::PAGE_BYTES),
+        })
+    }
+
+    pub(crate) fn bytes(&mut self) -> &mut [u8] {
+        // SAFETY: the pages are mapped, and all other processes that can reach them are stopped.
+        unsafe { std::slice::from_raw_parts_mut(self.address as *mut u8, self.size as usize) }
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        // SAFETY: there are no references to the memory.
+        unsafe { libc::shmdt(self.address as *const _) };
+    }
+}
