@@ -384,7 +384,7 @@ impl Process {
                 transfer.end(tracee, Some(call.number))?;
             }
             // This stop has canceled the interrupt, at which the call would be restarted.
-            if task.timed_wait.is_some() {
+            if task.timed_wait.is_some() || call.number == -i64::from(libc::EINTR) {
                 ptrace::interrupt(tid).context("stop the program")?;
             }
             self.on_syscall_return(tracee, call.number)?;
