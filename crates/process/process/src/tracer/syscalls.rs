@@ -36,7 +36,7 @@ impl Process {
                 Outcome::Proceed
             }
             libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
-                if program.executable.loader.contains(&call.instruction) =>
+                if has_stub && program.executable.loader.contains(&call.instruction) =>
             {
                 self.find_library(host, tracee, call)?
             }
