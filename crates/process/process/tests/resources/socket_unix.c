@@ -6,7 +6,7 @@ static struct {
     struct address name;
     int listener, clients[2], accepted[2], waiting;
 } services[SERVICES];
-static int full[2], packets[2], closed[2], reset[2], receiver, named, unnamed;
+static int full[2], packets[2], closed[2], reset[2], receiver, named, unnamed, unconnected;
 static long written;
 
 static void create(void) {
@@ -33,6 +33,7 @@ static void create(void) {
     socketpair(AF_UNIX, SOCK_SEQPACKET, 0, packets);
     CHECK(put(packets[0], "") && put(packets[0], "a") && put(packets[0], "bc"));
     close(packets[0]);
+    unconnected = socket(AF_UNIX, SOCK_SEQPACKET, 0);
     socketpair(AF_UNIX, SOCK_STREAM, 0, closed);
     CHECK(put(closed[0], "last") && close(closed[0]) == 0);
     socketpair(AF_UNIX, SOCK_STREAM, 0, reset);
@@ -74,6 +75,7 @@ static void verify_once(void) {
     CHECK(option(full[0], SOL_SOCKET, SO_SNDBUF) == option(full[1], SOL_SOCKET, SO_SNDBUF));
     CHECK(option(full[1], SOL_SOCKET, SO_PEEK_OFF) == -1);
     CHECK(got(packets[1], "") && got(packets[1], "a") && got(packets[1], "bc"));
+    CHECK(read_fails(unconnected, ENOTCONN));
     CHECK(got(closed[1], "last") && got(closed[1], "") && read_fails(reset[1], ECONNRESET));
     CHECK(got_from(receiver, "1", local("named")) && got_from(receiver, "2", local("gone")));
     CHECK(got(receiver, "3") && put(unnamed, "4") && got(receiver, "4"));

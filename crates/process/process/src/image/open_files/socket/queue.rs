@@ -108,7 +108,9 @@ fn peek_datagrams(socket: &OwnedFd, class: Class) -> io::Result<Vec<(Vec<u8>, Pe
     loop {
         let offset = if parts.is_empty() { -1 } else { end };
         let part = match peek_at(socket, offset, 0) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(parts),
+            Err(error) if matches!(error.raw_os_error(), Some(EAGAIN | ENOTCONN)) => {
+                return Ok(parts);
+            }
             // Only the credentials distinguish an empty message from the end of the connection.
             Ok((_, it)) if class.kind == SOCK_SEQPACKET && it.sender_pid.is_none() => {
                 return Ok(parts);

@@ -206,8 +206,14 @@ impl Restorer<'_> {
         for (inode, it) in &single {
             if let State::Unaccepted { .. } = it.state {
                 let server = it.class.address(localize(it.peer_name.inet()));
-                net::connect(&self.handles[inode], &server)
-                    .map_err(|error| it.cannot_bind(error.into()))?;
+                // The listener may have an address that this host lacks.
+                if net::connect(&self.handles[inode], &server).is_err() {
+                    self.warnings.insert(format!(
+                        "the program's connection to {} was reset",
+                        it.peer_name
+                    ));
+                    self.restore_connection(*inode, it).context(RESTORE)?;
+                }
             }
         }
         Ok(())
