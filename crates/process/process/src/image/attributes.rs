@@ -17,8 +17,8 @@ use crate::tracer::{Batch, Target};
 use crate::{PAGE_BYTES, RangeSet, procfs};
 
 /// Flags that follow from a mapping's protection and backing, or from write tracking.
-const IMPLIED: [&str; 15] = [
-    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "ac", "sd", "uw", "dw", "de", "mm", "dp",
+const IMPLIED: [&str; 14] = [
+    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "ac", "sd", "uw", "dw", "de", "mm",
 ];
 /// Flags that do not affect results, with the advice that sets them. Hugetlb memory becomes
 /// transparent huge pages, because another host may have none reserved.
@@ -46,6 +46,7 @@ pub(super) struct Attributes {
     /// The flags of `mlock2(2)`, if the mapping is locked.
     lock: Option<c_uint>,
     is_sealed: bool,
+    is_droppable: bool,
     key: u64,
     guards: RangeSet,
     policy: Option<Box<(u64, NodeMask)>>,
@@ -63,6 +64,7 @@ impl Attributes {
                 "wf" => all.advice.push(MADV_WIPEONFORK),
                 "lo" => all.lock = all.lock.or(Some(0)),
                 "lf" => all.lock = Some(MLOCK_ONFAULT),
+                "dp" => all.is_droppable = true,
                 "sl" => all.is_sealed = true,
                 // The guard regions themselves are only in the page tables.
                 "gu" => {}
@@ -76,7 +78,10 @@ impl Attributes {
 
     /// Returns whether the mapping's pages may be loaded after its attributes are restored.
     pub(super) fn allows_lazy_loading(&self) -> bool {
-        self.lock.is_none() && self.guards.is_empty() && self.flags & MAP_GROWSDOWN == 0
+        self.lock.is_none()
+            && !self.is_droppable
+            && self.guards.is_empty()
+            && self.flags & MAP_GROWSDOWN == 0
     }
 
     /// Adds the calls that affect how pages are allocated. This host may reject any of them.
@@ -97,6 +102,11 @@ impl Attributes {
         [start, length]: [u64; 2],
         protection: u64,
     ) {
+        if self.is_droppable {
+            // The contents may vanish at any time. Before Linux 6.11, ordinary memory remains.
+            let flags = (abi::MAP_DROPPABLE | MAP_ANONYMOUS | MAP_FIXED) as u64;
+            batch.try_call(SYS_mmap, &[start, length, protection, flags, !0]);
+        }
         for it in self.guards.iter() {
             let arguments = [it.start, it.end - it.start, abi::MADV_GUARD_INSTALL as u64];
             batch.call(

@@ -176,6 +176,15 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
         let text = format!("has a mapping in {OVERFLOW:#x?}, which Plurix reserves");
         return unsupported(text);
     }
+    let (own, kernel) = (
+        &process.program.executable.vdso.range,
+        &process.program.kernel_code,
+    );
+    let is_vdso =
+        |it: &Vma| it.range.contains(&own.start) && (own != kernel || it.is_named("[vdso]"));
+    if !own.is_empty() && !maps.iter().any(is_vdso) {
+        return unsupported("has moved or unmapped its vDSO");
+    }
     maps.retain(|it| !RESERVED.contains(&it.range.start) && !is_kernel(it));
     if maps.last().is_some_and(|it| it.range.end > ADDRESS_END) {
         return unsupported("has a mapping above the 47-bit address space");
@@ -333,13 +342,13 @@ impl Mapping {
                 index,
                 is_write_sealed,
             } => {
-                let path = procfs::path_of(&unnamed[unnamed.partition_point(|it| it.0 < *index)].1);
-                // A mapping that could become writable would prevent the seal.
-                File::options()
-                    .read(true)
-                    .write(!is_write_sealed)
-                    .open(path)
-                    .context(ACTION)?
+                let file = &unnamed[unnamed.partition_point(|it| it.0 < *index)].1;
+                match is_write_sealed {
+                    // A mapping that could become writable would prevent the seal.
+                    true => File::open(procfs::path_of(file)),
+                    false => file.try_clone(),
+                }
+                .context(ACTION)?
             }
             _ => return Ok(None),
         }))

@@ -17,5 +17,6 @@ static void verify(void) {
     char text[16];
     CHECK(read(ends[0], text, sizeof text) == 7 && strcmp(text, "queued") == 0);
     CHECK(fcntl(ends[1], F_GETPIPE_SZ) == 1 << 18 && write(ends[1], text, 7) == 7);
+    CHECK(fcntl(ends[0], F_GETFL) == O_NONBLOCK);
     CHECK(read(half_closed[0], text, 1) == 0);
 }

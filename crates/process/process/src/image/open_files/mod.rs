@@ -27,6 +27,7 @@ mod terminal;
 mod timerfd;
 pub(super) mod unnamed;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -87,6 +88,9 @@ struct Creation<'a> {
     flags: c_int,
     root: &'a Root,
     masters: &'a Masters,
+    /// Receives the descriptions that come with a new inode, by access mode. Opening it again gives
+    /// different ones: a pipe gains `O_LARGEFILE`, and a memfd can no longer be executed.
+    originals: &'a Cell<Vec<(c_int, File)>>,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     sockets: &'a socket::Restorer<'a>,
@@ -270,6 +274,8 @@ impl Collector {
 pub(super) struct Opener<'a> {
     files: &'a OpenFiles,
     masters: Masters,
+    /// The [original descriptions](Creation::originals) that have no holder yet.
+    originals: BTreeMap<usize, File>,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     descriptions: BTreeMap<usize, Holder>,
@@ -286,6 +292,7 @@ impl<'a> Opener<'a> {
     ) -> Self {
         Self {
             masters,
+            originals: BTreeMap::new(),
             files,
             streams,
             unnamed,
@@ -309,19 +316,31 @@ impl<'a> Opener<'a> {
         let it = &self.files.descriptions[index];
         let (object, flags) = (&self.files.objects[it.object], it.flags & STATUS_FLAGS);
         self.descriptions.insert(index, holder);
+        let originals = &Cell::default();
         let mut file = match self.objects.insert(it.object, holder) {
             Some(other) => take(other)?,
             None => File::from(object.create(&Creation {
                 flags,
                 root: process.files.root(),
                 masters: &self.masters,
+                originals,
                 streams: self.streams,
                 unnamed: self.unnamed,
                 sockets: &self.sockets,
             })?),
         };
         let flags = OFlags::from_bits_retain(flags as u32);
-        if object.is_inode() {
+        for (mode, file) in originals.take() {
+            let fits = |other: &Description| {
+                other.object == it.object
+                    && other.flags & STATUS_FLAGS & !(O_NONBLOCK | O_APPEND) == mode
+            };
+            let user = self.files.descriptions.iter().position(fits);
+            self.originals.extend(user.map(|it| (it, file)));
+        }
+        if let Some(original) = self.originals.remove(&index) {
+            file = original;
+        } else if object.is_inode() {
             file = object.reopen(&file, flags).context(RESTORE)?;
         }
         if it.offset != 0 && !matches!(object, Object::Proc(_)) {

@@ -37,9 +37,14 @@ impl Kind for Pipe {
         file.duplicate().and_then(peek).context(CAPTURE)
     }
 
-    fn create(&self, _: &Creation<'_>) -> Result<OwnedFd> {
+    fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         let (reader, writer) = io::pipe().context(RESTORE)?;
-        self.fill(&OwnedFd::from(writer).into())?;
+        let writer = File::from(OwnedFd::from(writer));
+        self.fill(&writer)?;
+        let original = OwnedFd::from(reader.try_clone().context(RESTORE)?).into();
+        context
+            .originals
+            .set(vec![(libc::O_RDONLY, original), (libc::O_WRONLY, writer)]);
         Ok(reader.into())
     }
 }

@@ -8,7 +8,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
+use rustix::fs::{
+    MemfdFlags, SealFlags, Timespec, Timestamps, fcntl_add_seals, fcntl_get_seals, memfd_create,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{CAPTURE, Creation, Kind, OpenFile, RESTORE};
@@ -24,6 +26,8 @@ pub(crate) struct Unnamed {
     pub(super) index: usize,
     size: u64,
     mode: u32,
+    /// The times of the last access and modification, each in seconds and nanoseconds.
+    times: [[i64; 2]; 2],
     origin: Origin,
 }
 
@@ -68,6 +72,11 @@ impl Kind for Unnamed {
     fn create(&self, context: &Creation<'_>) -> Result<OwnedFd> {
         // The file was allocated earlier, because mappings need it.
         let (_, file) = &context.unnamed[context.unnamed.partition_point(|it| it.0 < self.index)];
+        if let Origin::Memfd { .. } = self.origin {
+            context
+                .originals
+                .set(vec![(libc::O_RDWR, file.try_clone().context(RESTORE)?)]);
+        }
         Ok(file.try_clone().context(RESTORE)?.into())
     }
 }
@@ -88,6 +97,10 @@ impl Unnamed {
             index,
             size: metadata.len(),
             mode: metadata.mode(),
+            times: [
+                [metadata.atime(), metadata.atime_nsec()],
+                [metadata.mtime(), metadata.mtime_nsec()],
+            ],
             origin,
         })
     }
@@ -117,8 +130,18 @@ impl Unnamed {
         Ok(file)
     }
 
-    /// Sets the mode and the seals, once `file` has been mapped, filled and opened.
+    /// Sets the times, the mode and the seals, once `file` has been mapped, filled and opened.
     pub(crate) fn protect(&self, file: &File) -> io::Result<()> {
+        let [last_access, last_modification] = self
+            .times
+            .map(|[tv_sec, tv_nsec]| Timespec { tv_sec, tv_nsec });
+        rustix::fs::futimens(
+            file,
+            &Timestamps {
+                last_access,
+                last_modification,
+            },
+        )?;
         file.set_permissions(PermissionsExt::from_mode(self.mode))?;
         if let Origin::Memfd { seals, .. } = self.origin {
             let add = |seals| fcntl_add_seals(file, SealFlags::from_bits_retain(seals));

@@ -39,9 +39,9 @@ struct Node {
 #[derive(Debug, Serialize, Deserialize)]
 enum State {
     Running,
-    /// `is_reported` is set if the parent has already waited for the stop.
+    /// `unreported` is the signal, unless the parent has already waited for the stop.
     Stopped {
-        is_reported: bool,
+        unreported: Option<c_int>,
     },
     /// `status` is as for `wait(2)`.
     Zombie {
@@ -71,8 +71,8 @@ impl Tree {
                 }
                 // No process of the job would continue one that was stopped from outside.
                 Some(it) if job.tasks.get(pid).is_suspended && !it.is_stopped_externally => {
-                    let is_reported = !wait(&mut job.events, parent, pid, WSTOPPED | WNOWAIT)?;
-                    State::Stopped { is_reported }
+                    let unreported = wait(&mut job.events, parent, pid, WSTOPPED | WNOWAIT)?;
+                    State::Stopped { unreported }
                 }
                 Some(_) => State::Running,
             };
@@ -129,10 +129,10 @@ impl Tree {
         job.tasks.by_id.clear();
         // This follows all exits, which can make the kernel continue an orphaned process group.
         for (&pid, node) in &self.nodes {
-            if let State::Stopped { is_reported } = node.state {
-                stop(&mut job.events, pid)?;
+            if let State::Stopped { unreported } = node.state {
+                stop(&mut job.events, pid, node.parent, unreported)?;
                 job.tasks.get(pid).is_suspended = true;
-                if is_reported {
+                if unreported.is_none() {
                     wait(&mut job.events, node.parent, pid, WSTOPPED)?;
                 }
             }
@@ -176,8 +176,8 @@ fn namespaces(pid: Pid) -> impl PartialEq {
     NAMESPACES.map(|it| fs::read_link(format!("/proc/{pid}/ns/{it}")).ok())
 }
 
-/// Makes `parent` call `waitid(2)` without blocking. Returns whether `child` had a status.
-fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<bool> {
+/// Makes `parent` call `waitid(2)` without blocking. Returns the status of `child`, if any.
+fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<Option<c_int>> {
     let mut batch = Batch::default();
     let arguments = [
         P_PID.into(),
@@ -189,7 +189,12 @@ fn wait(events: &mut Events, parent: Pid, child: Pid, flags: c_int) -> Result<bo
     if parent != INIT {
         events.run(Tracee::main(parent), &mut batch)?;
     }
-    Ok(batch.get::<SignalInfo>(info).sender == child)
+    let SignalInfo {
+        sender,
+        rest: [_user, status, ..],
+        ..
+    } = batch.get(info);
+    Ok((sender == child).then_some(status as c_int))
 }
 
 /// Makes a new process a zombie with the given `status` and `name`.
@@ -212,10 +217,14 @@ fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result
 }
 
 /// Puts a new process into a group stop. It can still make system calls for the companion.
-fn stop(events: &mut Events, pid: Pid) -> Result<()> {
-    ptrace::set_signal_mask(pid, !0).context(ACTION)?;
+fn stop(events: &mut Events, pid: Pid, parent: Pid, signal: Option<c_int>) -> Result<()> {
+    // Only SIGSTOP is certain to have an effect, because the process group may be orphaned.
+    let (own, parent) = (procfs::stat(pid)?, procfs::stat(parent)?);
+    let is_controlled = own.session == parent.session && own.pgrp != parent.pgrp;
+    let signal = signal.filter(|_| is_controlled).unwrap_or(SIGSTOP);
+    ptrace::set_signal_mask(pid, !(1 << (signal - 1))).context(ACTION)?;
     sys::kill(pid, SIGSTOP).context(ACTION)?;
-    for (signal, expected) in [(0, Stop::Signal(SIGSTOP)), (SIGSTOP, Stop::Suspended)] {
+    for (signal, expected) in [(0, Stop::Signal(SIGSTOP)), (signal, Stop::Suspended)] {
         ptrace::resume(pid, signal, false).context(ACTION)?;
         if events.wait_for(pid)? != expected {
             return Err(Error::Gone);
