@@ -153,7 +153,8 @@ fn copy_of_live_directory_is_consistent_or_rejected() {
             }
         });
         let begin = Instant::now();
-        while begin.elapsed() < 2 * MIN_DURATION {
+        // On a busy machine, most copies overlap with a checkpoint.
+        while begin.elapsed() < 2 * MIN_DURATION || (usable == 0 && refused < 200) {
             let copy = dir.join("copy");
             copy_dir(&heap, &copy);
             match start_copy(&copy) {

@@ -174,7 +174,8 @@ fn team_checkpoints(
         (None, CheckpointInterval::ChangedBytes(bytes)) => {
             return Err(UsageError(format!(
                 "--checkpoint-interval {bytes}B cannot apply to a team, because no station knows \
-                 how much the team has changed; use a time such as 1s, or auto"
+                 how much the team has changed; use a time, or with 'plurix demo', add \
+                 --team-checkpoint-interval 1s"
             )));
         }
     };
