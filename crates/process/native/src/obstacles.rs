@@ -15,33 +15,6 @@ const PERIOD: Duration = Duration::from_millis(200);
 /// The time between two checks is at least this multiple of the duration of one.
 const COST_FACTOR: u32 = 200;
 
-/// Remedies, each with the words that identify its obstacles. The first match applies.
-const REMEDIES: [(&[&str], &str); 4] = [
-    (
-        &["MPI ranks"],
-        "MPI across hosts is not supported, so start all ranks on one host with 'mpirun -np N'",
-    ),
-    (
-        &["/dev/nvidia", "/dev/dri/", "/dev/kfd", "/dev/dxg"],
-        "the state of a GPU cannot be saved, so run on the CPU or port the program to plurix-gpu",
-    ),
-    (
-        &[
-            "infiniband",
-            "/dev/hfi1",
-            "/dev/cxi",
-            "/dev/knem",
-            "/dev/xpmem",
-        ],
-        "the state of InfiniBand and similar devices cannot be saved, so make MPI use plain shared \
-         memory, for example with OMPI_MCA_pml=ob1 and OMPI_MCA_btl=self,vader",
-    ),
-    (
-        &["/dev/"],
-        "the state of a device cannot be saved, so close it before the long computation",
-    ),
-];
-
 /// Looks for obstacles between checkpoints, and reports each pause of the checkpoints once.
 pub(crate) struct Obstacles {
     are_fatal: bool,
@@ -85,13 +58,7 @@ impl Obstacles {
     }
 
     /// Warns that `cause` prevents checkpoints, or fails if they are required.
-    pub(crate) fn report(&mut self, heap: &Heap, mut cause: String) -> Result<()> {
-        let applies = |words: &[&str]| {
-            words.iter().any(|it| cause.contains(it)) && !cause.contains("/dev/shm")
-        };
-        if let Some((_, remedy)) = REMEDIES.iter().find(|it| applies(it.0)) {
-            cause = format!("{cause}; {remedy}");
-        }
+    pub(crate) fn report(&mut self, heap: &Heap, cause: String) -> Result<()> {
         if self.are_fatal {
             return Err(host_error(WorkerError::Unprotected(cause)));
         }

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io;
+use std::path::Path;
 
 use plurix_wire::envelope::FormatError;
 
@@ -73,6 +74,23 @@ impl From<Error> for plurix_undo::Error {
 /// Refuses a checkpoint. `reason` is phrased to follow "the program".
 pub(crate) fn unsupported<T>(reason: impl Into<String>) -> Result<T> {
     Err(Error::Unsupported(reason.into()))
+}
+
+/// Returns advice to append to a refusal if `path` is a device.
+pub(crate) fn device_remedy(path: &Path) -> &'static str {
+    let name = path.to_str().and_then(|it| it.strip_prefix("/dev/"));
+    let Some(name) = name.filter(|it| !it.starts_with("shm/")) else {
+        return "";
+    };
+    let is_among = |prefixes: &[&str]| prefixes.iter().any(|it| name.starts_with(it));
+    if is_among(&["nvidia", "dri/", "kfd", "dxg"]) {
+        "; the state of a GPU cannot be saved, so run on the CPU or port the program to plurix-gpu"
+    } else if is_among(&["infiniband", "hfi1", "cxi", "knem", "xpmem"]) {
+        "; the state of InfiniBand and similar devices cannot be saved, so make MPI use plain \
+         shared memory, for example with OMPI_MCA_pml=ob1 and OMPI_MCA_btl=self,vader"
+    } else {
+        "; the state of a device cannot be saved, so close it before the long computation"
+    }
 }
 
 /// Converts the error of a system call to an [`Error`].

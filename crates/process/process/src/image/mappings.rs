@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::Vdso;
 use super::attributes::{Attributes, MAPPINGS_PER_BATCH};
 use super::open_files::unnamed::is_write_sealed;
-use crate::error::{Context as _, Result, unsupported};
+use crate::error::{Context as _, Result, device_remedy, unsupported};
 use crate::files::{Files, Location, NamedFile, is_unlinked};
 use crate::memory::ObjectId;
 use crate::procfs::{self, Vma};
@@ -239,7 +239,13 @@ fn backing(
             flags,
         ));
     }
-    let refuse = || unsupported(format!("maps {}", vma.name.display()));
+    let refuse = || {
+        unsupported(format!(
+            "maps {}{}",
+            vma.name.display(),
+            device_remedy(&vma.name)
+        ))
+    };
     if [
         "/SYSV",
         "anon_inode:",

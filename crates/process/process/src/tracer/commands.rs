@@ -22,7 +22,10 @@ impl Task {
         self.script = Script::expect(name, &Vec::from_iter(arguments.split_terminator('\0')));
         // A checkpoint without the remote ranks could be restored, but the job would then abort.
         if let Some(obstacle) = remote_launch(name, arguments) {
-            self.obstacle = Some(obstacle.to_owned());
+            self.obstacle = Some(format!(
+                "{obstacle}; MPI across hosts is not supported, so start all ranks on one host \
+                 with 'mpirun -np N'"
+            ));
         }
     }
 }

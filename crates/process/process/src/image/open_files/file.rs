@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::error::{Context as _, Result, unsupported};
+use crate::error::{Context as _, Result, device_remedy, unsupported};
 use crate::procfs;
 use crate::sys::Pid;
 use crate::tracer::{Target, Tracee};
@@ -93,7 +93,8 @@ impl OpenFile {
     /// Refuses a checkpoint because the file is of an unknown kind.
     pub(super) fn refuse<T>(&self) -> Result<T> {
         let path = self.path.to_string_lossy();
-        unsupported(format!("has {} open", self.special_name().unwrap_or(&path)))
+        let name = self.special_name().unwrap_or(&path);
+        unsupported(format!("has {name} open{}", device_remedy(&self.path)))
     }
 }
 
