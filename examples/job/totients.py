@@ -13,5 +13,4 @@ def totient(line):
 
 if __name__ == "__main__":
     with multiprocessing.Pool(2) as pool:
-        for value in pool.imap(totient, sys.stdin, chunksize=1000):
-            print(value)
+        print("\n".join(map(str, pool.imap(totient, sys.stdin, chunksize=1000))))

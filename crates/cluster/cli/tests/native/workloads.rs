@@ -55,23 +55,29 @@ fn latest_checkpoint(path: &Path) -> Option<u64> {
     name.split('-').nth(2)?.parse().ok()
 }
 
-/// Waits for a checkpoint after at least `units` of work. Returns the units that it must contain.
-fn wait_for_saved(run: &mut Run<'_>, units: usize) -> usize {
-    let (directory, heap) = (run.directory.clone(), run.sandbox.0.join("heap"));
-    let mut wait = |what, condition: &dyn Fn() -> bool| {
-        poll_every(POLL_PERIOD, what, || {
-            (condition() || run.has_exited()).then_some(())
+/// Waits for `units` of work or the job's end. Each unit restarts the timeout.
+fn wait_for_progress(run: &mut Run<'_>, units: usize) -> usize {
+    let mut done = 0;
+    while done < units && !run.has_exited() {
+        done = poll_every(POLL_PERIOD, "progress", || {
+            Some(progress(&run.directory).len()).filter(|it| *it != done || run.has_exited())
         });
-    };
-    wait("progress", &|| progress(&directory).len() >= units);
-    let saved = progress(&directory).len();
-    // The first new shard may be in progress now, and the third shows that the second has committed.
-    let target = latest_checkpoint(&heap).unwrap_or(0) + 3;
-    wait("a checkpoint", &|| latest_checkpoint(&heap) >= Some(target));
-    saved
+    }
+    done
 }
 
-fn finish(run: Run<'_>) -> (Outcome, Vec<String>) {
+/// Waits for a checkpoint after at least `units` of work. Returns the units that it must contain.
+fn wait_for_saved(run: &mut Run<'_>, units: usize) -> usize {
+    let (saved, heap) = (wait_for_progress(run, units), run.sandbox.0.join("heap"));
+    // The first new shard may be in progress, and the third shows that the second has committed.
+    let target = latest_checkpoint(&heap).unwrap_or(0) + 3;
+    poll_every(POLL_PERIOD, "a checkpoint", || {
+        (latest_checkpoint(&heap) >= Some(target) || run.has_exited()).then_some(saved)
+    })
+}
+
+fn finish(mut run: Run<'_>) -> (Outcome, Vec<String>) {
+    wait_for_progress(&mut run, usize::MAX);
     let (directory, mut outcome) = (run.directory.clone(), run.finish());
     outcome.files.remove(Path::new("progress"));
     assert_eq!(outcome.code, Some(0), "{}", outcome.log);

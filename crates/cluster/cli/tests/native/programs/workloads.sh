@@ -92,7 +92,7 @@ END
 run_lammps() {
     cat >melt.in <<END
 lattice fcc 0.8442
-region box block 0 10 0 10 0 10
+region box block 0 20 0 20 0 20
 create_box 1 box
 create_atoms 1 box
 mass 1 1.0
@@ -100,9 +100,9 @@ velocity all create 3.0 87287 loop geom
 pair_style lj/cut 2.5
 pair_coeff 1 1 1.0 1.0 2.5
 fix 1 all nve
-thermo 40
+thermo 5
 thermo_modify flush yes
-run $((size * 2000))
+run $((size * 250))
 write_dump all atom result modify sort id
 END
     mpirun -np 2 --oversubscribe --bind-to none --mca mpi_yield_when_idle 1 lmp -in melt.in -log none |
