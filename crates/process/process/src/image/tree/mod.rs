@@ -130,7 +130,7 @@ impl Tree {
         // This follows all exits, which can make the kernel continue an orphaned process group.
         for (&pid, node) in &self.nodes {
             if let State::Stopped { unreported } = node.state {
-                stop(&mut job.events, pid, node.parent, unreported)?;
+                stop(&mut job.events, pid, unreported)?;
                 job.tasks.get(pid).is_suspended = true;
                 if unreported.is_none() {
                     wait(&mut job.events, node.parent, pid, WSTOPPED)?;
@@ -217,10 +217,13 @@ fn terminate(events: &mut Events, pid: Pid, status: c_int, name: &str) -> Result
 }
 
 /// Puts a new process into a group stop. It can still make system calls for the companion.
-fn stop(events: &mut Events, pid: Pid, parent: Pid, signal: Option<c_int>) -> Result<()> {
+fn stop(events: &mut Events, pid: Pid, signal: Option<c_int>) -> Result<()> {
     // Only SIGSTOP is certain to have an effect, because the process group may be orphaned.
-    let (own, parent) = (procfs::stat(pid)?, procfs::stat(parent)?);
-    let is_controlled = own.session == parent.session && own.pgrp != parent.pgrp;
+    let own = procfs::stat(pid)?;
+    let mut ancestors = std::iter::successors(Some(own.clone()), |it| procfs::stat(it.ppid).ok());
+    let is_controlled = ancestors
+        .find(|it| it.pgrp != own.pgrp)
+        .is_some_and(|it| it.session == own.session);
     let signal = signal.filter(|_| is_controlled).unwrap_or(SIGSTOP);
     ptrace::set_signal_mask(pid, !(1 << (signal - 1))).context(ACTION)?;
     sys::kill(pid, SIGSTOP).context(ACTION)?;
