@@ -1,9 +1,9 @@
 #!/bin/bash
-# An ordinary job script. It computes Euler's totient of SIZE times 200,000 numbers.
+# An ordinary job script. It computes Euler's totient of SIZE times 100,000 numbers.
 # Usage: job.sh [SIZE]
 set -euo pipefail
 first=100000000000000
-last=$((first + ${1:-1} * 200000))
+last=$((first + ${1:-1} * 100000))
 
 date '+%T.%N factor' >progress
 seq $first $last | factor | gzip >factors.gz

@@ -27,7 +27,7 @@ use tracing::debug;
 
 use crate::error::CheckpointError::{self, NotStored, Process};
 use crate::fallback::Fallback;
-use crate::obstacles::Obstacles;
+use crate::obstacles::{Obstacle, Obstacles};
 use crate::output::Output;
 use crate::page_map::{PageMap, STATE, Source, TABLE, encode};
 use crate::worker::{MainThread, Shared};
@@ -110,14 +110,6 @@ pub(crate) struct Checkpointer {
     /// How long the next obstacle must last to be reported.
     warn_after: Duration,
     obstacles: Obstacles,
-}
-
-/// A period in which no checkpoint has been possible.
-struct Obstacle {
-    /// Whether to try again before the next checkpoint is due.
-    is_retried: bool,
-    since: Instant,
-    is_reported: bool,
 }
 
 impl Checkpointer {

@@ -42,6 +42,14 @@ const REMEDIES: [(&[&str], &str); 4] = [
     ),
 ];
 
+/// A period in which no checkpoint has been possible.
+pub(crate) struct Obstacle {
+    /// Whether to try again before the next checkpoint is due.
+    pub(crate) is_retried: bool,
+    pub(crate) since: Instant,
+    pub(crate) is_reported: bool,
+}
+
 /// Looks for obstacles between checkpoints, and reports each pause of the checkpoints once.
 pub(crate) struct Obstacles {
     are_fatal: bool,
