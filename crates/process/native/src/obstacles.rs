@@ -15,6 +15,14 @@ const PERIOD: Duration = Duration::from_millis(200);
 /// The time between two checks is at least this multiple of the duration of one.
 const COST_FACTOR: u32 = 200;
 
+/// A period in which no checkpoint has been possible.
+pub(crate) struct Obstacle {
+    /// Whether to try again before the next checkpoint is due.
+    pub(crate) is_retried: bool,
+    pub(crate) since: Instant,
+    pub(crate) is_reported: bool,
+}
+
 /// Looks for obstacles between checkpoints, and reports each pause of the checkpoints once.
 pub(crate) struct Obstacles {
     are_fatal: bool,
