@@ -196,11 +196,13 @@ fn staged_files_move_with_the_job_but_others_may_change_them() {
 
 #[test]
 fn lost_staged_files_stop_a_program_that_uses_them() {
-    let Some(job) = Job::new("reader.c", "job", "reader /dev/null ./next") else {
+    let Some(mut job) = Job::new("reader.c", "job", "reader /dev/null ./next") else {
         return;
     };
     job.change("cd ../node/tmp; mkdir in; seq 1000 | xargs touch; >in/a; truncate -s 257M huge");
     job.start_and_kill();
+    // A later checkpoint would contain the script of the previous case.
+    job.script = job.script.replace("50ms", "1h");
     job.change("rm -r ../node/tmp/*; mkdir ../node/tmp/in; >next; chmod +x next; >../2");
     for (script, text) in [
         ("#!$(realpath ../node)/tmp/huge", "tmp/huge is missing"),

@@ -29,8 +29,12 @@ pub(crate) enum Terminal {
 impl Kind for Terminal {
     fn matches(file: &OpenFile, _: &Target<'_>) -> Result<bool> {
         let device = file.metadata.rdev();
-        Ok(file.metadata.file_type().is_char_device()
-            && (matches!(device, DEV_TTY | DEV_PTMX) || major(device) == SLAVE_MAJOR))
+        let is_terminal = file.metadata.file_type().is_char_device()
+            && (matches!(device, DEV_TTY | DEV_PTMX) || major(device) == SLAVE_MAJOR);
+        match is_terminal && file.is_path_only() {
+            true => file.refuse(),
+            false => Ok(is_terminal),
+        }
     }
 
     fn capture(file: &OpenFile, _: &mut Target<'_>) -> Result<Self> {

@@ -59,8 +59,8 @@ impl Tree {
             let stat = procfs::stat(pid)?;
             let (parent, group, session) = (stat.ppid, stat.pgrp, stat.session);
             let state = match job.programs.by_id.get(&pid) {
-                // The companion and its own children are in a session outside the namespace.
-                None if session == 0 || (parent == INIT && stat.state == 'Z') => continue,
+                // The companion and its own children are in its session, or in one outside.
+                None if session <= INIT || (parent == INIT && stat.state == 'Z') => continue,
                 None if stat.state == 'Z' => State::Zombie {
                     status: stat.exit_code.unwrap_or(0),
                     name: stat.comm,
