@@ -169,7 +169,7 @@ macro_rules! workloads {
 }
 
 workloads! {
-    steps: "command -v bash",
+    steps: "command -v xz",
     bwa: "command -v bwa && command -v samtools && command -v /usr/bin/python3",
     make: "command -v make && command -v cc",
     pool: "command -v /usr/bin/python3",

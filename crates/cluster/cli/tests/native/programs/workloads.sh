@@ -13,7 +13,7 @@ run_steps() {
     local parts=$(seq $((size * 10))) it
     for it in $parts; do seq "$it" 400000 | gzip -n >"$it.gz" && echo; done
     for it in $parts; do zcat "$it.gz" | timeout 100 sort -r | cksum >>sums && echo; done
-    for it in $parts; do factor < <(zcat "$it.gz") | cksum >>sums && rm "$it.gz" && echo; done
+    for it in $parts; do xz -1 < <(zcat "$it.gz") | cksum >>sums && rm "$it.gz" && echo; done
 }
 
 run_bwa() {
