@@ -138,7 +138,7 @@ fn survives(command: &str, native: &Outcome, failure: Failure, units: [usize; 2]
             saved
         }
     );
-    true
+    outcome.log.contains(RESTORED)
 }
 
 /// Runs `command` with each failure, within the given percentages of its work. The amount of work
