@@ -56,17 +56,18 @@ fn changes_to_running_scripts_do_not_affect_the_job() {
 
 #[test]
 fn obstacles_are_reported_before_a_checkpoint_is_due() {
-    let device = r#"python3 -c 'import os, time; os.open("/dev/tty", os.O_PATH); time.sleep(99)'"#;
+    // Without privileges, a known device under another name must stand in for an unknown one.
+    let enter = r#"exec unshare -rm sh -c 'mount --bind /dev/zero /dev/tty; exec "$@"' sh"#;
+    let device = "sh -c 'sleep 99 </dev/tty'";
     let remote = "sh -c 'sleep 99; :' ssh node1 orted -mca orte_hnp_uri 1.0";
-    if !plurix_skip::require_program("python3", &["--version"]) {
-        return;
-    }
     concurrently(
         [(device, "state of a device"), (remote, "MPI across hosts")],
         |(command, remedy)| {
             let sandbox = Sandbox::new();
-            let mut run = sandbox.start(&format!("exec {JOB} {command}"));
-            let required = sandbox.native(&format!("$PLURIX run --require-checkpoints {command}"));
+            let mut run = sandbox.start(&format!("{enter} {JOB} {command}"));
+            let required = sandbox.native(&format!(
+                "{enter} $PLURIX run --require-checkpoints {command}"
+            ));
             required.assert_fails(1, remedy);
             run.wait_for_log(remedy);
             assert_contains(&run.log(), "warning: checkpoints are paused");
