@@ -46,7 +46,7 @@ impl Semaphore {
         ]
     }
 
-    /// Adds a call that fails in any case. The result tells whether the adjustment is below `bound`.
+    /// Adds a call that always fails. Its error shows whether the adjustment is below `bound`.
     fn is_below(self, batch: &mut Batch, bound: i32) -> impl Fn(&Batch) -> bool + use<> {
         let arguments = self.adjust(batch, i32::from(i16::MIN) - bound, -1);
         let call = batch.try_call(SYS_semop, &arguments);

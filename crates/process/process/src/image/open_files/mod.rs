@@ -365,7 +365,7 @@ impl<'a> Opener<'a> {
                 }
                 match &files.objects[description.object] {
                     Object::Inotify(it) => it.watch(&file()?, process)?,
-                    // A seek generates the contents from the restored process. It fails if that has been reaped.
+                    // A seek generates the contents, and fails if the process has been reaped.
                     Object::Proc(_) => _ = file()?.seek(SeekFrom::Start(description.offset)),
                     _ => {}
                 }
