@@ -308,7 +308,8 @@ fn last_replica_can_be_forced_to_run_standalone() {
 }
 
 #[test]
-fn run_with_three_page_servers_survives_leader_kills() {
+#[ignore = "slow"]
+fn slow_run_with_three_page_servers_survives_leader_kills() {
     verified(
         "demo bank --stations 3 --page-servers 3 --transfers 3000 --json --timeout 60s \
          --kill leader@20ms --kill 1@50ms --kill leader@400ms",

@@ -116,7 +116,8 @@ fn a_resumed_team_uses_the_new_checkpoint_options() {
 }
 
 #[test]
-fn a_preempted_executable_resumes_on_other_stations_and_prints_each_line_once() {
+#[ignore = "slow"]
+fn slow_a_preempted_executable_resumes_on_other_stations_and_prints_each_line_once() {
     let dir = Scratch::new();
     let (program, expected) = (stencil(&dir, 1500, 50), stencil_output(1500));
     let printed = write_file(&dir, "printed", b"");

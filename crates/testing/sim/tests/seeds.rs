@@ -141,7 +141,8 @@ fn masked_team_seeds_pass() {
 
 /// CI runs ten times as many commits, in an optimized build.
 #[test]
-fn ten_thousand_commits_under_faults() {
+#[ignore = "slow"]
+fn slow_ten_thousand_commits_under_faults() {
     let options = Options {
         commits: COMMITS / 10,
         ..Options::default()

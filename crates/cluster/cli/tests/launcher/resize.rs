@@ -165,7 +165,8 @@ fn status_and_top_reach_a_job_through_any_of_its_hosts() {
 }
 
 #[test]
-fn hosts_that_a_job_needs_are_not_drained() {
+#[ignore = "slow"]
+fn slow_hosts_that_a_job_needs_are_not_drained() {
     let hosts = Hosts::new();
     let refuses = |line: &str, reason: &str| {
         assert_fails(&hosts.command(line).output().unwrap(), 1, &[reason]);

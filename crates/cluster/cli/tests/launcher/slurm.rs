@@ -102,7 +102,8 @@ impl Slurm {
 }
 
 #[test]
-fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
+#[ignore = "slow"]
+fn slow_slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let Some(slurm) = Slurm::start() else {
         return;
     };

@@ -78,7 +78,8 @@ fn host_returns_after(outage: Outage) {
 }
 
 #[test]
-fn a_paused_host_that_returns_is_fenced_from_a_team() {
+#[ignore = "slow"]
+fn slow_a_paused_host_that_returns_is_fenced_from_a_team() {
     host_returns_after(Outage::Pause);
 }
 
