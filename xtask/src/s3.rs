@@ -49,8 +49,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     }
 
     for tests in [
-        "test --package plurix-backup",
-        "test --package plurix-cli --test all backup_restore::",
+        "test --package plurix-backup --features s3",
+        "test --workspace --test all backup_restore::",
     ] {
         let mut test = cargo(root, tests);
         test.env("PLURIX_TEST_S3", BUCKET)
