@@ -123,7 +123,7 @@ fn iovec(address: u64, length: u64) -> libc::iovec {
 /// filling it causes neither page faults nor many TLB misses.
 #[must_use]
 pub fn resident_buffer(bytes: usize) -> Vec<u8> {
-    let mut buffer = Vec::<u8>::with_capacity(bytes);
+    let mut buffer = vec![0_u8; bytes];
     let offset = buffer
         .as_ptr()
         .align_offset(crate::PAGE_BYTES as usize)
@@ -131,7 +131,9 @@ pub fn resident_buffer(bytes: usize) -> Vec<u8> {
     let (start, length) = (buffer.as_mut_ptr().wrapping_add(offset), bytes - offset);
     // SAFETY: the advice does not change the contents of any memory.
     unsafe { libc::madvise(start.cast(), length, libc::MADV_HUGEPAGE) };
-    buffer.resize(bytes, 1);
+    for page in buffer.chunks_mut(crate::PAGE_BYTES as usize) {
+        page[0] = 1;
+    }
     buffer
 }
 
