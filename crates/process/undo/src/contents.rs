@@ -261,7 +261,7 @@ impl Files {
 
     /// Records that the bytes in `range` are about to change. Returns the state of the file, unless
     /// it has no name.
-    fn touch(
+    pub(super) fn touch(
         &mut self,
         host: &mut dyn Host,
         target: &Target<'_>,

@@ -51,6 +51,17 @@ impl Entry {
     }
 }
 
+/// Opens a regular file, which checks the permission, and lets an overlay copy the file up.
+fn open_for_writing(path: &Path) -> Option<File> {
+    let open = || {
+        File::options()
+            .write(true)
+            .custom_flags(O_NONBLOCK)
+            .open(path)
+    };
+    path.is_file().then(open)?.ok()
+}
+
 impl Files {
     /// Logs `operation`. `is_releasing` is set while deleted backups may still occupy space.
     pub(super) fn on_operation(
@@ -68,6 +79,7 @@ impl Files {
             | Operation::Allocate(file, ..)
             | Operation::Map { file, .. } => self.change_open_file(request, file, operation),
             Operation::ChangeMode(path) => self.change_mode(request, path),
+            Operation::SetTimes(path) => self.set_times(request.host, path),
             Operation::Create(path, kind) => self.create(request, entry(path), Some(*kind)),
             Operation::Link(from, to) => self.link(request, entry(from), entry(to)),
             Operation::Unlink(path) => self.delete(request, entry(path), false),
@@ -202,12 +214,7 @@ impl Files {
     }
 
     fn truncate(&mut self, request: &mut Request<'_>, path: &Path, size: u64) -> Result<Outcome> {
-        // Opening the file for writing checks the permission, and lets an overlay copy it up.
-        if path.is_file()
-            && let Ok(file) = File::options()
-                .write(true)
-                .custom_flags(O_NONBLOCK)
-                .open(path)
+        if let Some(file) = open_for_writing(path)
             && let Ok(metadata) = file.metadata()
             && let Some(target) = Target::new(&file, &metadata).filter(|_| metadata.len() != size)
         {
@@ -244,6 +251,18 @@ impl Files {
             _ => {}
         }
         request.complete()?;
+        Ok(Outcome::Proceed)
+    }
+
+    /// Logs the modification time of a writable regular file, by which `make` judges its targets.
+    fn set_times(&mut self, host: &mut dyn Host, path: &Path) -> Result<Outcome> {
+        if let Some(file) = open_for_writing(path)
+            && let Ok(metadata) = file.metadata()
+            && let Some(target) = Target::new(&file, &metadata)
+        {
+            self.touch(host, &target, 0..0)?;
+            self.flush(host)?;
+        }
         Ok(Outcome::Proceed)
     }
 

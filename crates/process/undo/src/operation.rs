@@ -30,6 +30,8 @@ pub enum Operation<'a> {
     },
     /// Changes the permissions of a file.
     ChangeMode(PathBuf),
+    /// Sets the timestamps of a file.
+    SetTimes(PathBuf),
     /// Creates an entry with a file type such as `S_IFDIR`.
     Create(PathBuf, u32),
     /// Makes the second path a hard link to the first.

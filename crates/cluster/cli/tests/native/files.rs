@@ -183,3 +183,16 @@ fn slow_program_and_files_survive_the_silent_loss_of_the_host() {
     sandbox.release(2);
     run.finish().assert_equals(&native);
 }
+
+#[test]
+fn a_touched_file_gets_its_old_time_back() {
+    let sandbox = Sandbox::new();
+    let program = "[ stamp -ot input ] && touch stamp && echo made >&2 && \
+                   until [ -e ../1 ]; do sleep 0.1; done";
+    let job = format!("$PLURIX run --checkpoint-interval 1h sh -c '{program}'");
+    let mut run = sandbox.start(&format!("touch -d 2020-01-01 stamp; touch input; {job}"));
+    run.wait_for_log("made");
+    assert!(run.kill_program());
+    sandbox.release(1);
+    run.finish().assert_fails(0, "restarted the program");
+}

@@ -48,6 +48,7 @@ fn decode_path_call(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>
     let [a, b, c, d, e, _] = call.arguments;
     let at = |directory, address| translate(tracee, directory, address);
     let path = |address| at(AT_FDCWD as u64, address);
+    let descriptor = || format!("/proc/{}/fd/{}", tracee.tid, a as c_int).into();
     Some(match call.number {
         SYS_creat => Operation::Open(path(a)?, O_CREAT | O_TRUNC),
         SYS_open => Operation::Open(path(a)?, b as c_int),
@@ -55,9 +56,12 @@ fn decode_path_call(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>
         SYS_truncate => Operation::Truncate(path(a)?, b),
         SYS_chmod => Operation::ChangeMode(path(a)?),
         SYS_fchmodat => Operation::ChangeMode(at(a, b)?),
-        SYS_fchmod => {
-            Operation::ChangeMode(format!("/proc/{}/fd/{}", tracee.tid, a as c_int).into())
+        SYS_fchmod => Operation::ChangeMode(descriptor()),
+        SYS_utime | SYS_utimes => Operation::SetTimes(path(a)?),
+        SYS_utimensat if d as c_int & AT_SYMLINK_NOFOLLOW != 0 && at(a, b)?.is_symlink() => {
+            return None;
         }
+        SYS_utimensat | SYS_futimesat => Operation::SetTimes(at(a, b).unwrap_or_else(descriptor)),
         SYS_mkdir => Operation::Create(path(a)?, S_IFDIR),
         SYS_mkdirat => Operation::Create(at(a, b)?, S_IFDIR),
         SYS_mknod => Operation::Create(path(a)?, b as u32 & S_IFMT),

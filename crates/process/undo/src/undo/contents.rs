@@ -37,7 +37,7 @@ impl Undo<'_> {
                 if !self.restore_size(record, inode, *old)? {
                     return Ok(false);
                 }
-                // Only the owner may set the time, which is merely informative.
+                // Only the owner may set the time.
                 let _ = open(OFlags::WRONLY)?.set_modified(*time);
             }
             Change::Extended { from, to, deadline } if size > *from => {
