@@ -24,10 +24,8 @@ const TEAMS: [(u32, u16); 4] = [(1, 1), (2, 1), (2, 2), (3, 1)];
 
 /// Asserts that the command built by `app` reports `checksum` for every team size and consistency
 /// model.
-fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand) {
-    let teams = TEAMS.iter().copied();
-    let teams = teams.flat_map(|team| Consistency::ALL.iter().map(move |model| (team, *model)));
-    for ((stations, workers), model) in teams {
+fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand + Sync) {
+    let check_team = |model, (stations, workers): (u32, u16)| {
         let arguments = TeamArguments {
             model,
             ..arguments(workers)
@@ -37,7 +35,13 @@ fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand
         assert_eq!(actual, checksum, "{stations} x {workers}, {model}");
         assert_eq!(*report.fact("workers"), stations * u32::from(workers));
         assert_eq!(report.verified, Some(true), "{report:?}");
-    }
+    };
+    // A short run mostly waits for its stations to end.
+    std::thread::scope(|scope| {
+        for &model in Consistency::ALL.iter() {
+            scope.spawn(move || TEAMS.map(|team| check_team(model, team)));
+        }
+    });
 }
 
 /// Asserts that `program` produces its serial checksum on every team.
