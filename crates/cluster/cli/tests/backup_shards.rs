@@ -103,7 +103,8 @@ fn job_resumes_from_a_backup_only_if_its_shards_are_intact() {
 }
 
 #[test]
-fn backups_of_replicas_include_the_shards_of_other_servers() {
+#[ignore = "slow"]
+fn slow_backups_of_replicas_include_the_shards_of_other_servers() {
     let dir = Scratch::new();
     let [heap, backup] = ["heap", "backup"].map(|it| dir.join(it));
     let servers = [1, 2, 3].map(|number| heap.join(format!("server-{number}")));

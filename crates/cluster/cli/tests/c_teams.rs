@@ -18,7 +18,8 @@ fn run(program: &str, fault: &str) -> (Output, String) {
 }
 
 #[test]
-fn callbacks_recover_the_state_or_report_their_error() {
+#[ignore = "slow"]
+fn slow_callbacks_recover_the_state_or_report_their_error() {
     let dir = Scratch::new();
     let Some(program) = job::compile_c_team("tests/data/team.c", &dir, &[]) else {
         return;

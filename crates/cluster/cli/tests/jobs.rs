@@ -322,7 +322,8 @@ impl Drop for Cgroup {
 }
 
 #[test]
-fn run_over_memory_limit_stops_and_reports_limit() {
+#[ignore = "slow"]
+fn slow_run_over_memory_limit_stops_and_reports_limit() {
     let cgroup = Cgroup::create("oom", 200 << 20);
     let Some(cgroup) = plurix_skip::or_skip("cgroups", cgroup) else {
         return;

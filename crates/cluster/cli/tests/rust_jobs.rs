@@ -186,7 +186,8 @@ fn assert_complete(mut run: Run, phases: u64) {
 }
 
 #[test]
-fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
+#[ignore = "slow"]
+fn slow_output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
     let faults = "kill@start kill@phase3-worker1 host@phase5-worker2 kill@read host@end";
     for options in [
         "--checkpoint-interval 10ms",

@@ -27,7 +27,8 @@ fn slow_full_buffer_does_not_change_the_result() {
 }
 
 #[test]
-fn sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
+#[ignore = "slow"]
+fn slow_sigterm_takes_a_final_checkpoint_from_which_the_job_resumes() {
     let dir = Scratch::new();
     let address = format!("unix:{}", dir.join("socket"));
     let line = "demo jacobi --side 128 --iterations 60000 --no-verify --json";

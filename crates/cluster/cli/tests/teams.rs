@@ -99,7 +99,8 @@ fn slow_timed_out_run_resumes_from_last_checkpoint() {
 }
 
 #[test]
-fn app_results_are_unchanged_by_station_failures() {
+#[ignore = "slow"]
+fn slow_app_results_are_unchanged_by_station_failures() {
     for app in [
         "sor --side 300 --iterations 800",
         "matmul --side 700",

@@ -96,7 +96,8 @@ fn page_transfers(hold_window: Span, stores: u32) -> u64 {
 }
 
 #[test]
-fn hold_window_reduces_transfers_of_contended_pages() {
+#[ignore = "slow"]
+fn slow_hold_window_reduces_transfers_of_contended_pages() {
     let without = page_transfers(Span(0), 20_000);
     let with = page_transfers(Settings::default().max_hold_window, 20_000);
     assert!(20 * with < without, "{with} transfers, {without} without");

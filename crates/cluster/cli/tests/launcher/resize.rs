@@ -147,7 +147,8 @@ fn slow_a_host_with_a_new_address_joins_over_ssh() {
 }
 
 #[test]
-fn status_and_top_reach_a_job_through_any_of_its_hosts() {
+#[ignore = "slow"]
+fn slow_status_and_top_reach_a_job_through_any_of_its_hosts() {
     let hosts = Hosts::new();
     let mut run = hosts.run(&format!("--hosts a,b,c --dir job {JACOBI} 100000000"));
     run.wait_for_log("commits/s");

@@ -99,7 +99,8 @@ fn unusable_hosts_are_reported_and_only_a_minority_is_tolerated() {
 }
 
 #[test]
-fn a_job_survives_its_launcher_and_its_agents() {
+#[ignore = "slow"]
+fn slow_a_job_survives_its_launcher_and_its_agents() {
     let hosts = Hosts::new();
     let line = format!("--hosts a,b,c --dir job {ENDLESS}");
     let mut first = hosts.run(&line);

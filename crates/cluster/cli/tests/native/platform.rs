@@ -91,7 +91,8 @@ fn with_extensions(sandbox: &Sandbox, extensions: [&str; 3]) -> String {
 }
 
 #[test]
-fn job_on_mixed_cpus_survives_the_loss_of_its_host() {
+#[ignore = "slow"]
+fn slow_job_on_mixed_cpus_survives_the_loss_of_its_host() {
     let (Some(sandbox), Some(cluster)) =
         (Sandbox::with_program("streams.c", ""), Cluster::start(None))
     else {

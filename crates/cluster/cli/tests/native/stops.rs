@@ -70,7 +70,8 @@ fn a_signal_to_any_process_gives_a_final_checkpoint() {
 }
 
 #[test]
-fn the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
+#[ignore = "slow"]
+fn slow_the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
     let (Some(sandbox), Some(cluster)) =
         (Sandbox::with_program("stops.c", ""), Cluster::start(None))
     else {
@@ -108,7 +109,8 @@ fn the_shutdown_of_one_host_moves_the_job_and_that_of_all_stops_it() {
 }
 
 #[test]
-fn resumed_output_is_complete_whatever_happened_to_its_file() {
+#[ignore = "slow"]
+fn slow_resumed_output_is_complete_whatever_happened_to_its_file() {
     let cases = [
         (Signal::TERM, "true", ">>out"),
         (Signal::TERM, "true", "1<>out"),

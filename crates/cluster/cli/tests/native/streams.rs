@@ -33,7 +33,8 @@ fn input_is_read_exactly_once() {
 }
 
 #[test]
-fn large_output_passes_through_and_a_closed_pipe_ends_the_job() {
+#[ignore = "slow"]
+fn slow_large_output_passes_through_and_a_closed_pipe_ends_the_job() {
     let sandbox = Sandbox::new();
     let outcome = sandbox.native("head -c 100M /dev/zero | $PLURIX run --kill 1@200ms cat | cksum");
     outcome.assert_equals(&sandbox.native("head -c 100M /dev/zero | cksum"));

@@ -10,7 +10,8 @@ use crate::common::{assert_contains, concurrently, proc_status};
 const SUM: &str = "549755289600\n";
 
 #[test]
-fn failure_after_a_restore_returns_to_the_restored_checkpoint() {
+#[ignore = "slow"]
+fn slow_failure_after_a_restore_returns_to_the_restored_checkpoint() {
     concurrently([(11, 139), (0, 7)], |(signal, code)| {
         let Some(sandbox) = Sandbox::with_program("fragile.c", "") else {
             return;

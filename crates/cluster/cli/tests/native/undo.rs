@@ -181,7 +181,8 @@ fn read_only_files_mappings_and_clones_are_rolled_back() {
 }
 
 #[test]
-fn backups_do_not_exhaust_space_or_inodes() {
+#[ignore = "slow"]
+fn slow_backups_do_not_exhaust_space_or_inodes() {
     const FILL: &str = "for i in $(seq 0 19); do fallocate -l 1M in$i; done;";
     let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
         return;

@@ -151,7 +151,8 @@ fn large_free_and_realloc_in_one_transaction_is_too_large() {
 }
 
 #[test]
-fn concurrent_large_allocations_are_all_zeroed() {
+#[ignore = "slow"]
+fn slow_concurrent_large_allocations_are_all_zeroed() {
     let (all, _) = &mut small_stations::<3>(256 * MIB);
     dirty_and_free(&mut all[0], 100 * MIB);
     in_parallel(all, |index, station| {
