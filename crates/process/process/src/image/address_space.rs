@@ -169,7 +169,7 @@ impl<'a> Builder<'a> {
         let loader = self.load_pages(image, process)?;
         let vdso =
             std::mem::replace(&mut process.program.executable, image.executable.clone()).vdso;
-        (image.executable.vdso).redirect(Tracee::main(process.pid), &vdso)?;
+        image.executable.vdso.restore(process, &vdso)?;
         mappings::protect(process, &image.mappings)?;
         Ok(loader)
     }

@@ -394,22 +394,7 @@ impl Mapping {
 pub(crate) fn clear_address_space(pid: Pid, vdso: &mut Vdso) -> Result<Batch> {
     const ACTION: &str = "clear an address space";
     let mut batch = Batch::default();
-    // The vDSO finds its data at a fixed distance, so both are moved together.
-    let mut kernel = procfs::maps(pid)?;
-    kernel.retain(|it| it.is_named("[vvar") || it.is_named("[vdso]"));
-    for vma in &kernel {
-        let (start, length) = (vma.range.start, vma.range.end - vma.range.start);
-        let target = VDSO + (start - kernel[0].range.start);
-        let flags = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64;
-        batch.call(
-            ACTION,
-            libc::SYS_mremap,
-            &[start, length, length, flags, target],
-        );
-        if vma.is_named("[vdso]") {
-            vdso.range = target..target + length;
-        }
-    }
+    vdso.range = super::vdso::move_to(VDSO, procfs::maps(pid)?, &mut batch);
     batch.call(ACTION, libc::SYS_munmap, &[0, RESERVED.start]);
     batch.call(
         ACTION,

@@ -1,8 +1,8 @@
 //! The vDSO, a library that the kernel maps into every process for fast access to the clocks.
 //!
 //! The program has cached the addresses of its functions, but the code works only with the kernel
-//! that provided it. A restored process therefore gets a copy of the old vDSO, in which every
-//! function jumps to the new one.
+//! that provided it. On another kernel, a restored process therefore gets a copy of the old vDSO,
+//! in which every function jumps to the new one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,8 +12,8 @@ use object::{Object as _, ObjectSymbol as _};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Result};
-use crate::procfs;
-use crate::tracer::Tracee;
+use crate::procfs::{self, Vma};
+use crate::tracer::{Batch, Target, Tracee, VDSO};
 
 /// The functions of the vDSO, each with the system call that can replace it.
 const FUNCTIONS: [(&str, i64); 6] = [
@@ -60,6 +60,30 @@ impl Vdso {
         Ok(Self { range, offsets })
     }
 
+    /// Makes the restored copy of this vDSO work. `new` is that of the kernel, which replaces the
+    /// copy if they are equal, and if its data pages fit in front of it.
+    pub(super) fn restore(&self, process: &mut Target<'_>, new: &Self) -> Result<()> {
+        let (main, maps) = (Tracee::main(process.pid), procfs::maps(process.pid)?);
+        let [old_code, new_code] = [self, new].map(|Self { range, .. }| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            main.read_bytes(range.start, &mut bytes)
+                .ok()
+                .map(|()| bytes)
+        });
+        let start = self
+            .range
+            .start
+            .saturating_sub(new.range.start.saturating_sub(VDSO));
+        let is_taken =
+            (maps.iter()).any(|it| it.range.start < self.range.start && start < it.range.end);
+        if old_code != new_code || is_taken {
+            return self.redirect(main, new);
+        }
+        let mut batch = Batch::default();
+        process.program.kernel_code = move_to(start, maps, &mut batch);
+        process.run(&mut batch)
+    }
+
     /// Makes the functions in the restored copy of this vDSO call those of `new`.
     pub(crate) fn redirect(&self, tracee: Tracee, new: &Self) -> Result<()> {
         for (index, (call, offset)) in (1..).zip(&self.offsets) {
@@ -97,4 +121,21 @@ impl Vdso {
         }
         Ok(())
     }
+}
+
+/// Adds the calls that move the kernel's vDSO among `maps`, and returns the new range of its code.
+/// The vDSO finds its data at a fixed distance, so that moves too, and begins at `address`.
+pub(super) fn move_to(address: u64, mut maps: Vec<Vma>, batch: &mut Batch) -> Range<u64> {
+    maps.retain(|it| it.is_named("[vvar") || it.is_named("[vdso]"));
+    let (flags, mut code) = ((libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED) as u64, 0..0);
+    for vma in &maps {
+        let (start, length) = (vma.range.start, vma.range.end - vma.range.start);
+        let target = address + (start - maps[0].range.start);
+        let arguments = [start, length, length, flags, target];
+        batch.call("move the vDSO", libc::SYS_mremap, &arguments);
+        if vma.is_named("[vdso]") {
+            code = target..target + length;
+        }
+    }
+    code
 }
