@@ -239,17 +239,11 @@ impl Outcome {
     }
 }
 
-/// Returns the checksum of an executable's output (FNV-1a). It omits the warnings and notices that
-/// Plurix adds to a job's output.
+/// Returns the checksum of an executable's output (FNV-1a).
 #[must_use]
 pub fn checksum_of(output: &str) -> String {
     let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    let lines = output.split_inclusive('\n');
-    let own = lines.filter(|line| !line.starts_with("plurix: "));
-    format!(
-        "{:016x}",
-        own.flat_map(str::bytes).fold(0xcbf2_9ce4_8422_2325, add)
-    )
+    format!("{:016x}", output.bytes().fold(0xcbf2_9ce4_8422_2325, add))
 }
 
 /// An append-only file of run outcomes.

@@ -122,3 +122,11 @@ fn a_program_with_the_name_of_a_demo_runs_and_is_reported_by_name() {
     assert_eq!(summary["program"], "sort");
     assert_eq!(summary["facts"]["output"], "3\n2\n1\n");
 }
+
+#[test]
+fn the_summary_has_only_the_output_of_the_program() {
+    let orphan = "(until grep -q warning log; do sleep 0.1; done; echo 1) &";
+    let outcome = Sandbox::new().native(&format!("$PLURIX run --json sh -c '{orphan}' 2>log"));
+    let summary: serde_json::Value = serde_json::from_str(outcome.text()).expect(&outcome.log);
+    assert_eq!(summary["facts"]["output"], "1\n");
+}

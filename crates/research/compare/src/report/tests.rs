@@ -132,13 +132,6 @@ fn simulation(stations: u16) -> Simulation {
 }
 
 #[test]
-fn checksum_of_output_ignores_only_what_plurix_adds() {
-    let warned = crate::checksum_of("1\nplurix: warning: the threads wait\n2\n");
-    assert_eq!(warned, crate::checksum_of("1\n2\n"));
-    assert_ne!(warned, crate::checksum_of("1\n3\n"));
-}
-
-#[test]
 fn report_states_findings_and_lists_failed_runs() {
     let plan: Plan = PLAN.parse().unwrap();
     let mut outcomes = Vec::new();

@@ -219,7 +219,9 @@ impl Delivery {
                     break;
                 }
             }
-            if let Some(captured) = &mut self.captured {
+            if let Some(captured) = &mut self.captured
+                && !entry.is_diagnostic
+            {
                 *captured += &String::from_utf8_lossy(&entry.bytes);
             }
             for Destination { history, .. } in &mut self.destinations {
