@@ -34,8 +34,9 @@ impl Watchdog {
                 _ => continue,
             };
             let text = format!(
-                "still waiting for the program's files or file locks after {seconds} s; if a host \
-                 has failed, an NFS server releases them when its lease expires, usually after 90 s"
+                "still waiting for the program's files or file locks after {seconds} s; if they are \
+                 on NFS and a host has failed, the server releases them when its lease expires, \
+                 usually after 90 s"
             );
             heap.notify(tag::WARNING, &text)?;
         }

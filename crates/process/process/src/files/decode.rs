@@ -51,8 +51,10 @@ fn decode_path_call(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>
     let descriptor = || format!("/proc/{}/fd/{}", tracee.tid, a as c_int).into();
     Some(match call.number {
         SYS_creat => Operation::Open(path(a)?, O_CREAT | O_TRUNC),
-        SYS_open => Operation::Open(path(a)?, b as c_int),
-        SYS_openat => Operation::Open(at(a, b)?, c as c_int),
+        SYS_open if b as c_int & (O_CREAT | O_TRUNC) != 0 => Operation::Open(path(a)?, b as c_int),
+        SYS_openat if c as c_int & (O_CREAT | O_TRUNC) != 0 => {
+            Operation::Open(at(a, b)?, c as c_int)
+        }
         SYS_truncate => Operation::Truncate(path(a)?, b),
         SYS_chmod => Operation::ChangeMode(path(a)?),
         SYS_fchmodat => Operation::ChangeMode(at(a, b)?),

@@ -21,7 +21,7 @@ use crate::tracer::{Batch, Target, Tracee};
 const SECOND: i64 = 1_000_000_000;
 const MICROSECOND: i64 = 1000;
 /// The unit of `times(2)`, in nanoseconds.
-const TICK: i64 = SECOND / 100;
+pub(crate) const TICK: i64 = SECOND / 100;
 
 /// CPU time in user mode and in the kernel, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -76,7 +76,9 @@ impl Clocks {
     pub(super) fn shifts(&self) -> [i64; 2] {
         let elapsed = (now(ClockId::Realtime) - self.realtime).max(0);
         let own = monotonic_clocks();
-        [0, 1].map(|it| self.monotonic[it] + elapsed - own[it])
+        let [monotonic, boot] = [0, 1].map(|it| self.monotonic[it] + elapsed - own[it]);
+        // Start times are in whole ticks, and must be convertible between the two boot clocks.
+        [monotonic, boot + (-boot).rem_euclid(TICK)]
     }
 }
 

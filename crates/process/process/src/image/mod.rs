@@ -50,7 +50,7 @@ use crate::tracer::{
 use address_space::Builder;
 pub use attributes::MappingFlags;
 use channel::Channel;
-pub(crate) use clocks::{CpuTime, add_cpu_time, monotonic_clocks};
+pub(crate) use clocks::{CpuTime, TICK, add_cpu_time, monotonic_clocks};
 pub(crate) use context::Context;
 use descriptors::Descriptors;
 pub(crate) use mappings::{ADDRESS_END, Contents, Mapping, clear_address_space, is_system_file};

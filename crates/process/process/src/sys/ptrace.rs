@@ -190,6 +190,11 @@ pub(crate) fn resume(tid: Pid, signal: i32, stops_at_syscalls: bool) -> io::Resu
     control(request, tid, 0, signal as u64)
 }
 
+/// Resumes a stopped thread for one instruction, after which it receives SIGTRAP.
+pub(crate) fn step(tid: Pid) -> io::Result<()> {
+    control(libc::PTRACE_SINGLESTEP, tid, 0, 0)
+}
+
 /// Resumes a stopped thread until its next system call, which the kernel does not execute.
 pub(crate) fn resume_emulating(tid: Pid) -> io::Result<()> {
     control(libc::PTRACE_SYSEMU, tid, 0, 0)

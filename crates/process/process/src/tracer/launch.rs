@@ -9,7 +9,9 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::{Batch, Events, Process, Program, Programs, StopSignals, Tracee, observed, seccomp};
+use super::{
+    Batch, Events, Process, Program, Programs, StartTimes, StopSignals, Tracee, observed, seccomp,
+};
 use crate::error::{Context as _, Error, Result};
 use crate::files::{FileId, Files};
 use crate::sys::abi::{BpfInstruction, BpfProgram};
@@ -115,6 +117,7 @@ impl Process {
         let mut process = Self {
             pid,
             programs: Programs::default(),
+            start_times: StartTimes::new(skeleton.clock_shifts.unwrap_or_default()[1]),
             paused: Vec::new(),
             was_refused: false,
             code: Default::default(),
@@ -157,18 +160,21 @@ impl Process {
     pub(crate) fn confine(
         &mut self,
         launch: &Launch,
-        adjusts_cpu_time: bool,
+        is_restored: bool,
         last_pid: Pid,
     ) -> Result<()> {
         if launch.is_distributed {
             self.files.numbers = Default::default();
+            self.start_times = StartTimes::default();
+        } else if is_restored {
+            self.watch_open_stat_files();
         }
         self.for_each(|process| {
             let executable = &mut process.program.executable;
             if !executable.xsave.contains(&xsave::HOST) {
                 executable.xsave.push(xsave::HOST.clone());
             }
-            let filter = seccomp::filter(executable, adjusts_cpu_time, process.files, launch);
+            let filter = seccomp::filter(executable, is_restored, process.files, launch);
             process.program.observed.credentials = observed::credentials(process.pid)?;
             install_filter(process.events, process.pid, &filter)
         })?;

@@ -10,12 +10,14 @@ mod program;
 mod programs;
 mod scripts;
 mod seccomp;
+mod start_times;
 mod stop_signals;
 mod syscalls;
 mod task;
 mod tasks;
 mod tracee;
 mod transfer;
+mod vdso_exit;
 
 use std::collections::BTreeMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -41,10 +43,12 @@ pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, 
 pub(crate) use observed::Observed;
 pub(crate) use program::{Executable, Program, Target};
 use programs::Programs;
+use start_times::StartTimes;
 pub(crate) use stop_signals::StopSignals;
 pub(crate) use task::TimedWait;
 pub(crate) use tasks::Tasks;
 pub(crate) use tracee::Tracee;
+pub(crate) use vdso_exit::Backoff;
 
 /// If events follow each other within this time, the companion polls for the next one instead of
 /// sleeping. Waking a sleeping core takes longer than most system calls.
@@ -118,6 +122,7 @@ pub struct Process {
     /// The first process, whose exit status is that of the job.
     pid: Pid,
     pub(crate) programs: Programs,
+    pub(crate) start_times: StartTimes,
     /// The processes at the latest pause.
     paused: Vec<Pid>,
     /// Whether the last capture has failed.
@@ -387,6 +392,7 @@ impl Process {
             if task.timed_wait.is_some() || call.number == -i64::from(libc::EINTR) {
                 ptrace::interrupt(tid).context("stop the program")?;
             }
+            self.correct_stat_file(tracee)?;
             self.on_syscall_return(tracee, call.number)?;
         } else if self
             .tasks

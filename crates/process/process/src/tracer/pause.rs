@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::poll;
 
-use super::{Host, Process, ignore_gone};
+use super::{Host, Process, ignore_gone, vdso_exit};
 use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::sys::ptrace::{self, Stop};
@@ -144,22 +144,32 @@ impl Process {
     }
 
     fn on_event_while_stopping(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        let mut run_time = Duration::ZERO;
         if let Stop::Interrupted | Stop::Suspended = stop {
             let tracee = self.on_stop(tid, stop)?;
             let program = self.programs.get(tracee.pid);
-            // The code of the vDSO differs between kernels, so a thread must leave it first.
-            let instruction = ptrace::registers(tid).context(ACTION)?.rip;
-            let can_stay = stop == Stop::Suspended || !program.kernel_code.contains(&instruction);
-            if can_stay && program.borrows_memory_since.is_none() {
-                self.tasks.get(tid).is_paused = true;
-                return self.hide_interruption(tracee);
+            let (registers, vdso) = (
+                ptrace::registers(tid).context(ACTION)?,
+                &program.kernel_code,
+            );
+            if stop == Stop::Suspended || !vdso.contains(&registers.rip) {
+                if program.borrows_memory_since.is_none() {
+                    self.tasks.get(tid).is_paused = true;
+                    return self.hide_interruption(tracee);
+                }
+            } else if registers.orig_rax >= 0
+                && !registers.is_restarting()
+                && vdso_exit::step_out(&mut self.events, tracee, vdso)?
+            {
+                // The thread stops again before it executes another instruction.
+                self.interrupt(tid)?;
+                return self.tasks.resume(tid, 0);
+            } else {
+                run_time = self.tasks.get(tid).vdso_backoff.next(registers);
             }
         }
         self.handle(host, tid, stop)?;
-        if stop == Stop::Interrupted {
-            // Let the thread advance before it is interrupted again.
-            std::thread::sleep(Duration::from_micros(1));
-        }
+        std::thread::sleep(run_time);
         self.interrupt(tid)
     }
 

@@ -140,10 +140,10 @@ fn is_call(call: c_long) -> Condition {
 }
 
 /// Builds the filter. The files of the dynamic loader of `executable` are redirected.
-/// `adjusts_cpu_time` also selects the calls that read a CPU-time clock.
+/// `is_restored` also selects the calls that can reveal a CPU time or a start time.
 pub(super) fn filter(
     executable: &Executable,
-    adjusts_cpu_time: bool,
+    is_restored: bool,
     files: &Files,
     launch: &Launch,
 ) -> Vec<BpfInstruction> {
@@ -188,7 +188,19 @@ pub(super) fn filter(
     if launch.is_distributed {
         program.rule(&[is_call(SYS_rseq)], SECCOMP_RET_ERRNO | ENOSYS as u32);
     }
-    if adjusts_cpu_time || launch.is_distributed {
+    if is_restored && !launch.is_distributed {
+        let lacks = |index| {
+            (
+                argument(index),
+                BPF_JSET,
+                (O_ACCMODE | O_DIRECTORY) as u32,
+                false,
+            )
+        };
+        program.trace(SYS_open, &[lacks(1)]);
+        program.trace(SYS_openat, &[lacks(2)]);
+    }
+    if is_restored || launch.is_distributed {
         program.trace(SYS_getrusage, &[]);
         program.trace(SYS_times, &[]);
         program.trace(SYS_wait4, &[has(3, !0)]);

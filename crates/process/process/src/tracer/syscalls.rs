@@ -25,12 +25,25 @@ impl Process {
         tracee: Tracee,
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+        files::check_paths(&self.files, host, tracee, &call)?;
+        self.watch_stat_file(tracee, &call);
+        match self.decide(host, tracee, call)? {
+            Outcome::Proceed => Ok(()),
+            Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
+            // Retry instead of blocking, so that checkpoints and other threads can continue.
+            Outcome::Retry => {
+                std::thread::sleep(RETRY_PAUSE);
+                repeat_syscall(tracee, call.number)
+            }
+        }
+    }
+
+    fn decide(&mut self, host: &mut dyn Host, tracee: Tracee, call: Syscall) -> Result<Outcome> {
         let program = self.programs.get(tracee.pid);
         let has_stub = program.obstacle.is_none();
         program.observed.memory.has_flags |=
             call.number == libc::SYS_mmap && call.arguments[3] as i32 & observed::MAP_FLAGS != 0;
-        files::check_paths(&self.files, host, tracee, &call)?;
-        let outcome = match call.number {
+        Ok(match call.number {
             _ if !call.is_64_bit() => {
                 self.file_calls.warn_unlogged(host, "runs 32-bit code");
                 Outcome::Proceed
@@ -43,18 +56,14 @@ impl Process {
             libc::SYS_readlink | libc::SYS_readlinkat if has_stub => {
                 program.read_link(tracee, &call)
             }
-
             libc::SYS_chown..=libc::SYS_lchown | libc::SYS_fchownat
                 if self.namespaces.is_unprivileged =>
             {
                 self.file_calls.on_chown(host, tracee, &call)
             }
             libc::SYS_rt_sigreturn => {
-                return xsave::return_from_handler(
-                    &mut self.events,
-                    tracee,
-                    &program.executable.xsave,
-                );
+                xsave::return_from_handler(&mut self.events, tracee, &program.executable.xsave)?;
+                Outcome::Proceed
             }
             libc::SYS_exit if has_stub => program.exit_thread(&mut self.events, tracee)?,
             number if SEND_CALLS.contains(&number) => {
@@ -111,16 +120,7 @@ impl Process {
                 Outcome::Proceed
             }
             _ => self.change_file(host, tracee, call)?,
-        };
-        match outcome {
-            Outcome::Proceed => Ok(()),
-            Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
-            // Retry instead of blocking, so that checkpoints and other threads can continue.
-            Outcome::Retry => {
-                std::thread::sleep(RETRY_PAUSE);
-                repeat_syscall(tracee, call.number)
-            }
-        }
+        })
     }
 
     fn change_file(

@@ -8,6 +8,7 @@ use rustix::net::sockopt::{Timeout, socket_timeout};
 use super::Tracee;
 use super::scripts::Script;
 use super::transfer::Transfer;
+use super::vdso_exit::Backoff;
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
 use crate::sys::abi::Time;
@@ -25,6 +26,9 @@ pub(crate) struct Task {
     pub(super) pending: Option<Syscall>,
     /// A signal that has interrupted the vDSO, until its handler has ended.
     pub(super) vdso_signal: Option<i32>,
+    pub(super) vdso_backoff: Backoff,
+    /// Number of further system calls that may read a [start time](super::start_times).
+    pub(super) stat_calls: u8,
     /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
     pub(super) obstacle: Option<String>,
     pub(super) transfer: Option<Transfer>,
@@ -45,6 +49,7 @@ impl Task {
             || self.timed_wait.is_some()
             || self.vdso_signal.is_some()
             || self.script.is_some()
+            || self.stat_calls > 0
     }
 
     /// Notes when a signal interrupts the code of the `vdso`, and when its handler has ended. The

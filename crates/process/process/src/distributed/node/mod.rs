@@ -20,7 +20,7 @@ use crate::image::Context;
 use crate::procfs;
 use crate::sys::ptrace::{self, ERESTARTNOINTR, Registers, Stop};
 use crate::sys::{self, Pid};
-use crate::tracer::Events;
+use crate::tracer::{Backoff, Events};
 use futex::Step;
 use profiler::Profiler;
 pub(super) use shadow::Shadow;
@@ -58,6 +58,9 @@ struct Thread {
     is_spinning: bool,
     /// The CPU time since which all samples have had the same registers.
     unchanged_since: Option<u64>,
+    vdso_backoff: Backoff,
+    /// Until when the thread may run to leave the vDSO.
+    runs_until: Micros,
 }
 
 /// One node. Its threads are indexed by their ids in the shadow process.
@@ -291,6 +294,10 @@ impl Node {
             Stop::Interrupted if self.is_stopping && !self.shadow.is_vdso(thread.registers.rip) => {
             }
             Stop::Interrupted => {
+                if self.is_stopping {
+                    thread.runs_until =
+                        now() + thread.vdso_backoff.next(registers).as_micros() as Micros;
+                }
                 thread.state = State::Running;
                 ptrace::resume_emulating(tid).context(ACTION)?;
             }
@@ -310,6 +317,8 @@ impl Node {
             is_in_first_call: is_calling,
             is_spinning: false,
             unchanged_since: None,
+            vdso_backoff: Backoff::default(),
+            runs_until: 0,
             state: State::Running,
             registers: context.registers,
             cpu_time: cpu_time(tid),
@@ -389,6 +398,7 @@ impl Node {
         let mut is_done = true;
         for (tid, thread) in &self.threads {
             match thread.state {
+                State::Running if now() < thread.runs_until => {}
                 State::Running => ptrace::interrupt(*tid).context(ACTION)?,
                 State::Calling if self.shadow.is_vdso(thread.registers.rip) => {}
                 _ => continue,

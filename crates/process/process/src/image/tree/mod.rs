@@ -33,6 +33,8 @@ pub(super) struct Tree {
 struct Node {
     parent: Pid,
     exit_signal: c_int,
+    /// In clock ticks since the boot.
+    start_time: u64,
     state: State,
 }
 
@@ -90,6 +92,7 @@ impl Tree {
                 Node {
                     parent,
                     exit_signal,
+                    start_time: job.start_times.get(pid, stat.starttime),
                     state,
                 },
             );
@@ -116,6 +119,7 @@ impl Tree {
         }
         terminals.restore_job_control(&mut job.events)?;
         for (&pid, node) in &self.nodes {
+            job.start_times.restore(pid, node.start_time)?;
             if let State::Zombie { status, name } = &node.state {
                 terminate(&mut job.events, pid, *status, name)?;
             } else {

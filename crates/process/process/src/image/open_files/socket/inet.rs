@@ -56,7 +56,10 @@ impl Restorer<'_> {
         if name.port() == 0 && name.ip().is_unspecified() {
             return Ok(socket);
         } else if !is_local(name.ip()) {
-            self.warnings.insert(format!("the program's socket at {name} is unreachable, because this host has other addresses"));
+            self.warnings.insert(format!(
+                "the program's socket at {name} is unreachable, because this host has other \
+                 addresses"
+            ));
         }
         let options = Override::new(
             &socket,
