@@ -16,6 +16,8 @@ use crate::{image, procfs};
 
 /// Time for the child of a `vfork` to execute a program. Its parent cannot stop until then.
 const VFORK_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum time for which the stopped threads wait for the others.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const ACTION: &str = "stop the program";
 
 impl Process {
@@ -122,7 +124,8 @@ impl Process {
         for tid in Vec::from_iter(running.map(|it| it.id.tid)) {
             self.interrupt(tid)?;
         }
-        let mut checked_at = Instant::now();
+        let started_at = Instant::now();
+        let mut checked_at = started_at;
         while !self.has_ended() {
             match self.events.next(false)? {
                 Some((tid, stop)) => ignore_gone(self.on_event_while_stopping(host, tid, stop))?,
@@ -138,6 +141,12 @@ impl Process {
             if checked_at.elapsed() >= VFORK_TIMEOUT {
                 self.check_obstacles()?;
                 checked_at = Instant::now();
+                if started_at.elapsed() >= STOP_TIMEOUT
+                    && let Some(task) = self.tasks.iter().find(|it| !it.is_paused)
+                {
+                    let name = procfs::name(task.id.tid);
+                    return unsupported(format!("has a thread ({name}) that does not stop"));
+                }
             }
         }
         Err(Error::Gone)
@@ -173,7 +182,7 @@ impl Process {
         self.interrupt(tid)
     }
 
-    fn interrupt(&mut self, tid: Pid) -> Result<()> {
+    pub(super) fn interrupt(&mut self, tid: Pid) -> Result<()> {
         match self.tasks.by_id.get(&tid) {
             Some(it) if self.programs.get(it.id.pid).borrows_memory_since.is_none() => {
                 ignore_gone(ptrace::interrupt(tid).context(ACTION))
