@@ -39,6 +39,7 @@ pub(crate) struct FileCalls {
     /// The paths of the files that have been watched with inotify, by inode and device.
     pub(crate) watched: BTreeMap<u64, BTreeMap<u64, PathBuf>>,
     has_warned_unlogged: bool,
+    has_warned_peer: bool,
     has_warned_of_group: bool,
 }
 
@@ -76,6 +77,24 @@ impl FileCalls {
                  rolled back"
             ));
         }
+    }
+
+    /// Warns once if `SO_PEERCRED` reports the companion, which has created the restored sockets.
+    pub(crate) fn on_peer_credentials(
+        &mut self,
+        host: &mut dyn Host,
+        tracee: Tracee,
+        call: &Syscall,
+    ) -> Outcome {
+        if let Ok(socket) = tracee.descriptor(call.arguments[0] as i32)
+            && let Ok(peer) =
+                crate::sys::socket::option(socket, (libc::SOL_SOCKET, libc::SO_PEERCRED), 4)
+            && peer == 1_i32.to_ne_bytes()
+            && !std::mem::replace(&mut self.has_warned_peer, true)
+        {
+            host.warn("SO_PEERCRED reports process 1 as the peer of a restored socket".to_owned());
+        }
+        Outcome::Proceed
     }
 }
 

@@ -33,6 +33,11 @@ impl CpuTime {
         self.0[0] += nanoseconds as i64;
     }
 
+    /// Converts both times to clock ticks. Rounding up keeps the clocks monotonic.
+    pub(crate) fn ticks(self) -> [i64; 2] {
+        self.0.map(|it| (it + TICK - 1) / TICK)
+    }
+
     /// Adds a call that reads the CPU time of `who`. The returned function extracts the result.
     pub(super) fn query(batch: &mut Batch, who: c_int) -> impl Fn(&Batch) -> Self + use<> {
         let address = batch.query::<rusage>(SYS_getrusage, &[who as u64], 1);
@@ -136,11 +141,8 @@ pub(crate) fn add_cpu_time(
         (SYS_times, _) if which == 0 => Ok(()),
         (SYS_times, _) => {
             let mut ticks: [i64; 4] = tracee.read(which)?;
-            let earlier = own.0.into_iter().chain(children.0);
-            ticks
-                .iter_mut()
-                .zip(earlier)
-                .for_each(|(it, time)| *it += (time + TICK - 1) / TICK);
+            let earlier = own.ticks().into_iter().chain(children.ticks());
+            std::iter::zip(&mut ticks, earlier).for_each(|(it, time)| *it += time);
             tracee.write(which, &ticks)
         }
         (SYS_getrusage, who) => {

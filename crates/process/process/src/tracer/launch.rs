@@ -165,9 +165,11 @@ impl Process {
     ) -> Result<()> {
         if launch.is_distributed {
             self.files.numbers = Default::default();
-            self.start_times = StartTimes::default();
-        } else if is_restored {
-            self.watch_open_stat_files();
+        }
+        if is_restored {
+            self.ids()
+                .into_iter()
+                .for_each(|it| self.find_stat_file(it));
         }
         self.for_each(|process| {
             let executable = &mut process.program.executable;

@@ -6,11 +6,11 @@ mod inject;
 mod launch;
 mod observed;
 mod pause;
+mod proc_stat;
 mod program;
 mod programs;
 mod scripts;
 mod seccomp;
-mod start_times;
 mod stop_signals;
 mod syscalls;
 mod task;
@@ -41,9 +41,9 @@ pub(crate) use inject::{Batch, Events, OVERFLOW, RESERVED, VDSO};
 pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
 pub(crate) use observed::Observed;
+use proc_stat::StartTimes;
 pub(crate) use program::{Executable, Program, Target};
 use programs::Programs;
-use start_times::StartTimes;
 pub(crate) use stop_signals::StopSignals;
 pub(crate) use task::TimedWait;
 pub(crate) use tasks::Tasks;
@@ -392,7 +392,7 @@ impl Process {
             if task.timed_wait.is_some() || call.number == -i64::from(libc::EINTR) {
                 ptrace::interrupt(tid).context("stop the program")?;
             }
-            self.correct_stat_file(tracee)?;
+            self.follow_stat_file(tracee)?;
             self.on_syscall_return(tracee, call.number)?;
         } else if self
             .tasks
@@ -436,6 +436,7 @@ impl Process {
         let Some(program) = self.programs.on_exit(tid) else {
             return;
         };
+        self.tasks.stat_files.remove(&tid);
         let is_first = tid == self.pid && self.exit.is_none();
         let is_intended = program.expects_kill
             || (!is_first && (program.observed.has_requested_kill || is_sandboxed));

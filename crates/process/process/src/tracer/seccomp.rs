@@ -94,6 +94,7 @@ const UNSUPPORTED_REQUESTS: &[u32] = &[
     0xc028_660f, // EXT4_IOC_MOVE_EXT
     0xc020_f509, // F2FS_IOC_MOVE_RANGE
 ];
+const NOT_READ_ONLY: u32 = (O_ACCMODE | O_DIRECTORY) as u32;
 
 /// Offsets in `struct seccomp_data`. Only the lower half of each 64-bit field is examined.
 const NUMBER: u32 = offset_of!(seccomp_data, nr) as u32;
@@ -140,7 +141,7 @@ fn is_call(call: c_long) -> Condition {
 }
 
 /// Builds the filter. The files of the dynamic loader of `executable` are redirected.
-/// `is_restored` also selects the calls that can reveal a CPU time or a start time.
+/// `is_restored` also selects the calls that can reveal a restore.
 pub(super) fn filter(
     executable: &Executable,
     is_restored: bool,
@@ -188,17 +189,14 @@ pub(super) fn filter(
     if launch.is_distributed {
         program.rule(&[is_call(SYS_rseq)], SECCOMP_RET_ERRNO | ENOSYS as u32);
     }
-    if is_restored && !launch.is_distributed {
-        let lacks = |index| {
-            (
-                argument(index),
-                BPF_JSET,
-                (O_ACCMODE | O_DIRECTORY) as u32,
-                false,
-            )
-        };
-        program.trace(SYS_open, &[lacks(1)]);
-        program.trace(SYS_openat, &[lacks(2)]);
+    if is_restored {
+        let is_read_only = |index| (argument(index), BPF_JSET, NOT_READ_ONLY, false);
+        program.trace(
+            SYS_getsockopt,
+            &[equals(1, SOL_SOCKET), equals(2, SO_PEERCRED)],
+        );
+        program.trace(SYS_open, &[is_read_only(1)]);
+        program.trace(SYS_openat, &[is_read_only(2)]);
     }
     if is_restored || launch.is_distributed {
         program.trace(SYS_getrusage, &[]);

@@ -26,7 +26,7 @@ impl Process {
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
         files::check_paths(&self.files, host, tracee, &call)?;
-        self.watch_stat_file(tracee, &call);
+        self.before_open(tracee, &call);
         match self.decide(host, tracee, call)? {
             Outcome::Proceed => Ok(()),
             Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
@@ -95,6 +95,7 @@ impl Process {
                     (!self.files.numbers.is_empty()).then_some(call);
                 Outcome::Proceed
             }
+            libc::SYS_getsockopt => self.file_calls.on_peer_credentials(host, tracee, &call),
             libc::SYS_inotify_add_watch => self.file_calls.on_add_watch(tracee, &call),
             libc::SYS_getdents | libc::SYS_getdents64 => {
                 let processes = self.tasks.iter().map(|it| it.id.pid);

@@ -1,6 +1,7 @@
 //! The state of one traced thread, with which stops are hidden from it.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{Timeout, socket_timeout};
@@ -27,8 +28,10 @@ pub(crate) struct Task {
     /// A signal that has interrupted the vDSO, until its handler has ended.
     pub(super) vdso_signal: Option<i32>,
     pub(super) vdso_backoff: Backoff,
-    /// Number of further system calls that may read a [start time](super::start_times).
-    pub(super) stat_calls: u8,
+    /// Whether the current system call opens a file named [`stat`](super::proc_stat).
+    pub(super) is_opening_stat: bool,
+    /// For a main thread, the `stat` file that its process has read last, and its text.
+    pub(super) stat_text: Option<(PathBuf, Vec<u8>)>,
     /// State that cannot be restored, phrased to follow "the program". New threads inherit it.
     pub(super) obstacle: Option<String>,
     pub(super) transfer: Option<Transfer>,
@@ -49,7 +52,7 @@ impl Task {
             || self.timed_wait.is_some()
             || self.vdso_signal.is_some()
             || self.script.is_some()
-            || self.stat_calls > 0
+            || self.is_opening_stat
     }
 
     /// Notes when a signal interrupts the code of the `vdso`, and when its handler has ended. The

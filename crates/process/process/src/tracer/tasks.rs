@@ -19,13 +19,18 @@ pub(crate) struct Tasks {
     pub(crate) loading: Option<Arc<Progress>>,
     /// Threads that wait until all pages are loaded, each with a signal to deliver or zero.
     pub(super) held: Vec<(Pid, i32)>,
+    /// The processes that may have a [`stat` file](super::proc_stat) open, with its descriptor.
+    pub(super) stat_files: BTreeMap<Pid, i32>,
 }
 
 impl Tasks {
     /// Returns the state of thread `tid`, which may be new.
     pub(crate) fn get(&mut self, tid: Pid) -> &mut Task {
         self.by_id.entry(tid).or_insert_with(|| {
-            let pid = procfs::status(tid).map_or(tid, |it| it.tgid);
+            let (pid, parent) = procfs::status(tid).map_or((tid, 0), |it| (it.tgid, it.ppid));
+            if let Some(&inherited) = self.stat_files.get(&parent).filter(|_| pid == tid) {
+                self.stat_files.insert(pid, inherited);
+            }
             Task {
                 id: Tracee { tid, pid },
                 ..Task::default()
@@ -49,7 +54,8 @@ impl Tasks {
 
     /// Resumes a stopped thread, and delivers `signal` unless it is zero.
     pub(crate) fn resume(&self, tid: Pid, signal: i32) -> Result<()> {
-        let stops = self.loading.is_some() || self.by_id.get(&tid).is_some_and(Task::is_watched);
+        let is_watched = |it: &Task| it.is_watched() || self.stat_files.contains_key(&it.id.pid);
+        let stops = self.loading.is_some() || self.by_id.get(&tid).is_some_and(is_watched);
         ptrace::resume(tid, signal, stops).context("resume the program")
     }
 

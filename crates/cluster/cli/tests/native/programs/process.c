@@ -123,6 +123,14 @@ static void start_threads(pthread_t workers[]) {
     pthread_create(&poller, NULL, wait_for_event, NULL);
 }
 
+static long start_time(void) {
+    long ticks;
+    FILE *file = fopen("/proc/self/stat", "r");
+    for (int field = 0; field < 21; field++) CHECK(fscanf(file, "%*s") == 0);
+    CHECK(fscanf(file, "%ld", &ticks) == 1 && fclose(file) == 0);
+    return ticks;
+}
+
 int main(int count, char **arguments) {
     pthread_t workers[WORKERS], thread;
     sigset_t blocked, pending;
@@ -152,9 +160,11 @@ int main(int count, char **arguments) {
     for (long i = 0; i < ARRAY_PAGES * PAGE / 8; i++) array[i] = i * 2654435761;
     CHECK(pthread_mutex_lock(&recursive) == 0);
     double times[3] = {0};
+    long started = start_time();
     for (int step = 0, id = getpid(); step < STEPS; step++) {
         begin_step(step);
         pthread_barrier_wait(&barrier);
+        CHECK(step % 10 != 0 || start_time() == started);
         void *result;
         pthread_create(&thread, NULL, do_nothing, &sum);
         CHECK(pthread_join(thread, &result) == 0 && result == &sum && getpid() == id);

@@ -1,0 +1,169 @@
+//! Preserves the start times and CPU times in `/proc/PID/stat`, which cannot be set.
+//!
+//! `psutil`, Java and lock files identify a process by its id and its start time, so they would
+//! take a restored process for dead. While a process of a restored job has such a file open, its
+//! threads therefore stop at each system call, and the companion corrects the text that they read.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use libc::*;
+
+use super::{Process, Tracee};
+use crate::error::{Context as _, Result};
+use crate::image::{CpuTime, TICK};
+use crate::procfs;
+use crate::sys::Pid;
+use crate::sys::ptrace::{self, Registers, Syscall};
+
+/// Positions among the fields after the name.
+const CPU_TIMES: usize = 11;
+const START_TIME: usize = 19;
+const ACTION: &str = "correct the times in /proc";
+
+/// The start times of a job's processes, in clock ticks since the boot of the job's first host.
+#[derive(Debug, Default)]
+pub(crate) struct StartTimes {
+    /// The ticks by which the job's boot clock is ahead of the companion's.
+    shift: i64,
+    /// The original time of each restored process, by its id and the time that the kernel shows.
+    original: BTreeMap<(Pid, u64), u64>,
+}
+
+impl StartTimes {
+    /// `shift` is that of the boot clock in nanoseconds, and a multiple of [`TICK`].
+    pub(super) fn new(shift: i64) -> Self {
+        Self {
+            shift: shift / TICK,
+            original: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the start time that the job sees for `pid`, if the companion sees `ticks`.
+    pub(crate) fn get(&self, pid: Pid, ticks: u64) -> u64 {
+        let shown = ticks.wrapping_add_signed(self.shift);
+        *self.original.get(&(pid, shown)).unwrap_or(&shown)
+    }
+
+    /// Makes the job see `original` as the start time of `pid`.
+    pub(crate) fn restore(&mut self, pid: Pid, original: u64) -> Result<()> {
+        let shown = self.get(pid, procfs::stat(pid)?.starttime);
+        self.original.insert((pid, shown), original);
+        Ok(())
+    }
+}
+
+/// Returns the path of descriptor `number` if that is the `stat` file of a process or a thread.
+fn stat_path(tid: Pid, number: i32) -> Option<PathBuf> {
+    let path = fs::read_link(format!("/proc/{tid}/fd/{number}")).ok()?;
+    (path.strip_prefix("/proc").ok()?.parent()?.file_name()).filter(|_| path.ends_with("stat"))?;
+    Some(path)
+}
+
+impl Process {
+    /// Watches the threads of process `pid` if it has a `stat` file open, and otherwise ends that.
+    pub(super) fn find_stat_file(&mut self, pid: Pid) {
+        let all = std::iter::once(pid).flat_map(procfs::descriptors);
+        let all = all.filter_map(|it| it.file_name().to_str()?.parse().ok());
+        let mut numbers = self.tasks.stat_files.remove(&pid).into_iter().chain(all);
+        let found = numbers.find(|it| stat_path(pid, *it).is_some());
+        self.tasks.stat_files.extend(found.map(|it| (pid, it)));
+    }
+
+    /// Requests the result of `call` if it opens a file named `stat` after a restore.
+    pub(super) fn before_open(&mut self, tracee: Tracee, call: &Syscall) {
+        let path = call.arguments[usize::from(call.number == SYS_openat)];
+        self.tasks.get(tracee.tid).is_opening_stat = matches!(call.number, SYS_open | SYS_openat)
+            && !self.start_times.original.is_empty()
+            && tracee.read_path(path).is_ok_and(|it| it.ends_with("stat"));
+    }
+
+    /// Follows a system call that has returned, if it may have used a `stat` file.
+    pub(super) fn follow_stat_file(&mut self, tracee: Tracee) -> Result<()> {
+        let Tracee { tid, pid } = tracee;
+        let has_opened = std::mem::take(&mut self.tasks.get(tid).is_opening_stat);
+        if self.tasks.stat_files.contains_key(&pid) {
+            let mut registers = ptrace::registers(tid).context(ACTION)?;
+            match registers.orig_rax {
+                SYS_read | SYS_pread64 | SYS_readv | SYS_preadv if registers.rax >= 0 => {
+                    // If the file's process has just been reaped, the kernel's text remains.
+                    registers.rax = self.read_stat(tracee, &registers).unwrap_or(registers.rax);
+                    ptrace::set_registers(tid, registers).context(ACTION)?;
+                }
+                SYS_close | SYS_close_range | SYS_dup2 | SYS_dup3 | SYS_execve => {
+                    self.find_stat_file(pid);
+                }
+                _ => {}
+            }
+        } else if has_opened {
+            self.find_stat_file(pid);
+            // The other threads are watched from their next stop.
+            for other in self.tasks.threads(pid) {
+                let is_running = other != tid && !self.tasks.get(other).is_paused;
+                if is_running && self.tasks.stat_files.contains_key(&pid) {
+                    self.interrupt(other)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats a completed read with the corrected text, and returns the new result.
+    fn read_stat(&mut self, tracee: Tracee, registers: &Registers) -> Option<i64> {
+        let [number, address, count, offset, ..] = registers.arguments();
+        let path = stat_path(tracee.tid, number as i32)?;
+        let mut file = tracee.descriptor(number as i32).ok()?;
+        let is_sequential = matches!(registers.orig_rax, SYS_read | SYS_readv);
+        let start = match is_sequential {
+            true => (file.stream_position().ok()?).checked_sub(registers.rax as u64)?,
+            false => offset,
+        };
+        // As in the kernel, partial reads continue the text that the first one has generated.
+        let text = match self.tasks.get(tracee.pid).stat_text.take() {
+            Some((old, text)) if start > 0 && old == path => text,
+            _ => self.stat_text(&path)?,
+        };
+        let buffers: Vec<[u64; 2]> = match registers.orig_rax {
+            SYS_read | SYS_pread64 => vec![[address, count]],
+            _ => Vec::from_iter((0..count).map_while(|it| tracee.read(address + 16 * it).ok())),
+        };
+        let mut rest = text.get(start as usize..).unwrap_or_default().to_vec();
+        let result = (rest.len() as u64).min(buffers.iter().map(|it| it[1]).sum());
+        // Zeros replace the end of the kernel's text if that was longer.
+        rest.resize(result.max(registers.rax as u64) as usize, 0);
+        for [address, length] in buffers {
+            let bytes = rest.drain(..rest.len().min(length as usize));
+            tracee.write(address, bytes.as_slice()).ok()?;
+        }
+        if is_sequential {
+            file.seek(SeekFrom::Start(start + result)).ok()?;
+        }
+        self.tasks.get(tracee.pid).stat_text = Some((path, text));
+        Some(result as i64)
+    }
+
+    /// Returns what the `stat` file at `path` would contain without any restore.
+    fn stat_text(&self, path: &Path) -> Option<Vec<u8>> {
+        let id = path.parent()?.file_name()?.to_str()?.parse().ok()?;
+        let line = fs::read(path).ok()?;
+        let (head, tail) = line.split_at_checked(line.iter().rposition(|it| *it == b')')? + 2)?;
+        // The state `t` is a stop for the tracer, which a reader of its own file would always see.
+        let tail = str::from_utf8(tail).ok()?.replace('t', "R");
+        let mut fields = Vec::from_iter(tail.split(' ').map(str::to_owned));
+        let start = fields.get_mut(START_TIME)?;
+        *start = self.start_times.get(id, start.parse().ok()?).to_string();
+        if let Some(task) = self.tasks.by_id.get(&id) {
+            let mut times = self.programs.by_id.get(&task.id.pid)?.cpu_time;
+            if path.iter().any(|it| it == "task") {
+                times[0] = task.cpu_time;
+            }
+            let earlier = times.into_iter().flat_map(CpuTime::ticks);
+            for (field, ticks) in fields[CPU_TIMES..].iter_mut().zip(earlier) {
+                *field = (field.parse::<i64>().ok()? + ticks).to_string();
+            }
+        }
+        Some([head, fields.join(" ").as_bytes()].concat())
+    }
+}
