@@ -10,7 +10,7 @@ use super::{CpuTime, Resource};
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::Pid;
 use crate::sys::abi::{CapabilityHeader, CloneArguments, Rseq, SignalInfo, SignalStack};
-use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND};
+use crate::sys::ptrace::{self, ERESTARTNOHAND};
 use crate::sys::stop_signals::is_external;
 use crate::tracer::{Batch, Target, Tracee};
 
@@ -95,9 +95,9 @@ impl Thread {
             ptrace::set_registers(tid, registers).context(ACTION)?;
         }
         // The kernel's state for continuing a call is lost, so the call starts again.
-        if registers.orig_rax >= 0 && registers.rax == -ERESTART_RESTARTBLOCK {
-            (registers.orig_rax, registers.rax) =
-                (process.tasks.get(tid).interrupted_call, -ERESTARTNOHAND);
+        process.tasks.get(tid).resolve_restart(&mut registers);
+        if registers.needs_restart_block() {
+            registers.rax = -ERESTARTNOHAND;
         }
         let context = Context::read(tid, registers)?;
         if context.uses_tiles() {

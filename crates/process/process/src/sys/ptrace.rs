@@ -72,6 +72,11 @@ impl Registers {
     pub(crate) fn is_restarting(&self) -> bool {
         self.orig_rax >= 0 && (-ERESTART_RESTARTBLOCK..=-ERESTARTSYS).contains(&self.rax)
     }
+
+    /// Returns whether the interrupted system call continues from state that only the kernel has.
+    pub(crate) fn needs_restart_block(&self) -> bool {
+        self.orig_rax >= 0 && self.rax == -ERESTART_RESTARTBLOCK
+    }
 }
 
 /// A system call at which a thread has stopped, in the layout of `struct ptrace_syscall_info`.

@@ -367,6 +367,7 @@ impl Process {
     fn on_stop(&mut self, tid: Pid, stop: Stop) -> Result<Tracee> {
         let task = self.tasks.get(tid);
         task.is_suspended = stop == Stop::Suspended;
+        task.is_interrupting &= !matches!(stop, Stop::Interrupted | Stop::Suspended);
         if let Stop::Interrupted | Stop::Suspended | Stop::Signal(_) = stop
             && let Some(transfer) = task.transfer.take()
         {
@@ -388,8 +389,14 @@ impl Process {
             if let Some(transfer) = task.transfer.take() {
                 transfer.end(tracee, Some(call.number))?;
             }
+            if call.number == -ptrace::ERESTART_RESTARTBLOCK {
+                task.note_interruption(ptrace::registers(tid).context("read a system call")?);
+            }
             // This stop has canceled the interrupt, at which the call would be restarted.
-            if task.timed_wait.is_some() || call.number == -i64::from(libc::EINTR) {
+            if task.is_interrupting
+                || task.timed_wait.is_some()
+                || call.number == -i64::from(libc::EINTR)
+            {
                 ptrace::interrupt(tid).context("stop the program")?;
             }
             self.follow_stat_file(tracee)?;

@@ -183,8 +183,9 @@ impl Process {
     }
 
     pub(super) fn interrupt(&mut self, tid: Pid) -> Result<()> {
-        match self.tasks.by_id.get(&tid) {
+        match self.tasks.by_id.get_mut(&tid) {
             Some(it) if self.programs.get(it.id.pid).borrows_memory_since.is_none() => {
+                it.is_interrupting = true;
                 ignore_gone(ptrace::interrupt(tid).context(ACTION))
             }
             _ => Ok(()),

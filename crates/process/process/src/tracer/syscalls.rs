@@ -14,7 +14,7 @@ use crate::{image, procfs, xsave};
 /// Pause before a call is retried while the output is congested or a disk is full.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Length of the `syscall` instruction.
-const SYSCALL_BYTES: u64 = 2;
+pub(super) const SYSCALL_BYTES: u64 = 2;
 const ACTION: &str = "handle a system call of the program";
 
 impl Process {

@@ -8,12 +8,13 @@ use rustix::net::sockopt::{Timeout, socket_timeout};
 
 use super::Tracee;
 use super::scripts::Script;
+use super::syscalls::SYSCALL_BYTES;
 use super::transfer::Transfer;
 use super::vdso_exit::Backoff;
 use crate::error::{Context as _, Result, unsupported};
 use crate::image::CpuTime;
 use crate::sys::abi::Time;
-use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOHAND, Registers, Stop, Syscall};
+use crate::sys::ptrace::{self, ERESTARTNOHAND, Registers, Stop, Syscall};
 
 /// A traced thread of the program or of one of its descendants.
 #[derive(Debug, Default)]
@@ -21,6 +22,8 @@ pub(crate) struct Task {
     pub(crate) id: Tracee,
     /// Whether the thread is stopped for a checkpoint.
     pub(crate) is_paused: bool,
+    /// Whether an interrupt has not been reported yet. Any other stop cancels it.
+    pub(super) is_interrupting: bool,
     /// Whether a signal such as SIGSTOP has stopped the thread.
     pub(crate) is_suspended: bool,
     /// A system call whose result must be adjusted when it returns.
@@ -37,8 +40,8 @@ pub(crate) struct Task {
     pub(super) transfer: Option<Transfer>,
     pub(super) script: Option<Script>,
     pub(crate) timed_wait: Option<TimedWait>,
-    /// The system call that `restart_syscall` would continue.
-    pub(crate) interrupted_call: i64,
+    /// The registers of the latest known system call that `restart_syscall` would continue.
+    pub(super) interrupted_call: Option<Registers>,
     /// The CPU time that the thread has used before it was restored.
     pub(crate) cpu_time: CpuTime,
 }
@@ -87,14 +90,41 @@ impl Task {
         Ok(())
     }
 
+    /// Records the current system call if the kernel will continue it with `restart_syscall`.
+    pub(crate) fn note_interruption(&mut self, registers: Registers) {
+        if registers.needs_restart_block() && registers.orig_rax != libc::SYS_restart_syscall {
+            self.interrupted_call = Some(registers);
+        }
+    }
+
+    /// Replaces a current or imminent `restart_syscall` with the call that it continues.
+    ///
+    /// That call is unknown if the kernel has restarted it without a stop, as the cgroup freezer
+    /// does. It then fails with `EINTR`, as in CRIU.
+    pub(crate) fn resolve_restart(&self, registers: &mut Registers) {
+        let is_imminent = registers.rax == libc::SYS_restart_syscall;
+        if !is_imminent
+            && (!registers.needs_restart_block() || registers.orig_rax != libc::SYS_restart_syscall)
+        {
+            return;
+        }
+        let next = registers.rip + u64::from(is_imminent) * SYSCALL_BYTES;
+        match self.interrupted_call {
+            Some(call) if call.rip == next && call.arguments() == registers.arguments() => {
+                (registers.orig_rax, registers.rax, registers.rip) =
+                    (call.orig_rax, call.rax, next);
+            }
+            _ if is_imminent => {}
+            _ => (registers.orig_rax, registers.rax) = (-1, -i64::from(libc::EINTR)),
+        }
+    }
+
     /// Makes a system call that a stop has interrupted continue, unless a signal handler runs.
     pub(super) fn restart_syscall(&mut self) -> Result<()> {
         const ACTION: &str = "restart a system call";
         let mut registers = ptrace::registers(self.id.tid).context(ACTION)?;
         let number = registers.orig_rax;
-        if registers.rax == -ERESTART_RESTARTBLOCK && number != libc::SYS_restart_syscall {
-            self.interrupted_call = number;
-        }
+        self.note_interruption(registers);
         if registers.rax == -i64::from(libc::EINTR)
             && let Some((timeout, expired)) = timeout(self.id, &registers)
         {
@@ -160,4 +190,30 @@ fn timeout(tracee: Tracee, registers: &Registers) -> Option<(Duration, i64)> {
         libc::SYS_semtimedop => (read(registers.r10), again),
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use libc::{EINTR, SYS_poll, SYS_restart_syscall};
+    use zerocopy::FromZeros as _;
+
+    use super::*;
+
+    #[test]
+    fn a_restart_is_attributed_only_to_the_same_call() {
+        let (mut task, mut call) = (Task::default(), Registers::new_zeroed());
+        let original = (SYS_poll, -ptrace::ERESTART_RESTARTBLOCK, 102);
+        (call.orig_rax, call.rax, call.rip) = original;
+        task.note_interruption(call);
+        for (found, expected) in [
+            ((SYS_restart_syscall, call.rax, 102), original),
+            ((-1, SYS_restart_syscall, 100), original),
+            ((SYS_restart_syscall, call.rax, 7), (-1, -EINTR as i64, 7)),
+            ((-1, SYS_restart_syscall, 7), (-1, SYS_restart_syscall, 7)),
+        ] {
+            (call.orig_rax, call.rax, call.rip) = found;
+            task.resolve_restart(&mut call);
+            assert_eq!((call.orig_rax, call.rax, call.rip), expected);
+        }
+    }
 }

@@ -19,7 +19,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::procfs;
 use crate::sys::abi::{Time, TimerSetting};
-use crate::sys::ptrace::{self, ERESTART_RESTARTBLOCK, ERESTARTNOINTR, ERESTARTSYS};
+use crate::sys::ptrace::{self, ERESTARTNOINTR, ERESTARTSYS};
 use crate::sys::{Pid, stub};
 use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
 
@@ -102,16 +102,14 @@ impl Home {
         self.balance.restart(now(), self.totals());
         for (tid, mut context) in contexts {
             let registers = &mut context.registers;
-            if registers.is_restarting() && registers.rax == -ERESTART_RESTARTBLOCK {
-                registers.orig_rax = process.tasks.get(tid).interrupted_call;
-                // The kernel would continue to wait on its own futex.
-                if registers.orig_rax == libc::SYS_futex {
-                    registers.rax = -ERESTARTNOINTR;
-                    // The rest of a relative timeout is unknown, and repeating all of it could
-                    // prevent it forever. The caller must expect a spurious wake-up anyway.
-                    if registers.rsi as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAIT {
-                        (registers.rax, registers.orig_rax) = (0, -1);
-                    }
+            process.tasks.get(tid).resolve_restart(registers);
+            // The kernel would continue to wait on its own futex.
+            if registers.needs_restart_block() && registers.orig_rax == libc::SYS_futex {
+                registers.rax = -ERESTARTNOINTR;
+                // The rest of a relative timeout is unknown, and repeating all of it could
+                // prevent it forever. The caller must expect a spurious wake-up anyway.
+                if registers.rsi as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAIT {
+                    (registers.rax, registers.orig_rax) = (0, -1);
                 }
             }
             let node = self.place(tid);
@@ -161,9 +159,7 @@ impl Home {
                 }
                 None => registers.rax = restart.unwrap_or(registers.rax),
             }
-            if registers.rax == -ERESTART_RESTARTBLOCK {
-                process.tasks.get(tid).interrupted_call = registers.orig_rax;
-            }
+            process.tasks.get(tid).note_interruption(*registers);
             context.write(tid)?;
         }
         self.phase = Phase::Paused;

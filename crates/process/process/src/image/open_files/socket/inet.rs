@@ -105,8 +105,9 @@ impl Restorer<'_> {
     /// Warns if `socket` has not got the address of the socket that it replaces.
     pub(super) fn check_name(&mut self, socket: &OwnedFd, it: &Endpoint) -> io::Result<()> {
         if Address::of(socket)?[0] != it.name {
+            let kind = ["socket", "connection"][usize::from(it.transport == Transport::Tcp)];
             self.warnings.insert(format!(
-                "the program's socket at {} has a new address, because the old one is unavailable",
+                "the program's {kind} at {} has a new address, because the old one is unavailable",
                 it.name
             ));
         }
