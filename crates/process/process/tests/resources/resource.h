@@ -61,6 +61,8 @@ static void restore_and_verify(void) {
 }
 
 int main(void) {
+    /* `nohup` and background jobs ignore these signals. */
+    for (int number = SIGHUP; number <= SIGQUIT; number++) signal(number, SIG_DFL);
     create();
     restore_and_verify();
 }
