@@ -76,6 +76,8 @@ pub struct Report {
     pub verified: Option<bool>,
     /// The exit code, if the run was a user-supplied executable.
     pub exit_code: Option<i32>,
+    /// A durable commit from which on the heap alone holds the result, without any shards.
+    pub final_commit: Option<u64>,
 }
 
 impl Report {

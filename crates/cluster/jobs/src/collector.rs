@@ -134,6 +134,23 @@ fn run(address: &Address, options: Options, claim: Incarnation) -> Result<()> {
     station.transaction(|tx| unclaim(tx, claim))
 }
 
+/// Frees everything but the result of job `number`, which has ended, unless its workers take long
+/// to exit. Returns a durable commit that includes the result.
+pub fn collect_now(station: &mut Station, number: u64) -> Result<u64> {
+    let start = Instant::now();
+    loop {
+        collect(station)?;
+        let is_active = station.transaction(|tx| {
+            tx.durable();
+            Ok(catalog::active(tx)?.contains(&number))
+        })?;
+        if !is_active || start.elapsed() >= EXIT_GRACE {
+            return Ok(station.snapshot().0);
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
 /// Retires finished jobs and frees garbage until there is nothing left to do.
 pub(crate) fn collect(station: &mut Station) -> Result<()> {
     loop {

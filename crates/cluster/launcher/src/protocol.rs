@@ -44,6 +44,8 @@ pub(crate) enum Request {
     Signal,
     /// Keep running after a stop signal, because the launcher takes the final checkpoint.
     Hold,
+    /// After the stop, delete everything that the heap does not need as of this commit.
+    Shrink(u64),
     /// Stop all processes, remove all temporary files, and exit.
     Stop,
     /// Like `Stop`, but without grace periods.

@@ -91,6 +91,9 @@ pub fn run(mut config: Config, app: Box<dyn App>, observer: &mut dyn Observer) -
     };
     let result = run.drive(local.as_ref(), app);
     run.view.emit(Instant::now(), Event::Stopping);
+    if let Some(commit) = result.as_ref().ok().and_then(|it| it.final_commit) {
+        (run.remote.hosts.iter()).for_each(|it| it.send(Request::Shrink(commit)));
+    }
     let result = run.conclude(result);
     run.shut_down();
     result

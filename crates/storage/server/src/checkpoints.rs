@@ -14,13 +14,13 @@
 //! ```
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use plurix_store::RealDisk;
 pub use plurix_store::{
     CheckpointFileError, CheckpointFileInfo, FileRange, FileState, FileVerification, Imported,
     InspectError, Inspector, LEASE_PREFIX, LOCK_FILE, Progress, ShardSource,
 };
+use plurix_store::{Options, RealDisk, Store, boot_id};
 use plurix_wire::ClusterId;
 
 pub use crate::shards::{RemoteShards, ShardReader};
@@ -28,6 +28,26 @@ pub use crate::shards::{RemoteShards, ShardReader};
 /// Opens the checkpoints in `dir` for inspection. A page server may be running there.
 pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, InspectError> {
     Inspector::open(&RealDisk::new(dir))
+}
+
+/// Reduces the heap in `dir` to its latest checkpoint, if that includes `commit`. Later commits are
+/// lost. A replica is left unchanged, because its log must match those of its peers. Fails if a
+/// page server is running there.
+pub fn shrink(dir: &Path, commit: u64) -> io::Result<()> {
+    let found = inspect(dir).map_err(io::Error::other)?;
+    if found
+        .checkpoints()
+        .last()
+        .is_none_or(|it| it.stamp.number.0 < commit)
+    {
+        return Ok(());
+    }
+    let options = Options::new(found.heap_bytes(), found.cluster(), boot_id()?);
+    let store = Store::create_or_open(RealDisk::new(dir), options).map_err(io::Error::other)?;
+    if store.hard_state().map_err(io::Error::other)?.is_some() {
+        return Ok(());
+    }
+    store.shrink().map_err(io::Error::other)
 }
 
 /// Generates the id of a new cluster.

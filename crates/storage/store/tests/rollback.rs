@@ -77,6 +77,32 @@ fn abandoned_checkpoint_is_a_valid_rollback_target() {
 }
 
 #[test]
+fn shrinking_keeps_the_latest_checkpoint_despite_a_power_failure_at_any_step() {
+    for steps in 0.. {
+        let (machine, taken, newest) = machine(Durable);
+        let store = open_store(&machine, Durable, 1);
+        machine.kill_after(steps);
+        let is_done = store.shrink().is_ok();
+        let files = machine
+            .names()
+            .into_iter()
+            .filter(|it| it.contains('/'))
+            .count();
+        machine.power_failure(Granularity::Block, |_, at| mix(steps, at).is_multiple_of(2));
+        let heap = reopen(&machine, Durable, 2).unwrap().heap;
+        assert!(
+            heap == taken[3].1 || (heap == newest && !is_done),
+            "{steps}"
+        );
+        // One checkpoint file and one segment remain.
+        if is_done && files == 2 {
+            break;
+        }
+        assert!(steps < 1000, "{:?}", machine.names());
+    }
+}
+
+#[test]
 fn rollback_is_atomic_under_crash_at_any_step() {
     for power in [None, Some(Granularity::Word), Some(Granularity::Block)] {
         let (reference, ..) = machine(Durable);

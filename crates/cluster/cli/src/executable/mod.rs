@@ -280,6 +280,10 @@ impl App for JobApp {
             report = report.with("checkpoints", job.progress_count);
         }
         report.exit_code = Some(job.exit_code);
+        if job.language == Language::Native && !self.is_temporary {
+            // A failure costs only disk space.
+            report.final_commit = plurix_jobs::collect_now(station, self.number).ok();
+        }
         Ok(match self.output.captured.take() {
             Some(output) => report.with("output", output),
             None => report,

@@ -87,6 +87,7 @@ impl Agent {
             supervisor: Supervisor::new(job, host),
             processes: BTreeMap::new(),
             presence: None,
+            final_commit: None,
             liveness: Arc::clone(&liveness),
             replies: replies.clone(),
             host,
@@ -127,6 +128,8 @@ struct Driver {
     processes: BTreeMap<MemberId, Process>,
     probe: Probe,
     presence: Option<Presence>,
+    /// The argument of [`Request::Shrink`].
+    final_commit: Option<u64>,
     liveness: Arc<JobLiveness>,
     inputs: Sink<Input>,
     replies: Sink<Reply>,
@@ -156,7 +159,7 @@ impl Driver {
                     Command::PollStatus(period) => self.probe.poll_every(period),
                     Command::Run(task) => self.spawn_task(task),
                     Command::Reply(reply) => self.reply(reply),
-                    Command::Exit => return self.remove_drained(),
+                    Command::Exit => return self.free_space(),
                 }
             }
         }
@@ -191,6 +194,7 @@ impl Driver {
                 let process = self.processes.values_mut().find(|it| it.pid() == pid);
                 process?.inject(fault);
             }
+            Input::Request(Request::Shrink(commit)) => self.final_commit = Some(commit),
             Input::Notice(text) => self.reply(Reply::Notice(text)),
             Input::Request(_) | Input::Status(_, Err(_)) => {}
         }
@@ -306,12 +310,20 @@ impl Driver {
         }
     }
 
-    fn remove_drained(&self) {
+    fn free_space(&self) {
         let job = self.supervisor.job();
-        if job.states[self.host] == HostState::Drained
-            && let Some(server) = job.server_on(self.host)
-        {
-            replicas::remove_drained(&self.site.dir, server);
+        for server in job.all_servers().filter(|it| it.host == self.host) {
+            let dir = self.site.dir_of(server);
+            if job.states[self.host] == HostState::Drained {
+                replicas::remove_drained(&self.site.dir, server);
+            } else if let Some(Err(error)) = self.final_commit.map(|it| replicas::shrink(&dir, it))
+            {
+                let text = format!(
+                    "cannot delete the old checkpoints in {}: {error}",
+                    dir.display()
+                );
+                (self.replies)(Reply::Warning(text));
+            }
         }
     }
 }

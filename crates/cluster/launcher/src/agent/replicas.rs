@@ -125,6 +125,16 @@ pub(crate) fn remove_drained(dir: &Path, server: &Server) {
     }
 }
 
+/// Deletes the shards and the history in the directory of a stopped page server, whose job has
+/// ended with `commit`.
+pub(crate) fn shrink(path: &Path, commit: u64) -> io::Result<()> {
+    shard_files(path).try_for_each(|it| fs::remove_file(it.path()))?;
+    match path.join(IDENTITY).exists() {
+        true => plurix::checkpoints::shrink(path, commit),
+        false => Ok(()),
+    }
+}
+
 /// Locks a replica's directory, unless a page server holds its shared lock on it.
 fn lock(path: &Path) -> Option<File> {
     let directory = File::open(path).ok()?;

@@ -319,6 +319,11 @@ impl Daemon {
                 self.reply(number, Reply::Resumed(check_resume(&origin, &checkpoint)));
             }
             Request::Start { job, host } => self.start(number, job, host)?,
+            Request::Shrink(_) => {
+                if let Some(members) = &self.members {
+                    (members.agent.requests)(request);
+                }
+            }
             Request::Kill | Request::Inject(..) => {}
             Request::Signal => return self.handle(Input::Terminate),
             Request::Hold => {

@@ -14,7 +14,7 @@ use crate::checkpoint_file::format as file_format;
 use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::writer::{CheckpointFileWriter, WrittenFile};
 use crate::disk::{Disk, Files, Job};
-use crate::error::{CheckpointError, FileError};
+use crate::error::CheckpointError;
 use crate::manifest::{Checkpoint, LogPosition, Manifest, Origin};
 use crate::segment;
 
@@ -147,7 +147,7 @@ fn guarded_job(
 /// Runs `work` as a background job and waits for it. Removes the unfinished file on failure.
 pub(crate) fn run<T: Send + 'static>(
     disk: &mut impl Disk,
-    work: impl FnOnce(&mut dyn Files) -> Result<T, FileError> + Send + 'static,
+    work: impl FnOnce(&mut dyn Files) -> Result<T, CheckpointError> + Send + 'static,
 ) -> Result<T, CheckpointError> {
     let (sender, receiver) = channel();
     disk.start_job(Box::new(move |files| {
@@ -158,7 +158,7 @@ pub(crate) fn run<T: Send + 'static>(
         sender.send(done).expect("the caller is waiting");
     }));
     disk.drain();
-    Ok(receiver.recv().expect("the job has finished")?)
+    receiver.recv().expect("the job has finished")
 }
 
 /// Builds the manifest entry for the checkpoint whose file has just been written.

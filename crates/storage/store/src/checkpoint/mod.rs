@@ -18,6 +18,7 @@ mod from_wal;
 mod jobs;
 mod restore;
 mod rollback;
+mod shrink;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
@@ -38,7 +39,7 @@ use crate::options::Options;
 use jobs::CompletedFile;
 pub use restore::{RecoveryBase, Skipped};
 pub(crate) use restore::{load, open};
-pub(crate) use rollback::create_segment;
+pub(crate) use rollback::{PreparedRollback, create_segment};
 
 /// Maximum number of pages queued for writing.
 const QUEUED_PAGES_MAX: u64 = 2048;

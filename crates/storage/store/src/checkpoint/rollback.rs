@@ -30,7 +30,7 @@ use crate::wal::SegmentConfig;
 pub(crate) struct PreparedRollback {
     /// The checkpoint at which the new history starts.
     pub(crate) checkpoint: Checkpoint,
-    file: FileRecord,
+    pub(super) file: FileRecord,
 }
 
 impl Checkpoints {

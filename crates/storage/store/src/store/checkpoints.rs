@@ -3,7 +3,7 @@
 use plurix_wire::{CheckpointId, Generation};
 
 use super::Store;
-use crate::checkpoint::{CheckpointRequest, CollectedPage, StoredPages};
+use crate::checkpoint::{CheckpointRequest, CollectedPage, PreparedRollback, StoredPages};
 use crate::disk::Disk;
 use crate::error::{AppendError, CheckpointError, FileError, RestoreError};
 use crate::identity::Identity;
@@ -109,6 +109,23 @@ impl<D: Disk> Store<D> {
         let config = self.options.segment_config(self.identity.cluster);
         let checkpoints = &self.checkpoints;
         let rollback = checkpoints.prepare_rollback(&mut self.disk, to, &config)?;
+        self.commit_rollback(rollback)
+    }
+
+    /// Rolls the heap back to the latest checkpoint, and deletes the WAL, all other checkpoints,
+    /// and the superseded pages.
+    ///
+    /// # Errors
+    /// Returns [`RestoreError`]. The heap is unchanged in that case.
+    pub fn shrink(mut self) -> Result<(), RestoreError> {
+        let config = self.options.segment_config(self.identity.cluster);
+        let rollback = self.checkpoints.prepare_shrink(&mut self.disk, config)?;
+        self.commit_rollback(rollback)?;
+        self.disk.drain();
+        Ok(())
+    }
+
+    fn commit_rollback(&mut self, rollback: PreparedRollback) -> Result<Checkpoint, RestoreError> {
         let generations = self.checkpoints().iter().map(|it| it.stamp.generation);
         let used = generations.fold(self.identity.generation, Generation::max);
         let identity = Identity {
