@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use libc::{MAP_ANONYMOUS, MAP_FIXED_NOREPLACE, MAP_GROWSDOWN, MAP_PRIVATE, MAP_SHARED};
 use serde::{Deserialize, Serialize};
@@ -192,7 +193,7 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     let code = maps
         .iter()
         .filter(|it| it.protection & libc::PROT_EXEC != 0);
-    let code: BTreeSet<_> = code.map(|it| it.inode).collect();
+    let code: BTreeSet<_> = code.map(ObjectId::of_shared).collect();
     // Other shared mappings cannot change, so a private copy is stored, and only once.
     let can_change = |it: &&Vma| {
         it.is_shared
@@ -202,7 +203,8 @@ pub(super) fn capture(process: &mut Target<'_>, unnamed: &[(usize, File)]) -> Re
     };
     let shared = BTreeSet::from_iter(maps.iter().filter(can_change).map(ObjectId::of_shared));
     let describe = |vma: &Vma| {
-        let mut backing = backing(process, vma, code.contains(&vma.inode), unnamed)?;
+        let is_code = code.contains(&ObjectId::of_shared(vma));
+        let mut backing = backing(process, vma, is_code, unnamed)?;
         if matches!(backing, Backing::Copy) && shared.contains(&ObjectId::of_shared(vma)) {
             backing = Backing::Shared(ObjectId::of_shared(vma));
         }
@@ -275,10 +277,11 @@ fn backing(
     let other_name = process
         .files
         .other_name(vma.inode)
-        .filter(|_| is_unlinked(&vma.name));
+        .filter(|it| is_unlinked(&vma.name) && maps_file(vma, &process.files.root().resolve(it)));
     if other_name.is_none() && (!vma.name.is_absolute() || is_unlinked(&vma.name)) {
-        let is_mapped = |file: &File| file.metadata().is_ok_and(|it| it.ino() == vma.inode);
-        let open = unnamed.iter().find(|(_, file)| is_mapped(file));
+        let open = unnamed
+            .iter()
+            .find(|it| maps_file(vma, &procfs::path_of(&it.1)));
         return Ok(
             open.map_or(Backing::Copy, |(index, file)| Backing::Unnamed {
                 index: *index,
@@ -303,6 +306,25 @@ fn backing(
         Ok(_) => refuse(),
         Err(_) => Ok(Backing::Copy),
     }
+}
+
+/// Returns whether `vma`, whose name has been deleted, maps the file at `path`. Each tmpfs counts
+/// its inodes from 1, so their numbers alone are ambiguous.
+fn maps_file(vma: &Vma, path: &Path) -> bool {
+    // For Btrfs and overlays, `/proc` shows another device than `stat` does.
+    let is_in_directory = |device| {
+        let mut directories = vma
+            .name
+            .ancestors()
+            .skip(1)
+            .filter_map(|it| it.metadata().ok());
+        !SHARED_MEMORY_NAMES.iter().any(|it| vma.is_named(it))
+            && (directories.next().is_some_and(|it| it.dev() == device)
+                || fs::read_link(path).is_ok_and(|it| it == vma.name))
+    };
+    (path.metadata()).is_ok_and(|it| {
+        it.ino() == vma.inode && (it.dev() == vma.device || is_in_directory(it.dev()))
+    })
 }
 
 /// Fails if the program has shared memory that cannot be stored.
@@ -415,4 +437,21 @@ pub(super) fn protect(process: &mut Target<'_>, mappings: &[Mapping]) -> Result<
         process.run(&mut batch)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_inode_numbers_on_different_file_systems_are_distinguished() {
+        let file = tempfile::tempfile().unwrap();
+        let (path, inode) = (procfs::path_of(&file), file.metadata().unwrap().ino());
+        let maps = |name: &Path| {
+            let line = format!("0-1000 rw-s 0 00:00 {inode} {}", name.display());
+            maps_file(&Vma::parse(line.as_bytes()).unwrap(), &path)
+        };
+        assert!(maps(&fs::read_link(&path).unwrap()));
+        assert!(!maps("/memfd:a (deleted)".as_ref()) && !maps("/proc/a (deleted)".as_ref()));
+    }
 }
