@@ -5,6 +5,7 @@
 //! - [`Rings`]: shared-memory ring buffers between two processes on one host.
 //! - [`mapping`]: the raw memory beneath both, and beneath a station's heap and views.
 //! - [`userfault`]: page fault handling in user space.
+//! - [`cgroup`]: available memory and OOM kills.
 //! - [`peer_uid`]: the user at the other end of a Unix socket.
 //! - [`private`]: files and directories that are protected from other users.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
@@ -12,6 +13,7 @@
 //! - [`report_stop_signals`]: survival of a SIGTERM that is meant for the whole job.
 //! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
 
+pub mod cgroup;
 mod error;
 mod exit;
 mod malloc_tuning;

@@ -14,7 +14,7 @@ pub(crate) const AUTO: &str = "auto";
 #[derive(Debug, Args)]
 pub(crate) struct TeamCheckpointArgs {
     /// With --checkpoint-interval auto, the share of a team's run time that its checkpoints may
-    /// take [default: 3%].
+    /// take [default: 3%, or more to keep at most 30 minutes of work at risk].
     #[arg(long, global = true, value_name = "PERCENT", value_parser = parse_permille)]
     checkpoint_overhead: Option<u16>,
     /// Mean time between failures of the whole job. With --checkpoint-interval auto, a team then
@@ -22,8 +22,8 @@ pub(crate) struct TeamCheckpointArgs {
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_mtbf)]
     #[arg(conflicts_with = "checkpoint_overhead")]
     mtbf: Option<Duration>,
-    /// Memory per station for copies of pages that are modified before a team checkpoint has
-    /// uploaded them. While it is full, writes wait for the upload [default: 64MiB].
+    /// Memory per station for copies of pages that are modified before a checkpoint has uploaded
+    /// them. While it is full, the program waits for the upload [default: the spare memory].
     #[arg(long, global = true, value_name = "SIZE", value_parser = parse_buffer_kib)]
     checkpoint_buffer: Option<u32>,
 }

@@ -23,7 +23,6 @@ mod executable;
 mod launcher;
 pub mod native;
 mod obstacle;
-mod oom;
 mod output;
 mod record;
 pub mod restart;
@@ -38,8 +37,8 @@ pub use error::JobError;
 pub use executable::{INTERFACE, Language, check as check_executable};
 pub use launcher::{Launcher, LauncherOptions, rebalance};
 pub use obstacle::Obstacle;
-pub use oom::OomWatch;
 pub use output::{Entry, OutputReader, Stream};
+pub use plurix::cgroup::OomWatch;
 pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
 pub use record::{
     Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, set_checkpoint_policy,

@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use tracing::debug;
 
-use crate::oom::OomWatch;
+use crate::OomWatch;
 use crate::restart::{Cause, Restarts};
 use crate::rust_job::Capture;
 use crate::slots::Session;

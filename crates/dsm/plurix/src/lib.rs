@@ -96,9 +96,9 @@ pub use plurix_server::{
     ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, StoreServer, TemporaryDir,
     checkpoints,
 };
-#[doc(hidden)]
-pub use plurix_sys::private;
 pub use plurix_sys::{STOP_REPORT, report_stop_signals, retain_freed_memory};
+#[doc(hidden)]
+pub use plurix_sys::{cgroup, private};
 #[doc(hidden)]
 pub use plurix_wire::envelope;
 pub use plurix_wire::{

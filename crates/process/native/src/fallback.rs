@@ -1,8 +1,8 @@
 //! Protects a job against a restore that succeeds, but leaves the program unable to continue.
 //!
 //! The checkpoints that follow such a restore may contain the damage. For a while they therefore
-//! also contain the checkpoint that was restored, the *fallback*. This needs no additional upload,
-//! because the first checkpoint after a restore stores all pages again.
+//! also contain the checkpoint that was restored, the *fallback*. Both share the pages that have
+//! not changed.
 
 use std::io::{ErrorKind, Write as _};
 use std::time::{Duration, Instant};
@@ -33,39 +33,30 @@ pub(crate) struct Fallback {
     pub(crate) positions: Positions,
     /// The value of [`NativeState::starts`] in the execution that retains the fallback.
     execution: u64,
-    /// How long the program has run between the fallback and `restored`.
-    age: Duration,
     #[serde(skip, default = "Instant::now")]
     restored: Instant,
 }
 
 impl Fallback {
     /// Chooses the fallback of a program that has just been restored from checkpoint `number`, and
-    /// pins its pages. A recent `inherited` one remains. Returns `None` if the heap is too small.
+    /// pins its pages. An `inherited` one remains. Returns `None` if an unusable one is pinned.
     pub(crate) fn retain(
         inherited: Option<Self>,
         (number, positions): (u64, Positions),
         execution: u64,
-        (map, capacity): (&mut PageMap, u32),
+        map: &mut PageMap,
     ) -> Option<Self> {
-        let (number, positions, age) = match inherited.filter(|it| it.age < RETENTION) {
-            Some(it) => (it.number, it.positions, it.age),
-            None if map.pin(capacity) => (number, positions, Duration::ZERO),
+        let (number, positions) = match inherited {
+            Some(it) => (it.number, it.positions),
+            None if map.pin() => (number, positions),
             None => return None,
         };
         Some(Self {
             number,
             positions,
             execution,
-            age,
             restored: Instant::now(),
         })
-    }
-
-    /// Returns the description to store in a checkpoint that is taken now.
-    pub(crate) fn aged(mut self) -> Self {
-        self.age += self.restored.elapsed();
-        self
     }
 
     /// Returns whether to drop the fallback, given the total length of the job's journals.
@@ -78,14 +69,22 @@ impl Fallback {
 /// Loads everything but the program's pages from the latest checkpoint, or from its fallback if
 /// the program has failed since.
 pub(crate) fn load(store: &mut CheckpointStore, job: &NativeState) -> Result<(PageMap, State)> {
-    let table = &PageMap::default();
+    let table = &mut PageMap::default();
     let mut map: PageMap = Source { store, map: table }.decode(TABLE)?;
-    let mut state: State = Source { store, map: &map }.decode(STATE)?;
+    let mut state: State = Source {
+        store,
+        map: &mut map,
+    }
+    .decode(STATE)?;
     // A full disk frees the journals even if no new checkpoint is possible.
     state.fallback.take_if(|it| !it.positions.are_retained(job));
     if (state.fallback).is_some_and(|it| it.execution <= job.failed_execution) {
         map.revert();
-        state = Source { store, map: &map }.decode(STATE)?;
+        state = Source {
+            store,
+            map: &mut map,
+        }
+        .decode(STATE)?;
         state.fallback = None;
     }
     Ok((map, state))

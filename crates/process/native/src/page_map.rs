@@ -2,6 +2,12 @@
 //!
 //! Page numbers have 32 bits, so they are assigned to aligned *chunks* of 2 MiB when those are
 //! first used. The first chunks hold the table itself.
+//!
+//! While the chunks are *pinned* for a [fallback](crate::fallback), changed pages are stored in a
+//! second set of chunks, the *overlay*.
+//!
+//! **Invariant**: if an address has a digest, its page number has those contents in the checkpoint
+//! that is being uploaded, or else in the latest one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,7 +16,7 @@ use std::os::fd::BorrowedFd;
 use bytes::Bytes;
 use plurix::checkpoint::{CheckpointStore, Extent};
 use plurix::envelope::Format;
-use plurix_process::{Error, PAGE_BYTES, PageSource, RangeSet, Result};
+use plurix_process::{Digests, Error, PAGE_BYTES, PageSource, RangeSet, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::{WorkerError, host_error};
@@ -23,24 +29,35 @@ const TABLE_CHUNKS: u32 = 4;
 pub(crate) const TABLE: u64 = 1 << 63;
 /// The address of the encoded state that a checkpoint has in addition to the program's pages.
 pub(crate) const STATE: u64 = TABLE + TABLE_CHUNKS as u64 * CHUNK_BYTES;
-/// Marks the entry of a chunk that belongs to the [fallback](crate::fallback).
-const PINNED: u64 = 1 << 62;
+/// Marks the entry of a chunk of the overlay.
+const OVERLAY: u64 = 1 << 62;
+/// Maximum number of ranges in the overlay, which are stored in the table.
+const OVERLAY_RANGES_MAX: usize = 100_000;
 
 /// The address of each chunk of page numbers.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(from = "Vec<Option<u64>>", into = "Vec<Option<u64>>")]
-#[derive(Clone)]
+#[serde(from = "Table")]
 pub(crate) struct PageMap {
     /// Addresses in units of chunks, or `None` for a free chunk.
     addresses: Vec<Option<u64>>,
+    /// The addresses of the pages in the overlay, if the other chunks are pinned.
+    overlay: Option<RangeSet>,
+    #[serde(skip)]
     chunks: BTreeMap<u64, u32>,
+    #[serde(skip)]
     free: Vec<u32>,
     /// The page numbers of freed chunks that the page servers still store.
+    #[serde(skip)]
     pub(crate) obsolete: Vec<Range<u32>>,
+    #[serde(skip)]
+    pub(crate) digests: Digests,
 }
 
-impl From<Vec<Option<u64>>> for PageMap {
-    fn from(addresses: Vec<Option<u64>>) -> Self {
+/// The stored fields of a [`PageMap`].
+type Table = (Vec<Option<u64>>, Option<RangeSet>);
+
+impl From<Table> for PageMap {
+    fn from((addresses, overlay): Table) -> Self {
         let entries = || addresses.iter().zip(0..);
         Self {
             chunks: entries()
@@ -51,21 +68,17 @@ impl From<Vec<Option<u64>>> for PageMap {
                 .map(|it| it.1)
                 .collect(),
             addresses,
+            overlay,
             obsolete: Vec::new(),
+            digests: Digests::default(),
         }
-    }
-}
-
-impl From<PageMap> for Vec<Option<u64>> {
-    fn from(map: PageMap) -> Self {
-        map.addresses
     }
 }
 
 impl Default for PageMap {
     fn default() -> Self {
         let table = (TABLE / CHUNK_BYTES..STATE / CHUNK_BYTES).map(Some);
-        table.collect::<Vec<_>>().into()
+        (table.collect(), None).into()
     }
 }
 
@@ -77,7 +90,7 @@ fn split(range: Range<u64>, size: u64) -> impl Iterator<Item = Range<u64>> {
 
 impl PageMap {
     /// Converts `pages` and their concatenated `bytes`, which are empty for zeros. Assigns page
-    /// numbers below `capacity` where necessary.
+    /// numbers below `capacity` where necessary, and omits the pages that are stored already.
     pub(crate) fn extents(
         &mut self,
         pages: &RangeSet,
@@ -86,34 +99,82 @@ impl PageMap {
     ) -> Result<Vec<Extent>> {
         let mut extents = Vec::new();
         for part in pages.iter().flat_map(|it| split(it, CHUNK_BYTES)) {
-            let address = part.start / CHUNK_BYTES;
-            if !self.chunks.contains_key(&address) {
-                let chunk = self.free.pop().unwrap_or(self.addresses.len() as u32);
-                if chunk >= capacity / CHUNK_PAGES {
-                    let text = "uses more memory than the heap has; raise the page server's \
-                                heap-bytes, as in 'plurix run --server-option heap-bytes=4TiB'";
-                    return Err(Error::Unsupported(text.to_owned()));
-                }
-                self.addresses
-                    .resize(self.addresses.len().max(chunk as usize + 1), None);
-                self.addresses[chunk as usize] = Some(address);
-                self.chunks.insert(address, chunk);
-            }
             let contents = bytes.split_to(bytes.len().min((part.end - part.start) as usize));
-            extents.extend(self.numbers(part).map(|numbers| (numbers, contents)));
+            let offset = |address: u64| contents.len().min((address - part.start) as usize);
+            let mut changed = RangeSet::from(part.clone());
+            match contents.is_empty() {
+                true => self.digests.remove(&changed),
+                false => changed = self.record(part.clone(), &contents),
+            }
+            for range in changed.iter() {
+                let contents = contents.slice(offset(range.start)..offset(range.end));
+                extents.extend(self.assign(range, capacity)?.map(|it| (it, contents)));
+            }
         }
         Ok(extents)
     }
 
-    /// Returns the page numbers of addresses within one chunk.
-    fn numbers(&self, part: Range<u64>) -> Option<Range<u32>> {
-        let chunk = self.chunks.get(&(part.start / CHUNK_BYTES))?;
+    /// Records the digests of the pages in `range`, whose `contents` are empty for zeros. Returns
+    /// the pages that have changed.
+    fn record(&mut self, range: Range<u64>, contents: &[u8]) -> RangeSet {
+        let zeros = std::iter::repeat(&[0; PAGE_BYTES as usize][..]);
+        let contents = contents.chunks(PAGE_BYTES as usize).chain(zeros);
+        let pages = range.step_by(PAGE_BYTES as usize).zip(contents);
+        let changed = pages.filter(|(at, page)| *at >= TABLE || self.digests.update(*at, page));
+        changed.map(|(at, _)| at..at + PAGE_BYTES).collect()
+    }
+
+    /// Returns the page numbers for new contents of addresses within one chunk.
+    fn assign(&mut self, part: Range<u64>, capacity: u32) -> Result<Option<Range<u32>>> {
+        let mut layer = 0;
+        if let Some(overlay) = &mut self.overlay
+            && !(TABLE..STATE).contains(&part.start)
+        {
+            overlay.insert(part.clone());
+            layer = OVERLAY;
+        }
+        let address = (part.start / CHUNK_BYTES) | layer;
+        if !self.chunks.contains_key(&address) {
+            let chunk = self.free.pop().unwrap_or(self.addresses.len() as u32);
+            if chunk >= capacity / CHUNK_PAGES {
+                let text = "uses more memory than the heap has; raise the page server's \
+                            heap-bytes, as in 'plurix run --server-option heap-bytes=4TiB'";
+                return Err(Error::Unsupported(text.to_owned()));
+            }
+            self.addresses
+                .resize(self.addresses.len().max(chunk as usize + 1), None);
+            self.addresses[chunk as usize] = Some(address);
+            self.chunks.insert(address, chunk);
+        }
+        Ok(self.numbers(part, layer))
+    }
+
+    /// Returns the page numbers of addresses within one chunk. `layer` is zero or [`OVERLAY`].
+    fn numbers(&self, part: Range<u64>, layer: u64) -> Option<Range<u32>> {
+        let chunk = self.chunks.get(&((part.start / CHUNK_BYTES) | layer))?;
         let first = chunk * CHUNK_PAGES + (part.start % CHUNK_BYTES / PAGE_BYTES) as u32;
         Some(first..first + ((part.end - part.start) / PAGE_BYTES) as u32)
     }
 
-    /// Splits `numbers` by chunk. Each part comes with its addresses, unless its chunk is free
-    /// or pinned.
+    /// Returns the page numbers that hold `range`, in no particular order.
+    fn locate(&self, range: Range<u64>) -> Option<Vec<Range<u32>>> {
+        let above = self
+            .overlay
+            .iter()
+            .flat_map(|it| it.within(range.clone()))
+            .collect();
+        let layers = [
+            (RangeSet::from(range).difference(&above), 0),
+            (above, OVERLAY),
+        ];
+        let numbers = layers.iter().flat_map(|(pages, layer)| {
+            let parts = pages.iter().flat_map(|it| split(it, CHUNK_BYTES));
+            parts.map(|it| self.numbers(it, *layer))
+        });
+        numbers.collect()
+    }
+
+    /// Splits `numbers` by chunk. Each part comes with its addresses, unless its chunk is free.
     pub(crate) fn addresses(
         &self,
         numbers: Range<u32>,
@@ -125,7 +186,7 @@ impl PageMap {
                 .get((part.start / CHUNK_PAGES) as usize)
                 .copied()
                 .flatten()
-                .filter(|it| it & PINNED == 0);
+                .map(|it| it & !OVERLAY);
             let start =
                 chunk.map(|it| it * CHUNK_BYTES + u64::from(part.start % CHUNK_PAGES) * PAGE_BYTES);
             let length = part.len() as u64 * PAGE_BYTES;
@@ -139,57 +200,45 @@ impl PageMap {
         entry.is_none_or(Option::is_none)
     }
 
-    /// Replaces the pinned chunks with the current ones, whose addresses then get new page numbers.
-    /// Returns `false`, with nothing pinned, unless both fit well into `capacity` pages.
-    pub(crate) fn pin(&mut self, capacity: u32) -> bool {
-        self.unpin();
-        let has_room = self.chunks.len() * 3 <= (capacity / CHUNK_PAGES) as usize;
-        if has_room {
-            self.reassign(|it| Some(it | PINNED));
-        }
-        has_room
+    /// Returns whether page `number` belongs to the fallback, and therefore cannot be rewritten.
+    pub(crate) fn is_pinned(&self, number: u32) -> bool {
+        let entry = self.addresses.get((number / CHUNK_PAGES) as usize);
+        self.overlay.is_some() && matches!(entry, Some(Some(it)) if it & OVERLAY == 0)
     }
 
-    /// Returns whether all chunks below page number `capacity` are in use.
+    /// Pins the current pages. Returns `false` instead if older ones are pinned.
+    pub(crate) fn pin(&mut self) -> bool {
+        let is_new = self.overlay.is_none();
+        self.overlay.get_or_insert_default();
+        is_new
+    }
+
+    /// Returns whether the overlay cannot grow, given that page numbers end at `capacity`.
     pub(crate) fn is_full(&self, capacity: u32) -> bool {
         self.chunks.len() >= (capacity / CHUNK_PAGES) as usize
+            || self.overlay.iter().flat_map(RangeSet::iter).count() > OVERLAY_RANGES_MAX
     }
 
-    /// Frees the pinned chunks.
-    pub(crate) fn unpin(&mut self) {
-        self.reassign(|it| (it & PINNED == 0).then_some(it));
-    }
-
-    /// Replaces the current chunks with the pinned ones.
-    pub(crate) fn revert(&mut self) {
-        self.reassign(|it| (it & PINNED != 0).then_some(it & !PINNED));
-    }
-
-    /// Changes or frees the entry of each chunk in use, except for those of the table.
-    fn reassign(&mut self, change: impl Fn(u64) -> Option<u64>) {
-        let Self {
-            mut addresses,
-            mut obsolete,
-            ..
-        } = std::mem::take(self);
-        let entries = (0..).zip(&mut addresses).skip(TABLE_CHUNKS as usize);
-        for (chunk, entry) in entries.filter(|it| it.1.is_some()) {
-            *entry = entry.and_then(&change);
-            if entry.is_none() {
-                obsolete.push(chunk * CHUNK_PAGES..(chunk + 1) * CHUNK_PAGES);
-            }
+    /// Frees the overlay, and unpins the other chunks. Returns the addresses that have thereby got
+    /// their pinned contents back.
+    pub(crate) fn revert(&mut self) -> RangeSet {
+        for chunk in self.chunks.split_off(&OVERLAY).into_values() {
+            self.addresses[chunk as usize] = None;
+            self.free.push(chunk);
+            self.obsolete
+                .push(chunk * CHUNK_PAGES..(chunk + 1) * CHUNK_PAGES);
         }
-        *self = Self {
-            obsolete,
-            ..addresses.into()
-        };
+        let reverted = self.overlay.take().unwrap_or_default();
+        self.digests.remove(&reverted);
+        reverted
     }
 
     /// Frees the chunks that have none of the `needed` pages of the program.
     pub(crate) fn retain(&mut self, needed: &RangeSet) {
+        self.digests.retain(needed);
         self.chunks.retain(|address, chunk| {
-            let start = (address & !PINNED) * CHUNK_BYTES;
-            let is_used = address & PINNED != 0
+            let start = (address & !OVERLAY) * CHUNK_BYTES;
+            let is_used = (self.overlay.is_some() && address & OVERLAY == 0)
                 || start >= TABLE
                 || needed.within(start..start + CHUNK_BYTES).next().is_some();
             if !is_used {
@@ -204,7 +253,7 @@ impl PageMap {
 /// The pages of the latest checkpoint, by address.
 pub(crate) struct Source<'a> {
     pub(crate) store: &'a mut CheckpointStore,
-    pub(crate) map: &'a PageMap,
+    pub(crate) map: &'a mut PageMap,
 }
 
 impl Source<'_> {
@@ -236,11 +285,8 @@ impl Source<'_> {
 
 impl PageSource for Source<'_> {
     fn request(&mut self, range: Range<u64>) -> Result<()> {
-        for part in split(range, CHUNK_BYTES) {
-            let numbers = self
-                .map
-                .numbers(part)
-                .ok_or_else(|| host_error(WorkerError::Lost("a page of the checkpoint")))?;
+        let lost = || host_error(WorkerError::Lost("a page of the checkpoint"));
+        for numbers in self.map.locate(range).ok_or_else(lost)? {
             self.store.request(&numbers);
         }
         Ok(())
@@ -250,13 +296,17 @@ impl PageSource for Source<'_> {
         let extents = self.store.receive(wake).map_err(host_error)?;
         // Each request lies within one chunk, and so does each reply.
         let locate = |(numbers, bytes)| Some((self.map.addresses(numbers).next()?.1?, bytes));
-        Ok(extents.into_iter().filter_map(locate).collect())
+        let pages: Vec<(_, Bytes)> = extents.into_iter().filter_map(locate).collect();
+        for (range, bytes) in &pages {
+            self.map.record(range.clone(), bytes);
+        }
+        Ok(pages)
     }
 }
 
 /// The format of the page map and of the state, which includes the image and the inventory. Raise
 /// the version when any of their types changes.
-const FORMAT: Format = Format::new("process checkpoint", 7);
+const FORMAT: Format = Format::new("process checkpoint", 8);
 /// Precedes an encoded value: the size of its pages in bytes, in little-endian order.
 type Length = [u8; 8];
 
@@ -278,6 +328,42 @@ pub(crate) fn encode(value: &impl Serialize, address: u64) -> Result<(RangeSet, 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Stores pages that are filled with `values`, and returns how many were uploaded.
+    fn write(map: &mut PageMap, store: &mut BTreeMap<u32, u8>, values: [u8; 3]) -> usize {
+        let bytes = values.map(|it| [it; PAGE_BYTES as usize]).concat();
+        let extents = map.extents(&(0..3 * PAGE_BYTES).into(), bytes.into(), u32::MAX);
+        let pages = (extents.unwrap().into_iter())
+            .flat_map(|(numbers, bytes)| numbers.zip(bytes.into_iter().step_by(4096)));
+        pages
+            .map(|it| store.insert(it.0, it.1))
+            .fold(0, |count, _| count + 1)
+    }
+
+    fn read(map: &PageMap, store: &BTreeMap<u32, u8>) -> [u8; 3] {
+        let map: PageMap = FORMAT.decode(&FORMAT.encode(map).unwrap()).unwrap();
+        let numbers = |page: u64| map.locate(page * PAGE_BYTES..(page + 1) * PAGE_BYTES);
+        [0, 1, 2].map(|it| store[&numbers(it).unwrap()[0].start])
+    }
+
+    #[test]
+    fn only_changed_pages_are_stored_and_pinned_pages_remain() {
+        let (map, store) = &mut Default::default();
+        assert_eq!(write(map, store, [1, 2, 3]), 3);
+        assert!(map.pin() && !map.pin());
+        assert_eq!(
+            (write(map, store, [1, 4, 3]), read(map, store)),
+            (1, [1, 4, 3])
+        );
+        assert_eq!(map.revert(), (PAGE_BYTES..2 * PAGE_BYTES).into());
+        assert_eq!(read(map, store), [1, 2, 3]);
+        assert_eq!(
+            (write(map, store, [1, 4, 5]), read(map, store)),
+            (2, [1, 4, 5])
+        );
+        map.retain(&RangeSet::default());
+        assert_eq!(write(map, store, [1, 4, 5]), 3);
+    }
 
     #[test]
     fn chunks_are_assigned_on_demand_and_reused() {

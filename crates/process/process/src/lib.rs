@@ -8,7 +8,7 @@
 //! ```text
 //!   program ── writes, renames, … (selected by seccomp) ──► Process ──► Host: undo log, output
 //!      ├────── registers, signals, descriptors, mappings ──► Image
-//!      └────── modified pages (userfaultfd, PAGEMAP_SCAN) ─► Tracker
+//!      └────── modified pages (PAGEMAP_SCAN, soft-dirty) ──► Tracker, Snapshot
 //! ```
 //!
 //! This crate does not store anything. Its user implements [`Host`] and [`PageSource`], and decides
@@ -42,7 +42,7 @@ pub use cpu::CpuFeatures;
 pub use error::{Error, Result};
 pub use files::roll_back_files;
 pub use image::{Image, MappingFlags};
-pub use memory::{Loader, PAGE_BYTES, PageIndex, PageSource, Tracker};
+pub use memory::{Digests, Loader, PAGE_BYTES, PageIndex, PageSource, Snapshot, Tracker};
 pub use plurix_undo::{Diverged, Files, History, RangeSet, Replay, Root, Unsynced};
 pub use probe::{Probe, probe_host};
 pub use procfs::path_of;

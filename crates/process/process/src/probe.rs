@@ -5,6 +5,7 @@ use rustix::process::{getppid, setpriority_process};
 use crate::distributed::check_host;
 use crate::enter_namespaces;
 use crate::error::{Error, Result};
+use crate::memory::has_soft_dirty_bits;
 use crate::sys::Pid;
 use crate::sys::abi::BpfInstruction;
 use crate::tracer::{Events, FIRST_PID, check_descriptors, install_filter};
@@ -46,7 +47,7 @@ pub fn probe_host() -> Vec<Probe> {
                 true,
                 check_descriptors(PID).err().as_ref(),
             );
-            add("PAGEMAP_SCAN", false, try_tracking(events).err().as_ref());
+            add("write tracking", false, try_tracking(events).err().as_ref());
             add("seccomp", true, try_seccomp(events).err().as_ref());
             add("userfaultfd", true, check_host(&namespaces).err().as_ref());
         }
@@ -56,11 +57,11 @@ pub fn probe_host() -> Vec<Probe> {
 }
 
 fn try_tracking(events: &mut Events) -> Result<()> {
-    if events.write_tracking(PID)?.is_some() {
+    if events.write_tracking(PID)?.is_some() || has_soft_dirty_bits(PID) {
         return Ok(());
     }
-    let text = "every checkpoint reads all of the program's memory while it is paused; use Linux \
-                6.7 or later, and a container that allows userfaultfd";
+    let text = "every checkpoint reads all of the program's memory; use a kernel with \
+                CONFIG_MEM_SOFT_DIRTY, or Linux 6.7 and a container that allows userfaultfd";
     Err(Error::Incompatible(text.to_owned()))
 }
 

@@ -54,7 +54,7 @@ impl CostModel {
         let cost = self.cost(pages);
         let interval = schedule.interval(cost);
         match schedule {
-            Schedule::OverheadPermille(_) if self.is_recovering => {
+            Schedule::Auto | Schedule::OverheadPermille(_) if self.is_recovering => {
                 interval.min(MIN_INTERVAL.max(cost * RECOVERY_INTERVAL_FACTOR))
             }
             _ => interval,

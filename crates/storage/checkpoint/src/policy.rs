@@ -14,9 +14,16 @@ pub(crate) const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// deletion of old shards.
 const OVERHEAD_MARGIN: f64 = 1.25;
 
+/// Maximum work at risk with the default schedule: an interval, and the checkpoint that ends it.
+const AT_RISK_MAX: Duration = Duration::from_secs(30 * 60);
+
 /// How the time between two checkpoints is chosen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Schedule {
+    /// An overhead of 3 %, unless that would put more than 30 minutes of work at risk. At most half
+    /// of the time is spent on checkpoints.
+    #[default]
+    Auto,
     /// A fixed interval, regardless of the cost of a checkpoint.
     Every(Duration),
     /// An interval of at least one second that keeps checkpoints below this share of the run time,
@@ -28,18 +35,33 @@ pub enum Schedule {
     Mtbf(Duration),
 }
 
-impl Default for Schedule {
-    /// An overhead of 3 %.
-    fn default() -> Self {
-        Self::OverheadPermille(30)
-    }
-}
-
 impl Schedule {
+    /// The overhead that [`Self::Auto`] aims for.
+    const BUDGET: Self = Self::OverheadPermille(30);
+
+    /// Returns a warning if checkpoints that each take `cost` exceed the default overhead.
+    pub(crate) fn excess_overhead(self, cost: Duration) -> Option<String> {
+        let interval = self.interval(cost);
+        let is_excessive = interval < Self::BUDGET.interval(cost).div_f64(OVERHEAD_MARGIN);
+        (self == Self::Auto && is_excessive).then(|| {
+            format!(
+                "a checkpoint takes {} s, so limiting the work at risk to {} min costs up to {:.1} \
+                 % of the run time; use --checkpoint-overhead 3% for fewer checkpoints",
+                cost.as_secs(),
+                (interval + cost).as_secs() / 60,
+                100.0 * cost.div_duration_f64(interval)
+            )
+        })
+    }
+
     /// Returns the time between the starts of two checkpoints that each take `cost`.
     #[must_use]
     pub fn interval(self, cost: Duration) -> Duration {
         let seconds = match self {
+            Self::Auto => {
+                let limit = AT_RISK_MAX.saturating_sub(cost).max(cost.saturating_mul(2));
+                return Self::BUDGET.interval(cost).min(limit);
+            }
             Self::Every(interval) => return interval,
             Self::OverheadPermille(permille) => {
                 cost.as_secs_f64() * OVERHEAD_MARGIN * 1000.0 / f64::from(permille.max(1))
@@ -60,13 +82,14 @@ impl Schedule {
 #[non_exhaustive]
 pub struct CheckpointPolicy {
     /// Determines the minimum time between two checkpoints. Checkpoints are taken only at the end
-    /// of a phase. Default: an overhead of 3 %.
+    /// of a phase. Default: [`Schedule::Auto`].
     pub schedule: Schedule,
     /// With [`CheckpointStrategy::Blocking`], workers wait until the checkpoint is on disk. With
     /// [`CheckpointStrategy::NonBlocking`], the default, they continue. Teams support no others.
     pub strategy: CheckpointStrategy,
-    /// Size of each station's copy-on-write buffer in KiB. While it is full, a worker that writes
-    /// to a protected page waits for the upload. Default: 64 MiB.
+    /// Maximum size of each station's copies of modified pages, in KiB. While they have that size,
+    /// writes wait for the upload. By default, only the spare memory of the host and of its cgroup
+    /// limits them.
     pub buffer_kib: u32,
 }
 
@@ -75,7 +98,7 @@ impl Default for CheckpointPolicy {
         Self {
             schedule: Schedule::default(),
             strategy: CheckpointStrategy::NonBlocking,
-            buffer_kib: 64 << 10,
+            buffer_kib: u32::MAX,
         }
     }
 }
@@ -116,6 +139,7 @@ impl CheckpointPolicy {
             Schedule::Every(interval) => (0, ns(interval)),
             Schedule::OverheadPermille(permille) => (1, permille.into()),
             Schedule::Mtbf(mtbf) => (2, ns(mtbf)),
+            Schedule::Auto => (3, 0),
         };
         let buffer = u64::from(policy.buffer_kib.max(1));
         let flags = buffer << 32 | kind << 1 | u64::from(policy.is_blocking());
@@ -129,6 +153,7 @@ impl CheckpointPolicy {
             schedule: match flags >> 1 & 3 {
                 1 => Schedule::OverheadPermille(parameter as u16),
                 2 => Schedule::Mtbf(Duration::from_nanos(parameter)),
+                3 => Schedule::Auto,
                 _ => Schedule::Every(Duration::from_nanos(parameter)),
             },
             strategy: match flags & 1 {
@@ -147,12 +172,27 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
+    fn only_the_default_schedule_warns_when_it_exceeds_its_budget() {
+        let warning = |it: Schedule, cost| it.excess_overhead(Duration::from_secs(cost));
+        assert!(
+            warning(Schedule::Auto, 300)
+                .unwrap()
+                .contains("30 min costs up to 20.0 %")
+        );
+        assert_eq!(warning(Schedule::Auto, 50), None);
+        assert_eq!(warning(Schedule::Every(MIN_INTERVAL), 300), None);
+    }
+
+    #[test]
     fn interval_follows_the_cost() {
         let mtbf = Schedule::Mtbf(86_400 * SECOND);
         for (schedule, cost_ms, interval_s) in [
             (Schedule::Every(5 * SECOND), 60_000, 5),
             (Schedule::default(), 2, 1),
             (Schedule::default(), 3000, 125),
+            (Schedule::default(), 300_000, 1500),
+            (Schedule::default(), 900_000, 1800),
+            (Schedule::BUDGET, 300_000, 12_500),
             (Schedule::OverheadPermille(100), 3000, 37),
             (mtbf, 0, 1),
             // Daly's formula gives 7301 s here, close to Young's first-order estimate of 7200 s.

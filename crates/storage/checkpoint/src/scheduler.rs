@@ -22,6 +22,7 @@ pub struct Scheduler {
     saved_at: Instant,
     starts_early: bool,
     is_urgent: bool,
+    has_warned: bool,
     /// Number of the latest checkpoint request, or `None` before the first poll.
     seen_request: Option<u64>,
     /// Number of the latest request for which no checkpoint has started yet, or zero.
@@ -52,6 +53,7 @@ impl Scheduler {
             saved_at: Instant::now(),
             starts_early: false,
             is_urgent: false,
+            has_warned: false,
             seen_request: None,
             open_request: 0,
             served_request: 0,
@@ -139,6 +141,12 @@ impl Scheduler {
         if self.policy.is_some_and(CheckpointPolicy::is_blocking) {
             self.postpone();
         }
+    }
+
+    /// Returns a warning, once, if the measured checkpoints exceed the default overhead.
+    pub fn take_warning(&mut self) -> Option<String> {
+        let warning = self.policy?.schedule.excess_overhead(self.costs.cost(0))?;
+        (!std::mem::replace(&mut self.has_warned, true)).then_some(warning)
     }
 
     /// Makes another checkpoint due if the abandoned `attempt` was requested.

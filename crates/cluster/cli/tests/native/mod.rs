@@ -5,6 +5,7 @@
 mod distributed;
 mod files;
 mod inventory;
+mod memory;
 mod packages;
 mod platform;
 mod process;

@@ -13,26 +13,16 @@ use super::{PageRange, View};
 const BUFFER_PAGES: usize = 64;
 /// Copies of fewer pages than this use a dedicated allocation instead of the pool.
 const POOLED_PAGES_MIN: usize = 16;
-/// Default for the maximum number of idle buffers in the pool (64 MiB).
-const IDLE_BUFFERS_DEFAULT: usize = 256;
+/// Maximum number of idle buffers in the pool (64 MiB).
+const IDLE_BUFFERS_MAX: usize = 256;
 
 /// The idle copy buffers of a view.
+#[derive(Default)]
 pub(super) struct BufferPool {
     idle: Arc<Pool>,
-    /// Maximum number of idle buffers.
-    capacity: usize,
 }
 
 type Pool = Mutex<Vec<Vec<u8>>>;
-
-impl Default for BufferPool {
-    fn default() -> Self {
-        Self {
-            idle: Arc::default(),
-            capacity: IDLE_BUFFERS_DEFAULT,
-        }
-    }
-}
 
 impl BufferPool {
     /// Returns a buffer that exposes `length` bytes. A reused buffer keeps its old contents.
@@ -46,7 +36,6 @@ impl BufferPool {
             bytes: reused.unwrap_or_else(|| vec![0; BUFFER_PAGES * PAGE_BYTES]),
             length,
             pool: Arc::downgrade(&self.idle),
-            pool_capacity: self.capacity,
         }
     }
 }
@@ -56,7 +45,6 @@ struct Buffer {
     bytes: Vec<u8>,
     length: usize,
     pool: Weak<Pool>,
-    pool_capacity: usize,
 }
 
 impl AsRef<[u8]> for Buffer {
@@ -71,19 +59,13 @@ impl Drop for Buffer {
             return;
         };
         let mut pool = pool.lock().unwrap_or_else(PoisonError::into_inner);
-        if pool.len() < self.pool_capacity {
+        if pool.len() < IDLE_BUFFERS_MAX {
             pool.push(std::mem::take(&mut self.bytes));
         }
     }
 }
 
 impl View {
-    /// Retains the memory of up to `pages` [copied](Self::copy_range) pages for later copies, or
-    /// 64 MiB if that is more.
-    pub fn retain_copy_buffers(&mut self, pages: u64) {
-        self.buffers.capacity = IDLE_BUFFERS_DEFAULT.max(pages as usize / BUFFER_PAGES);
-    }
-
     /// Copies a range of pages, with the per-page guarantees of [`read_page`](Self::read_page).
     ///
     /// # Panics

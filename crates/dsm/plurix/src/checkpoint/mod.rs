@@ -1,5 +1,6 @@
 //! When teams and unmodified executables take checkpoints: by a policy, and on request.
 
+mod budget;
 pub(crate) mod request;
 mod store;
 
@@ -13,6 +14,8 @@ use plurix_wire::{Rank, TeamId};
 
 use crate::session::HANDSHAKE_TIMEOUT;
 use crate::station::Station;
+#[doc(hidden)]
+pub use budget::MemoryBudget;
 pub use request::request_checkpoint;
 #[doc(hidden)]
 pub use store::{CheckpointStore, Extent};

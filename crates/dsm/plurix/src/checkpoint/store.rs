@@ -140,6 +140,11 @@ impl CheckpointStore {
         self.scheduler.on_restart();
     }
 
+    /// Returns a warning, once, if checkpoints exceed the default overhead.
+    pub fn take_warning(&mut self) -> Option<String> {
+        self.scheduler.take_warning()
+    }
+
     /// Starts to load `pages` of the latest checkpoint.
     pub fn request(&mut self, pages: &Range<u32>) {
         self.client.machine.submit(self.chain.load(to_pages(pages)));
@@ -192,6 +197,12 @@ impl CheckpointStore {
     /// Adds pages to the checkpoint, replacing any earlier version. Returns `false` if the
     /// checkpoint has been abandoned.
     pub fn send(&mut self, extents: Vec<Extent>) -> Result<bool> {
+        if extents.is_empty() {
+            // The connections need their heartbeats while the caller finds no changed pages.
+            return self
+                .idle(Duration::ZERO, &[])
+                .map(|()| self.upload.is_some());
+        }
         let mut batch = Vec::new();
         for (range, bytes) in extents {
             let pages = Pages {

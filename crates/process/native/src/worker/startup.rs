@@ -78,7 +78,10 @@ impl Startup {
         namespaces: Namespaces,
         launch: &Launch,
     ) -> Result<(Process, Option<Loader>)> {
-        let saved = self.latest.as_ref().map(|(_, state)| state);
+        let (map, saved) = match &mut self.latest {
+            Some((map, state)) => (map, Some(&*state)),
+            None => (&mut PageMap::default(), None),
+        };
         let warnings = saved.map_or(Ok(Vec::new()), |it| it.image.check_limits())?;
         warnings.into_iter().for_each(|it| self.host.warn(it));
         let watched = Arc::clone(&self.host.shared);
@@ -90,10 +93,7 @@ impl Startup {
             open_root(&mut self.host)?.with_history(crate::client::history(&self.job, &self.state));
         let source = &mut Source {
             store: &mut self.store,
-            map: match &self.latest {
-                Some((map, _)) => map,
-                None => &PageMap::default(),
-            },
+            map,
         };
         let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
         let files = roll_back_files(root, &mut self.host, checkpoint, &launch.environment)?;

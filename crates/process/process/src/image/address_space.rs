@@ -42,6 +42,8 @@ pub(super) struct Builder<'a> {
     staged: BTreeMap<u64, u64>,
     /// For each object, the number of mappings that remain to be created, and its file.
     objects: BTreeMap<&'a ObjectId, (usize, Option<Arc<File>>)>,
+    /// The addresses of the objects, by the ids of their in-memory files.
+    created: BTreeMap<ObjectId, Range<u64>>,
 }
 
 impl<'a> Builder<'a> {
@@ -60,6 +62,7 @@ impl<'a> Builder<'a> {
             staging_area: 0..0,
             staged: BTreeMap::new(),
             objects: BTreeMap::new(),
+            created: BTreeMap::new(),
         };
         for id in image.mappings().filter_map(Mapping::object) {
             builder.objects.entry(id).or_default().0 += 1;
@@ -70,6 +73,14 @@ impl<'a> Builder<'a> {
         builder.load_segments()?;
         builder.stage(process)?;
         Ok(builder)
+    }
+
+    /// Returns the addresses of the restored job's pages.
+    pub(super) fn finish(self) -> PageIndex {
+        PageIndex {
+            objects: self.created,
+            ..self.index.clone()
+        }
     }
 
     /// Fills the System V segments that some process has attached.
@@ -225,8 +236,10 @@ impl<'a> Builder<'a> {
         file.set_len(addresses.end - addresses.start)
             .context(ACTION)?;
         self.load_file(&file, addresses.start)?;
+        let id = id.of_copy(&file).context(ACTION)?;
+        self.created.insert(id.clone(), addresses.clone());
         if !id.name.is_empty() {
-            process.code.insert(Arc::clone(&file)).context(ACTION)?;
+            process.code.insert(id, Arc::clone(&file));
         }
         Ok(file)
     }

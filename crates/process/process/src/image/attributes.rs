@@ -84,6 +84,12 @@ impl Attributes {
             && self.flags & MAP_GROWSDOWN == 0
     }
 
+    /// Returns whether a child process gets the mapping's pages.
+    pub(super) fn is_inherited(&self) -> bool {
+        let is_excluded = |it: &c_int| matches!(*it, MADV_DONTFORK | MADV_WIPEONFORK);
+        !self.is_droppable && !self.advice.iter().any(is_excluded)
+    }
+
     /// Adds the calls that affect how pages are allocated. This host may reject any of them.
     pub(super) fn restore_placement(&self, batch: &mut Batch, [start, length]: [u64; 2]) {
         for advice in &self.advice {

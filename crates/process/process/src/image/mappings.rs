@@ -139,6 +139,14 @@ impl Mapping {
             && self.attributes.allows_lazy_loading()
     }
 
+    /// Returns whether this is anonymous memory of which `fork` makes a copy.
+    pub(crate) fn is_forkable(&self) -> bool {
+        matches!(self.backing, Backing::Anonymous | Backing::Stack)
+            && !self.is_shared
+            && self.protection != libc::PROT_NONE
+            && self.attributes.is_inherited()
+    }
+
     pub(super) fn maps_unnamed(&self, index: usize) -> bool {
         matches!(self.backing, Backing::Unnamed { index: it, .. } if it == index)
     }

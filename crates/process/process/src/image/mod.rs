@@ -275,6 +275,7 @@ impl Image {
             image.resources.threads.create(process)?;
             channels.push(channel);
         }
+        job.restored = memory.finish();
         self.system_v.remove_marked()?;
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
         opener.create_sockets(&mut job.target(self.processes[0].pid()))?;

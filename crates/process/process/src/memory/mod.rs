@@ -8,9 +8,11 @@
 //!   │ address spaces │ shared pages │ code, shared memory │ unnamed files │ named files
 //! ```
 
+mod digests;
 mod loader;
 mod objects;
 mod pool;
+mod snapshot;
 mod space;
 mod tracker;
 
@@ -28,9 +30,12 @@ use crate::RangeSet;
 use crate::error::{Context as _, Result};
 use crate::sys::{self, Pid};
 use crate::tracer::{Batch, Events, Tracee};
+pub use digests::Digests;
 pub use loader::Loader;
 pub(crate) use loader::{Progress, load};
 pub(crate) use objects::{CodeFiles, ObjectId};
+pub use snapshot::Snapshot;
+pub(crate) use space::has_soft_dirty_bits;
 pub use tracker::Tracker;
 
 /// Size of the address range of each unnamed file.

@@ -36,6 +36,20 @@ impl ObjectId {
         }
     }
 
+    /// Returns the id of the in-memory `file` that replaces this object after a restore.
+    pub(crate) fn of_copy(&self, file: &File) -> io::Result<Self> {
+        let (metadata, path) = (file.metadata()?, fs::read_link(procfs::path_of(file))?);
+        Ok(Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            name: if self.name.is_empty() {
+                OsString::new()
+            } else {
+                path.into()
+            },
+        })
+    }
+
     /// Shared memory may have been mapped under several names.
     pub(crate) fn of_shared(vma: &Vma) -> Self {
         let (device, inode, name) = (vma.device, vma.inode, OsString::new());
@@ -68,21 +82,8 @@ impl CodeFiles {
     }
 
     /// Adds the in-memory copy that a restore has made of a file.
-    pub(crate) fn insert(&mut self, file: Arc<File>) -> io::Result<()> {
-        let (metadata, name) = (
-            file.metadata()?,
-            fs::read_link(procfs::path_of(&file))?.into(),
-        );
-        let (device, inode) = (metadata.dev(), metadata.ino());
-        self.0.insert(
-            ObjectId {
-                device,
-                inode,
-                name,
-            },
-            file,
-        );
-        Ok(())
+    pub(crate) fn insert(&mut self, id: ObjectId, file: Arc<File>) {
+        self.0.insert(id, file);
     }
 }
 
@@ -102,6 +103,22 @@ pub(super) struct Objects {
 }
 
 impl Objects {
+    /// Starts with the `addresses` of a restored job.
+    pub(super) fn new(addresses: &BTreeMap<ObjectId, Range<u64>>, code: &CodeFiles) -> Self {
+        let modified = |id| code.0.get(id)?.metadata().ok()?.modified().ok();
+        let places = addresses
+            .iter()
+            .map(|(id, it)| (id.clone(), (it.clone(), modified(id))));
+        let end = addresses
+            .values()
+            .fold(FIRST_OBJECT, |end, it| end.max(it.end));
+        Self {
+            places: places.collect(),
+            allocated: end.next_multiple_of(PAGE_BYTES) - FIRST_OBJECT,
+            ..Self::default()
+        }
+    }
+
     /// Replaces the objects with those of `mappings`, each of which comes with the
     /// `/proc/PID/mem` of its process. Closes the `code` that is no longer mapped.
     pub(super) fn update<'a>(

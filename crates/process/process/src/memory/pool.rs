@@ -2,19 +2,15 @@
 //!
 //! A *family* is the set of processes that descend from one `execve`. Its *pool* has at most one
 //! page for each address. Without privileges, `/proc` shows whether a page is shared, but not with
-//! which process, so pages are matched by a keyed 128-bit hash.
+//! which process, so pages are matched by their [`Digests`].
 //!
 //! **Invariant**: after a scan of a paused job, each [pooled](Space::pooled) page of a member has
-//! the hash that the pool has for its address.
+//! the digest that the pool has for its address.
 
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 
-use twox_hash::XxHash3_128;
-
-use super::PAGE_BYTES;
 use super::space::Space;
+use super::{Digests, PAGE_BYTES};
 use crate::RangeSet;
 
 /// Number of bytes that are read together. They stay in the cache until they are hashed.
@@ -26,8 +22,7 @@ pub(super) struct Pool {
     pub(super) family: u64,
     /// Set if pages may have become shared, which only a `fork` causes.
     pub(super) has_new_members: bool,
-    hashes: BTreeMap<u64, u128>,
-    key: u64,
+    digests: Digests,
 }
 
 impl Pool {
@@ -35,8 +30,7 @@ impl Pool {
         Self {
             family,
             has_new_members: true,
-            hashes: BTreeMap::new(),
-            key: RandomState::new().hash_one(family),
+            digests: Digests::default(),
         }
     }
 
@@ -74,13 +68,11 @@ impl Pool {
             member.read(&Vec::from_iter(batch.iter()), &mut buffer);
             let addresses = batch.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
             for (address, bytes) in addresses.zip(buffer.chunks(PAGE_BYTES as usize)) {
-                let (page, hash) = (address..address + PAGE_BYTES, self.hash(bytes));
-                if self.hashes.get(&address) != Some(&hash) {
-                    if used.within(page.clone()).next().is_some() {
-                        continue;
-                    }
-                    self.hashes.insert(address, hash);
-                    replaced.insert(page.clone());
+                let page = address..address + PAGE_BYTES;
+                if used.within(page.clone()).next().is_none() {
+                    replaced.extend(self.digests.update(address, bytes).then(|| page.clone()));
+                } else if !self.digests.matches(address, bytes) {
+                    continue;
                 }
                 added.insert(page);
             }
@@ -103,18 +95,13 @@ impl Pool {
                 let range = pooled.next().filter(|it| it.start == address)?;
                 let buffer = &mut buffer[..(range.end - address) as usize];
                 member.read(std::slice::from_ref(&range), buffer);
-                let pages = self
-                    .hashes
-                    .range(range)
+                let pages = range
+                    .step_by(PAGE_BYTES as usize)
                     .zip(buffer.chunks(PAGE_BYTES as usize));
                 let count = pages
-                    .take_while(|(it, bytes)| *it.1 == self.hash(bytes))
+                    .take_while(|(it, bytes)| self.digests.matches(*it, bytes))
                     .count();
                 (count > 0).then_some(count * PAGE_BYTES as usize)
             })
-    }
-
-    fn hash(&self, page: &[u8]) -> u128 {
-        XxHash3_128::oneshot_with_seed(self.key, page)
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! The kernel write-protects the pages and records the first write to each, without involving the
 //! companion. This includes writes by system calls. Before Linux 6.7, or where userfaultfd is
-//! forbidden, every page in use counts as changed.
+//! forbidden, soft-dirty bits are used instead. They cannot be read and cleared atomically, so the
+//! process must be paused. Without them, every page in use counts as written.
 
 use std::convert::Infallible;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -16,12 +17,12 @@ use plurix_sys::userfault::Userfault;
 use procfs_core::process::MemoryPageFlags as Page;
 
 use super::{PAGE_BYTES, SPACE_BYTES, TABLE_BYTES, read_pages};
-use crate::RangeSet;
 use crate::error::{Context as _, Result};
 use crate::image::{Contents, Mapping};
 use crate::sys::pagemap::{self, Query};
-use crate::sys::{self, Pid};
-use crate::tracer::{Events, Target};
+use crate::sys::{self, Pid, stub};
+use crate::tracer::{Events, RESERVED, Target, Tracee};
+use crate::{RangeSet, procfs};
 
 /// Maximum number of ranges in one `process_vm_readv` call.
 const RANGES_PER_READ: usize = 1024;
@@ -40,6 +41,7 @@ pub(super) struct Space {
     pagemap: File,
     pub(super) memory: Arc<File>,
     userfault: Option<Userfault>,
+    uses_soft_dirty: bool,
     /// The mappings as of the last pause, each with whether writes to it are tracked.
     mappings: Vec<(Range<u64>, Contents, bool)>,
     /// The mappings whose pages come from a file until they are written.
@@ -50,6 +52,8 @@ pub(super) struct Space {
     replaced: RangeSet,
     /// The mappings that can be restored from a pool.
     poolable: RangeSet,
+    /// The mappings that a [snapshot](super::snapshot) contains.
+    pub(super) forkable: RangeSet,
     /// The pages that a checkpoint needs, as of the last scan.
     pub(super) needed: RangeSet,
     /// The part of `needed` that is stored in the [pool](super::pool) of the family.
@@ -73,6 +77,36 @@ impl Events {
     }
 }
 
+/// Returns whether the soft-dirty bits of a process cover all writes since the companion cleared
+/// them. The stub's code is kept dirty, so its bit is missing if the kernel has no such bits, or if
+/// the program clears them too, as some garbage collectors do.
+pub(crate) fn has_soft_dirty_bits(pid: Pid) -> bool {
+    let (mut entry, offset) = ([0; 8], RESERVED.start / PAGE_BYTES * 8);
+    let mut open = procfs::descriptors(pid).filter_map(|it| fs::read_link(it.path()).ok());
+    File::open(format!("/proc/{pid}/pagemap"))
+        .is_ok_and(|it| it.read_exact_at(&mut entry, offset).is_ok())
+        && Page::from_bits_retain(u64::from_ne_bytes(entry)).contains(Page::SOFT_DIRTY)
+        && !open.any(|it| it.ends_with("clear_refs"))
+}
+
+fn is_private(flags: Page) -> bool {
+    flags.intersects(Page::PRESENT | Page::SWAP) && !flags.contains(Page::FILE)
+}
+
+/// A discarded page that was read again is the zero page, which is shared but not soft-dirty.
+fn may_be_written(flags: Page) -> bool {
+    flags.contains(Page::SOFT_DIRTY) || !flags.intersects(Page::MMAP_EXCLUSIVE | Page::SWAP)
+}
+
+/// Fills `buffer` from `/proc/PID/mem`, which also reads inaccessible pages, and leaves shared
+/// pages shared. Returns the unreadable pages.
+pub(super) fn read_slowly(memory: &File, address: u64, buffer: &mut [u8]) -> RangeSet {
+    let mut unreadable = RangeSet::default();
+    let read = |at, it: &mut _| Ok::<_, Infallible>(memory.read_at(it, at).unwrap_or(0));
+    let Ok(()) = read_pages(address, buffer, &mut unreadable, read);
+    unreadable
+}
+
 impl Space {
     /// Starts to track a paused process.
     pub(super) fn new(process: &mut Target<'_>) -> Result<Self> {
@@ -86,7 +120,9 @@ impl Space {
             memory: open("mem")?.into(),
             is_exclusive: false,
             can_precopy: userfault.is_some(),
+            uses_soft_dirty: userfault.is_none(),
             userfault,
+            forkable: RangeSet::default(),
             mappings: Vec::new(),
             of_files: RangeSet::default(),
             private: RangeSet::default(),
@@ -102,6 +138,8 @@ impl Space {
     /// mapping that grows meanwhile would be split, and `mremap` would then fail.
     pub(super) fn register(&mut self, mappings: &[Mapping]) -> io::Result<()> {
         (self.mappings, self.of_files, self.poolable, self.untracked) = Default::default();
+        let forkable = mappings.iter().filter(|it| it.is_forkable());
+        self.forkable = forkable.map(|it| it.range.clone()).collect();
         for mapping in mappings {
             let (range, contents) = (mapping.range.clone(), mapping.contents());
             let mut is_tracked = false;
@@ -137,17 +175,26 @@ impl Space {
         Ok(())
     }
 
+    pub(super) fn unforkable(&self) -> impl Iterator<Item = Range<u64>> {
+        let all = self.mappings.iter().map(|it| it.0.clone());
+        all.filter(|it| self.forkable.within(it.clone()).next().is_none())
+    }
+
     /// Updates the needed pages, and returns the addresses that may have changed.
     pub(super) fn scan(&mut self, is_running: bool) -> io::Result<RangeSet> {
+        if is_running && self.userfault.is_none() {
+            return Ok(RangeSet::default());
+        }
+        self.uses_soft_dirty = self.uses_soft_dirty && has_soft_dirty_bits(self.pid);
         let [mut complete, mut private, mut written] = [(); 3].map(|()| RangeSet::default());
         for (range, contents, is_tracked) in &self.mappings {
             if *contents == Contents::All {
                 complete.insert(range.clone());
             }
-            if !is_tracked {
+            if !is_tracked && !self.uses_soft_dirty {
                 written.insert(range.clone());
             }
-            let visit = |pages: Range<u64>, is_written| {
+            let mut visit = |pages: Range<u64>, is_written| {
                 private.insert(pages.clone());
                 written.extend(Some(pages).filter(|_| is_written));
             };
@@ -159,6 +206,14 @@ impl Space {
                 (true, _) if is_running => self.scan_private(range.clone(), 0, visit),
                 (true, _) => self.scan_quickly(range, visit),
                 (false, Contents::Modified) if !is_running => self.scan_pagemap(range, visit),
+                // All pages of a new mapping are soft-dirty, even if they are not present.
+                (false, Contents::All) if self.uses_soft_dirty => {
+                    self.read_pagemap(range, |page, flags| {
+                        if is_private(flags) || flags.contains(Page::SOFT_DIRTY) {
+                            visit(page, may_be_written(flags));
+                        }
+                    })
+                }
                 (false, _) => Ok(()),
             };
             match scanned {
@@ -166,6 +221,9 @@ impl Space {
                 Err(_) if is_running => written.insert(range.clone()),
                 result => result?,
             }
+        }
+        if self.uses_soft_dirty {
+            self.uses_soft_dirty = self.clear_soft_dirty().is_ok();
         }
         let discarded = self.private.difference(&private);
         let changed = written
@@ -178,6 +236,11 @@ impl Space {
             .intersection(&self.poolable);
         self.pooled = self.pooled.intersection(&self.needed);
         Ok(changed)
+    }
+
+    fn clear_soft_dirty(&self) -> io::Result<()> {
+        fs::write(format!("/proc/{}/clear_refs", self.pid), "4")?;
+        Tracee::main(self.pid).write(RESERVED.start, &stub::CODE)
     }
 
     /// Returns the pages outside the pool that another process may have too. A tracked page stays
@@ -268,8 +331,8 @@ impl Space {
         mut visit: impl FnMut(Range<u64>, bool),
     ) -> io::Result<()> {
         self.read_pagemap(range, |page, flags| {
-            if flags.intersects(Page::PRESENT | Page::SWAP) && !flags.contains(Page::FILE) {
-                visit(page, true);
+            if is_private(flags) {
+                visit(page, may_be_written(flags));
             }
         })
     }
@@ -320,15 +383,8 @@ impl Space {
                 let (part, rest) = buffer.split_at_mut((range.end - range.start) as usize);
                 let done = copied.min(part.len());
                 (buffer, copied) = (rest, copied - done);
-                // This also reads memory that the process itself is not allowed to read.
-                let read =
-                    |at, it: &mut _| Ok::<_, Infallible>(self.memory.read_at(it, at).unwrap_or(0));
-                let Ok(()) = read_pages(
-                    range.start + done as u64,
-                    &mut part[done..],
-                    &mut unreadable,
-                    read,
-                );
+                let start = range.start + done as u64;
+                unreadable.extend(read_slowly(&self.memory, start, &mut part[done..]).iter());
             }
         }
         unreadable

@@ -1,7 +1,8 @@
 //! Finds the pages of a job that have changed since they were last stored.
 //!
-//! Pages can be copied while the job runs, and only those that change meanwhile must be copied
-//! during the pause (*pre-copy*; Clark et al., "Live migration of virtual machines", NSDI 2005).
+//! A page is read in one of three ways: from the paused job, from a [`Snapshot`] after the pause,
+//! or from the running job before it (*pre-copy*; Clark et al., "Live migration of virtual
+//! machines", NSDI 2005).
 //!
 //! **Invariant**: after a [`scan`](Tracker::scan) of a paused job, each *clean* page equals its
 //! stored copy. A page that was written, unmapped or moved since it was read is not clean.
@@ -16,8 +17,8 @@ use super::objects::Objects;
 use super::pool::Pool;
 use super::space::Space;
 use super::{
-    FIRST_OBJECT, FIRST_POOL, NAMED_FILES, PageIndex, SPACE_BYTES, data_pages, file_address,
-    file_position, read_pages, relative_to, shift, whole_pages,
+    FIRST_OBJECT, FIRST_POOL, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, data_pages,
+    file_address, file_position, read_pages, relative_to, shift, whole_pages,
 };
 use crate::RangeSet;
 use crate::error::{Context as _, Result, unsupported};
@@ -27,6 +28,8 @@ use crate::sys::Pid;
 use crate::tracer::Process;
 
 const SCAN: &str = "scan the program's memory";
+/// Copying a page takes about this many times as long as forking it.
+const COPY_COST: u64 = 16;
 
 /// The write tracking of a job. It may be used on any thread.
 #[derive(Debug)]
@@ -45,16 +48,20 @@ pub struct Tracker {
     is_running: bool,
 }
 
-/// Returns the key of the entry that `is_wanted`. If there is none, creates it within `region`.
+/// Returns the key of the entry that `is_wanted`. If there is none, creates it within `region`,
+/// preferably at its `former` key.
 fn find_or_insert<T>(
     (entries, region): (&mut BTreeMap<u64, T>, Range<u64>),
+    former: Option<u64>,
     is_wanted: impl Fn(&T) -> bool,
     create: impl FnOnce() -> Result<T>,
 ) -> Result<u64> {
     if let Some((base, _)) = entries.iter().find(|it| is_wanted(it.1)) {
         return Ok(*base);
     }
-    let mut bases = region.step_by(SPACE_BYTES as usize);
+    let mut bases = former
+        .into_iter()
+        .chain(region.step_by(SPACE_BYTES as usize));
     let Some(base) = bases.find(|it| !entries.contains_key(it)) else {
         return unsupported(format!("has more than {} processes", entries.len()));
     };
@@ -67,7 +74,7 @@ impl Tracker {
         Self {
             spaces: BTreeMap::new(),
             pools: BTreeMap::new(),
-            objects: Objects::default(),
+            objects: Objects::new(&job.restored.objects, &job.code),
             files: BTreeMap::new(),
             file_pages: RangeSet::default(),
             inventory: job.files.inventory.clone(),
@@ -90,10 +97,20 @@ impl Tracker {
                 .values()
                 .any(|it| it.executable.family == old.family)
         });
-        for &pid in mappings.keys() {
+        // Pages that have not changed since a restore must keep their addresses.
+        let restored = std::mem::take(&mut job.restored);
+        let mut ids = Vec::from_iter(mappings.keys().copied());
+        ids.sort_by_key(|it| !restored.spaces.contains_key(it));
+        for pid in ids {
             let family = job.programs.get(pid).executable.family;
             let pools = (&mut self.pools, FIRST_POOL..FIRST_OBJECT);
-            let pool = find_or_insert(pools, |it| it.family == family, || Ok(Pool::new(family)))?;
+            let former = restored.pools.get(&family).copied();
+            let pool = find_or_insert(
+                pools,
+                former,
+                |it| it.family == family,
+                || Ok(Pool::new(family)),
+            )?;
             let create = || {
                 self.pools
                     .entry(pool)
@@ -102,6 +119,7 @@ impl Tracker {
             };
             find_or_insert(
                 (&mut self.spaces, 0..FIRST_POOL),
+                restored.spaces.get(&pid).map(|it| it.0),
                 |it| it.pid == pid,
                 create,
             )?;
@@ -163,7 +181,10 @@ impl Tracker {
         }
         for (&base, space) in &self.spaces {
             add(&mut needed, &space.needed.difference(&space.pooled), base);
-            add(&mut untracked, &space.untracked, base);
+            match space.can_precopy {
+                true => add(&mut untracked, &space.untracked, base),
+                false => untracked.insert(base..base + SPACE_BYTES),
+            }
             index.spaces.insert(space.pid, (base, space.pooled.clone()));
         }
         let (named, changed_files) = self.inventory.lock().take_pages();
@@ -229,11 +250,39 @@ impl Tracker {
         }
     }
 
-    /// Returns the number of bytes that can only be copied during a pause, if that is known.
+    /// Returns the size of the shared memory in bytes, which can only be copied during a pause.
     #[must_use]
-    pub fn untracked_bytes(&self) -> Option<u64> {
-        let is_tracked = self.spaces.values().all(|it| it.can_precopy);
-        is_tracked.then(|| self.objects.shared.len())
+    pub fn shared_bytes(&self) -> u64 {
+        self.objects.shared.len()
+    }
+
+    /// Iterates over the address spaces with at least `bytes_min` of `pages`, if forking is faster
+    /// than copying those pages.
+    fn forkable(&self, pages: &RangeSet, bytes_min: u64) -> impl Iterator<Item = (u64, RangeSet)> {
+        self.spaces.iter().filter_map(move |(&base, space)| {
+            let pages = RangeSet::from_iter(relative_to(pages, base)).intersection(&space.forkable);
+            (pages.len() >= bytes_min.max(space.needed.len() / COPY_COST)).then_some((base, pages))
+        })
+    }
+
+    /// Removes from `pages` those that a [snapshot](Self::snapshot) would contain.
+    #[must_use]
+    pub fn without_forkable(&self, pages: &RangeSet, bytes_min: u64) -> RangeSet {
+        let mut forkable = RangeSet::default();
+        for (base, pages) in self.forkable(pages, bytes_min) {
+            forkable.extend(pages.iter().map(|it| shift(it, base)));
+        }
+        pages.difference(&forkable)
+    }
+
+    /// Takes a snapshot of some `pages` of a paused and scanned job. It omits the processes with
+    /// fewer than `bytes_min` of them, and all pages but anonymous memory.
+    pub fn snapshot(&self, job: &mut Process, pages: &RangeSet, bytes_min: u64) -> Snapshot {
+        let mut snapshot = Snapshot::default();
+        for (base, pages) in self.forkable(pages, bytes_min) {
+            snapshot.add(job, base, &self.spaces[&base], &pages);
+        }
+        snapshot
     }
 
     /// Records that `pages` were read after the last scan, and are being stored.

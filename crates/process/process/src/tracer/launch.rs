@@ -120,6 +120,8 @@ impl Process {
             start_times: StartTimes::new(skeleton.clock_shifts.unwrap_or_default()[1]),
             paused: Vec::new(),
             was_refused: false,
+            restored: Default::default(),
+            snapshot_forks: Default::default(),
             code: Default::default(),
             allocations: Default::default(),
             namespaces,

@@ -19,7 +19,7 @@ mod tracee;
 mod transfer;
 mod vdso_exit;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::files::{FileCalls, FileId, Files};
 use crate::image::MappingFlags;
-use crate::memory::CodeFiles;
+use crate::memory::{CodeFiles, PageIndex};
 use crate::procfs;
 use crate::sys::namespaces::Namespaces;
 use crate::sys::ptrace::{self, Stop};
@@ -128,6 +128,10 @@ pub struct Process {
     /// Whether the last capture has failed.
     pub(crate) was_refused: bool,
     pub(crate) code: CodeFiles,
+    /// The addresses in the checkpoint that the job was restored from, until a tracker takes them.
+    pub(crate) restored: PageIndex,
+    /// The processes of the current [snapshot](crate::Snapshot) whose exit has not been handled.
+    pub(crate) snapshot_forks: BTreeSet<Pid>,
     /// Those of the first process, if it is [profiled](Launch::is_profiling).
     pub(crate) allocations: Allocations,
     pub(crate) namespaces: Namespaces,
@@ -440,6 +444,7 @@ impl Process {
             .remove(&tid)
             .is_some_and(|it| it.obstacle.is_some());
         self.stop_signals.on_exit(tid);
+        self.snapshot_forks.remove(&tid);
         let Some(program) = self.programs.on_exit(tid) else {
             return;
         };

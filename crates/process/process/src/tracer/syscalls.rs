@@ -153,6 +153,11 @@ impl Process {
         if let Operation::Create(path, libc::S_IFSOCK) = &operation {
             self.file_calls.sockets.on_bind(path);
         }
+        if let Operation::Open(path, _) | Operation::Truncate(path, _) | Operation::Unlink(path) =
+            &operation
+        {
+            self.release_executable(path);
+        }
         let mut request = Request {
             thread,
             is_alone,

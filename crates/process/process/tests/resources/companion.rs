@@ -151,16 +151,26 @@ impl Pages {
         let (image, _) = Image::capture(process, host, tracker)?;
         let tracker = tracker.as_mut().expect("a capture creates the tracker");
         let (needed, dirty) = tracker.scan(false)?;
-        let mut bytes = vec![0; dirty.len() as usize];
-        tracker.read(&dirty, &mut bytes)?;
+        let snapshot = tracker.snapshot(process, &dirty, 0);
+        let rest = dirty.difference(snapshot.pages());
+        self.store(&rest, |it| drop(tracker.read(&rest, it).expect("readable")));
+        process.resume()?;
+        self.store(snapshot.pages(), |it| snapshot.read(snapshot.pages(), it));
+        snapshot.release(process, 0..u64::MAX)?;
+        snapshot.discard(process);
         tracker.mark_clean(&dirty);
-        let addresses = dirty.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
-        let pages = bytes
-            .chunks(PAGE_BYTES as usize)
-            .map(Bytes::copy_from_slice);
-        self.contents.extend(addresses.zip(pages));
         self.needed = needed;
         Ok(image)
+    }
+
+    fn store(&mut self, pages: &RangeSet, read: impl FnOnce(&mut [u8])) {
+        let mut bytes = vec![0; pages.len() as usize];
+        read(&mut bytes);
+        let addresses = pages.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize));
+        let contents = bytes
+            .chunks(PAGE_BYTES as usize)
+            .map(Bytes::copy_from_slice);
+        self.contents.extend(addresses.zip(contents));
     }
 }
 

@@ -13,8 +13,12 @@ static void change(void) {
     *first = 2;
     CHECK(getcwd(first + PAGE, PAGE) && madvise(first + 2 * PAGE, PAGE, MADV_DONTNEED) == 0);
     CHECK(mremap(moved, PAGE, PAGE, MREMAP_MAYMOVE | MREMAP_FIXED, first + 3 * PAGE) != MAP_FAILED);
-    memcpy(expected + next, (char[]){2, '/', 0, 3}, 4);
-    next += 4;
+    CHECK(madvise(first + 4 * PAGE, PAGE, MADV_DONTNEED) == 0 && first[4 * PAGE] == 0);
+    memcpy(expected + next, (char[]){2, '/', 0, 3, 0}, 5);
+    next += 5;
+    /* The second time, clear the soft-dirty bits, as a garbage collector may. */
+    int control = next == 710 ? open("/proc/self/clear_refs", O_WRONLY) : -1;
+    CHECK(control < 0 || (write(control, "4", 1) == 1 && close(control) == 0));
 }
 
 static void create(void) {

@@ -463,7 +463,11 @@ impl Core {
                     barrier,
                     pages,
                     sync_state,
-                } => self.checkpoints.begin(barrier, pages, sync_state),
+                } => {
+                    let limits = self.checkpoints.buffer_limits(pages, self.links.len());
+                    self.peer.limit_checkpoint_buffer(limits);
+                    self.checkpoints.begin(barrier, pages, sync_state);
+                }
             }
         }
         for (rank, link) in self.links.iter_mut().enumerate() {

@@ -230,9 +230,6 @@ impl<'t> Membership<'t> {
         })?;
         let phase = engine.with(|core| core.resume_from_checkpoint(&checkpoints.concat()))?;
         let are_disjoint = engine.with(|core| {
-            let limits = core.checkpoints.buffer_limits();
-            core.peer.limit_checkpoint_buffer(limits);
-            core.peer.view_mut().retain_copy_buffers(limits.pages);
             regions.iter().all(|region| {
                 core.regions.add(region.range());
                 core.peer.add_region(region.to_protocol())

@@ -13,11 +13,14 @@ use plurix_wire::{CommitNumber, PAGE_BYTES};
 use tracing::debug;
 
 use super::local::LocalPages;
+use crate::checkpoint::MemoryBudget;
 use crate::team::statistics::costs::LostTime;
 
 /// Time for which a full copy-on-write buffer may block the workers while a shard store accepts
 /// no pages. The checkpoint is then abandoned.
 const STALL_TIMEOUT: Span = Span::from_millis(3_000);
+/// Size of a copy-on-write buffer that is permitted regardless of the available memory.
+const BUFFER_BYTES_MIN: u64 = 16 << 20;
 
 /// A checkpoint whose result is not known yet.
 #[derive(Debug)]
@@ -119,9 +122,17 @@ impl Checkpoints {
         self.scheduler.postpone();
     }
 
-    /// The limits of the copy-on-write buffer.
-    pub(crate) fn buffer_limits(&self) -> BufferLimits {
-        let bytes = u64::from(self.policy.unwrap_or_default().buffer_kib) << 10;
+    /// Returns the limits of the copy-on-write buffer for a checkpoint of `pages`. All `stations`
+    /// may be on this host, and half of its spare memory is left for the program to grow.
+    pub(crate) fn buffer_limits(&self, pages: u64, stations: usize) -> BufferLimits {
+        let mut bytes = BUFFER_BYTES_MIN;
+        if pages * PAGE_BYTES as u64 > bytes {
+            let resident = pages * (PAGE_BYTES * stations) as u64;
+            let spare =
+                MemoryBudget::measure(CheckpointPolicy::default(), resident, resident).bytes;
+            bytes = bytes.max(spare / 2 / stations.max(1) as u64);
+        }
+        let bytes = bytes.min(u64::from(self.policy.unwrap_or_default().buffer_kib) << 10);
         BufferLimits {
             pages: bytes / PAGE_BYTES as u64,
             stall_timeout: STALL_TIMEOUT,
@@ -237,6 +248,9 @@ impl Checkpoints {
         self.pending.retain(|ordinal, _| *ordinal > barrier.ordinal);
         let Some(pending) = pending else { return };
         self.scheduler.end(&pending.attempt, number.is_some());
+        if let Some(warning) = self.scheduler.take_warning() {
+            tracing::warn!(target: "plurix::team", "{warning}");
+        }
         if number.is_some() {
             self.committed_phase = self.committed_phase.max(pending.phase);
             self.taken += 1;

@@ -1,7 +1,4 @@
-//! Distinguishes the kernel's out-of-memory killer from other senders of SIGKILL.
-//!
-//! A parent only sees signal 9. The kernel counts OOM kills per memory cgroup, and child processes
-//! share their parent's cgroup, so a count that rose while the child ran identifies the cause.
+//! The memory limits of this process's cgroup, and the OOM kills in it.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
@@ -11,6 +8,9 @@ use std::sync::OnceLock;
 const UNLIMITED: u64 = 1 << 60;
 
 /// The OOM kill count at the moment when a child process started.
+///
+/// A parent only sees signal 9. The kernel counts OOM kills per memory cgroup, and child processes
+/// share their parent's cgroup, so a count that rose while the child ran identifies the cause.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OomWatch {
     kills: u64,
@@ -41,6 +41,46 @@ impl OomWatch {
             None => "out of memory: the machine's RAM is exhausted".to_owned(),
         })
     }
+}
+
+/// Returns the number of bytes that can be allocated before the host or a cgroup of this process
+/// runs out of memory. The page cache counts as available, and swap space does not.
+#[must_use]
+pub fn available_memory() -> u64 {
+    let host = read_to_string("/proc/meminfo").unwrap_or_default();
+    let host = field(&host, "MemAvailable:").unwrap_or(0) << 10;
+    let cgroups = own_cgroups().iter().filter_map(|it| available_in(it));
+    cgroups.fold(host, u64::min)
+}
+
+/// Returns the lowest memory limit of this process's cgroups in bytes.
+#[must_use]
+pub fn memory_limit() -> Option<u64> {
+    Some(limit(own_cgroups())?.0)
+}
+
+/// Returns the available bytes of one cgroup, if it has a limit.
+fn available_in(cgroup: &Path) -> Option<u64> {
+    let read = |name: &str| read_to_string(cgroup.join(name)).ok();
+    let number = |name: &&str| read(name)?.trim().parse::<u64>().ok();
+    let limits = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+    let limit = (limits.iter().filter_map(number).min()).filter(|it| *it < UNLIMITED)?;
+    let usage = ["memory.current", "memory.usage_in_bytes"]
+        .iter()
+        .find_map(number)?;
+    let statistics = read("memory.stat")?;
+    // In cgroup v1, only the totals include the descendants.
+    let bytes = |name| field(&statistics, &format!("total_{name}")).or(field(&statistics, name));
+    let cache = bytes("active_file")? + bytes("inactive_file")?;
+    Some((limit + cache).saturating_sub(usage))
+}
+
+/// Returns the number that follows `name` at the start of a line.
+fn field(text: &str, name: &str) -> Option<u64> {
+    let rest = text
+        .lines()
+        .find_map(|it| it.strip_prefix(name)?.strip_prefix(' '))?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the directories of this process's memory cgroup and its ancestors, innermost first.
@@ -89,11 +129,9 @@ fn files_in(cgroups: &[PathBuf], names: [&str; 2]) -> impl Iterator<Item = PathB
 /// machine.
 fn kills(cgroups: &[PathBuf]) -> u64 {
     let files = files_in(cgroups, ["memory.events", "memory.oom_control"]);
-    let count = files.chain(["/proc/vmstat".into()]).find_map(|file| {
-        let text = read_to_string(file).ok()?;
-        text.lines()
-            .find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
-    });
+    let count = files
+        .chain(["/proc/vmstat".into()])
+        .find_map(|file| field(&read_to_string(file).ok()?, "oom_kill"));
     count.unwrap_or(0)
 }
 
@@ -143,6 +181,19 @@ mod tests {
             assert_eq!((kills(&cgroups), limit(&cgroups)), (3, None));
             std::fs::write(job.join(max), "200000000\n").unwrap();
             assert_eq!(limit(&cgroups), Some((200_000_000, job.join(max))));
+            let (usage, statistics) = match max {
+                "memory.max" => ("memory.current", "inactive_file 2\nactive_file 3\n"),
+                _ => (
+                    "memory.usage_in_bytes",
+                    "active_file 1\ntotal_inactive_file 2\ntotal_active_file 3\n",
+                ),
+            };
+            std::fs::write(job.join(usage), "199999000\n").unwrap();
+            std::fs::write(job.join("memory.stat"), statistics).unwrap();
+            assert_eq!(
+                (available_in(&job), available_in(&step)),
+                (Some(1005), None)
+            );
         }
     }
 }

@@ -1,13 +1,7 @@
-//! The worker's checkpoint thread.
-//!
-//! ```text
-//!   program   ─────╴ ╶──────────────────────────╴     ╶──────────────────────────
-//!   thread      register   copy the pages that are   capture,   upload the buffer, sync
-//!               mappings   not being written         copy rest  the program's files, commit
-//! ```
-//!
-//! During the second pause, the remaining pages are copied to a bounded buffer. Pages that do not
-//! fit are uploaded before the program continues.
+//! The worker's checkpoint thread, which decides when to take a checkpoint, and commits it.
+
+mod throttle;
+mod upload;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,13 +33,6 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 const WARN_AFTER: Duration = Duration::from_secs(1);
 /// Number of bytes that are read and sent together.
 const BATCH_BYTES: u64 = 256 << 10;
-/// Fewer dirty bytes than this are copied during the pause without trying to reduce them.
-const PRECOPY_BYTES_MIN: u64 = 4 << 20;
-const PRECOPY_ROUNDS_MAX: usize = 5;
-/// Time that the program gets to reveal the pages that it writes constantly.
-const PRECOPY_DELAY: Duration = Duration::from_millis(20);
-/// The default buffer is at most this large, plus a tenth of the program's memory.
-const BUFFER_BYTES_BASE: u64 = 24 << 20;
 /// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
 /// program's memory.
 const JOURNAL_BYTES_BASE: u64 = 32 << 20;
@@ -107,6 +94,10 @@ pub(crate) struct Checkpointer {
     journal_bytes: u64,
     /// The program's resident pages at the last checkpoint, and the pages that it uploaded.
     previous_pages: (u64, u64),
+    /// Number of bytes that were copied during the last pause.
+    buffered_bytes: u64,
+    /// Whether the last upload has failed, possibly because its copies ran out of memory.
+    has_failed: bool,
     /// How long the next obstacle must last to be reported.
     warn_after: Duration,
     obstacles: Obstacles,
@@ -141,6 +132,8 @@ impl Checkpointer {
             fallback,
             journal_bytes: positions.total(),
             previous_pages: (0, 0),
+            buffered_bytes: 0,
+            has_failed: false,
             warn_after: WARN_AFTER,
             obstacles,
         }
@@ -148,7 +141,7 @@ impl Checkpointer {
 
     /// Loads the remaining pages of a restored program.
     pub(crate) fn load(&mut self, loader: &mut Loader) -> Result<()> {
-        let (store, map, start) = (&mut self.store, &self.map, Instant::now());
+        let (store, map, start) = (&mut self.store, &mut self.map, Instant::now());
         loader.run(&mut Source { store, map })?;
         debug!(target: "plurix::jobs", elapsed = ?start.elapsed(), "all pages are loaded");
         self.main.call(|_, _| Ok(()))
@@ -158,9 +151,15 @@ impl Checkpointer {
     fn retain_fallback(&mut self) -> Result<()> {
         if let Some(number) = self.restored {
             let execution = self.shared.heap.state()?.starts;
-            let pages = (&mut self.map, self.store.capacity());
-            self.fallback =
-                Fallback::retain(self.fallback, (number, self.positions), execution, pages);
+            self.fallback = Fallback::retain(
+                self.fallback,
+                (number, self.positions),
+                execution,
+                &mut self.map,
+            );
+        }
+        if self.fallback.is_none() {
+            self.drop_fallback();
         }
         Ok(())
     }
@@ -168,7 +167,8 @@ impl Checkpointer {
     /// Lets the next checkpoint free the fallback, with its journal entries and backups.
     fn drop_fallback(&mut self) {
         self.fallback = None;
-        self.map.unpin();
+        let reverted = self.map.revert();
+        self.store_again(&reverted);
     }
 
     /// Takes checkpoints until the program ends or the cluster fails.
@@ -187,7 +187,7 @@ impl Checkpointer {
                 .transaction(|tx, state| self.store.poll_requests(tx).map(|()| *state))?;
             let now = Instant::now();
             if now >= measure_at {
-                resident = resident_pages();
+                resident = job_memory()[0] / PAGE_BYTES;
                 // The cost grows with the number of processes.
                 measure_at = now + (500 * now.elapsed()).min(Duration::from_secs(1));
             }
@@ -315,109 +315,19 @@ impl Checkpointer {
         }
         self.store.begin();
         let uploaded = self.upload(is_distributed);
-        if uploaded.is_err() {
+        self.has_failed = uploaded.is_err();
+        if self.has_failed {
+            self.map.digests = Default::default();
             self.store.abandon();
             self.tracker.iter_mut().for_each(Tracker::reset);
         }
         self.previous_pages = (resident, uploaded? / PAGE_BYTES);
+        if let Some(text) = self.store.take_warning() {
+            self.shared
+                .heap
+                .notify(tag::WARNING, &format!("warning: {text}"))?;
+        }
         Ok(())
-    }
-
-    /// Uploads and commits a checkpoint. Returns the number of bytes that changed.
-    fn upload(&mut self, is_distributed: bool) -> Result<u64, CheckpointError> {
-        let start = Instant::now();
-        let is_blocking = self.policy.is_blocking();
-        self.tracker.iter().for_each(Tracker::survey_files);
-        // Distributed threads modify only their caches, so the process itself is a snapshot.
-        let (precopied, buffer_bytes) = match is_blocking || is_distributed {
-            true => (0, 0),
-            false => self.precopy()?,
-        };
-        let mut buffer = plurix_process::resident_buffer(buffer_bytes as usize);
-        let ids = self.main.call(|process, _| Ok(process.ids()))?.into_iter();
-        let flags = ids
-            .filter_map(|it| Some((it, MappingFlags::read(it).ok()?)))
-            .collect();
-        let paused = Instant::now();
-        let (mut state, mut tracker) = self.capture(flags)?;
-        if !is_blocking {
-            self.main.call(|process, _| process.resume_on_nodes())?;
-        }
-        let (needed, dirty) = tracker.scan(false)?;
-        let buffered = (buffer_bytes > 0).then(|| dirty.chunks(buffer_bytes).into_iter().next());
-        let buffered = buffered.flatten().unwrap_or_default();
-        buffer.truncate(buffered.len() as usize);
-        read_in_parallel(&tracker, &buffered, &mut buffer)?;
-        tracker.mark_clean(&dirty);
-        let tracker = self.tracker.insert(tracker);
-        for pages in dirty.difference(&buffered).chunks(BATCH_BYTES) {
-            let mut bytes = vec![0; pages.len() as usize];
-            tracker.read(&pages, &mut bytes)?;
-            send(&mut self.store, &mut self.map, &pages, bytes.into())?;
-        }
-        self.main.call(move |process, _| {
-            process.check_paused()?;
-            if is_blocking {
-                Ok(())
-            } else {
-                process.resume()
-            }
-        })?;
-        let pause = paused.elapsed();
-        let mut buffer = Bytes::from(buffer);
-        for pages in buffered.chunks(BATCH_BYTES) {
-            send(
-                &mut self.store,
-                &mut self.map,
-                &pages,
-                buffer.split_to(pages.len() as usize),
-            )?;
-        }
-        drop(buffer);
-        state.index = needed;
-        self.commit(state)?;
-        let (number, elapsed) = (self.store.count(), start.elapsed());
-        let dirty = dirty.len();
-        debug!(target: "plurix::jobs", number, precopied, dirty, ?pause, ?elapsed, "checkpoint");
-        Ok(precopied + dirty)
-    }
-
-    /// Uploads dirty pages while the program runs. Returns their size, and a suitable size of the
-    /// buffer for the rest.
-    fn precopy(&mut self) -> Result<(u64, u64), CheckpointError> {
-        let tracker = self.tracker.as_mut().ok_or(Error::Gone)?;
-        let mut total = 0;
-        let (mut needed, mut dirty) = tracker.scan(true)?;
-        for _ in 0..PRECOPY_ROUNDS_MAX {
-            if dirty.len() < PRECOPY_BYTES_MIN {
-                break;
-            }
-            std::thread::sleep(PRECOPY_DELAY);
-            let mut copied = RangeSet::default();
-            for pages in dirty.chunks(BATCH_BYTES) {
-                let pages = tracker.without_written(&pages);
-                let mut bytes = vec![0; pages.len() as usize];
-                let unreadable = tracker.read(&pages, &mut bytes)?;
-                send(&mut self.store, &mut self.map, &pages, bytes.into())?;
-                copied.extend(pages.difference(&unreadable).iter());
-            }
-            tracker.mark_clean(&copied);
-            total += copied.len();
-            let previous = dirty;
-            (needed, dirty) = tracker.scan(true)?;
-            // Stop if the program writes to the same pages faster than they are copied.
-            if dirty.intersection(&previous).len() > previous.len() / 2 {
-                break;
-            }
-        }
-        let mut limit = u64::from(self.policy.buffer_kib) << 10;
-        if self.policy.buffer_kib == CheckpointPolicy::default().buffer_kib {
-            limit = limit.min(BUFFER_BYTES_BASE + needed.pages.len() / 10);
-        }
-        let expected = tracker
-            .untracked_bytes()
-            .map_or(limit, |it| it + dirty.len() * 5 / 4 + PRECOPY_BYTES_MIN / 2);
-        Ok((total, expected.min(limit) / PAGE_BYTES * PAGE_BYTES))
     }
 
     /// Pauses the program, and captures everything but its pages.
@@ -452,7 +362,7 @@ impl Checkpointer {
                 output,
                 positions,
                 number: self.store.count() + 1,
-                fallback: self.fallback.map(Fallback::aged),
+                fallback: self.fallback,
             },
             self.tracker.take().ok_or(Error::Gone)?,
         ))
@@ -466,7 +376,7 @@ impl Checkpointer {
             .difference(&state.index.pages)
             .chunks(64 * BATCH_BYTES)
         {
-            send(&mut self.store, &mut self.map, &pages, Bytes::new())?;
+            self.send(&pages, Bytes::new())?;
         }
         for numbers in self.map.obsolete.clone() {
             let unused = self
@@ -484,12 +394,7 @@ impl Checkpointer {
                 encode(&self.map, TABLE)?
             };
             for pages in pages.chunks(BATCH_BYTES) {
-                send(
-                    &mut self.store,
-                    &mut self.map,
-                    &pages,
-                    bytes.split_to(pages.len() as usize),
-                )?;
+                self.send(&pages, bytes.split_to(pages.len() as usize))?;
             }
         }
         self.unsynced.sync().map_err(Error::from)?;
@@ -511,15 +416,21 @@ impl Checkpointer {
         let parts = Vec::from_iter(numbers.into_iter().flat_map(|it| self.map.addresses(it)));
         for (numbers, found) in parts {
             match found {
+                Some(_) if self.map.is_pinned(numbers.start) => {}
                 Some(range) => addresses.push(range),
                 None => self.map.obsolete.push(numbers),
             }
         }
         addresses.sort_by_key(|it| it.start);
-        let pages: RangeSet = addresses.into_iter().collect();
-        self.tracker.iter_mut().for_each(|it| it.mark_dirty(&pages));
+        self.store_again(&addresses.into_iter().collect());
+    }
+
+    /// Makes the next checkpoint include `pages`, even if they do not change.
+    fn store_again(&mut self, pages: &RangeSet) {
+        self.map.digests.remove(pages);
+        self.tracker.iter_mut().for_each(|it| it.mark_dirty(pages));
         // Those that the program no longer has are then overwritten with zeros.
-        self.stored = self.stored.union(&pages);
+        self.stored = self.stored.union(pages);
     }
 
     /// Publishes the progress, and frees the journal entries and backups before `positions`.
@@ -545,52 +456,37 @@ impl Checkpointer {
         }
         Ok(())
     }
+
+    /// Uploads `pages`, whose `bytes` are empty for zeros. Returns the number of bytes that were
+    /// not stored yet.
+    fn send(&mut self, pages: &RangeSet, bytes: Bytes) -> Result<u64, CheckpointError> {
+        let extents = self.map.extents(pages, bytes, self.store.capacity())?;
+        let count = extents.iter().map(|it| it.1.len() as u64).sum();
+        let is_sent = self.store.send(extents).map_err(host_error)?;
+        is_sent.then_some(count).ok_or(NotStored)
+    }
 }
 
-fn send(
-    store: &mut CheckpointStore,
-    map: &mut PageMap,
-    pages: &RangeSet,
-    bytes: Bytes,
-) -> Result<(), CheckpointError> {
-    let extents = map.extents(pages, bytes, store.capacity())?;
-    let is_sent = extents.is_empty() || store.send(extents).map_err(host_error)?;
-    is_sent.then_some(()).ok_or(NotStored)
-}
-
-/// Copies `pages` of the paused program, using the cores that it has vacated.
-fn read_in_parallel(tracker: &Tracker, pages: &RangeSet, buffer: &mut [u8]) -> Result<()> {
-    let cores = std::thread::available_parallelism().map_or(1, |it| it.get().min(4) as u64);
-    let share = pages
-        .len()
-        .div_ceil(cores)
-        .max(PRECOPY_BYTES_MIN)
-        .next_multiple_of(PAGE_BYTES);
-    let mut parts = pages
-        .chunks(share)
-        .into_iter()
-        .zip(buffer.chunks_mut(share as usize));
-    let read = |(pages, buffer): (RangeSet, &mut [u8])| tracker.read(&pages, buffer).map(drop);
-    std::thread::scope(|scope| {
-        let own = parts.next();
-        let helpers: Vec<_> = parts.map(|part| scope.spawn(move || read(part))).collect();
-        own.map_or(Ok(()), read)?;
-        helpers.into_iter().try_for_each(|it| {
-            it.join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-    })
-}
-
-/// Returns the total number of resident pages of the job's processes.
-fn resident_pages() -> u64 {
+/// Returns the current and the peak resident bytes, each summed over the job's processes.
+fn job_memory() -> [u64; 2] {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let ids = entries.filter_map(|it| it.file_name().to_str()?.parse::<u32>().ok());
-    let resident = |pid| {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).ok()?;
-        text.split(' ').nth(1)?.parse::<u64>().ok()
+    let sizes = |pid| {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let bytes = |name| {
+            Some(
+                text.split_once(name)?
+                    .1
+                    .split_whitespace()
+                    .next()?
+                    .parse::<u64>()
+                    .ok()?
+                    << 10,
+            )
+        };
+        Some([bytes("\nVmRSS:")?, bytes("\nVmHWM:")?])
     };
     ids.filter(|it| *it != std::process::id())
-        .filter_map(resident)
-        .sum()
+        .filter_map(sizes)
+        .fold([0; 2], |sum, it| [sum[0] + it[0], sum[1] + it[1]])
 }

@@ -1,0 +1,105 @@
+//! Snapshots, incremental checkpoints, and the space that they take.
+
+use rustix::process::{Signal, kill_process};
+
+use super::{RESTORED, RUN, Run, Sandbox, read_tree};
+use crate::common::{all_processes, assert_contains, concurrently, proc_file, wait_until};
+
+const LOG: &str = "export PLURIX_LOG=plurix::jobs=debug";
+
+/// Returns the field `name` of each checkpoint in `log`.
+fn logged(log: &str, name: &str) -> Vec<u64> {
+    let values = log
+        .split_whitespace()
+        .filter_map(|it| it.strip_prefix(name)?.strip_prefix('='));
+    values.map(|it| it.parse().unwrap()).collect()
+}
+
+fn wait_for_snapshots(run: &Run<'_>) {
+    let count = || {
+        logged(&run.log(), "forked")
+            .iter()
+            .filter(|it| **it > 0)
+            .count()
+    };
+    let target = count() + 2;
+    wait_until("a checkpoint from a snapshot", || count() >= target);
+}
+
+fn recover(mut run: Run<'_>) {
+    assert!(run.kill_program());
+    run.wait_for_log(RESTORED);
+    run.sandbox.release(1);
+    let outcome = run.finish();
+    assert_eq!(outcome.text(), "intact\n", "{}", outcome.log);
+}
+
+#[test]
+fn snapshot_is_consistent_and_invisible() {
+    let commands = [
+        "--checkpoint-buffer 8MiB ../rewriter 40 40",
+        "sh -c '../rewriter 40 40; exit'",
+    ];
+    let demo = RUN.replace(" run", " demo run");
+    concurrently(commands, |command| {
+        if let Some(sandbox) = Sandbox::with_program("rewriter.c", "") {
+            let run = sandbox.start(&format!("{LOG}; exec {demo} {command}"));
+            wait_for_snapshots(&run);
+            recover(run);
+        }
+    });
+}
+
+#[test]
+fn killed_snapshot_is_not_committed() {
+    let Some(sandbox) = Sandbox::with_program("rewriter.c", "") else {
+        return;
+    };
+    let run = sandbox.start(&format!("{LOG}; exec {RUN} ../rewriter 40 40"));
+    wait_for_snapshots(&run);
+    let program = run.program().unwrap();
+    let namespace = |pid| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+    let is_snapshot = |pid: &_| {
+        proc_file(*pid, "comm") == "plurix-snapshot\n" && namespace(*pid) == namespace(program)
+    };
+    let before = logged(&run.log(), "forked").len();
+    wait_until("a checkpoint without a snapshot", || {
+        all_processes()
+            .filter(is_snapshot)
+            .for_each(|it| _ = kill_process(it, Signal::KILL));
+        logged(&run.log(), "forked")[before..].contains(&0)
+    });
+    recover(run);
+}
+
+#[test]
+fn checkpoints_are_incremental_across_restores_and_deleted_at_the_end() {
+    let Some(tools) = Sandbox::with_program("without.c", "") else {
+        return;
+    };
+    let untracked = format!("{} userfaultfd", tools.0.join("without"));
+    concurrently(["", &untracked], |prefix| {
+        let sandbox = Sandbox::with_program("rewriter.c", "").unwrap();
+        let start = || sandbox.start(&format!("{LOG}; exec {prefix} {RUN} ../rewriter 32 1"));
+        for generation in 0..3 {
+            let mut run = start();
+            run.wait_for_log(if generation == 0 { "point 1" } else { RESTORED });
+            run.wait_for_checkpoint();
+            run.signal(Signal::TERM);
+            let sizes = logged(&run.finish().log, "uploaded");
+            let index = if generation == 0 { sizes.len() - 1 } else { 0 };
+            assert!(
+                sizes[index] < (1 << 20) * 12 / 10,
+                "{generation}: {sizes:?}"
+            );
+        }
+        sandbox.release(1);
+        for message in [RESTORED, "already finished"] {
+            let outcome = start().finish();
+            assert_contains(&outcome.log, message);
+            assert_eq!((outcome.code, outcome.text()), (Some(0), "intact\n"));
+            let files = read_tree(&sandbox.0.join("heap"));
+            assert!(files.values().map(|it| it.1.len()).sum::<usize>() < 1 << 20);
+        }
+    });
+}

@@ -1,0 +1,76 @@
+//! Recognizes unchanged pages by their contents (Nam et al., "Probabilistic checkpointing", FTCS
+//! 1997).
+//!
+//! Write tracking reports too many pages after a restore, for shared memory and huge pages, and
+//! where the kernel lacks it. The digests take 0.4 % of the size of their pages.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::num::NonZeroU128;
+
+use twox_hash::XxHash3_128;
+
+use super::PAGE_BYTES;
+use crate::RangeSet;
+
+const BLOCK_PAGES: u64 = 64;
+const BLOCK_BYTES: u64 = BLOCK_PAGES * PAGE_BYTES;
+
+/// A keyed 128-bit hash of each known page, by address.
+#[derive(Debug)]
+pub struct Digests {
+    blocks: BTreeMap<u64, Box<[Option<NonZeroU128>]>>,
+    key: u64,
+}
+
+impl Default for Digests {
+    fn default() -> Self {
+        let (blocks, key) = (BTreeMap::new(), RandomState::new().hash_one(()));
+        Self { blocks, key }
+    }
+}
+
+fn position(address: u64) -> (u64, usize) {
+    (
+        address / BLOCK_BYTES,
+        (address % BLOCK_BYTES / PAGE_BYTES) as usize,
+    )
+}
+
+impl Digests {
+    fn digest(&self, page: &[u8]) -> Option<NonZeroU128> {
+        NonZeroU128::new(XxHash3_128::oneshot_with_seed(self.key, page).max(1))
+    }
+
+    /// Returns whether the page at `address` is known to have the contents `page`.
+    pub(super) fn matches(&self, address: u64, page: &[u8]) -> bool {
+        let (block, index) = position(address);
+        (self.blocks.get(&block)).is_some_and(|it| it[index] == self.digest(page))
+    }
+
+    /// Records the contents of the page at `address`. Returns whether they are new.
+    pub fn update(&mut self, address: u64, page: &[u8]) -> bool {
+        let ((block, index), digest) = (position(address), self.digest(page));
+        let block = self.blocks.entry(block);
+        let block = block.or_insert_with(|| [None; BLOCK_PAGES as usize].into());
+        std::mem::replace(&mut block[index], digest) != digest
+    }
+
+    /// Forgets the contents of `pages`.
+    pub fn remove(&mut self, pages: &RangeSet) {
+        for address in pages.iter().flat_map(|it| it.step_by(PAGE_BYTES as usize)) {
+            let (block, index) = position(address);
+            self.blocks.entry(block).and_modify(|it| it[index] = None);
+        }
+    }
+
+    /// Forgets the aligned blocks of 256 KiB that have none of the `needed` pages.
+    pub fn retain(&mut self, needed: &RangeSet) {
+        let first = |block| {
+            needed
+                .within(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES)
+                .next()
+        };
+        self.blocks.retain(|block, _| first(*block).is_some());
+    }
+}
