@@ -45,7 +45,8 @@ pub(crate) struct Benchmark {
 impl Benchmark {
     /// Returns whether the benchmark takes so long that it runs only if it is named.
     pub(crate) fn is_long(&self) -> bool {
-        self.name.starts_with("team-checkpoint-slowdown") || self.name == "native-speed"
+        self.name.starts_with("team-checkpoint-slowdown")
+            || matches!(self.name, "native-speed" | "native-writes")
     }
 }
 
@@ -117,8 +118,6 @@ benchmarks! {
             "slowdown with default settings at 2 GiB (5 to 10 minutes; runs only if named)"
         "team-checkpoint-cost" team_checkpoint::cost::default_buffer:
             "added run time and time until a checkpoint is safe vs. O_DIRECT writes"
-        "team-checkpoint-buffered" team_checkpoint::cost::large_buffer:
-            "added run time with a buffer for all pages vs. memcpy"
         "team-checkpoint-memory" team_checkpoint::cost::memory:
             "peak memory of all processes vs. the team's data"
         "team-checkpoint-hosts" team_checkpoint::hosts::run:
@@ -131,6 +130,9 @@ benchmarks! {
             "run time with default checkpoints vs. a native run (3 minutes; runs only if named)"
         "native-startup" native::startup: "added start-up and exit time"
         "native-checkpoints" native::checkpoints: "longest pause and peak memory with 1 GiB"
+        "native-large" native::large::run: "pause, time to stop and disk space with 4 GiB"
+        "native-writes" native::writes::run:
+            "tools that write files and streams (needs Python; runs only if named)"
         "native-recovery" native::recovery: "time from a kill until the program computes again"
         "native-sharing" native::trees::sharing: "checkpoint size and memory of forked readers"
         "native-tree-pause" native::trees::pause: "longest pause with 32 processes"

@@ -1,11 +1,13 @@
 //! Unmodified executables under `plurix run`, against the same executables run natively.
 
+pub(crate) mod large;
 pub(crate) mod threads;
 pub(crate) mod trees;
+pub(crate) mod writes;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Lines};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -26,14 +28,14 @@ struct Workload {
 
 impl Workload {
     fn compile() -> Result<Self> {
-        Self::compile_source(include_str!("workload.c"), "-pthread")
+        Self::compile_source(include_str!("workload.c"), "-Wall")
     }
 
     fn compile_source(source: &str, flag: &str) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         fs::write(directory.path().join("workload.c"), source)?;
         let mut compiler = Command::new("cc");
-        compiler.args(["-O2", flag, "-o", "workload", "workload.c"]);
+        compiler.args(["-O2", "-pthread", flag, "-o", "workload", "workload.c"]);
         let status = compiler.current_dir(&directory).status();
         ensure!(status.context("cannot run cc")?.success(), "cc failed");
         let plurix = find_executable()?;
@@ -117,6 +119,14 @@ impl Drop for Run {
             let _ = kill_process(Pid::from_child(&self.child), Signal::INT);
             let _ = self.child.wait();
         }
+    }
+}
+
+/// Returns the total size of the files at or below `path`.
+fn disk_bytes(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|it| disk_bytes(&it.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |it| it.len()),
     }
 }
 

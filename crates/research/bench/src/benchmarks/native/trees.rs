@@ -1,12 +1,11 @@
 //! Checkpoints of jobs with many processes. `trees.c` documents the workload.
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Workload, process_tree, pss_kibibytes};
+use super::{Workload, disk_bytes, process_tree, pss_kibibytes};
 use crate::measurement::{Measurement, Target};
 use crate::timing::Plan;
 
@@ -14,14 +13,6 @@ const READERS: usize = 8;
 
 fn compile() -> Result<Workload> {
     Workload::compile_source(include_str!("trees.c"), "-Wall")
-}
-
-fn shard_bytes(path: &Path) -> u64 {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|it| shard_bytes(&it.path())).sum(),
-        Err(_) if path.extension() != Some("shard".as_ref()) => 0,
-        Err(_) => path.metadata().map_or(0, |it| it.len()),
-    }
 }
 
 /// Measures whether copy-on-write pages are stored once, and are shared again after a restore.
@@ -33,7 +24,7 @@ pub(crate) fn sharing(plan: &Plan) -> Result<Vec<Measurement>> {
     run.next("ready").context("the workload did not start")?;
     kill_process(Pid::from_child(&run.child), Signal::TERM)?;
     ensure!(run.child.wait()?.code() == Some(85), "no final checkpoint");
-    let size = shard_bytes(workload.directory.path()) >> 10;
+    let size = disk_bytes(&workload.directory.path().join("heap/shards")) >> 10;
 
     let mut run = workload.start(options, &arguments)?;
     run.next("plurix: restored").context("no restore")?;

@@ -6,7 +6,7 @@
  * the pages, which are spread evenly. The messages on standard error are:
  *
  *   ready            the memory is filled
- *   gap SECONDS      a thread has continued after a standstill (only if PERCENT is below 100)
+ *   gap SECONDS      a thread has continued after a standstill (if PERCENT < 100 or ALWAYS_TIMED)
  *   restored TIME    the first thread has computed for the first time after a restore
  *   pass TIME        it has since completed a whole pass
  *
@@ -18,6 +18,10 @@
 #include <stdlib.h>
 #include <sys/stat.h>
 #include <time.h>
+
+#ifndef ALWAYS_TIMED
+#define ALWAYS_TIMED 0
+#endif
 
 enum { PAGE_WORDS = 512, PAGES_PER_CLOCK_READ = 16, THREADS_MAX = 256 };
 static const double GAP_MIN = 0.002;
@@ -47,7 +51,7 @@ static void *work(void *argument) {
         for (long page = first; page < end; page += stride) {
             uint64_t *words = memory + page * PAGE_WORDS;
             for (int word = 0; word < PAGE_WORDS; word++) words[word] = mix(words[word]);
-            if (stride == 1 || ++count % PAGES_PER_CLOCK_READ != 0) continue;
+            if ((stride == 1 && !ALWAYS_TIMED) || ++count % PAGES_PER_CLOCK_READ != 0) continue;
             double time = now();
             if (time - last >= GAP_MIN) {
                 fprintf(stderr, "gap %.4f\n", time - last);

@@ -1,9 +1,8 @@
 //! The run time and the memory that checkpoints cost a team of two stations.
 
-use std::hint::black_box;
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use plurix::team::CheckpointPolicy;
@@ -80,7 +79,6 @@ fn slowdown(plan: &Plan, name: &str, bytes: u64) -> Result<Vec<Measurement>> {
 
 /// Measures the added run time and the time until a checkpoint is safe, with the default buffer.
 pub(crate) fn default_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
-    // Much larger than the stations' copy-on-write buffers.
     let bytes = team_bytes(plan, 4);
     let (mut added, mut safe) = (Vec::new(), Vec::new());
     for cost in checkpoint_costs(plan, bytes, on_request())? {
@@ -105,32 +103,6 @@ pub(crate) fn default_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
     ])
 }
 
-/// Measures the added run time with a copy-on-write buffer that is large enough for all pages.
-pub(crate) fn large_buffer(plan: &Plan) -> Result<Vec<Measurement>> {
-    let (bytes, mut policy) = (team_bytes(plan, 4), on_request());
-    policy.buffer_kib = u32::try_from(bytes >> 10)?;
-    let costs = checkpoint_costs(plan, bytes, policy)?;
-    let (source, mut target) = (vec![1u8; bytes as usize], vec![2u8; bytes as usize]);
-    let mut memcpy_ms = || {
-        let started = Instant::now();
-        black_box(&mut target).copy_from_slice(black_box(&source));
-        black_box(&target);
-        started.elapsed().as_secs_f64() * 1e3
-    };
-    let rounds: Vec<_> = costs.iter().map(|it| (it.added_ms, memcpy_ms())).collect();
-    let measurement = Measurement::with_baseline(
-        "team-checkpoint-buffered",
-        format!(
-            "run time added by one checkpoint, buffer for all pages, {}",
-            describe(bytes)
-        ),
-        "ms",
-        "memcpy into touched memory, same size",
-        &rounds,
-    );
-    Ok(vec![measurement.target(Target::RatioAtMost(4.0))])
-}
-
 /// Runs a team, and returns the cost of one checkpoint per round.
 fn checkpoint_costs(
     plan: &Plan,
@@ -145,8 +117,10 @@ fn checkpoint_costs(
 
 /// Measures the peak memory of the stations and the page server together.
 pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
-    let bytes = large_bytes(plan);
-    let mut team = Team::start(bytes, Changes::All, Some(on_request()))?;
+    let (bytes, mut policy) = (large_bytes(plan), on_request());
+    // By default, the buffers grow into the spare memory.
+    policy.buffer_kib = 64 << 10;
+    let mut team = Team::start(bytes, Changes::All, Some(policy))?;
     let processes = [&team.timeline.station, &team.other, &team.server.process].map(|it| it.id());
     let (running, stopped) = channel::<()>();
     let sampler = std::thread::spawn(move || -> Result<u64> {
@@ -168,7 +142,7 @@ pub(crate) fn memory(plan: &Plan) -> Result<Vec<Measurement>> {
     let measurement = Measurement::with_baseline(
         "team-checkpoint-memory",
         format!(
-            "peak PSS of all processes in {CHECKPOINTS} checkpoints, {}",
+            "peak PSS of all processes in {CHECKPOINTS} checkpoints, 64 MiB buffers, {}",
             describe(bytes)
         ),
         "MB",
