@@ -54,6 +54,7 @@ impl From<plurix_undo::Error> for Error {
     fn from(error: plurix_undo::Error) -> Self {
         match error {
             plurix_undo::Error::Incompatible(text) => Self::Incompatible(text),
+            plurix_undo::Error::Busy => Self::Unsupported("is writing a file".to_owned()),
             plurix_undo::Error::Format(error) => error.into(),
             plurix_undo::Error::System { action, source } => Self::System { action, source },
             plurix_undo::Error::Host(error) => match error.downcast() {

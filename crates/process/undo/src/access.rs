@@ -70,6 +70,7 @@ pub(super) fn with_owner_access<T>(
 /// Creates a file that only its owner can access. Fails if the name exists.
 pub(super) fn create_private(path: &Path) -> io::Result<File> {
     File::options()
+        .read(true)
         .write(true)
         .create_new(true)
         .mode(0o600)

@@ -13,13 +13,15 @@ use serde::{Deserialize, Serialize};
 use super::access::{Inode, create_private, open_as_owner, with_owner_access};
 use super::contents::Target;
 use super::location::has_name_prefix;
-use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, space};
+use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, nfs, space};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
 use crate::procfs;
 
 /// Old contents of at least this size are saved in a backup instead of the log.
 const CHUNK_BYTES: u64 = 1 << 20;
+/// Maximum size of a copy that is made in front of a sequential overwrite.
+const AHEAD_BYTES_MAX: u64 = 32 << 20;
 /// Maximum size of old contents that the log takes if their disk has no space for a backup.
 const LOGGED_BYTES_MAX: u64 = 1 << 30;
 
@@ -38,7 +40,9 @@ pub(super) enum Purpose {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Extract {
     pub(super) backup: Location,
+    /// The part that a rollback restores, and the part that the backup contains.
     pub(super) range: Range<u64>,
+    pub(super) stored: Range<u64>,
     inode: u64,
     created: Option<SystemTime>,
     owner: u32,
@@ -57,7 +61,7 @@ impl Extract {
     pub(super) fn open(&self, root: &Root) -> Result<File> {
         let is_genuine = |it: &Inode| {
             it.metadata.is_file()
-                && it.metadata.len() == self.range.end - self.range.start
+                && it.metadata.len() == self.stored.end - self.stored.start
                 && [self.owner, rustix::process::geteuid().as_raw()].contains(&it.metadata.uid())
                 && (it.id().matches(self.inode, self.created) || !root.has_original_inodes)
         };
@@ -80,7 +84,7 @@ impl Extract {
             .step_by(CHUNK_BYTES as usize)
             .filter_map(move |offset| {
                 let mut old = vec![0; CHUNK_BYTES.min(self.range.end - offset) as usize];
-                match backup.read_exact_at(&mut old, offset - self.range.start) {
+                match backup.read_exact_at(&mut old, offset - self.stored.start) {
                     Ok(()) if has_bytes(file, offset, &old) => None,
                     read => Some(read.map(|()| (offset, old))),
                 }
@@ -187,6 +191,42 @@ impl Files {
         Ok(())
     }
 
+    /// Returns a copy of the unsaved bytes from `offset` on, for a [grant](crate::grants) to a
+    /// program that overwrites them in steps of `length` bytes.
+    pub(super) fn save_ahead(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        offset: u64,
+        length: u64,
+    ) -> Result<Option<Extract>> {
+        let source = open_as_owner(&target.link, OFlags::RDONLY).ok();
+        let Some((source, changed)) = source.zip(self.changed.get_mut(&target.id)) else {
+            return Ok(None);
+        };
+        let span =
+            (2 * changed.overwritten_per_grant.max(length)).clamp(CHUNK_BYTES, AHEAD_BYTES_MAX);
+        let unsaved = changed.unsaved(offset..offset + span, target.metadata.len());
+        let fits = |it: &Range<u64>| it.start <= offset && offset + length <= it.end;
+        let Some(range) = unsaved.iter().next().filter(fits) else {
+            return Ok(None);
+        };
+        if let Some(mut rest) = changed.ahead.clone().filter(|it| fits(&it.stored)) {
+            rest.range = offset..range.end.min(rest.stored.end);
+            let backup = rest.open(&self.root);
+            if backup.is_ok_and(|it| rest.differences(&it, &source).next().is_none()) {
+                return Ok(Some(rest));
+            }
+        }
+        let file = changed.location.clone();
+        let Ok((backup, extract)) = self.copy(host, &file, &source, range)? else {
+            return Ok(None);
+        };
+        self.backups.push(backup);
+        (self.changed.entry(target.id)).and_modify(|it| it.ahead = Some(extract.clone()));
+        Ok(Some(extract))
+    }
+
     /// Takes the latest backup of `range` of a mapped file, if the file still has those contents.
     fn reuse(&mut self, id: FileId, file: &File, range: &Range<u64>) -> Option<(Backup, Extract)> {
         let is_match = |it: &Backup| {
@@ -222,19 +262,25 @@ impl Files {
         let position = self.log(host, &backup, None, Change::Copying)?;
         self.flush(host)?;
         let path = self.root.resolve(&backup);
+        // A temporary job cannot continue after its disk has lost power.
+        let needs_sync =
+            host.log_generation().is_some() || !nfs::is_local(&procfs::path_of(source));
         let copied = create_private(&path).and_then(|mut copy| {
             source.seek(SeekFrom::Start(range.start))?;
             io::copy(&mut source.take(range.end - range.start), &mut copy)?;
-            copy.sync_all().and_then(|()| copy.metadata())
+            needs_sync.then(|| copy.sync_all()).transpose()?;
+            copy.metadata()
         });
         match copied {
-            Ok(_) => self.sync_directory_of(file)?,
+            Ok(_) if needs_sync => self.sync_directory_of(file)?,
+            Ok(_) => {}
             Err(_) => drop(fs::remove_file(&path)),
         }
         Ok(copied.map(|it| {
             let extract = Extract {
                 backup: backup.clone(),
                 range: range.start..range.start + it.len(),
+                stored: range.start..range.start + it.len(),
                 inode: it.ino(),
                 created: it.created().ok(),
                 owner: it.uid(),

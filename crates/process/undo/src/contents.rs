@@ -6,13 +6,10 @@ use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
-use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use bytes::Bytes;
 use libc::*;
 use rustix::fs::{OFlags, fcntl_getfl};
 
-use super::durability::MARGIN_SECONDS;
 use super::{
     Change, Changed, FileId, Files, Location, Outcome, Purpose, Request, is_unlinked, nfs, space,
 };
@@ -28,13 +25,10 @@ const EMULATED_BYTES_MAX: u64 = 64 << 10;
 /// syncs have cost about as much as the copy.
 const RESERVE_BYTES: u64 = 4 << 20;
 const RESERVE_AFTER: u32 = 16;
-/// After this many extensions in an epoch, a write that follows another within `SLACK_GAP` claims
-/// more than it needs. The program may use this *slack* for `SLACK_PERIOD`.
-const EXACT_CLAIMS: u32 = 256;
-const SLACK_GAP: Duration = Duration::from_millis(1);
-const SLACK_PERIOD: Duration = Duration::from_millis(100);
-/// Number of bytes by which an append is searched for.
-const HEAD_BYTES: usize = 32;
+/// Maximum number of bytes that other processes may have appended between a record and its write.
+pub(super) const SEARCH_BYTES: u64 = 1 << 20;
+
+const ACTION: &str = "inspect a file of the program";
 
 type ReadBytes<'a> = dyn Fn(u64, &mut [u8]) -> io::Result<()> + 'a;
 
@@ -42,7 +36,7 @@ type ReadBytes<'a> = dyn Fn(u64, &mut [u8]) -> io::Result<()> + 'a;
 pub struct Write<'a> {
     /// Shares the offset and the status flags of the program's descriptor.
     pub file: File,
-    /// The current metadata of `file`.
+    /// The metadata of `file`.
     pub metadata: Metadata,
     /// Number of bytes.
     pub length: u64,
@@ -54,6 +48,8 @@ pub struct Write<'a> {
     pub flags: c_int,
     /// The program's `RLIMIT_FSIZE`, in bytes.
     pub size_limit: u64,
+    /// Set if the bytes come from another descriptor, so that only the call itself can write them.
+    pub is_transfer: bool,
 }
 
 impl Write<'_> {
@@ -103,16 +99,17 @@ impl<'a> Target<'a> {
 
 impl Files {
     /// Logs a write, and performs it if its position could change before the program does.
-    /// Withdraws a write that backups may have cut short, or whose disk `is_releasing` space.
     pub(super) fn on_write(
         &mut self,
         request: &mut Request<'_>,
         write: &Write<'_>,
         is_releasing: bool,
     ) -> Result<Outcome> {
-        const ACTION: &str = "inspect a file of the program";
-        let (mut file, length) = (&write.file, write.length);
-        let Some(target) = Target::new(file, &write.metadata) else {
+        let (mut file, length, id) = (&write.file, write.length, FileId::of(&write.metadata));
+        // The size and the offset are stable only from here on.
+        let slot = self.lock_grant(id)?;
+        let metadata = file.metadata().context(ACTION)?;
+        let Some(target) = Target::new(file, &metadata) else {
             return Ok(Outcome::Proceed);
         };
         let mut flags = fcntl_getfl(file).context(ACTION)?;
@@ -125,7 +122,7 @@ impl Files {
         let is_append = write.flags & RWF_APPEND != 0 || flags.contains(OFlags::APPEND);
         let position = file.stream_position().unwrap_or(0);
         let offset = if is_append {
-            write.metadata.len()
+            metadata.len()
         } else {
             write.offset.unwrap_or(position)
         };
@@ -133,26 +130,41 @@ impl Files {
         // This process has neither the alignment for direct I/O nor the program's size limit.
         let can_emulate = !flags.contains(OFlags::DIRECT) && end <= write.size_limit;
         let is_logged_append = flags.contains(OFlags::APPEND) && can_emulate;
-        if !is_logged_append {
-            self.before_write(request.host, &target, offset..end)?;
-            self.changes.on_written(target.id, offset..end);
-        }
+        let slot = self.admit(
+            request.host,
+            write,
+            (offset..end, metadata.len(), is_append),
+            slot,
+        )?;
         let mut devices = self
             .backups
             .iter()
             .rev()
             .filter_map(|it| Some(it.id?.device));
         let is_watched = (is_releasing
-            || (self.can_reclaim() && devices.any(|it| it == target.id.device)))
+            || (self.can_reclaim() && devices.any(|it| it == id.device)))
             && end <= write.size_limit
-            && !self.replays.contains_key(&target.id);
+            && !self.replays.contains_key(&id);
+        let changed = self.changed.get(&id).filter(|_| !is_append);
+        let overwritten =
+            changed.and_then(|it| it.unsaved(offset..end, metadata.len()).iter().last());
+        let earns_grant =
+            slot.is_none() && self.grants.on_write(id, overwritten.clone(), self.waited);
+        if slot.is_none() && !is_logged_append {
+            self.before_write(request.host, &target, offset..end)?;
+            self.changes.on_written(id, offset..end);
+        }
         // Another thread could move the file offset before this one continues.
         let is_racy = !request.is_alone && write.offset.is_none();
-        let outcome = if is_logged_append {
+        let outcome = if slot.is_none() && is_logged_append {
             write.emulate(|bytes| self.append(request, file, bytes))?
-        } else if !is_racy && !is_watched {
+        } else if !(is_racy || is_watched || is_append || earns_grant || write.is_transfer) {
             Outcome::Proceed
-        } else if length <= EMULATED_BYTES_MAX && can_emulate && write.flags == 0 {
+        } else if length <= EMULATED_BYTES_MAX
+            && can_emulate
+            && write.flags == 0
+            && !write.is_transfer
+        {
             write.emulate(|bytes| {
                 Ok(match write.offset {
                     Some(offset) => file.write_at(bytes, offset),
@@ -162,20 +174,49 @@ impl Files {
         } else {
             request.complete().map(|_| Outcome::Proceed)?
         };
+        let outcome = match is_watched {
+            true => self.withdraw_if_cut(
+                request,
+                write,
+                outcome,
+                (position, is_append.then_some(offset)),
+            )?,
+            false => outcome,
+        };
+        let is_shared = self.shared.contains(&id);
+        let needs_records = (is_shared && is_append) || self.foreign.contains_key(&id);
+        if earns_grant && !needs_records && !matches!(outcome, Outcome::Retry) {
+            let frontier = overwritten.map(|_| end).filter(|_| !is_shared);
+            self.grant_after(request.host, write, [is_append, is_watched], frontier)?;
+        }
+        Ok(outcome)
+    }
+
+    /// Withdraws a write that backups may have cut short. `position` is the file offset before the
+    /// write, and `old_size` the size before an append.
+    fn withdraw_if_cut(
+        &mut self,
+        request: &Request<'_>,
+        write: &Write<'_>,
+        outcome: Outcome,
+        (position, old_size): (u64, Option<u64>),
+    ) -> Result<Outcome> {
+        let mut file = &write.file;
         let result = match outcome {
             Outcome::Return(result) => result,
             _ => request.result.unwrap_or(0),
         };
-        match is_watched.then(|| self.check_write(write, result)) {
-            None | Some(Ok(())) => return Ok(outcome),
-            Some(Err(error)) if space::is_full(&error) => {}
-            Some(Err(error)) => {
+        match self.check_write(write, result) {
+            Ok(()) => return Ok(outcome),
+            // A transfer has consumed its source.
+            Err(error) if space::is_full(&error) && !(write.is_transfer && result > 0) => {}
+            Err(error) => {
                 return Ok(Outcome::Return(-i64::from(
                     error.raw_os_error().unwrap_or(EIO),
                 )));
             }
         }
-        if is_append && result > 0 {
+        if let Some(offset) = old_size.filter(|_| result > 0) {
             if file.metadata().context(ACTION)?.len() > offset + result as u64 {
                 // Another process has appended as well.
                 return Ok(outcome);
@@ -191,7 +232,8 @@ impl Files {
         // A write is also short if a part of its buffer is inaccessible.
         let length = write.length as i64;
         let read = || write.emulate(|it| Ok(Ok(it.len())));
-        let is_cut = (0..length).contains(&result)
+        let is_cut = !write.is_transfer
+            && (0..length).contains(&result)
             && matches!(read(), Ok(Outcome::Return(it)) if it == length);
         if space::is_full_result(result) || is_cut {
             return Err(io::ErrorKind::StorageFull.into());
@@ -230,20 +272,14 @@ impl Files {
         if let Some(target) = Target::new(file, &metadata).filter(|_| length > 0)
             && let Some(changed) = self.touch(request.host, &target, offset..offset + length)?
         {
-            changed.end = offset + length;
-            // The record identifies these bytes, so they must be restored if they are overwritten.
-            (changed.floor, changed.claimed) = (offset + length, offset + length);
-            let (location, crc) = (changed.location.clone(), crc32fast::hash(new));
-            let head = Bytes::copy_from_slice(&new[..new.len().min(HEAD_BYTES)]);
-            let change = Change::Appended {
-                offset,
-                length,
-                head,
-                crc,
-            };
-            self.log(request.host, &location, Some(id), change)?;
-            self.forget_saved(id, offset);
-            self.changes.on_appended(id, offset + length);
+            let location = changed.location.clone();
+            self.log(
+                request.host,
+                &location,
+                Some(id),
+                Change::appended(offset, new),
+            )?;
+            self.on_appended(id, offset..offset + length);
             self.flush(request.host)?;
         }
         Ok(match new.len() == bytes.len() {
@@ -252,11 +288,16 @@ impl Files {
         })
     }
 
-    /// Makes the bytes from `offset` on be saved again before they change.
-    fn forget_saved(&mut self, id: FileId, offset: u64) {
+    /// Notes that the log has an `Appended` record for `range`.
+    pub(super) fn on_appended(&mut self, id: FileId, range: Range<u64>) {
         if let Some(changed) = self.changed.get_mut(&id) {
-            changed.saved.remove(offset..u64::MAX);
+            self.shared
+                .extend((range.start > changed.claimed).then_some(id));
+            // The record identifies these bytes, so they must be restored if they are overwritten.
+            (changed.floor, changed.claimed) = (range.end, range.end);
+            changed.saved.remove(range.start..u64::MAX);
         }
+        self.changes.on_appended(id, range.end);
     }
 
     /// Records that the bytes in `range` are about to change. Returns the state of the file, unless
@@ -278,11 +319,6 @@ impl Files {
         self.changes.on_dirty(id, range.start.min(size)..range.end);
         self.sync_name(Some(id))?;
         self.renew_window(host, target.metadata)?;
-        let is_overgrown = self
-            .changed
-            .get(&id)
-            .is_some_and(|it| it.has_slack && size > it.end);
-        self.release_slack(host, is_overgrown)?;
         if self.changed.get(&id).is_some_and(|it| size > it.claimed) {
             self.shared.insert(id);
         }
@@ -306,29 +342,10 @@ impl Files {
         Ok(self.changed.get_mut(&id))
     }
 
-    /// Returns the time until [`release_slack`](Self::release_slack) is due.
-    pub fn slack_delay(&self) -> Option<Duration> {
-        Some(SLACK_PERIOD.saturating_sub(self.slack_since?.elapsed()))
-    }
-
-    /// Logs the exact sizes of the files with slack, if that is due or `is_forced`. Until then, a
-    /// rollback may take another process's append for the program's data.
-    pub fn release_slack(&mut self, host: &mut dyn Host, is_forced: bool) -> Result<()> {
-        if self
-            .slack_delay()
-            .is_some_and(|it| is_forced || it.is_zero())
-        {
-            self.slack_since = None;
-            let files = self.changed.iter_mut().filter(|it| it.1.has_slack);
-            let records = Vec::from_iter(files.map(|(id, it)| {
-                (it.claimed, it.has_slack) = (it.end, false);
-                (*id, it.location.clone(), it.extension(None))
-            }));
-            for (id, file, change) in records {
-                self.log(host, &file, Some(id), change)?;
-            }
-        }
-        Ok(())
+    /// Ends the grant for `file`, and returns its metadata, which the program can no longer change.
+    pub(super) fn quiesce(&mut self, host: &mut dyn Host, file: &File) -> Result<Metadata> {
+        self.revoke(host, FileId::of(&file.metadata().context(ACTION)?))?;
+        file.metadata().context(ACTION)
     }
 
     /// Logs that the bytes in `range` are about to be overwritten or added.
@@ -338,8 +355,9 @@ impl Files {
         target: &Target<'_>,
         range: Range<u64>,
     ) -> Result<()> {
+        self.protect_foreign_range(host, target, range.clone())?;
         self.log_write(host, target, range, Purpose::Write)?;
-        self.flush(host).map(|()| self.last_write = Instant::now())
+        self.flush(host)
     }
 
     /// Like [`before_write`](Self::before_write), without flushing the log.
@@ -350,7 +368,7 @@ impl Files {
         range: Range<u64>,
         purpose: Purpose,
     ) -> Result<()> {
-        let (size, is_fast) = (target.metadata.len(), self.last_write.elapsed() < SLACK_GAP);
+        let size = target.metadata.len();
         let Some(changed) = self.touch(host, target, range.clone())? else {
             return Ok(());
         };
@@ -358,24 +376,18 @@ impl Files {
             // Another process has extended the file.
             (changed.floor, changed.claimed) = (size, size);
         }
-        let old = RangeSet::from(range.start..range.end.min(changed.floor).min(size));
-        let unsaved = old.difference(&changed.saved.within(range.clone()).collect());
+        let unsaved = changed.unsaved(range.clone(), size);
         let is_synced = !unsaved.is_empty() && host.log_generation().is_some();
         let reserve = is_synced
             .then(|| changed.count_overwrite(range.start, size))
             .flatten();
         let (location, from) = (changed.location.clone(), changed.floor);
-        changed.end = changed.end.max(range.end).max(size);
         if range.end > changed.claimed {
-            changed.claims += 1;
-            let has_slack = is_fast && changed.claims > EXACT_CLAIMS;
-            let slack = if has_slack { (range.end - from) / 4 } else { 0 };
-            changed.has_slack = has_slack;
-            let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
-            let deadline = has_slack.then(|| now.max(target.metadata.mtime()) + MARGIN_SECONDS);
-            changed.claimed = range.end.saturating_add(slack);
-            let change = changed.extension(deadline);
-            self.slack_since = self.slack_since.or(has_slack.then(Instant::now));
+            changed.claimed = range.end;
+            let change = Change::Extended {
+                from,
+                to: range.end,
+            };
             self.log(host, &location, Some(target.id), change)?;
         }
         let reserve = reserve.map(|it| (it, Purpose::Reserve));
@@ -424,7 +436,6 @@ impl Files {
             // The program's next writes extend the file again, and are undone before this record.
             if let Some(changed) = self.changed.get_mut(&id) {
                 (changed.floor, changed.claimed) = (new_size, new_size);
-                changed.end = new_size;
             }
         }
         self.flush(host)
@@ -438,18 +449,18 @@ impl Changed {
             is_new,
             floor: size,
             claimed: size,
-            claims: 0,
-            end: size,
-            has_slack: false,
+            ahead: None,
+            overwritten_per_grant: 0,
             saved: RangeSet::default(),
             reserved: RangeSet::default(),
             overwrites: BTreeMap::new(),
         }
     }
 
-    fn extension(&self, deadline: Option<i64>) -> Change {
-        let (from, to) = (self.floor, self.claimed);
-        Change::Extended { from, to, deadline }
+    /// Returns the bytes in `range` of a file with `size` bytes that must be saved before a write.
+    pub(super) fn unsaved(&self, range: Range<u64>, size: u64) -> RangeSet {
+        let old = RangeSet::from(range.start..range.end.min(self.floor).min(size));
+        old.difference(&self.saved.within(range).collect())
     }
 
     /// Counts an overwrite at `offset` of a file with `size` bytes. Returns the block to reserve.

@@ -7,7 +7,7 @@
 //!
 //! | lazy record | durable record |
 //! |---|---|
-//! | `Appended`, `Extended` | the file's size at its first change in the epoch |
+//! | `Appended`, `Extended`, `Granted` | the file's size at its first change in the epoch |
 //! | `Overwritten`, in a block with many writes | a *reserve* copy of the whole block |
 //!
 //! After a power failure, the last [`Window`] decides whether unrecorded changes are the program's.
@@ -31,7 +31,7 @@ const PERIOD_PER_SYNC: u32 = 20;
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 /// Covers that minimum, the rounding of timestamps, and the delay between a record and its write.
-pub(super) const MARGIN_SECONDS: i64 = 4;
+const MARGIN_SECONDS: i64 = 4;
 
 /// Announces lazy records.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,7 +47,9 @@ pub(super) struct Window {
 impl Files {
     /// Makes the records durable that are not lazy. Call this before their change takes effect.
     pub(super) fn flush(&mut self, host: &mut dyn Host) -> Result<()> {
+        self.copy_batch(host)?;
         if std::mem::take(&mut self.needs_flush) {
+            self.end_batch(host)?;
             let start = Instant::now();
             host.sync_log()?;
             self.sync_times = [start.elapsed(), self.sync_times[0]];

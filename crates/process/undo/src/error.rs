@@ -12,6 +12,9 @@ pub enum Error {
     /// This host cannot restore the files, but another host may. The text names the remedy.
     #[error("{0}")]
     Incompatible(String),
+    /// Another thread is writing the file. The operation has had no effect, and can be repeated.
+    #[error("a thread of the program is writing a file")]
+    Busy,
     /// A record or a marker has an unsupported format.
     #[error(transparent)]
     Format(#[from] plurix_wire::envelope::FormatError),

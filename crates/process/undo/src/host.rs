@@ -1,5 +1,6 @@
 //! The storage of the undo log.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
@@ -10,6 +11,14 @@ pub trait Host {
     /// Appends a record to the undo log, and returns its position. Positions increase. The record
     /// must survive the failure of this process.
     fn log(&mut self, record: &[u8]) -> Result<u64>;
+
+    /// Atomically replaces the last record, which is at the start of `positions`, with `records`,
+    /// which are within them. Later records follow `positions`.
+    fn replace_last(
+        &mut self,
+        positions: Range<u64>,
+        records: &BTreeMap<u64, Vec<u8>>,
+    ) -> Result<()>;
 
     /// Waits until all changes to the undo log would survive a power failure of all hosts.
     fn sync_log(&mut self) -> Result<()>;

@@ -15,15 +15,19 @@
 //! | overwriting, truncating | the old bytes, once per epoch |
 //! | deleting, replacing | the file itself, under a hidden name in its directory |
 //! | creating, renaming, `chmod` | the names or the old mode |
+//!
+//! Frequent writes share one record in a *grant*, and frequent creations one commit in a *batch*.
 
 #![cfg(all(target_os = "linux", target_arch = "x86_64"))]
 
 mod access;
 mod backups;
+mod batch;
 mod contents;
 mod durability;
 mod error;
 mod former_paths;
+mod grants;
 mod host;
 mod inventory;
 mod location;
@@ -61,6 +65,7 @@ use backups::{Backup, Purpose};
 pub use contents::Write;
 use error::Context as _;
 pub use error::{Error, Result};
+pub use grants::{GrantTable, slot};
 pub use host::Host;
 use inventory::{Catalog, Marker, Role};
 pub use inventory::{History, InodeNumbers, Inventory, SharedInventory};
@@ -73,6 +78,7 @@ use record::{Change, Record};
 pub use replay::{Diverged, Replay};
 pub use rollback::Checkpoint;
 pub use sync::Unsynced;
+pub use sys::SharedWords;
 
 /// What the undo log of the current epoch records about one regular file.
 #[derive(Debug)]
@@ -84,12 +90,10 @@ struct Changed {
     floor: u64,
     /// The size up to which the log attributes the file's growth to the program.
     claimed: u64,
-    /// Number of times that `claimed` was raised.
-    claims: u32,
-    /// The part of `claimed` that the program has used.
-    end: u64,
-    /// Whether `claimed` was raised further than necessary.
-    has_slack: bool,
+    /// The latest copy that was made in front of a sequential overwrite.
+    ahead: Option<backups::Extract>,
+    /// Number of old bytes that the latest grant has overwritten.
+    overwritten_per_grant: u64,
     /// The bytes whose old contents are in the log.
     saved: RangeSet,
     /// The bytes that have a [reserve](durability) copy.
@@ -106,7 +110,7 @@ pub struct Snapshot {
     hidden: BTreeMap<u64, Location>,
     has_protected_mapping: bool,
     replays: Vec<(Location, Replay)>,
-    foreign: Vec<Location>,
+    foreign: Vec<(Location, u64)>,
     anchors: Vec<Location>,
     retained_directories: BTreeSet<Location>,
     /// The current and the former paths of the job's directory.
@@ -127,9 +131,11 @@ pub struct Files {
     lost: inventory::Names,
     /// The [anchor](scratch) of each inode that also has a name in scratch space.
     anchors: BTreeMap<u64, Location>,
-    last_write: Instant,
-    /// When the oldest unreleased slack was claimed.
-    slack_since: Option<Instant>,
+    grants: grants::Grants,
+    batches: batch::Batches,
+    /// The total time for which requests have stopped the program. The caller adds to it, so that
+    /// a slow file server or log does not make frequent changes look rare.
+    pub waited: Duration,
     /// The position that follows the last record.
     log_position: u64,
     /// The position at which this execution of the program has started.
@@ -159,8 +165,9 @@ pub struct Files {
     links: BTreeMap<u64, Location>,
     /// For each file whose appended bytes the rollback could not remove, a filter that drops them.
     replays: BTreeMap<FileId, (Location, Replay)>,
-    /// Files in which the rollback has found data of other processes.
-    foreign: BTreeMap<FileId, Location>,
+    /// Files in which the rollback has found data of other processes, each with the offset from
+    /// which on the program had written nothing.
+    foreign: BTreeMap<FileId, (Location, u64)>,
     /// Directories that the rollback could not remove, because other processes use them.
     retained_directories: BTreeSet<Location>,
     /// The files that the next checkpoint depends on.
@@ -185,8 +192,9 @@ impl Files {
             former_paths: Vec::new(),
             lost: Default::default(),
             anchors: BTreeMap::new(),
-            last_write: Instant::now(),
-            slack_since: None,
+            waited: Duration::ZERO,
+            grants: Default::default(),
+            batches: Default::default(),
             inventory: SharedInventory::new(root.clone()),
             root,
             log_position: 0,
@@ -238,6 +246,7 @@ impl Files {
             | Change::Deleted
             | Change::Extended { .. }
             | Change::Appended { .. } => true,
+            Change::Granted(terms) => terms.ahead.is_none(),
             Change::Mode(_) => changed.is_some_and(|it| it.is_new),
             Change::Overwritten { offset, bytes, .. } => changed.is_some_and(|it| {
                 let range = *offset..offset + bytes.len() as u64;
@@ -245,7 +254,6 @@ impl Files {
             }),
             _ => false,
         };
-        self.needs_flush |= is_shared || !is_lazy;
         let is_copied_up =
             changed.is_some() || !matches!(change, Change::Renamed { .. } | Change::Mode(_));
         let needs_handle = id.is_some_and(|it| it.created.is_none())
@@ -261,7 +269,10 @@ impl Files {
             is_shared,
             change,
         };
-        let position = host.log(&record::FORMAT.encode(&record)?)?;
+        let bytes = record::FORMAT.encode(&record)?;
+        let postponed = self.postpone(host, id, (&record, &bytes))?;
+        self.needs_flush |= postponed.is_none() && (is_shared || !is_lazy);
+        let position = postponed.map_or_else(|| host.log(&bytes), Ok)?;
         self.log_position = position + 1;
         // Scratch files are restored from the checkpoint, unless they are logs that others share.
         let is_append = matches!(record.change, Change::Appended { .. });
@@ -363,6 +374,8 @@ impl Files {
         host: &mut dyn Host,
         mapped: impl Iterator<Item = &'a Location>,
     ) -> Result<(Snapshot, Unsynced)> {
+        self.settle(host)?;
+        self.batches.raise_barrier();
         self.complete_marker(host)?;
         self.end_epoch();
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
@@ -382,7 +395,7 @@ impl Files {
         self.space.on_checkpoint();
         self.save_mapped(host, mapped)?;
         self.publish_root(host)?;
-        Ok((snapshot, self.take_unsynced()))
+        Ok((snapshot, self.take_unsynced(host)))
     }
 
     fn end_epoch(&mut self) {
@@ -392,8 +405,13 @@ impl Files {
             .extend(changed.map(|it| it.location).filter(|it| !it.is_backup()));
     }
 
-    fn take_unsynced(&mut self) -> Unsynced {
-        let locations = std::mem::take(&mut self.unsynced);
+    fn take_unsynced(&mut self, host: &dyn Host) -> Unsynced {
+        let (mut locations, mut is_local) = (std::mem::take(&mut self.unsynced), BTreeMap::new());
+        // A temporary job does not continue after its own disk has lost power.
+        if host.log_generation().is_none() {
+            let check = |directory: &Location| nfs::is_local(&self.root.resolve(directory));
+            locations.retain(|it| !*is_local.entry(it.sibling("")).or_insert_with_key(check));
+        }
         Unsynced::new(locations.iter().map(|it| self.root.resolve(it)))
     }
 
@@ -411,6 +429,11 @@ impl Files {
 
     /// Writes the last appended bytes of a program that has ended.
     pub fn finish(&mut self, host: &mut dyn Host) -> Result<Unsynced> {
+        match self.settle(host) {
+            // The descendants of a program that has crashed are still running.
+            Err(Error::Busy) => {}
+            settled => settled?,
+        }
         for (location, mut replay) in std::mem::take(&mut self.replays).into_values() {
             let mut rest = Vec::new();
             if replay.finish(&mut rest).is_err() || replay.take_difference() {
@@ -429,7 +452,7 @@ impl Files {
         self.inventory.lock().report_remaining(host, changes);
         self.end_epoch();
         self.publish_root(host)?;
-        Ok(self.take_unsynced())
+        Ok(self.take_unsynced(host))
     }
 
     fn warn_different_appends(&self, host: &mut dyn Host, file: &Location) {

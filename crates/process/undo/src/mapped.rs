@@ -29,7 +29,7 @@ impl Files {
             let action = format!("save the contents of {}", self.root.describe(location));
             let file =
                 open_as_owner(&self.root.resolve(location), OFlags::PATH).context(&action)?;
-            let metadata = file.metadata().context(&action)?;
+            let metadata = self.quiesce(host, &file)?;
             if let Some(target) = Target::new(&file, &metadata) {
                 self.before_stores(host, &target)?;
             }

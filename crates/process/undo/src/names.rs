@@ -18,6 +18,7 @@ use super::{
 };
 use crate::Host;
 use crate::error::{Context as _, Result};
+use crate::grants::Usage;
 
 /// Maximum number of dangling symbolic links that are followed.
 pub(super) const LINKS_MAX: usize = 40;
@@ -51,6 +52,14 @@ impl Entry {
     }
 }
 
+/// Like [`Path::canonicalize`], without a system call for each component.
+fn canonicalize(path: &Path) -> Option<PathBuf> {
+    let handle = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, 0.into()).ok()?;
+    fs::read_link(crate::procfs::path_of(&handle))
+        .ok()
+        .filter(|it| it.is_absolute())
+}
+
 /// Opens a regular file, which checks the permission, and lets an overlay copy the file up.
 fn open_for_writing(path: &Path) -> Option<File> {
     let open = || {
@@ -70,6 +79,12 @@ impl Files {
         operation: &Operation<'_>,
         is_releasing: bool,
     ) -> Result<Outcome> {
+        if let Operation::Link(..) | Operation::Rename(..) | Operation::RemoveDirectory(_) =
+            operation
+        {
+            self.settle(request.host)?;
+            self.batches.raise_barrier();
+        }
         let entry = |path| self.entry(path);
         match operation {
             Operation::Write(write) => self.on_write(request, write, is_releasing),
@@ -94,11 +109,7 @@ impl Files {
     fn entry(&self, path: &Path) -> Option<Entry> {
         let has_slash = path.as_os_str().as_bytes().ends_with(b"/");
         let has_dot = path.as_os_str().as_bytes().ends_with(b"/.");
-        let path = path
-            .parent()?
-            .canonicalize()
-            .ok()?
-            .join(path.file_name().filter(|_| !has_dot)?);
+        let path = canonicalize(path.parent()?)?.join(path.file_name().filter(|_| !has_dot)?);
         let metadata = fs::symlink_metadata(&path).ok();
         if has_slash && metadata.as_ref().is_some_and(|it| !it.is_dir()) {
             return None;
@@ -124,6 +135,10 @@ impl Files {
         mut path: PathBuf,
         flags: c_int,
     ) -> Result<Outcome> {
+        let absent = self.entry(&path).filter(|it| it.metadata.is_none());
+        if absent.is_some() && flags & O_CREAT != 0 {
+            return self.create(request, absent, Some(S_IFREG));
+        }
         if path.exists() {
             let truncates = flags & O_TRUNC != 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL;
             return if truncates {
@@ -161,10 +176,14 @@ impl Files {
         if entry.metadata.is_some() {
             return Ok(Outcome::Proceed);
         }
+        if let Some(id) = self.batches.last_granted.take() {
+            self.try_revoke(request.host, id)?;
+        }
+        self.begin_batch(request.host, &entry.location)?;
         let position = self.log(request.host, &entry.location, None, change)?;
         if !self.complete(request, &entry)? {
             // Another process may have created the entry, which a rollback must not delete.
-            request.host.remove_record(position)?;
+            self.remove_record(request.host, position)?;
             request.host.sync_log()?;
         } else if let Ok(metadata) = fs::symlink_metadata(&entry.path) {
             let change = Change::Created {
@@ -177,8 +196,16 @@ impl Files {
                 is_link: kind.is_none() && metadata.nlink() > 1,
             };
             let id = FileId::of(&metadata);
+            let is_batched = self.batches.adopt(id, position);
             self.log(request.host, &entry.location, Some(id), change)?;
-            if metadata.is_file() && kind.is_none() {
+            if is_batched {
+                self.remove_record(request.host, position)?;
+            }
+            // The inode number may be that of a file which has disappeared with an open grant.
+            self.try_revoke(request.host, id)?;
+            if is_mkdir {
+                self.batches.on_new_directory(&entry.location);
+            } else if metadata.is_file() && kind.is_none() {
                 // The rollback cannot tell a file that was unnamed from that of another process.
                 request.host.sync_log()?;
                 self.new_names
@@ -189,6 +216,18 @@ impl Files {
             } else if metadata.is_file() && metadata.len() == 0 {
                 self.changed
                     .insert(id, Changed::new(entry.location, 0, true));
+                if is_batched {
+                    self.batches.last_granted = Some(id);
+                    let is_watched = self.can_reclaim() && !space::has_room(&entry.path);
+                    self.grant(
+                        request.host,
+                        &metadata,
+                        Usage {
+                            is_watched,
+                            ..Usage::default()
+                        },
+                    )?;
+                }
             }
         }
         Ok(Outcome::Proceed)
@@ -215,7 +254,7 @@ impl Files {
 
     fn truncate(&mut self, request: &mut Request<'_>, path: &Path, size: u64) -> Result<Outcome> {
         if let Some(file) = open_for_writing(path)
-            && let Ok(metadata) = file.metadata()
+            && let metadata = self.quiesce(request.host, &file)?
             && let Some(target) = Target::new(&file, &metadata).filter(|_| metadata.len() != size)
         {
             self.before_truncate(request.host, &target, size)?;
@@ -231,7 +270,7 @@ impl Files {
         file: &File,
         operation: &Operation<'_>,
     ) -> Result<Outcome> {
-        let metadata = file.metadata().context("inspect a file of the program")?;
+        let metadata = self.quiesce(request.host, file)?;
         let is_writable = fcntl_getfl(file).is_ok_and(|it| it & OFlags::RWMODE != OFlags::RDONLY);
         let Some(target) = Target::new(file, &metadata).filter(|_| is_writable) else {
             return Ok(Outcome::Proceed);
@@ -257,7 +296,7 @@ impl Files {
     /// Logs the modification time of a writable regular file, by which `make` judges its targets.
     fn set_times(&mut self, host: &mut dyn Host, path: &Path) -> Result<Outcome> {
         if let Some(file) = open_for_writing(path)
-            && let Ok(metadata) = file.metadata()
+            && let metadata = self.quiesce(host, &file)?
             && let Some(target) = Target::new(&file, &metadata)
         {
             self.touch(host, &target, 0..0)?;
@@ -267,7 +306,7 @@ impl Files {
     }
 
     fn change_mode(&mut self, request: &mut Request<'_>, path: &Path) -> Result<Outcome> {
-        if let Some(entry) = path.canonicalize().ok().and_then(|it| self.entry(&it))
+        if let Some(entry) = canonicalize(path).and_then(|it| self.entry(&it))
             && let Some(metadata) = &entry.metadata
         {
             let change = Change::Mode(metadata.mode());
@@ -342,9 +381,19 @@ impl Files {
         let Some(entry) = entry.filter(is_valid) else {
             return Ok(Outcome::Proceed);
         };
-        request.host.check_lease()?;
+        entry
+            .id()
+            .map_or(Ok(()), |it| self.revoke(request.host, it))?;
+        self.flush(request.host)?;
         if !self.is_disposable(&entry) && self.back_up(request.host, &entry, false)?.is_some() {
             return Ok(Outcome::Return(0));
+        }
+        // This saves the program a second stop.
+        if self.is_disposable(&entry) && fs::remove_file(&entry.path).is_ok() {
+            self.unsynced.insert(entry.location.sibling(""));
+            return self
+                .on_deleted(request.host, &entry)
+                .map(|()| Outcome::Return(0));
         }
         if self.complete(request, &entry)? {
             self.on_deleted(request.host, &entry)?;
@@ -355,7 +404,10 @@ impl Files {
     /// Logs that a file was deleted without a backup, so another process may reuse its name.
     fn on_deleted(&mut self, host: &mut dyn Host, entry: &Entry) -> Result<()> {
         if let Some(id) = entry.id() {
-            self.log(host, &entry.location, Some(id), Change::Deleted)?;
+            if !self.retract(host, id)? {
+                self.log(host, &entry.location, Some(id), Change::Deleted)?;
+            }
+            self.batches.last_deleted = Some(entry.location.clone());
             self.new_names.remove(&id.inode);
             self.shared.remove(&id);
         }
@@ -446,8 +498,9 @@ impl Files {
             .replays
             .values_mut()
             .map(|it| &mut it.0)
-            .chain(self.foreign.values_mut());
+            .chain(self.foreign.values_mut().map(|it| &mut it.0));
         if entry.is_directory() {
+            self.batches.on_moved_directory(from);
             let changed = self.changed.values_mut().map(|it| &mut it.location);
             let is_inside = |it: &Location| it.path().starts_with(from.path());
             let inside = Vec::from_iter(self.unsynced.extract_if(from.clone().., is_inside));

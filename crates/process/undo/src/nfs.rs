@@ -3,13 +3,30 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, StatxFlags, fstatfs, statx};
+use rustix::fs::{AtFlags, CWD, StatxFlags, fstatfs, statfs, statx};
 
 /// Returns whether `file` is on NFS or SMB. Their clients refuse leases unless the server has
 /// delegated the file, and report a full disk only when they flush a write.
 pub(super) fn is_remote(file: &File) -> bool {
     const NFS_CIFS_SMB2: [i64; 3] = [libc::NFS_SUPER_MAGIC, 0xff53_4d42, 0xfe53_4d42];
     fstatfs(file).is_ok_and(|it| NFS_CIFS_SMB2.contains(&it.f_type))
+}
+
+/// Returns whether `path` is on a kind of file system that only one host can mount.
+pub(super) fn is_local(path: &Path) -> bool {
+    use libc::{
+        BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC,
+    };
+    statfs(path).is_ok_and(|it| {
+        matches!(
+            it.f_type,
+            BTRFS_SUPER_MAGIC
+                | EXT4_SUPER_MAGIC
+                | OVERLAYFS_SUPER_MAGIC
+                | TMPFS_MAGIC
+                | XFS_SUPER_MAGIC
+        )
+    })
 }
 
 /// Fetches the attributes of `path` from the server. If another client has changed the file or

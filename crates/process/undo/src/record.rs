@@ -1,5 +1,6 @@
 //! The records of the undo log, as `docs/file-format.md` describes them.
 
+use std::ops::Range;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -7,10 +8,11 @@ use plurix_wire::envelope::Format;
 use serde::{Deserialize, Serialize};
 
 use crate::backups::{Extract, Purpose};
+use crate::grants::{Terms, slot};
 use crate::{FileId, Location, Result, durability, inventory};
 
 /// Raise the version when any type in a [`Record`] changes.
-pub(crate) const FORMAT: Format = Format::new("undo record", 2);
+pub(crate) const FORMAT: Format = Format::new("undo record", 3);
 
 /// A record of the undo log. The change that it describes may not have happened, so undoing it
 /// checks the file first.
@@ -57,8 +59,6 @@ pub(crate) enum Change {
     Extended {
         from: u64,
         to: u64,
-        /// Set if `to` has slack: a later modification time, in seconds, is not the program's.
-        deadline: Option<i64>,
     },
     /// Bytes that start with `head` are appended, at `offset` unless another process is faster.
     Appended {
@@ -99,6 +99,35 @@ pub(crate) enum Change {
     Relocated(inventory::Relocation),
     /// The files in `TMPDIR` at the first start. A rollback leaves this record in the log.
     Staged(inventory::Names),
+    /// The program may write without further records, under a [grant](crate::grants).
+    Granted(Terms),
+    /// Entries with these creation times, at or below this path, belong to a [batch](crate::batch).
+    Announced(Range<SystemTime>),
+}
+
+impl Record {
+    /// Returns a record that identifies no inode.
+    pub(crate) fn new(file: Location, change: Change) -> Self {
+        Self {
+            file,
+            inode: None,
+            created: None,
+            handle: None,
+            is_shared: false,
+            change,
+        }
+    }
+}
+
+impl Change {
+    pub(crate) fn appended(offset: u64, bytes: &[u8]) -> Self {
+        Self::Appended {
+            offset,
+            length: bytes.len() as u64,
+            head: Bytes::copy_from_slice(&bytes[..bytes.len().min(slot::HEAD_BYTES)]),
+            crc: crc32fast::hash(bytes),
+        }
+    }
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Record> {

@@ -72,7 +72,9 @@ impl Replay {
     /// Returns whether `bytes` look like a part of a text.
     #[must_use]
     pub fn is_text(bytes: &[u8]) -> bool {
-        bytes.iter().all(|it| matches!(it, 7..=13 | 27 | 32..))
+        // Without an early exit, the inner loop is vectorized.
+        let is_text = |all, it: &u8| all & ((*it >= 32) | (it.wrapping_sub(7) < 7) | (*it == 27));
+        bytes.chunks(1024).all(|it| it.iter().fold(true, is_text))
     }
 
     /// Adds `bytes` to the output that an earlier execution has written.

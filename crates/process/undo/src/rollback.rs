@@ -6,11 +6,11 @@ use std::fs;
 
 use super::backups::Backup;
 use super::inventory::{Catalog, Marker, Recovery, remove_mounted_directories};
-use super::{Change, FileId, Files, Location, Root, Snapshot, nfs};
+use super::{Change, FileId, Files, Location, Root, Snapshot, grants, nfs};
 use crate::Host;
 use crate::error::Result;
 use crate::record::decode;
-use crate::{LoadPages, Replay};
+use crate::{GrantTable, LoadPages, Replay};
 
 type Previous<'a> = dyn FnMut(u64) -> Result<Option<(u64, Vec<u8>)>> + 'a;
 
@@ -57,6 +57,7 @@ impl Files {
         files.revalidate(open().chain(snapshot.catalog.files()).chain([&marker]));
         (files.places, files.marker) =
             (snapshot.catalog.places.clone(), Marker::read(&files.root)?);
+        grants::recover(&files.root, host)?;
         let mut recovery = Recovery::new(&files.root, host, snapshot)?;
         recovery.check_before(&files.root, host, open())?;
         recovery.adopt_copies(&mut files, host)?;
@@ -80,6 +81,7 @@ impl Files {
             .filter(|it| files.root.resolve(it).exists())
             .collect();
         files.save_mapped(host, present.into_iter())?;
+        files.batches.raise_barrier();
         Ok(files)
     }
 
@@ -98,7 +100,7 @@ impl Files {
         self.anchors = snapshot.anchors.iter().filter_map(anchor).collect();
         let replay = |it: &(Location, Replay)| Some((id(&it.0)?, it.clone()));
         self.replays = snapshot.replays.iter().filter_map(replay).collect();
-        let foreign = |it: &Location| Some((id(it)?, it.clone()));
+        let foreign = |it: &(Location, u64)| Some((id(&it.0)?, it.clone()));
         self.foreign
             .extend(snapshot.foreign.iter().filter_map(foreign));
         self.retained_directories
@@ -122,6 +124,7 @@ impl Files {
         let mut files = Self::new(root);
         files.find_backups(previous, u64::MAX)?;
         Marker::remove(&files.root);
+        GrantTable::remove(&files.root);
         Self::delete_backups(files.take_backups(u64::MAX));
         remove_mounted_directories(&files.root);
         Ok(())

@@ -58,6 +58,10 @@ impl Space {
         self.starved.is_none() && !fstatvfs(file).is_ok_and(is_tight)
     }
 
+    pub(super) fn on_written(&mut self, bytes: u64) {
+        self.unchecked_bytes = self.unchecked_bytes.saturating_add(bytes);
+    }
+
     pub(super) fn on_checkpoint(&mut self) {
         (self.is_declined, self.is_forfeited) = (false, false);
         self.starved = self
@@ -69,6 +73,11 @@ impl Space {
         self.released_at
             .is_some_and(|it| it.elapsed() < RELEASE_DELAY)
     }
+}
+
+/// Returns whether the disk of `path` has more free space than one [grant](crate::grants) can use.
+pub(super) fn has_room(path: &std::path::Path) -> bool {
+    statvfs(path).is_ok_and(|it| it.f_bavail.saturating_mul(it.f_frsize) >= 1 << 30)
 }
 
 pub(super) fn is_full(error: &io::Error) -> bool {
@@ -108,8 +117,10 @@ impl Files {
         }
         let is_releasing = self.space.is_releasing();
         let outcome = self.on_operation(request, operation, is_releasing);
+        self.copy_batch(request.host)?;
         let can_retry = self.can_reclaim() || is_releasing;
         let must_retry = match &outcome {
+            Err(Error::Busy) => return Ok(Outcome::Retry),
             Ok(Outcome::Retry) => true,
             Ok(_) => can_retry && !is_write && request.result.is_some_and(is_full_result),
             Err(Error::System { source, .. }) => can_retry && is_full(source),
@@ -152,12 +163,11 @@ impl Files {
     /// Returns whether the backups on some disk would exceed its free space or inodes after the
     /// program has written `wanted` bytes.
     fn is_short_of_space(&mut self, wanted: u64) -> bool {
-        let unchecked = &mut self.space.unchecked_bytes;
-        *unchecked = unchecked.saturating_add(wanted.max(CALL_BYTES));
-        if *unchecked < CHECK_BYTES || self.space.is_declined {
+        self.space.on_written(wanted.max(CALL_BYTES));
+        if self.space.unchecked_bytes < CHECK_BYTES || self.space.is_declined {
             return false;
         }
-        *unchecked = 0;
+        self.space.unchecked_bytes = 0;
         let mut disks = BTreeMap::new();
         // A checkpoint would only replace the backups of mapped files.
         for it in self.backups.iter().filter(|it| it.mapped.is_none()) {

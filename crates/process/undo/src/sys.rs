@@ -3,10 +3,56 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::sync::atomic::AtomicU64;
 
 use libc::c_int;
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 const F_SETSIG: c_int = 10;
+
+/// The start of a file as atomic words, which other processes may map as well.
+#[derive(Debug)]
+pub struct SharedWords(*mut AtomicU64, usize);
+
+// SAFETY: the value owns its mapping, which is accessed only atomically.
+unsafe impl Send for SharedWords {}
+// SAFETY: see above.
+unsafe impl Sync for SharedWords {}
+
+impl SharedWords {
+    /// Maps the first `count` words of `file`. Fails if the file is shorter.
+    pub fn map(file: &File, count: usize) -> io::Result<Self> {
+        if file.metadata()?.len() / 8 < count as u64 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let (any, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        // SAFETY: the kernel chooses an unused address.
+        let start = unsafe { mmap(any, count * 8, access, MapFlags::SHARED, file, 0) }?;
+        Ok(Self(start.cast(), count))
+    }
+}
+
+impl std::ops::Deref for SharedWords {
+    type Target = [AtomicU64];
+
+    fn deref(&self) -> &[AtomicU64] {
+        // SAFETY: the mapping is aligned, has this length, and lives as long as `self`.
+        unsafe { std::slice::from_raw_parts(self.0, self.1) }
+    }
+}
+
+impl Drop for SharedWords {
+    fn drop(&mut self) {
+        // SAFETY: no reference to the mapping outlives `self`.
+        let _ = unsafe { munmap(self.0.cast(), self.1 * 8) };
+    }
+}
+
+/// Returns the CPU's time-stamp counter.
+pub(crate) fn cycles() -> u64 {
+    // SAFETY: every x86-64 CPU has the instruction.
+    unsafe { std::arch::x86_64::_rdtsc() }
+}
 
 /// Takes a lease on `file`, which lasts until it is closed. Fails with `WouldBlock` if another
 /// process has the file open: in any mode for an exclusive lease, and otherwise for writing.

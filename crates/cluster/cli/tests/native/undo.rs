@@ -149,6 +149,15 @@ fn replaced_backups_are_refused() {
 }
 
 #[test]
+fn bursts_and_copies_between_descriptors_are_rolled_back() {
+    let Some(sandbox) = Sandbox::with_program("bursts.c", "") else {
+        return;
+    };
+    let outcome = sandbox.start(&format!("{RUN} ../bursts")).roll_back();
+    outcome.assert_equals(&sandbox.native("../bursts"));
+}
+
+#[test]
 fn torn_append_is_removed() {
     let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
         return;

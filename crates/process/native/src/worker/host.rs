@@ -1,5 +1,6 @@
 //! Stores the program's undo log and output in the heap.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,6 +27,21 @@ impl undo::Host for JobHost {
             .shared
             .heap
             .update(|tx, state| state.undo.push(tx, record))?)
+    }
+
+    fn replace_last(
+        &mut self,
+        positions: Range<u64>,
+        records: &BTreeMap<u64, Vec<u8>>,
+    ) -> undo::Result<()> {
+        Ok(self.shared.heap.update(|tx, state| {
+            for (position, record) in records {
+                state.undo.end = *position;
+                state.undo.push(tx, record)?;
+            }
+            state.undo.end = positions.end;
+            state.undo.remove(tx, positions.start)
+        })?)
     }
 
     fn sync_log(&mut self) -> undo::Result<()> {
@@ -88,8 +104,9 @@ impl Host for JobHost {
 
     fn write_output(&mut self, stream: usize, bytes: &[u8], writer: Writer) -> Result<()> {
         let mut output = lock(&self.shared.output);
+        let before = output.queued();
         output.write(stream, bytes, writer)?;
-        if output.queued() >= ENTRY_BYTES as u64 && !output.is_held() {
+        if (before..output.queued()).contains(&(ENTRY_BYTES as u64)) && !output.is_held() {
             self.shared.wake_streams.wake();
         }
         Ok(())

@@ -2,18 +2,20 @@
 
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use libc::*;
 use plurix_undo::{Operation, Write};
+use rustix::fs::{OFlags, ResolveFlags, openat2};
 use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Result};
+use crate::procfs;
 use crate::sys::{self, ptrace::Syscall};
 use crate::tracer::Tracee;
 
 /// The kernel writes at most this much in one call.
-const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
+pub(super) const WRITE_BYTES_MAX: u64 = 0x7fff_f000;
 
 /// Returns `None` for a call that changes no file, or that fails because of its arguments.
 pub(crate) fn decode(tracee: Tracee, call: &Syscall) -> Result<Option<Operation<'static>>> {
@@ -55,6 +57,7 @@ fn decode_path_call(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>
         SYS_openat if c as c_int & (O_CREAT | O_TRUNC) != 0 => {
             Operation::Open(at(a, b)?, c as c_int)
         }
+        SYS_openat2 => decode_openat2(tracee, call)?,
         SYS_truncate => Operation::Truncate(path(a)?, b),
         SYS_chmod => Operation::ChangeMode(path(a)?),
         SYS_fchmodat => Operation::ChangeMode(at(a, b)?),
@@ -87,6 +90,38 @@ fn decode_path_call(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>
     })
 }
 
+fn decode_openat2(tracee: Tracee, call: &Syscall) -> Option<Operation<'static>> {
+    const LINKS_MAX: usize = 40;
+    let [directory, address, how, ..] = call.arguments;
+    let [flags, _, rules] = tracee.read::<[u64; 3]>(how).ok()?;
+    let flags = Some(flags as c_int).filter(|it| it & (O_CREAT | O_TRUNC) != 0)?;
+    if rules & RESOLVE_IN_ROOT == 0 {
+        return Some(Operation::Open(
+            translate(tracee, directory, address)?,
+            flags,
+        ));
+    }
+    // Absolute paths and links start at `directory`, so the kernel must resolve them.
+    let root = match directory as c_int {
+        AT_FDCWD => File::open(format!("/proc/{}/cwd", tracee.tid)).ok()?,
+        number => tracee.descriptor(number).ok()?,
+    };
+    let mut path = Path::new("/").join(tracee.read_path(address).ok()?);
+    for _ in 0..=LINKS_MAX {
+        let mode = OFlags::PATH | OFlags::CLOEXEC;
+        let parent = openat2(&root, path.parent()?, mode, 0.into(), ResolveFlags::IN_ROOT).ok()?;
+        let entry = procfs::path_of(&parent)
+            .read_link()
+            .ok()?
+            .join(path.file_name()?);
+        match entry.read_link() {
+            Ok(target) => path.set_file_name(target),
+            Err(_) => return Some(Operation::Open(entry, flags)),
+        }
+    }
+    None
+}
+
 fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option<Write<'static>>> {
     let [_, address, count, offset, _, flags] = call.arguments;
     let mut buffers = vec![[address, count]];
@@ -100,7 +135,13 @@ fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option
         }
     }
     let length = buffers.iter().fold(0, |sum, it| it[1].saturating_add(sum));
-    let has_offset = !matches!(call.number, SYS_write | SYS_writev) && offset as i64 >= 0;
+    let has_offset = !matches!(
+        (call.number, offset as i64),
+        (SYS_write | SYS_writev, _) | (SYS_pwritev2, -1)
+    );
+    if has_offset && (offset as i64) < 0 {
+        return Ok(None);
+    }
     Ok(Some(Write {
         metadata: file.metadata()?,
         file,
@@ -113,6 +154,7 @@ fn decode_write(tracee: Tracee, call: &Syscall, file: File) -> io::Result<Option
             0
         },
         size_limit: sys::prlimit(tracee.pid, RLIMIT_FSIZE, None)?.soft,
+        is_transfer: false,
     }))
 }
 

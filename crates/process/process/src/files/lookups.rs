@@ -27,7 +27,7 @@ const CALLS: &[(Option<usize>, usize, &[c_long])] = &[
     (Some(0), 1, &[
         SYS_openat, SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_faccessat2, SYS_execveat,
         SYS_mkdirat, SYS_mknodat, SYS_renameat, SYS_renameat2, SYS_unlinkat, SYS_readlinkat,
-        SYS_linkat, SYS_fchmodat, SYS_fchownat, SYS_utimensat,
+        SYS_linkat, SYS_fchmodat, SYS_fchownat, SYS_utimensat, SYS_openat2,
     ]),
     (Some(1), 2, &[SYS_symlinkat]),
     (Some(2), 3, &[SYS_renameat, SYS_renameat2, SYS_linkat]),

@@ -5,6 +5,7 @@ mod decode;
 mod groups;
 mod listings;
 mod lookups;
+pub(crate) mod splice;
 pub(crate) mod stat;
 
 use std::collections::BTreeMap;
@@ -142,16 +143,19 @@ pub(crate) fn before_unprotect(
     host: &mut dyn Host,
     pid: Pid,
     range: Range<u64>,
-) -> Result<()> {
+) -> Result<Outcome> {
     if !files.has_protected_mapping {
-        return Ok(());
+        return Ok(Outcome::Proceed);
     }
     for vma in procfs::maps(pid)? {
         if vma.range.start < range.end && range.start < vma.range.end && is_protected(files, &vma) {
-            files.before_unprotect(host, vma.inode, &vma.name)?;
+            match files.before_unprotect(host, vma.inode, &vma.name) {
+                Err(plurix_undo::Error::Busy) => return Ok(Outcome::Retry),
+                saved => saved?,
+            }
         }
     }
-    Ok(())
+    Ok(Outcome::Proceed)
 }
 
 /// Notes the protected mappings and the deleted files of the paused `processes`, which have the

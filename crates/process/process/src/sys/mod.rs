@@ -3,6 +3,7 @@
 
 pub(crate) mod abi;
 pub(crate) mod descriptors;
+pub(crate) mod handler;
 pub(crate) mod ipc;
 pub(crate) mod namespaces;
 pub(crate) mod pagemap;

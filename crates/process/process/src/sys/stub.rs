@@ -1,4 +1,4 @@
-//! The only code that the companion runs inside the program: a loop that makes system calls.
+//! A loop that makes the companion's system calls inside the program.
 //!
 //! On entry, `rbx` points to a table of `rbp` entries. Each has eight words: the number of the
 //! call, six arguments, and the result. The stub needs no stack. It ends by sending SIGSTOP to its

@@ -4,31 +4,37 @@
 //! stub lives in a reserved part of the address space, which is not part of a checkpoint.
 //!
 //! ```text
-//!   RESERVED.start     DATA                    VDSO                       RESERVED.end
-//!   │ the stub's code  │ arguments, call table │ the vDSO after a restore │
+//!   RESERVED.start   DATA                    OUTPUT          VDSO                 RESERVED.end
+//!   │ stub, handler  │ arguments, call table │ shared memory │ the vDSO after a restore │
 //! ```
 
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
+use std::time::Instant;
 
 use libc::c_long;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::Tracee;
+use super::fast_path::{self, FastPath};
+use super::{SPIN, Tracee};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::memory::PAGE_BYTES;
 use crate::sys::ptrace::{self, Stop};
-use crate::sys::{self, Pid, stub};
+use crate::sys::{self, Pid, handler, stub};
 
 /// Far from the places where the kernel maps memory by default, and within the range that the
 /// sanitizers leave to the application.
 pub(crate) const RESERVED: Range<u64> = 0x7ec0_0000_0000..0x7ec0_0100_0000;
 pub(crate) const DATA: u64 = RESERVED.start + PAGE_BYTES;
 pub(crate) const VDSO: u64 = RESERVED.end - (1 << 20);
+/// The code and the shared memory of the [`fast_path`].
+pub(crate) const HANDLER: u64 = DATA - handler::BYTES as u64;
+pub(crate) const OUTPUT: u64 = GRANTS - (1 << 20);
+pub(crate) const GRANTS: u64 = VDSO - plurix_undo::GrantTable::BYTES;
 /// The part of the data area that is mapped only while a large batch runs, because it would count
 /// against the program's limits on virtual and locked memory.
-pub(crate) const OVERFLOW: Range<u64> = DATA + (128 << 10)..VDSO;
+pub(crate) const OVERFLOW: Range<u64> = DATA + (128 << 10)..OUTPUT;
 
 /// A list of system calls, with the memory that their arguments point to.
 #[derive(Debug, Default)]
@@ -112,14 +118,32 @@ impl Batch {
 pub(crate) struct Events {
     /// Events that arrived while the companion waited for another thread.
     deferred: VecDeque<(Pid, Stop)>,
+    pub(super) fast_path: Option<FastPath>,
+    /// Whether events are frequent, and a core is free to poll for them.
+    pub(super) is_polling: bool,
 }
 
 impl Events {
+    fn receive(&self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
+        let event = ptrace::wait(should_block).context("wait for the program")?;
+        Ok(event.map(|(tid, stop)| (tid, fast_path::on_event(self.fast_path.as_ref(), tid, stop))))
+    }
+
+    /// Returns whether each of `threads` has stopped or exited. Their events remain queued.
+    pub(super) fn has_events_of(&mut self, threads: &[Pid]) -> Result<bool> {
+        while let Some(event) = self.receive(false)? {
+            self.deferred.push_back(event);
+        }
+        Ok(threads
+            .iter()
+            .all(|tid| self.deferred.iter().any(|it| it.0 == *tid)))
+    }
+
     /// Returns the next event of any thread.
     pub(crate) fn next(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
         match self.deferred.pop_front() {
             Some(event) => Ok(Some(event)),
-            None => ptrace::wait(should_block).context("wait for the program"),
+            None => self.receive(should_block),
         }
     }
 
@@ -148,7 +172,7 @@ impl Events {
                 Some(_) => checked += 1,
                 // Waiting only for `tid` could deadlock, because the exit of a main thread is
                 // reported after all other threads have been reaped.
-                None => (self.deferred).extend(ptrace::wait(true).context("wait for the program")?),
+                None => self.deferred.extend(self.receive(true)?),
             }
         }
     }
@@ -166,6 +190,10 @@ impl Events {
     /// call must not wait for another thread.
     pub(crate) fn complete_syscall(&mut self, tid: Pid) -> Result<i64> {
         ptrace::resume(tid, 0, true).context("resume the program")?;
+        let start = Instant::now();
+        while self.is_polling && !self.has_events_of(&[tid])? && start.elapsed() < 2 * SPIN {
+            std::thread::yield_now();
+        }
         self.wait_for(tid)?;
         Ok(ptrace::syscall(tid).context("read a system call")?.number)
     }
@@ -190,6 +218,7 @@ impl Events {
         tracee.write(code, &stub::CODE).context(ACTION)?;
         let mapped = self.run_at(tracee, &mut batch, code, table);
         mapped.and(tracee.write(code, &original).context(ACTION))?;
+        tracee.write(HANDLER, &handler::CODE).context(ACTION)?;
         tracee.write(RESERVED.start, &stub::CODE).context(ACTION)
     }
 

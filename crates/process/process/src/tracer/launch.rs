@@ -178,7 +178,7 @@ impl Process {
             if !executable.xsave.contains(&xsave::HOST) {
                 executable.xsave.push(xsave::HOST.clone());
             }
-            let filter = seccomp::filter(executable, is_restored, process.files, launch);
+            let filter = seccomp::filter(process, is_restored, launch);
             process.program.observed.credentials = observed::credentials(process.pid)?;
             install_filter(process.events, process.pid, &filter)
         })?;

@@ -2,6 +2,7 @@
 
 mod allocations;
 mod commands;
+pub(crate) mod fast_path;
 mod inject;
 mod launch;
 mod observed;
@@ -37,7 +38,7 @@ use crate::sys::namespaces::Namespaces;
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid};
 pub use allocations::{Allocations, Origin};
-pub(crate) use inject::{Batch, Events, OVERFLOW, RESERVED, VDSO};
+pub(crate) use inject::{Batch, Events, GRANTS, HANDLER, OUTPUT, OVERFLOW, RESERVED, VDSO};
 pub use launch::Launch;
 pub(crate) use launch::{FIRST_PID, Skeleton, check_descriptors, install_filter, set_limits};
 pub(crate) use observed::Observed;
@@ -160,7 +161,7 @@ impl Process {
     /// Handles the program's events. Returns when the program and its descendants have ended, or
     /// with `None` when `wake` is readable.
     pub fn run(&mut self, host: &mut dyn Host, wake: BorrowedFd<'_>) -> Result<Option<Exit>> {
-        let (mut handled, mut last_event, mut is_busy) = (0, Instant::now(), false);
+        let (mut handled, mut last_event) = (0, Instant::now());
         while !self.has_ended() {
             if self.home.as_ref().is_some_and(|it| it.is_due(self)) {
                 match self.with_home(|home, process| home.run(process, host, wake)) {
@@ -173,12 +174,13 @@ impl Process {
             self.tasks.release_held()?;
             let has_event = match self.events.next(false)? {
                 Some((tid, stop)) => {
-                    is_busy = last_event.elapsed() < 4 * SPIN;
+                    self.events.is_polling =
+                        last_event.elapsed() < 4 * SPIN && last_event >= self.spin_after;
                     ignore_gone(self.handle(host, tid, stop))?;
                     (handled, last_event) = (handled + 1, Instant::now());
                     true
                 }
-                None if is_busy && last_event.elapsed() < SPIN && last_event >= self.spin_after => {
+                None if self.events.is_polling && last_event.elapsed() < SPIN => {
                     std::thread::yield_now();
                     if last_event.elapsed() > TIME_SLICE {
                         self.spin_after = Instant::now() + SPIN_PAUSE;
@@ -187,12 +189,19 @@ impl Process {
                 }
                 None => false,
             };
-            self.files.release_slack(host, self.has_ended())?;
+            self.files.settle_expired(host)?;
+            if self.output_delay() == Some(Duration::ZERO) {
+                self.drain_output(host)?;
+            }
             if (!has_event || handled % EVENTS_PER_POLL == 0) && self.poll(wake, !has_event)? {
                 break;
             }
         }
         Ok(self.exit.filter(|_| self.has_ended()))
+    }
+
+    fn output_delay(&self) -> Option<Duration> {
+        self.events.fast_path.as_ref()?.output.delay()
     }
 
     /// Warns once if descendants have outlived the program by [`ORPHAN_GRACE`].
@@ -224,7 +233,10 @@ impl Process {
         ];
         let limit = self.home.as_ref().and_then(|it| it.retry_delay());
         let limit = limit.or(self.report_orphans_at.map(|_| ORPHAN_GRACE));
-        let limit = limit.into_iter().chain(self.files.slack_delay()).min();
+        let limit = [limit, self.files.settle_delay(), self.output_delay()]
+            .into_iter()
+            .flatten()
+            .min();
         let limit = limit.and_then(|it| it.try_into().ok());
         let timeout = (!should_block).then(Default::default).or(limit);
         rustix::io::retry_on_intr(|| poll(&mut fds, timeout.as_ref())).context("poll")?;
@@ -317,6 +329,7 @@ impl Process {
 
     /// Handles an event, and resumes the thread unless it must wait.
     pub(crate) fn handle(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
+        self.drain_output(host)?;
         if let Stop::Exited(_) | Stop::Killed(_) = stop {
             self.on_exit(tid, stop);
             return Ok(());
@@ -326,9 +339,12 @@ impl Process {
             Stop::Suspended => return ptrace::listen(tid).context("suspend the program"),
             Stop::Seccomp => {
                 host.set_waiting(true);
+                let start = Instant::now();
                 let handled = self.on_selected_syscall(host, tracee);
+                self.files.waited += start.elapsed();
                 host.set_waiting(false);
                 handled?;
+                self.files.settle_expired(host)?;
             }
             Stop::Syscall => {
                 self.follow_script(host, tracee)?;

@@ -46,7 +46,8 @@ impl Process {
             self.pause_locally(host)?;
         }
         self.paused = self.programs.ids();
-        Ok(())
+        self.drain_output(host)?;
+        Ok(self.files.settle(host)?)
     }
 
     /// Stops the threads while all of them run on this host.

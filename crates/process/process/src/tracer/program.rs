@@ -36,6 +36,8 @@ pub(crate) struct Program {
     pub(super) borrows_memory_since: Option<Instant>,
     /// Whether the process was created with `CLONE_FILES` or `CLONE_FS`.
     pub(super) may_share_files: bool,
+    /// Number of stops at each call site that the [fast path](super::fast_path) could serve.
+    pub(super) stops: BTreeMap<u64, u64>,
     /// Whether the job has sent SIGKILL to the process.
     pub(super) expects_kill: bool,
     /// Whether the latest signal that stops a process has come from outside the job.
@@ -99,7 +101,7 @@ impl Program {
     pub(super) fn on_executed(&mut self, events: &mut Events, space: u64) -> Result<()> {
         let main = Tracee::main(self.pid);
         let former = std::mem::take(&mut self.executable).path;
-        (self.observed.memory, self.mapping_flags) = Default::default();
+        (self.observed.memory, self.mapping_flags, self.stops) = Default::default();
         (self.space, self.borrows_memory_since) = (space, None);
         events.install_stub(main)?;
         xsave::make_portable(main)?;

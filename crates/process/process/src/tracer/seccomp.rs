@@ -9,9 +9,10 @@ use std::mem::offset_of;
 use libc::*;
 
 use super::stop_signals::{SEND_CALLS, signal_argument};
-use super::{Allocations, Executable, Launch, observed};
-use crate::files::{self, Files, stat};
+use super::{Allocations, HANDLER, Launch, Target, fast_path, observed};
+use crate::files::{self, splice, stat};
 use crate::sys::abi::BpfInstruction;
+use crate::sys::handler;
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
 
 /// Calls that always stop.
@@ -46,10 +47,7 @@ const TRACED: &[c_long] = &[
     SYS_utimes,
     SYS_futimesat,
     SYS_utimensat,
-    SYS_chown,
-    SYS_fchown,
-    SYS_lchown,
-    SYS_fchownat,
+    SYS_openat2,
     SYS_getdents,
     SYS_getdents64,
     SYS_readlink,
@@ -65,12 +63,10 @@ const TRACED: &[c_long] = &[
 /// Calls that would change files without the companion's knowledge. They fail with `ENOSYS`, as on
 /// an older kernel, so that libraries fall back to `read` and `write`.
 const UNAVAILABLE: &[c_long] = &[
-    SYS_copy_file_range,
     SYS_tee,
     SYS_vmsplice,
     SYS_io_setup,
     SYS_io_uring_setup,
-    SYS_openat2,
     SYS_fchmodat2,
 ];
 /// The last system call whose effects have been reviewed: `file_setattr` of Linux 6.17. Later calls
@@ -96,7 +92,7 @@ const UNSUPPORTED_REQUESTS: &[u32] = &[
 ];
 const NOT_READ_ONLY: u32 = (O_ACCMODE | O_DIRECTORY) as u32;
 
-/// Offsets in `struct seccomp_data`. Only the lower half of each 64-bit field is examined.
+/// Offsets in `struct seccomp_data`. Each selects the lower half of a 64-bit field.
 const NUMBER: u32 = offset_of!(seccomp_data, nr) as u32;
 const ARCHITECTURE: u32 = offset_of!(seccomp_data, arch) as u32;
 const INSTRUCTION: u32 = offset_of!(seccomp_data, instruction_pointer) as u32;
@@ -131,6 +127,20 @@ impl Program {
         self.push(BPF_RET, action, [0; 2]);
     }
 
+    /// Permits the calls of the fast path. A rule without a call number would keep the kernel from
+    /// caching the result for any call.
+    fn allow_handler(&mut self) {
+        let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
+        let (start, end) = (
+            bound(HANDLER, true),
+            bound(HANDLER + handler::BYTES as u64, false),
+        );
+        let upper_half = (INSTRUCTION + 4, BPF_JEQ, (HANDLER >> 32) as u32, true);
+        for call in [SYS_statx, SYS_fcntl].into_iter().chain(fast_path::CALLS) {
+            self.rule(&[is_call(call), upper_half, start, end], SECCOMP_RET_ALLOW);
+        }
+    }
+
     fn trace(&mut self, call: c_long, conditions: &[Condition]) {
         self.rule(&[&[is_call(call)], conditions].concat(), SECCOMP_RET_TRACE);
     }
@@ -140,20 +150,26 @@ fn is_call(call: c_long) -> Condition {
     (NUMBER, BPF_JEQ, call as u32, true)
 }
 
-/// Builds the filter. The files of the dynamic loader of `executable` are redirected.
+/// Builds the filter. The files of the dynamic loader of `process` are redirected.
 /// `is_restored` also selects the calls that can reveal a restore.
 pub(super) fn filter(
-    executable: &Executable,
+    process: &Target<'_>,
     is_restored: bool,
-    files: &Files,
     launch: &Launch,
 ) -> Vec<BpfInstruction> {
+    let (executable, files) = (&process.program.executable, &*process.files);
     let loader = &executable.loader;
     let has = |index, bits: c_int| (argument(index), BPF_JSET, bits as u32, true);
     let equals = |index, value: c_int| (argument(index), BPF_JEQ, value as u32, true);
     let mut program = Program::default();
     let is_foreign = (ARCHITECTURE, BPF_JEQ, AUDIT_ARCH_X86_64, false);
     program.rule(&[is_foreign], SECCOMP_RET_TRACE);
+    program.allow_handler();
+    if process.is_unprivileged {
+        [SYS_chown, SYS_fchown, SYS_lchown, SYS_fchownat]
+            .iter()
+            .for_each(|call| program.trace(*call, &[]));
+    }
     for call in [SYS_open, SYS_openat, SYS_stat, SYS_newfstatat] {
         let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
         program.trace(call, &[bound(loader.start, true), bound(loader.end, false)]);
@@ -227,11 +243,10 @@ pub(super) fn filter(
         (NUMBER, BPF_JEQ, !0, false),
     ];
     program.rule(&is_unknown, SECCOMP_RET_ERRNO | ENOSYS as u32);
-    TRACED.iter().for_each(|call| program.trace(*call, &[]));
-    // Every kernel has these calls, so some libraries fall back only if the file is unsuitable.
-    for call in [SYS_sendfile, SYS_splice] {
-        program.rule(&[is_call(call)], SECCOMP_RET_ERRNO | EINVAL as u32);
-    }
+    TRACED
+        .iter()
+        .chain(&splice::CALLS)
+        .for_each(|call| program.trace(*call, &[]));
     for call in UNAVAILABLE {
         program.rule(&[is_call(*call)], SECCOMP_RET_ERRNO | ENOSYS as u32);
     }

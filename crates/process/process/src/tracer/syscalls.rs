@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use super::inject::DATA;
 use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait, before_sigtimedwait};
-use super::{Allocations, Host, Library, Process, Tracee, Writer, observed};
+use super::{Allocations, Host, Library, Process, Tracee, Writer, fast_path, observed};
 use crate::error::{Context as _, Result};
+use crate::files::splice::{self, Splice};
 use crate::files::{self, FileId, Operation, Outcome, Request, stat};
 use crate::sys::ptrace::{self, Syscall};
 use crate::{image, procfs, xsave};
@@ -25,6 +26,9 @@ impl Process {
         tracee: Tracee,
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+        if self.patch_if_hot(tracee, &call)? {
+            return Ok(());
+        }
         files::check_paths(&self.files, host, tracee, &call)?;
         self.before_open(tracee, &call);
         match self.decide(host, tracee, call)? {
@@ -85,6 +89,15 @@ impl Process {
                 Outcome::Proceed
             }
             number if observed::is_observed(number) => {
+                let option = (number, call.arguments[0] as i32);
+                if has_stub
+                    && matches!(
+                        option,
+                        (libc::SYS_seccomp, _) | (libc::SYS_prctl, libc::PR_SET_SECCOMP)
+                    )
+                {
+                    fast_path::disable(tracee)?;
+                }
                 image::system_v::warn_if_hidden(host, &call);
                 let needs_result = program.observed.on_entry(&call);
                 self.tasks.get(tracee.tid).pending = needs_result.then_some(call);
@@ -110,8 +123,7 @@ impl Process {
                     host,
                     tracee.pid,
                     start..start.saturating_add(length),
-                )?;
-                Outcome::Proceed
+                )?
             }
             libc::SYS_mmap if call.arguments[3] as i32 & libc::MAP_SHARED != 0 => {
                 self.change_file(host, tracee, call)?
@@ -120,6 +132,7 @@ impl Process {
                 self.tasks.get(tracee.tid).pending = (tracee.pid == self.pid).then_some(call);
                 Outcome::Proceed
             }
+            number if splice::CALLS.contains(&number) => self.splice(host, tracee, &call)?,
             _ => self.change_file(host, tracee, call)?,
         })
     }
@@ -135,8 +148,7 @@ impl Process {
         };
         let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
         if let Operation::Write(write) = &operation
-            && let id = Some(FileId::of(&write.metadata))
-            && let Some(stream) = self.streams[1..].iter().position(|it| *it == id)
+            && let Some(stream) = self.stream_of(&write.metadata)
         {
             // The kernel rejects a write at an offset, because the stream is a pipe or a terminal.
             if write.offset.is_some() {
@@ -145,6 +157,10 @@ impl Process {
             if host.is_congested() {
                 return Ok(Outcome::Retry);
             }
+            self.events
+                .fast_path
+                .iter_mut()
+                .for_each(|it| it.output.open());
             return Ok(write.emulate(|bytes| {
                 host.write_output(stream, bytes, Writer { thread, is_alone })?;
                 Ok(Ok(bytes.len()))
@@ -166,6 +182,59 @@ impl Process {
             result: None,
         };
         Ok(self.files.on_request(&mut request, &operation)?)
+    }
+
+    /// Returns 0 for standard output, and 1 for standard error.
+    fn stream_of(&self, file: &std::fs::Metadata) -> Option<usize> {
+        self.streams[1..]
+            .iter()
+            .position(|it| *it == Some(FileId::of(file)))
+    }
+
+    fn splice(&mut self, host: &mut dyn Host, tracee: Tracee, call: &Syscall) -> Result<Outcome> {
+        let Some(mut splice) = Splice::decode(tracee, call) else {
+            return Ok(Outcome::Proceed);
+        };
+        let (thread, is_alone) = (tracee.tid, self.tasks.by_id.len() == 1);
+        let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap_or(libc::EIO));
+        let target = splice.target.metadata().context(ACTION)?;
+        let stream = self.stream_of(&target);
+        if stream.is_none() && !target.is_file() {
+            return Ok(Outcome::Proceed);
+        }
+        if let Some(outcome) = splice.limit(stream.is_some()).transpose() {
+            return Ok(outcome.unwrap_or_else(|error| Outcome::Return(code(error))));
+        }
+        if let Some(stream) = stream {
+            if host.is_congested() {
+                return Ok(Outcome::Retry);
+            }
+            let bytes = splice.read();
+            host.write_output(
+                stream,
+                bytes.as_deref().unwrap_or_default(),
+                Writer { thread, is_alone },
+            )?;
+            return Ok(Outcome::Return(
+                bytes.map_or_else(code, |it| it.len() as i64),
+            ));
+        }
+        let operation = match splice.as_write() {
+            Ok(write) => Operation::Write(write),
+            Err(error) => return Ok(Outcome::Return(code(error))),
+        };
+        let run = || splice.execute().map_or_else(code, |it| it as i64);
+        let mut request = Request {
+            thread,
+            is_alone,
+            host,
+            execute: &mut || Ok(run()),
+            result: None,
+        };
+        Ok(match self.files.on_request(&mut request, &operation)? {
+            Outcome::Proceed => Outcome::Return(request.result.unwrap_or_else(run)),
+            outcome => outcome,
+        })
     }
 
     /// Lets the [`Host`] decide what the dynamic loader finds at a path.

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use crate::memory::PAGE_BYTES;
 use crate::sys::{self, Pid};
 
 /// A traced thread.
@@ -44,9 +43,11 @@ impl Tracee {
 
     /// Reads a NUL-terminated path.
     pub(crate) fn read_path(self, mut address: u64) -> io::Result<PathBuf> {
+        // An aligned part does not cross the end of a mapping.
+        const PART_BYTES: u64 = 512;
         let mut bytes = Vec::new();
         while bytes.len() < libc::PATH_MAX as usize {
-            let (start, count) = (bytes.len(), PAGE_BYTES - address % PAGE_BYTES);
+            let (start, count) = (bytes.len(), PART_BYTES - address % PART_BYTES);
             bytes.resize(start + count as usize, 0);
             self.read_bytes(address, &mut bytes[start..])?;
             if let Some(end) = memchr::memchr(0, &bytes) {

@@ -33,7 +33,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
         thread::sleep(DEADLINE);
         exit(1, "the test has timed out")
     });
-    let (image, mut pages, records): (Option<Image>, Pages, _) = match generation {
+    let (image, mut pages, (records, log_end)): (Option<Image>, Pages, _) = match generation {
         0 => Default::default(),
         _ => postcard::from_bytes(&fs::read(SAVED)?)?,
     };
@@ -41,6 +41,7 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
     let launch = launch(input.into())?;
     let host = &mut MemoryHost {
         records,
+        log_end,
         request: None,
         wake: wake.try_clone()?,
     };
@@ -87,7 +88,8 @@ pub(crate) fn run(generation: u32) -> Result<(), Failed> {
                     Ok(generation),
                     "the program has started over"
                 );
-                let saved = postcard::to_allocvec(&(Some(image), pages, &host.records))?;
+                let saved =
+                    postcard::to_allocvec(&(Some(image), pages, (&host.records, host.log_end)))?;
                 return Ok(fs::write(SAVED, saved)?);
             }
             (("checkpoint", _), Ok(_)) => replies.write_all(b".")?,
@@ -188,6 +190,7 @@ impl PageSource for Pages {
 
 struct MemoryHost {
     records: BTreeMap<u64, Vec<u8>>,
+    log_end: u64,
     request: Option<String>,
     wake: PipeWriter,
 }
@@ -219,9 +222,18 @@ impl Host for MemoryHost {
 
 impl undo::Host for MemoryHost {
     fn log(&mut self, record: &[u8]) -> undo::Result<u64> {
-        let position = self.records.keys().next_back().map_or(0, |it| it + 1);
-        self.records.insert(position, record.to_vec());
-        Ok(position)
+        self.records.insert(self.log_end, record.to_vec());
+        self.log_end += 1;
+        Ok(self.log_end - 1)
+    }
+    fn replace_last(
+        &mut self,
+        positions: Range<u64>,
+        records: &BTreeMap<u64, Vec<u8>>,
+    ) -> undo::Result<()> {
+        self.records.extend(records.clone());
+        self.log_end = positions.end;
+        self.remove_record(positions.start)
     }
     fn sync_log(&mut self) -> undo::Result<()> {
         Ok(())

@@ -31,7 +31,7 @@ pub struct History {
 
 impl History {
     /// Returns the name of a hidden file of the job.
-    pub(super) fn hidden_name(&self, suffix: impl std::fmt::Display) -> String {
+    pub(crate) fn hidden_name(&self, suffix: impl std::fmt::Display) -> String {
         format!("{BACKUP_PREFIX}{:016x}-{suffix}", self.job)
     }
 

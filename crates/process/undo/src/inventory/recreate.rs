@@ -442,7 +442,7 @@ impl Recovery {
                 ));
             }
         }
-        files.take_unsynced().sync()?;
+        files.take_unsynced(host).sync()?;
         for batch in inodes.chunks(BATCH_FILES) {
             self.log(files, host, Relocation::Recreated(batch.to_vec()))?;
         }

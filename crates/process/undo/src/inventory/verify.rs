@@ -14,6 +14,7 @@ use super::{Catalog, Entry, Marker, Role, Status, Usage, is_own, open};
 use crate::Host;
 use crate::RangeSet;
 use crate::error::{Context as _, Error, Result};
+use crate::grants::Terms;
 use crate::record::decode;
 use crate::{Change, FileId, Location, Record, Root, Snapshot};
 
@@ -144,6 +145,7 @@ impl Recovery {
                     .push(((extract.backup.clone(), extract.id(), true), None));
                 (extract.range, 0)
             }
+            Change::Granted(terms) => (terms.ahead.map_or(0..0, |it| it.range), terms.size),
             Change::Extended { to, .. } => (0..0, to),
             Change::Appended { offset, length, .. } => (0..0, offset + length),
             Change::Modified { .. } => (0..0, 0),
@@ -471,8 +473,12 @@ fn read_rolled_back(
             Change::Overwritten { bytes, .. } => {
                 part.copy_from_slice(&bytes[(start - old.start) as usize..][..part.len()]);
             }
-            Change::Copied { extract, .. } => {
-                read(&extract.open(root)?, start - old.start, part).context(&action)?;
+            Change::Copied { extract, .. }
+            | Change::Granted(Terms {
+                ahead: Some(extract),
+                ..
+            }) => {
+                read(&extract.open(root)?, start - extract.stored.start, part).context(&action)?;
             }
             _ => {}
         }

@@ -82,12 +82,13 @@ impl Call {
                 metadata: open?.metadata().unwrap(),
                 length,
                 read: Box::new(move |_, bytes| {
-                    bytes.copy_from_slice(&pattern(length, first));
+                    bytes.copy_from_slice(&pattern(bytes.len() as u64, first));
                     Ok(())
                 }),
                 offset,
                 flags: 0,
                 size_limit: u64::MAX,
+                is_transfer: false,
             }),
             Self::Resize(size) => Operation::Resize(file()?, size),
             Self::PunchHole(at, length) => {

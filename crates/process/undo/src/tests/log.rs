@@ -6,13 +6,15 @@ use std::path::Path;
 
 use crate::{Error, Host, Result};
 
+type Entry = (u64, Vec<u8>);
+
 #[derive(Default)]
 pub(super) struct Log {
     pub(super) records: BTreeMap<u64, Vec<u8>>,
     /// The position of the next record.
     pub(super) end: u64,
-    /// The position and the previous record of each change since the last sync.
-    unsynced: Vec<(u64, Option<Vec<u8>>)>,
+    /// For each change since the last sync, the previous `end` and the record that it has removed.
+    unsynced: Vec<(u64, Option<Entry>)>,
     generation: u32,
     /// Set for a job that is not resumed after a power failure.
     pub(super) is_temporary: bool,
@@ -31,11 +33,10 @@ impl Log {
 
     /// Loses the newest `count` changes, unless they are synced.
     pub(super) fn lose_power(&mut self, count: usize) {
-        for (position, previous) in self.unsynced.drain(..).rev().take(count) {
-            match previous {
-                Some(record) => _ = self.records.insert(position, record),
-                None => self.end = self.records.remove_entry(&position).unwrap().0,
-            }
+        for (end, removed) in self.unsynced.drain(..).rev().take(count) {
+            self.end = end;
+            self.records.split_off(&end);
+            self.records.extend(removed);
         }
         self.generation += 1;
     }
@@ -48,6 +49,18 @@ impl Host for Log {
         self.unsynced.push((self.end, None));
         self.end += 1;
         Ok(self.end - 1)
+    }
+
+    fn replace_last(
+        &mut self,
+        positions: Range<u64>,
+        records: &BTreeMap<u64, Vec<u8>>,
+    ) -> Result<()> {
+        assert_eq!(self.records.keys().next_back(), Some(&positions.start));
+        self.remove_record(positions.start)?;
+        self.records.extend(records.clone());
+        self.end = positions.end;
+        Ok(())
     }
 
     fn sync_log(&mut self) -> Result<()> {
@@ -66,7 +79,8 @@ impl Host for Log {
     fn remove_record(&mut self, position: u64) -> Result<()> {
         self.crash_point()?;
         let removed = self.records.remove(&position);
-        self.unsynced.extend(removed.map(|it| (position, Some(it))));
+        self.unsynced
+            .extend(removed.map(|it| (self.end, Some((position, it)))));
         Ok(())
     }
 

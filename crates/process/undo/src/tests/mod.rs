@@ -7,14 +7,16 @@ mod model;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use plurix_wire::envelope::FormatError;
 
 use crate::contents::Target;
 use crate::durability::Window;
-use crate::{Change, Error, FileId, Files, History, Host as _, Root};
+use crate::grants::Terms;
+use crate::{Change, Error, FileId, Files, History, Host as _, Outcome, Request, Root};
+use calls::Call;
 use log::Log;
 
 fn root(path: &Path) -> Root {
@@ -55,7 +57,7 @@ fn records_and_markers_of_another_version_are_refused() {
 }
 
 #[test]
-fn foreign_data_in_slack_or_in_a_reused_inode_is_preserved() {
+fn foreign_data_after_a_grant_or_in_a_reused_inode_is_preserved() {
     for is_reused in [false, true] {
         let (directory, mut log) = (directory(), Log::default());
         let path = directory.path();
@@ -63,10 +65,16 @@ fn foreign_data_in_slack_or_in_a_reused_inode_is_preserved() {
         let (mut files, mut id) = (Files::new(root(path)), FileId::of(&b.metadata().unwrap()));
         id.created = id.created.filter(|_| !is_reused);
         let (file, time) = (files.root.locate(&a), std::time::UNIX_EPOCH);
-        let (size, from, to, deadline) = (0, 0, 99, (!is_reused).then_some(0));
+        let (size, floor, ahead) = (0, 0, None);
+        let deadline = if is_reused { u64::MAX } else { 0 };
         for change in [
             Change::Modified { size, time },
-            Change::Extended { from, to, deadline },
+            Change::Granted(Terms {
+                size,
+                floor,
+                deadline,
+                ahead,
+            }),
         ] {
             files.log(&mut log, &file, Some(id), change).unwrap();
         }
@@ -76,27 +84,74 @@ fn foreign_data_in_slack_or_in_a_reused_inode_is_preserved() {
     }
 }
 
-#[test]
-fn append_after_a_burst_of_writes_survives() {
-    let (directory, mut log) = (directory(), Log::default());
-    let (mut files, path) = (
-        Files::new(root(directory.path())),
-        directory.path().join("b"),
-    );
-    let (file, mut size) = (File::create(&path).unwrap(), 0);
-    while files.slack_delay().is_none() {
-        let metadata = file.metadata().unwrap();
-        let target = Target::new(&file, &metadata).unwrap();
-        files
-            .before_write(&mut log, &target, size..size + 1)
-            .unwrap();
-        size += file.write_at(b"x", size).unwrap() as u64;
+/// Makes a call in the directory `root`, as a program would.
+fn perform(
+    files: &mut Files,
+    log: &mut Log,
+    root: &Path,
+    open: &mut Option<File>,
+    call: Call,
+) -> crate::Result<()> {
+    let Some(operation) = call.prepare(root, open.as_ref()) else {
+        return Ok(());
+    };
+    let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap());
+    let mut request = Request {
+        thread: 1,
+        is_alone: true,
+        host: log,
+        execute: &mut || Ok(call.execute(root, open).map_or_else(code, |()| 0)),
+        result: None,
+    };
+    match (files.on_request(&mut request, &operation)?, request.result) {
+        (Outcome::Proceed, None) => request.complete().map(drop),
+        _ => Ok(()),
     }
-    file.write_all_at(b"foreign", size).unwrap();
-    std::thread::sleep(files.slack_delay().unwrap());
-    files.release_slack(&mut log, false).unwrap();
-    Files::roll_back(root(directory.path()), &mut log, None, &[]).unwrap();
-    assert!(fs::read(path).unwrap().ends_with(b"foreign"));
+}
+
+#[test]
+fn foreign_data_survives_a_kill_in_a_grant_or_a_batch() {
+    type Burst = fn(u64) -> Call;
+    let bursts: [(&str, Burst); 3] = [
+        ("b", |it| Call::Write(Some(12 + it), 1, 1)),
+        ("b", |_| Call::Write(None, 1, 1)),
+        ("c/b", |it| {
+            [Call::Open("c/a", libc::O_CREAT), Call::Unlink("c/a")][it as usize % 2]
+        }),
+    ];
+    for (name, burst) in bursts {
+        let (directory, mut log, mut open) = (directory(), Log::default(), None);
+        let (path, log_end) = (directory.path(), u64::MAX);
+        let root = root(path).with_history(History {
+            job: crate::random(),
+            log_end,
+        });
+        let (mut files, mut remaining) = (Files::new(root.clone()), 5);
+        for call in [Call::Mkdir("c"), Call::Open("b", 0)]
+            .into_iter()
+            .chain((0..).map(burst))
+        {
+            perform(&mut files, &mut log, path, &mut open, call).unwrap();
+            remaining -= u32::from(files.settle_delay().is_some());
+            if remaining == 0 {
+                break;
+            }
+        }
+        drop(open);
+        let foreign = File::options()
+            .create(true)
+            .append(true)
+            .open(path.join(name));
+        std::io::Write::write_all(&mut foreign.unwrap(), b"foreign").unwrap();
+        let mut files = Files::roll_back(root, &mut log, None, &[]).unwrap();
+        assert!(fs::read(path.join(name)).unwrap().ends_with(b"foreign"));
+        assert!(!path.join("c/a").exists());
+        let (open, size) = (&mut None, path.join("b").metadata().unwrap().len());
+        for call in [Call::Open("b", 0), Call::Write(Some(0), size, 1)] {
+            perform(&mut files, &mut log, path, open, call).unwrap();
+        }
+        assert_eq!(log.warnings.concat().contains("b.conflict-"), name == "b");
+    }
 }
 
 #[test]

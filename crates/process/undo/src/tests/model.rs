@@ -19,15 +19,17 @@ use super::calls::{Call, call};
 use super::log::Log;
 use crate::location::has_name_prefix;
 use crate::{
-    BACKUP_PREFIX, Checkpoint, Error, Files, History, Host as _, LoadPages, Outcome, Request,
-    Result, Root, Snapshot,
+    BACKUP_PREFIX, Checkpoint, Error, Files, GrantTable, History, Host as _, LoadPages, Result,
+    Root, Snapshot,
 };
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Call(Call),
-    /// This many consecutive writes of one byte. They lead to reserve copies and to slack.
-    Burst(u64),
+    /// Consecutive writes from an offset on, or appends. They lead to reserve copies and grants.
+    Burst(Option<u64>),
+    /// Creates and deletes a file repeatedly, which leads to a batch.
+    Churn(&'static str),
     /// A checkpoint that is captured, but never commits.
     Capture,
     Commit {
@@ -47,14 +49,16 @@ struct Crash {
 type Execution = (Vec<Event>, Crash, Vec<Crash>);
 
 fn execution() -> impl Strategy<Value = Execution> {
-    let event = (0..1000, call()).prop_map(|(kind, call)| match kind {
-        0..900 => Event::Call(call),
+    let event = (0..1000_u64, call()).prop_map(|(kind, call)| match kind {
+        0..820 => Event::Call(call),
+        820..860 => Event::Burst(Some(kind % 20)),
+        860..885 => Event::Burst(None),
+        885..900 => Event::Churn("b"),
         900..930 => Event::Capture,
         930..985 => Event::Commit {
             trims_log: kind > 960,
         },
-        985..999 => Event::Burst(20),
-        _ => Event::Burst(330),
+        _ => Event::Churn("c/a"),
     });
     let crash = |probability, points| {
         (weighted(probability, 0..points), weighted(0.4, 0..20_usize))
@@ -62,7 +66,7 @@ fn execution() -> impl Strategy<Value = Execution> {
     };
     (
         vec(event, 0..30),
-        crash(0.6, 80_u32),
+        crash(0.6, 200_u32),
         vec(crash(0.99, 40), 0..4),
     )
 }
@@ -139,8 +143,11 @@ impl Job {
     }
 
     fn root(&self) -> Root {
-        let log_end = self.log.end;
-        super::root(self.directory.path()).with_history(History { job: 1, log_end })
+        let (job, log_end) = (
+            self.directory.path().metadata().unwrap().ino(),
+            self.log.end,
+        );
+        super::root(self.directory.path()).with_history(History { job, log_end })
     }
 
     #[track_caller]
@@ -154,8 +161,23 @@ impl Job {
         for event in events {
             match *event {
                 Event::Call(call) => self.call(files, open, call)?,
-                Event::Burst(count) => (0..count)
-                    .try_for_each(|it| self.call(files, open, Call::Write(Some(it), 1, 0xff)))?,
+                Event::Burst(start) => (0..24).try_for_each(|it| {
+                    self.call(files, open, Call::Write(start.map(|at| at + it), 1, 0xff))
+                })?,
+                Event::Churn(name) => {
+                    self.call(files, open, Call::Mkdir("c"))?;
+                    // A batch cannot start in the clock tick of a checkpoint or a rename.
+                    std::thread::sleep(std::time::Duration::from_millis(10));
+                    for call in [
+                        Call::Unlink(name),
+                        Call::Open(name, libc::O_CREAT),
+                        Call::Write(Some(0), 3, 7),
+                    ]
+                    .repeat(20)
+                    {
+                        self.call(files, open, call)?;
+                    }
+                }
                 Event::Capture => _ = self.capture(files)?,
                 Event::Commit { trims_log } => {
                     *open = None;
@@ -168,28 +190,13 @@ impl Job {
     }
 
     fn call(&mut self, files: &mut Files, open: &mut Option<File>, call: Call) -> Result<()> {
-        let root = self.directory.path();
-        let Some(operation) = call.prepare(root, open.as_ref()) else {
-            return Ok(());
-        };
-        let code = |error: std::io::Error| -i64::from(error.raw_os_error().unwrap());
-        let mut request = Request {
-            thread: 1,
-            is_alone: true,
-            host: &mut self.log,
-            execute: &mut || Ok(call.execute(root, open).map_or_else(code, |()| 0)),
-            result: None,
-        };
-        if let (Outcome::Proceed, None) =
-            (files.on_request(&mut request, &operation)?, request.result)
-        {
-            request.complete()?;
-        }
+        super::perform(files, &mut self.log, self.directory.path(), open, call)?;
         self.calls.push(Some(call));
         self.log.crash_point()
     }
 
     fn capture(&mut self, files: &mut Files) -> Result<Snapshot> {
+        files.settle(&mut self.log)?;
         files.update_inventory(empty(), empty(), empty(), empty());
         Ok(files.checkpoint(&mut self.log, empty())?.0)
     }
@@ -225,6 +232,8 @@ impl Job {
         let result = action(self);
         assert!(matches!(result, Ok(()) | Err(Error::Host(_))), "{result:?}");
         self.log.crash_after = None;
+        // A temporary job loses its host instead of its power.
+        crash.lost.inspect(|_| GrantTable::remove(&self.root()));
         if let Some(count) = crash.lost.filter(|_| !self.log.is_temporary) {
             self.log.lose_power(count);
         }
@@ -266,6 +275,7 @@ fn rare_sequences_are_rolled_back() {
         vec![unlink("d/a"), exchange("a", "d"), commit],
         vec![rename("a", "b"), capture, link, commit, open("a"), cut],
         vec![open("a"), write, capture, write],
+        vec![open("a"), Event::Burst(Some(0))],
         vec![open("a"), first, cut, write, second, third, cut, write],
     ] {
         for (after, lost) in (0..40).flat_map(|it| [(Some(it), None), (Some(it), Some(9))]) {
@@ -279,6 +289,13 @@ fn rare_sequences_are_rolled_back() {
             check(20, false, &[(events.clone(), kill, crashes), deletions]);
         }
     }
+}
+
+#[test]
+fn a_sequential_overwrite_is_undone_without_the_grant_table() {
+    let events = vec![Event::Call(Call::Open("a", 0)), Event::Burst(Some(0))];
+    let (after, lost) = (None, Some(0));
+    check(20, true, &[(events, Crash { after, lost }, vec![])]);
 }
 
 proptest! {

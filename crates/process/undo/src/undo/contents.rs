@@ -9,13 +9,12 @@ use rustix::fs::OFlags;
 
 use super::Undo;
 use crate::access::Inode;
-use crate::backups::{Purpose, has_bytes};
+use crate::backups::{Extract, Purpose, has_bytes};
+use crate::contents::SEARCH_BYTES;
 use crate::error::{Context as _, Result};
+use crate::grants::Terms;
 use crate::sys;
 use crate::{Change, Record, nfs};
-
-/// Maximum number of bytes that other processes may have appended between a record and its write.
-const SEARCH_BYTES: u64 = 1 << 20;
 
 impl Undo<'_> {
     /// Undoes a change to the contents of `inode`. Returns `false` if the record must remain.
@@ -40,20 +39,18 @@ impl Undo<'_> {
                 // Only the owner may set the time.
                 let _ = open(OFlags::WRONLY)?.set_modified(*time);
             }
-            Change::Extended { from, to, deadline } if size > *from => {
-                let is_last = |it| self.histories[&it].last_bound == position;
-                let is_late = deadline.is_some_and(|it| self.found[&inode.id()].mtime() > it)
-                    && record.inode.is_some_and(is_last);
-                let is_foreign =
-                    size > *to || (deadline.is_some() && self.overgrown.contains(&inode.id()));
-                if (is_foreign || is_late) && !self.claim(record, inode)? {
-                    if is_foreign {
-                        self.overgrown.insert(inode.id());
-                        return Ok(true);
-                    }
-                    self.files.preserve(self.host, &record.file, inode)?;
+            Change::Extended { from, to } if size > *from => {
+                if size > *to && !self.claim(record, inode)? {
+                    return Ok(true);
                 }
                 self.truncate(record, inode, *from)?;
+            }
+            Change::Granted(terms) => {
+                self.undo_grant(record, inode, terms)?;
+                // The older records change the file, which this one would take for foreign data.
+                self.files.unsynced.insert(record.file.clone());
+                self.batch.push(position);
+                self.end_batch()?;
             }
             Change::Appended {
                 offset,
@@ -96,6 +93,45 @@ impl Undo<'_> {
         Ok(true)
     }
 
+    /// Undoes all writes that a grant has permitted, because its table is lost.
+    fn undo_grant(&mut self, record: &Record, inode: &Inode, terms: &Terms) -> Result<()> {
+        let found = &self.found[&inode.id()];
+        let (seconds, fraction) =
+            (found.mtime(), found.mtime_nsec()).min((found.ctime(), found.ctime_nsec()));
+        let is_late =
+            i128::from(seconds) * 1_000_000_000 + i128::from(fraction) > terms.deadline.into();
+        let has_grown = inode.metadata.len() > terms.size;
+        if is_late && (has_grown || terms.ahead.is_some()) && !self.claim(record, inode)? {
+            self.files.preserve(self.host, &record.file, inode)?;
+        }
+        if let Some(extract) = &terms.ahead {
+            self.restore_extract(record, inode, extract, Purpose::Write)?;
+        }
+        match has_grown {
+            true => self.truncate(record, inode, terms.size),
+            false => Ok(()),
+        }
+    }
+
+    fn restore_extract(
+        &mut self,
+        record: &Record,
+        inode: &Inode,
+        extract: &Extract,
+        purpose: Purpose,
+    ) -> Result<()> {
+        let (action, backup) = (self.action(&record.file), extract.open(&self.files.root)?);
+        let file = inode.open(OFlags::RDWR).context(&action)?;
+        for chunk in extract.differences(&backup, &file) {
+            let (offset, bytes) = chunk.context(&action)?;
+            if purpose != Purpose::Reserve || self.claim(record, inode)? {
+                self.host.check_lease()?;
+                file.write_all_at(&bytes, offset).context(&action)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the old bytes that `record` has saved back to `inode`.
     fn restore_bytes(&mut self, record: &Record, inode: &Inode) -> Result<()> {
         let action = self.action(&record.file);
@@ -123,14 +159,7 @@ impl Undo<'_> {
                 }
             }
             Change::Copied { extract, purpose } => {
-                let (backup, file) = (extract.open(&self.files.root)?, open(OFlags::RDWR)?);
-                for chunk in extract.differences(&backup, &file) {
-                    let (offset, bytes) = chunk.context(&action)?;
-                    if *purpose != Purpose::Reserve || self.claim(record, inode)? {
-                        self.host.check_lease()?;
-                        file.write_all_at(&bytes, offset).context(&action)?;
-                    }
-                }
+                self.restore_extract(record, inode, extract, *purpose)?;
             }
             _ => {}
         }
@@ -145,7 +174,6 @@ impl Undo<'_> {
 
     /// Truncates a file, including the appends that could not be removed one by one.
     fn truncate(&mut self, record: &Record, inode: &Inode, size: u64) -> Result<()> {
-        self.overgrown.remove(&inode.id());
         let appends = self.remaining.remove(&inode.id()).into_iter().flatten();
         self.batch.extend(appends.map(|it| it.0));
         let action = self.action(&record.file);
@@ -168,7 +196,10 @@ impl Undo<'_> {
             if size > old && self.claim(record, inode)? {
                 return self.truncate(record, inode, old).map(|()| true);
             }
-            self.files.foreign.insert(inode.id(), record.file.clone());
+            let start = record.inode.map_or(0, |it| self.histories[&it].size_max);
+            self.files
+                .foreign
+                .insert(inode.id(), (record.file.clone(), start));
         }
         Ok(size == old)
     }

@@ -32,8 +32,6 @@ struct History {
     size_max: u64,
     is_shared: bool,
     handles: BTreeSet<u32>,
-    /// The position of the newest record that bounds the size.
-    last_bound: u64,
     /// The position of the oldest record that has the exact size.
     first_size: u64,
     /// The inode numbers of the file's spares.
@@ -51,14 +49,12 @@ struct Undo<'a> {
     found: BTreeMap<FileId, fs::Metadata>,
     /// Files whose unrecorded changes the rollback may discard.
     claimed: BTreeSet<FileId>,
-    /// Files that are larger than a newer record permits, so that older slack does not apply.
-    overgrown: BTreeSet<FileId>,
     /// The inodes that the program deleted without a backup after the current record.
     deleted: BTreeSet<u64>,
     /// The inodes that an exchange has displaced. They may have no records of their own.
     partners: BTreeSet<u64>,
-    /// Whether the previously undone record has identified a new entry.
-    is_identified: bool,
+    /// The new entry that the previously undone record has identified.
+    identified: Option<Location>,
     visited: BTreeSet<Location>,
     /// The positions of the records that are undone, and the inodes whose names they have changed.
     batch: Vec<u64>,
@@ -86,10 +82,9 @@ impl Files {
             lost: None,
             found: BTreeMap::new(),
             claimed: BTreeSet::new(),
-            overgrown: BTreeSet::new(),
             deleted: BTreeSet::new(),
             partners: BTreeSet::new(),
-            is_identified: false,
+            identified: None,
             visited: BTreeSet::new(),
             batch: Vec::new(),
             renamed: BTreeSet::new(),
@@ -166,9 +161,6 @@ impl Undo<'_> {
                 match record.change {
                     Change::Spare { spare, .. } => history.spares.push(spare.inode),
                     Change::Renamed { partner, .. } => self.partners.extend(partner),
-                    Change::Modified { .. } | Change::Extended { .. } => {
-                        history.last_bound = history.last_bound.max(position);
-                    }
                     _ => {}
                 }
             }
@@ -183,7 +175,7 @@ impl Undo<'_> {
         if self.batch.is_empty() {
             return Ok(());
         }
-        self.files.take_unsynced().sync()?;
+        self.files.take_unsynced(self.host).sync()?;
         self.batch
             .drain(..)
             .try_for_each(|it| self.host.remove_record(it))?;
@@ -234,7 +226,8 @@ impl Undo<'_> {
     fn undo(&mut self, position: u64, record: &Record) -> Result<bool> {
         let (file, path) = (&record.file, self.files.root.resolve(&record.file));
         let is_creation = matches!(record.change, Change::Created { .. });
-        let is_identified = std::mem::replace(&mut self.is_identified, is_creation);
+        let is_identified = self.identified.as_ref() == Some(file);
+        self.identified = is_creation.then(|| file.clone());
         let is_deleted = record.inode.is_some_and(|it| match is_creation {
             true => self.deleted.remove(&it),
             false => self.deleted.contains(&it),
@@ -244,6 +237,18 @@ impl Undo<'_> {
         match (&record.change, Inode::at(&path).context(self.action(file))?) {
             (Change::Deleted, _) => self.deleted.extend(record.inode),
             (Change::Creating { .. }, _) if is_identified => {}
+            (Change::Announced(times), _) => {
+                if !self.files.root.has_original_inodes {
+                    self.host.warn(format!(
+                        "the job's directory was copied, so the last files that the program \
+                         created at {} cannot be identified, and are not rolled back",
+                        self.files.root.describe(file)
+                    ));
+                }
+                self.remove_announced(file, times)?;
+                self.batch.push(position);
+                self.end_batch()?;
+            }
             (Change::Spare { .. }, Some(_)) => {}
             (Change::Copying, inode) => {
                 drop(inode);

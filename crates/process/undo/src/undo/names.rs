@@ -3,16 +3,20 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 
 use super::Undo;
 use crate::Host;
-use crate::access::{Inode, create_private};
+use crate::access::{Inode, create_private, with_owner_access};
+use crate::contents::Target;
 use crate::error::{Context as _, Error, Result};
-use crate::{Change, FileId, Files, Location, Record, backups, random};
+use crate::grants::MARGINS;
+use crate::{Change, FileId, Files, Location, PAGE_BYTES, Record, backups, random};
 
 /// Maximum length of a file name to which the suffix of a conflict copy is added.
 const STEM_BYTES_MAX: usize = 230;
@@ -86,7 +90,7 @@ impl Undo<'_> {
         if is_in_the_way && self.move_aside(file).is_ok() {
             self.files.foreign.remove(&id);
         } else if inode.metadata.is_file() {
-            self.files.foreign.insert(id, file.clone());
+            self.files.foreign.insert(id, (file.clone(), 0));
         }
         Ok(())
     }
@@ -115,6 +119,49 @@ impl Undo<'_> {
                 Ok(true)
             }
         }
+    }
+
+    /// Removes the user's entries at and below `scope` that were created at the given `times`.
+    pub(super) fn remove_announced(
+        &mut self,
+        scope: &Location,
+        times: &Range<SystemTime>,
+    ) -> Result<()> {
+        let path = self.files.root.resolve(scope);
+        let Some(found) = path.symlink_metadata().ok().filter(|_| !scope.is_backup()) else {
+            return Ok(());
+        };
+        let is_announced = found.created().is_ok_and(|it| times.contains(&it))
+            && found.uid() == rustix::process::geteuid().as_raw();
+        if found.is_dir() {
+            let mut remove_entries = || {
+                let mut entries = fs::read_dir(&path).into_iter().flatten().flatten();
+                entries
+                    .try_for_each(|it| self.remove_announced(&scope.child(&it.file_name()), times))
+            };
+            match is_announced {
+                // The batch may have changed the mode.
+                true => with_owner_access(&path, || Ok(remove_entries()))
+                    .context(self.action(scope))??,
+                false => remove_entries()?,
+            }
+        }
+        if !is_announced {
+            return Ok(());
+        }
+        self.files.unsynced.insert(scope.sibling(""));
+        self.host.check_lease()?;
+        let deadline = (times.end + MARGINS[1]).duration_since(UNIX_EPOCH);
+        let removed = if found.is_dir() {
+            let retained = fs::remove_dir(&path).is_err().then(|| scope.clone());
+            self.files.retained_directories.extend(retained);
+            Ok(())
+        } else if deadline.is_ok_and(|it| found.ctime() > it.as_secs() as i64) {
+            self.move_aside(scope)
+        } else {
+            fs::remove_file(&path)
+        };
+        removed.context(self.action(scope))
     }
 
     /// Removes an entry that the program has created with `size` bytes, or as an additional link.
@@ -219,6 +266,29 @@ impl Files {
             self.preserve(host, file, &inode)?;
         }
         Ok(())
+    }
+
+    /// Copies a file if the program is about to overwrite data of other processes in `range`.
+    pub(crate) fn protect_foreign_range(
+        &mut self,
+        host: &mut dyn Host,
+        target: &Target<'_>,
+        range: Range<u64>,
+    ) -> Result<()> {
+        let Some((file, start)) = self.foreign.get(&target.id).cloned() else {
+            return Ok(());
+        };
+        let range = range.start.max(start)..range.end.min(target.metadata.len());
+        // Processes that write separate parts of a file leave holes for each other.
+        let has_data = range.clone().step_by(PAGE_BYTES as usize).any(|offset| {
+            let zeros = &[0; PAGE_BYTES as usize][..PAGE_BYTES.min(range.end - offset) as usize];
+            !fs::File::open(&target.link).is_ok_and(|it| backups::has_bytes(&it, offset, zeros))
+        });
+        if has_data {
+            self.protect_foreign_data(host, &file, target.id)
+        } else {
+            Ok(())
+        }
     }
 
     /// Makes a durable conflict copy of a regular file.

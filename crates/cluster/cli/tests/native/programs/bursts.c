@@ -1,0 +1,72 @@
+/* Changes files in bursts, which get grants and batches, and with the calls that copy between
+ * descriptors. Repeating a step without a rollback gives another result. */
+#include "steps.h"
+#include <linux/openat2.h>
+#include <pthread.h>
+#include <sys/sendfile.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+
+enum { BLOCK = 4096, BLOCKS = 1000 };
+static int grown, appended, counters;
+
+static void *extend(void *unused) {
+    for (int i = 0; i < 300; i++) CHECK(write(grown, "grown\n", 6) == 6 && write(appended, "appended\n", 9) == 9);
+    return unused;
+}
+
+static void increment(int first) {
+    static char block[BLOCK];
+    for (off_t at = first * BLOCK; at < (first + 200) * BLOCK; at += BLOCK) {
+        CHECK(pread(counters, block, BLOCK, at) == BLOCK);
+        block[7]++;
+        CHECK(pwrite(counters, block, BLOCK, at) == BLOCK);
+    }
+}
+
+static void create(const char *name) {
+    int file = open(name, O_WRONLY | O_CREAT | O_EXCL, 0600);
+    CHECK(write(file, name, 5) == 5 && fchmod(file, 0440) == 0 && close(file) == 0);
+}
+
+static void copy(int step) {
+    char name[32];
+    int ends[2];
+    off_t from = 7, to = 0;
+    sprintf(name, "/copy%d", step % 3);
+    struct open_how how = {O_RDWR | O_CREAT, 0600, RESOLVE_IN_ROOT};
+    int file = syscall(SYS_openat2, AT_FDCWD, name, &how, sizeof how);
+    CHECK(lseek(file, 0, SEEK_END) >= 0 && sendfile(file, counters, &from, 3) == 3 && from == 10);
+    CHECK(copy_file_range(grown, &to, file, NULL, 4, 0) == 4 && to == 4);
+    CHECK(pipe(ends) == 0 && write(ends[1], "spliced", 7) == 7);
+    CHECK(splice(ends[0], NULL, file, NULL, 1 << 20, 0) == 7);
+    close(file), close(ends[0]), close(ends[1]);
+    /* The kernel refuses an output that is open for appending. */
+    if (sendfile(1, grown, &to, 2) != 2) CHECK(fcntl(1, F_GETFL) & O_APPEND && write(1, "n\n", 2) == 2);
+}
+
+int main(void) {
+    grown = open("grown", O_RDWR | O_CREAT, 0600);
+    appended = open("appended", O_WRONLY | O_CREAT | O_APPEND, 0600);
+    counters = open("counters", O_RDWR | O_CREAT, 0600);
+    CHECK(ftruncate(counters, BLOCKS * BLOCK) == 0 && mkdir("tree", 0700) == 0);
+    for (int step = 0; step < STEPS; step++) {
+        begin_step(step);
+        pthread_t other;
+        CHECK(pthread_create(&other, NULL, extend, NULL) == 0);
+        extend(NULL);
+        CHECK(pthread_join(other, NULL) == 0);
+        increment(step * 200 % BLOCKS);
+        copy(step);
+        for (int i = 0; i < 20; i++) {
+            create("journal");
+            CHECK(unlink("journal") == 0);
+        }
+        for (int i = 0; i < 20; i++) {
+            char name[32];
+            sprintf(name, "tree/%d-%d", step, i);
+            create(name);
+            dprintf(1, "%s\n", name);
+        }
+    }
+}

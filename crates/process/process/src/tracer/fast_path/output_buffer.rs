@@ -1,0 +1,122 @@
+//! Collects the writes to standard output and standard error in shared memory, in their order.
+//!
+//! A header of 64-bit words is followed by records: the thread, the stream and the length, as
+//! 32-bit words, and the bytes. A write that stops opens the buffer for a short time, so an idle
+//! program needs no polling.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::time::{Duration, Instant};
+
+use plurix_undo::SharedWords;
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use crate::error::{Context as _, Result};
+use crate::files::FileId;
+use crate::sys::Pid;
+use crate::tracer::{Host, Process, Writer};
+
+/// Zero, or the id of the thread that is adding a record.
+pub(crate) const LOCK: usize = 0;
+/// The offset that follows the last complete record.
+pub(crate) const END: usize = 1;
+/// The maximum of [`END`], which is zero while the buffer is closed.
+pub(crate) const LIMIT: usize = 2;
+/// The [keys](FileId::key) of the two streams.
+pub(crate) const STREAMS: usize = 3;
+/// The offset of the first record.
+const START: u64 = 64;
+pub(super) const BYTES: u64 = 512 << 10;
+/// Maximum time that output remains in the buffer.
+const PERIOD: Duration = Duration::from_millis(10);
+
+#[derive(Debug)]
+pub(in crate::tracer) struct OutputBuffer {
+    pub(super) file: File,
+    header: SharedWords,
+    /// The offset of the first record that the host does not have.
+    drained: u64,
+    copy: Vec<u8>,
+    closes_at: Option<Instant>,
+}
+
+impl OutputBuffer {
+    pub(super) fn new(streams: &[Option<FileId>]) -> io::Result<Self> {
+        let file = File::from(memfd_create("plurix-output", MemfdFlags::CLOEXEC)?);
+        file.set_len(BYTES)?;
+        let header = SharedWords::map(&file, START as usize / 8)?;
+        let keys = streams.iter().flat_map(|it| it.unwrap_or_default().key());
+        (header[STREAMS..].iter().zip(keys)).for_each(|(word, key)| word.store(key, Relaxed));
+        header[END].store(START, Relaxed);
+        Ok(Self {
+            file,
+            header,
+            drained: START,
+            copy: vec![0; BYTES as usize],
+            closes_at: None,
+        })
+    }
+
+    pub(super) fn release(&self, tid: Pid) {
+        let _ = self.header[LOCK].compare_exchange(tid as u64, 0, Release, Relaxed);
+    }
+
+    pub(in crate::tracer) fn open(&mut self) {
+        self.closes_at = Some(Instant::now() + PERIOD);
+        self.header[LIMIT].store(BYTES, Relaxed);
+    }
+
+    /// Returns the time until [`Process::drain_output`] is due.
+    pub(in crate::tracer) fn delay(&self) -> Option<Duration> {
+        Some(self.closes_at?.saturating_duration_since(Instant::now()))
+    }
+
+    /// Passes the records to `host`. Unless a thread is adding one, also closes the buffer if that
+    /// is due or the host is congested.
+    fn drain(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
+        let is_due = self.delay() == Some(Duration::ZERO);
+        if !is_due && self.header[END].load(Acquire) == START {
+            return Ok(());
+        }
+        let is_locked = self.header[LOCK]
+            .compare_exchange(0, !0, Acquire, Relaxed)
+            .is_ok();
+        let end = self.header[END].load(Acquire).clamp(self.drained, BYTES);
+        let copy = &mut self.copy[..(end - self.drained) as usize];
+        self.file
+            .read_exact_at(copy, self.drained)
+            .context("read the program's output")?;
+        self.drained = if is_locked { START } else { end };
+        if is_due || host.is_congested() {
+            self.header[LIMIT].store(0, Relaxed);
+            self.closes_at = (!is_locked).then(|| Instant::now() + PERIOD);
+        }
+        if is_locked {
+            self.header[END].store(START, Relaxed);
+            self.header[LOCK].store(0, Release);
+        }
+        let mut rest = &*copy;
+        while let Some(words) = rest.as_chunks().0.first_chunk()
+            && let [thread, stream @ (0 | 1), length] = words.map(i32::from_ne_bytes)
+            && let Some((bytes, next)) = rest[12..].split_at_checked(length as usize)
+        {
+            host.write_output(stream as usize, bytes, Writer { thread, is_alone })?;
+            rest = next;
+        }
+        match rest.is_empty() {
+            true => Ok(()),
+            false => Err(io::Error::other("it has overwritten the buffer"))
+                .context("read the program's output"),
+        }
+    }
+}
+
+impl Process {
+    /// Passes the buffered output to `host`.
+    pub(in crate::tracer) fn drain_output(&mut self, host: &mut dyn Host) -> Result<()> {
+        let (shared, is_alone) = (self.events.fast_path.as_mut(), self.tasks.by_id.len() == 1);
+        shared.map_or(Ok(()), |it| it.output.drain(host, is_alone))
+    }
+}

@@ -1,0 +1,252 @@
+//! Takes the log off the path of frequent creations.
+//!
+//! One durable record announces that entries may appear in a *scope* for a short time. The scope is
+//! a directory tree that the program has created, or a name that it keeps creating and deleting.
+//! The records of those entries are collected, and replace the announcement in one commit.
+//!
+//! **Invariant**: an announcement is the newest record of the log until its batch has been logged.
+//!
+//! A copy of the batch in the [`GrantTable`] survives a kill. After the loss of the host, a
+//! rollback removes the entries in the scope whose creation times were announced. Batches are
+//! limited to local file systems, whose other users have then failed as well.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::error::{Context as _, Result};
+use crate::grants::{PERIODS, Rate};
+use crate::record::FORMAT;
+use crate::{Change, FileId, Files, GrantTable, Host, Location, Record, nfs};
+
+/// Maximum size of the records of a batch, which one commit must hold.
+const BYTES_MAX: u64 = 512 << 10;
+/// Maximum number of directory trees that are remembered as scopes.
+const TREES_MAX: usize = 1024;
+
+#[derive(Debug)]
+struct Batch {
+    /// The position of the announcement, and that of the next record.
+    start: u64,
+    end: u64,
+    scope: Location,
+    expiry: Instant,
+    records: BTreeMap<u64, Vec<u8>>,
+    /// The positions of the records of each entry that was created in this batch.
+    files: BTreeMap<FileId, Vec<u64>>,
+    /// The end of the batch's copy in the table's file, and the bytes that it still lacks.
+    copy_end: u64,
+    uncopied: Vec<u8>,
+}
+
+/// The open batch, and the history that decides about the next one.
+#[derive(Debug, Default)]
+pub(crate) struct Batches {
+    open: Option<Batch>,
+    creations: Rate,
+    /// The topmost directories that the program has created.
+    trees: BTreeSet<Location>,
+    pub(crate) last_deleted: Option<Location>,
+    /// The latest file that got a grant with its creation.
+    pub(crate) last_granted: Option<FileId>,
+    barrier: Option<SystemTime>,
+}
+
+impl Batches {
+    pub(crate) fn expiry(&self) -> Option<Instant> {
+        self.open.as_ref().map(|it| it.expiry)
+    }
+
+    /// Excludes the entries that exist by now from all later announcements.
+    pub(crate) fn raise_barrier(&mut self) {
+        self.barrier = self.barrier.max(Some(SystemTime::now()));
+    }
+
+    fn tree_of(&self, entry: &Location) -> Option<Location> {
+        entry.ancestors().find(|it| self.trees.contains(it))
+    }
+
+    pub(crate) fn on_new_directory(&mut self, directory: &Location) {
+        if self.tree_of(directory).is_none() {
+            (self.trees.len() == TREES_MAX).then(|| self.trees.pop_first());
+            self.trees.insert(directory.clone());
+        }
+    }
+
+    pub(crate) fn on_moved_directory(&mut self, from: &Location) {
+        self.trees.retain(|it| !it.path().starts_with(from.path()));
+    }
+
+    /// Adds the entry `id` to the batch if that has its `Creating` record at `position`.
+    pub(crate) fn adopt(&mut self, id: FileId, position: u64) -> bool {
+        let batch = self.open.as_mut().filter(|it| position > it.start);
+        batch.map(|it| it.files.insert(id, Vec::new())).is_some()
+    }
+}
+
+impl Batch {
+    fn admits(&self, entry: &Location) -> bool {
+        entry.path().starts_with(self.scope.path())
+            && Instant::now() < self.expiry
+            && self.end - self.start < BYTES_MAX
+    }
+
+    /// Queues a record for the copy, or else the removal of one.
+    fn copy(&mut self, position: u64, record: &[u8]) {
+        let header = [position, record.len() as u64].map(u64::to_ne_bytes);
+        self.uncopied.extend(header.as_flattened());
+        self.uncopied.extend(record);
+    }
+}
+
+impl Files {
+    /// Opens a batch for the creation of `entry` if that is possible and worthwhile.
+    pub(crate) fn begin_batch(&mut self, host: &mut dyn Host, entry: &Location) -> Result<()> {
+        let batches = &mut self.batches;
+        if !batches.creations.begin(self.waited)
+            || batches.open.as_ref().is_some_and(|it| it.admits(entry))
+        {
+            return Ok(());
+        }
+        let name = batches.last_deleted.take().filter(|it| it == entry);
+        // File systems use this clock, which lags by some milliseconds.
+        let coarse = Duration::try_from(clock_gettime(ClockId::RealtimeCoarse));
+        let first = UNIX_EPOCH + coarse.unwrap_or_default();
+        let directory = self.root.resolve(&entry.sibling(""));
+        let Some(scope) = batches.tree_of(entry).or(name).filter(|_| {
+            Some(first) > batches.barrier
+                && nfs::is_local(&directory)
+                && directory.metadata().is_ok_and(|it| it.created().is_ok())
+        }) else {
+            return Ok(());
+        };
+        self.end_batch(host)?;
+        let expiry = Instant::now() + PERIODS[0];
+        let change = Change::Announced(first..SystemTime::now() + 2 * PERIODS[0]);
+        let bytes = FORMAT.encode(&Record::new(scope.clone(), change))?;
+        let start = host.log(&bytes)?;
+        (self.log_position, self.needs_flush) = (start + 1, true);
+        self.flush(host)?;
+        let mut batch = Batch {
+            start,
+            end: start + bytes.len() as u64,
+            scope,
+            expiry,
+            records: BTreeMap::new(),
+            files: BTreeMap::new(),
+            copy_end: GrantTable::BYTES,
+            uncopied: Vec::new(),
+        };
+        self.grant_table()?
+            .file
+            .set_len(batch.copy_end)
+            .context("truncate the table of write grants")?;
+        batch.copy(start, &bytes);
+        self.batches.open = Some(batch);
+        Ok(())
+    }
+
+    /// Makes the open batch survive a kill. Ends it if `/dev/shm` is full.
+    pub(crate) fn copy_batch(&mut self, host: &mut dyn Host) -> Result<()> {
+        let Some(batch) = &mut self.batches.open else {
+            return Ok(());
+        };
+        let (bytes, offset) = (std::mem::take(&mut batch.uncopied), batch.copy_end);
+        batch.copy_end += bytes.len() as u64;
+        if self
+            .grant_table()?
+            .file
+            .write_all_at(&bytes, offset)
+            .is_err()
+        {
+            self.needs_flush = true;
+            self.end_batch(host)?;
+        }
+        Ok(())
+    }
+
+    /// Adds `record` to the open batch and returns its position, or else ends the batch.
+    pub(crate) fn postpone(
+        &mut self,
+        host: &mut dyn Host,
+        id: Option<FileId>,
+        (record, bytes): (&Record, &[u8]),
+    ) -> Result<Option<u64>> {
+        use Change::{Appended, Created, Creating, Extended, Granted, Mode};
+        let Some(batch) = &mut self.batches.open else {
+            return Ok(None);
+        };
+        let position = batch.end;
+        let is_covered = match (&record.change, id.and_then(|it| batch.files.get_mut(&it))) {
+            (
+                Created { .. } | Granted(_) | Extended { .. } | Appended { .. } | Mode(_),
+                Some(it),
+            ) => {
+                it.push(position);
+                !record.is_shared && position - batch.start < 2 * BYTES_MAX
+            }
+            (Creating { kind: Some(_) }, _) => batch.admits(&record.file),
+            _ => false,
+        };
+        if !is_covered {
+            return self.end_batch(host).map(|()| None);
+        }
+        batch.copy(position, bytes);
+        batch.end += bytes.len() as u64;
+        batch.records.insert(position, bytes.to_vec());
+        Ok(Some(position))
+    }
+
+    /// Removes a record from the open batch or from the log.
+    pub(crate) fn remove_record(&mut self, host: &mut dyn Host, position: u64) -> Result<()> {
+        let Some(batch) = self.batches.open.as_mut().filter(|it| position > it.start) else {
+            return host.remove_record(position);
+        };
+        if batch.records.remove(&position).is_some() {
+            batch.copy(position, &[]);
+        }
+        Ok(())
+    }
+
+    /// Removes all records of a deleted file. Returns `false` unless they are in the open batch.
+    pub(crate) fn retract(&mut self, host: &mut dyn Host, id: FileId) -> Result<bool> {
+        let positions = (self.batches.open.as_mut()).and_then(|it| it.files.remove(&id));
+        for position in positions.iter().flatten().rev() {
+            self.remove_record(host, *position)?;
+        }
+        Ok(positions.is_some())
+    }
+
+    /// Replaces the announcement of the open batch with its records.
+    pub(crate) fn end_batch(&mut self, host: &mut dyn Host) -> Result<()> {
+        let batch = self.batches.open.take();
+        batch.map_or(Ok(()), |it| {
+            host.replace_last(it.start..it.end, &it.records)
+        })
+    }
+}
+
+/// Logs the batch in the `table` of a failed execution, if its announcement is still in the log.
+pub(crate) fn recover(table: &GrantTable, host: &mut dyn Host) -> Result<()> {
+    let (mut file, mut copy) = (&table.file, Vec::new());
+    let read = file.seek(SeekFrom::Start(GrantTable::BYTES));
+    (read.and_then(|_| file.read_to_end(&mut copy))).context("read the table of write grants")?;
+    let (mut rest, mut records, mut end) = (&copy[..], BTreeMap::new(), 0);
+    while let [position, length, ..] = rest.as_chunks().0
+        && let [position, length] = [*position, *length].map(u64::from_ne_bytes)
+        && let Some((record, next)) = rest[16..].split_at_checked(length as usize)
+    {
+        match record {
+            [] => records.remove(&position),
+            _ => records.insert(position, record.to_vec()),
+        };
+        (rest, end) = (next, end.max(position + length));
+    }
+    match (records.pop_first(), host.last_record(0..u64::MAX)?) {
+        (Some(first), Some(last)) if first == last => host.replace_last(first.0..end, &records),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,236 @@
+//! The table of grants, which the program's threads share with the undo log.
+//!
+//! It is a file in `/dev/shm`, so a rollback on the same host still finds it after all processes
+//! have been killed. The [batch](crate::batch) follows the slots in that file.
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{MemfdFlags, OFlags, major, memfd_create, minor};
+
+use crate::access::{Inode, create_private};
+use crate::location::has_name_prefix;
+use crate::{BACKUP_PREFIX, FileId, Root, SharedWords};
+
+const DIRECTORY: &str = "/dev/shm";
+/// Age at which the table of a job that no longer runs on this host is deleted.
+const RETENTION: Duration = Duration::from_hours(24);
+/// Maximum time to wait for a thread's write. The thread may itself be waiting for the caller.
+const LOCK_TIMEOUT: Duration = Duration::from_micros(200);
+
+/// The layout of a slot of the [`GrantTable`], as indexes of 64-bit words.
+pub mod slot {
+    /// Number of slots. A file's slot is its inode number modulo this power of two.
+    pub const COUNT: usize = 128;
+    /// Size of a slot.
+    pub const WORDS: usize = 64;
+    /// Zero, or the id of the thread that is writing the file. It protects the other words.
+    pub const LOCK: usize = 0;
+    /// The two words of [`FileId::key`](crate::FileId::key).
+    pub const KEY: usize = 1;
+    /// The end of the grant, as a value of the time-stamp counter.
+    pub const EXPIRY: usize = 3;
+    /// The value that the descriptor's `O_APPEND` flag must have.
+    pub const APPEND: usize = 4;
+    /// Nonzero if the file's mode and times may be changed too.
+    pub const IS_NEW: usize = 5;
+    /// The size of the file after the latest write. A file with another size has no grant.
+    pub const SIZE: usize = 6;
+    /// The size of the file before the latest write.
+    pub const PREVIOUS_SIZE: usize = 7;
+    /// Number of writes.
+    pub const CALLS: usize = 8;
+    /// The start and the end of a range that contains all writes.
+    pub const WRITTEN: usize = 9;
+    /// A length, followed by that many of the first [`HEAD_BYTES`] of the latest append.
+    pub const HEAD: usize = 11;
+    /// Number of bytes by which an append is searched for.
+    pub const HEAD_BYTES: usize = 32;
+    /// The position and the deadline of the grant's record.
+    pub(crate) const RECORD: usize = 16;
+    /// The remaining words are triples of a start, a frontier and a limit. A write must begin
+    /// between the first two and end by the limit. It moves the frontier to its end.
+    pub const RANGES: usize = 19;
+}
+
+impl FileId {
+    /// Returns the inode number and the device as `statx(2)` stores them.
+    #[must_use]
+    pub fn key(self) -> [u64; 2] {
+        let device = u64::from(minor(self.device)) << 32 | u64::from(major(self.device));
+        [self.inode, device]
+    }
+}
+
+/// The writes that the program's threads may make without a request. See [`slot`] for the layout.
+#[derive(Debug)]
+pub struct GrantTable {
+    /// The file to map.
+    pub file: File,
+    words: SharedWords,
+}
+
+impl GrantTable {
+    /// Size of the slots in bytes.
+    pub const BYTES: u64 = (slot::COUNT * slot::WORDS * 8) as u64;
+
+    fn path(root: &Root) -> Option<PathBuf> {
+        let name = root.history.hidden_name("table.grants");
+        (root.history.job != 0).then(|| Path::new(DIRECTORY).join(name))
+    }
+
+    fn map(file: File) -> io::Result<Arc<Self>> {
+        let words = SharedWords::map(&file, slot::COUNT * slot::WORDS)?;
+        Ok(Arc::new(Self { file, words }))
+    }
+
+    /// Creates an empty table. It has no name if `/dev/shm` is unusable.
+    pub(crate) fn create(root: &Root) -> io::Result<Arc<Self>> {
+        let fill = |file: File| {
+            file.write_all_at(&vec![0; Self::BYTES as usize], 0)?;
+            file.try_lock()?;
+            Self::map(file)
+        };
+        remove_abandoned();
+        match Self::path(root).map(|it| fill(create_private(&it)?)) {
+            Some(Ok(table)) => Ok(table),
+            _ => fill(memfd_create("plurix-grants", MemfdFlags::CLOEXEC)?.into()),
+        }
+    }
+
+    /// Opens the table that an earlier execution has left on this host.
+    pub(crate) fn find(root: &Root) -> Option<Arc<Self>> {
+        Self::map(open_own(&Self::path(root)?)?).ok()
+    }
+
+    pub(crate) fn remove(root: &Root) {
+        // Most jobs have no table.
+        let _ = Self::path(root).map(fs::remove_file);
+    }
+
+    /// Releases the lock of `thread`, which has exited or will not continue its write.
+    pub fn release(&self, thread: i32) {
+        for words in self.words.chunks(slot::WORDS) {
+            let _ = words[slot::LOCK].compare_exchange(thread as u64, 0, Release, Relaxed);
+        }
+    }
+
+    fn word(&self, index: usize, word: usize) -> &AtomicU64 {
+        &self.words[index * slot::WORDS + word]
+    }
+
+    /// Moves the expiry of a slot, unless the grant has been made to expire.
+    pub(super) fn extend(&self, index: usize, expiry: u64) {
+        let word = self.word(index, slot::EXPIRY);
+        if word.load(Relaxed) != 0 {
+            word.store(expiry, Relaxed);
+        }
+    }
+
+    /// Locks a slot. After a timeout, its grant is made to expire, so a later attempt succeeds.
+    pub(super) fn lock(self: &Arc<Self>, index: usize) -> Option<Slot> {
+        let (lock, start) = (self.word(index, slot::LOCK), Instant::now());
+        while lock.compare_exchange(0, !0, Acquire, Relaxed).is_err() {
+            if start.elapsed() > LOCK_TIMEOUT {
+                self.word(index, slot::EXPIRY).store(0, Relaxed);
+                return None;
+            }
+            std::thread::yield_now();
+        }
+        Some(Slot(Arc::clone(self), index))
+    }
+
+    /// Returns the slots of a table whose threads have all exited.
+    pub(super) fn into_slots(self: Arc<Self>) -> impl Iterator<Item = Slot> {
+        (0..slot::COUNT).map(move |it| Slot(Arc::clone(&self), it))
+    }
+}
+
+fn open_own(path: &Path) -> Option<File> {
+    let inode = Inode::at(path).ok()??;
+    let is_own = inode.metadata.uid() == rustix::process::geteuid().as_raw();
+    (is_own && inode.metadata.is_file()).then(|| inode.open(OFlags::RDWR).ok())?
+}
+
+fn remove_abandoned() {
+    let entries = fs::read_dir(DIRECTORY).into_iter().flatten().flatten();
+    for path in entries.map(|it| it.path()) {
+        if has_name_prefix(&path, BACKUP_PREFIX)
+            && path.extension().is_some_and(|it| it == "grants")
+            && let Some(file) = open_own(&path)
+            && let Ok(time) = file.metadata().and_then(|it| it.modified())
+            && time.elapsed().is_ok_and(|it| it > RETENTION)
+            && file.try_lock().is_ok()
+        {
+            // Another job may have been faster.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+/// A locked slot.
+#[derive(Debug)]
+pub(crate) struct Slot(Arc<GrantTable>, usize);
+
+impl Slot {
+    pub(super) fn get<const N: usize>(&self, word: usize) -> [u64; N] {
+        std::array::from_fn(|it| self.0.word(self.1, word + it).load(Relaxed))
+    }
+
+    pub(super) fn set(&self, word: usize, values: impl IntoIterator<Item = u64>) {
+        for (word, value) in (word..slot::WORDS).zip(values) {
+            self.0.word(self.1, word).store(value, Relaxed);
+        }
+    }
+
+    /// Notes a write to `range` of a file with `size` bytes, unless the grant does not cover it.
+    /// The program's threads run the same steps in machine code.
+    pub(super) fn admit(&self, range: Range<u64>, size: u64, head: Option<&[u8]>) -> bool {
+        let append = head.map_or(0, |_| libc::O_APPEND as u64);
+        let is_valid = [crate::sys::cycles()] < self.get(slot::EXPIRY)
+            && [append] == self.get(slot::APPEND)
+            && [size] == self.get(slot::SIZE);
+        let Some(word) = (slot::RANGES..slot::WORDS).step_by(3).find(|it| {
+            let [start, frontier, limit] = self.get(*it);
+            is_valid && (start..=frontier).contains(&range.start) && range.end <= limit
+        }) else {
+            return false;
+        };
+        let [low, high] = self.get(slot::WRITTEN);
+        self.set(slot::WRITTEN, [low.min(range.start), high.max(range.end)]);
+        self.set(
+            word + 1,
+            self.get::<1>(word + 1).map(|it| it.max(range.end)),
+        );
+        self.set(slot::CALLS, self.get::<1>(slot::CALLS).map(|it| it + 1));
+        self.set(slot::PREVIOUS_SIZE, [size]);
+        if let Some(head) = head {
+            let mut bytes = [0; slot::HEAD_BYTES];
+            bytes[..head.len()].copy_from_slice(head);
+            let words = bytes.as_chunks().0.iter().map(|it| u64::from_ne_bytes(*it));
+            self.set(slot::HEAD, [head.len() as u64].into_iter().chain(words));
+        }
+        self.set(slot::SIZE, [size.max(range.end)]);
+        true
+    }
+
+    /// Returns the first bytes of the latest append.
+    pub(super) fn head(&self) -> Vec<u8> {
+        let [length, words @ ..] = self.get::<{ 1 + slot::HEAD_BYTES / 8 }>(slot::HEAD);
+        let bytes = words.into_iter().flat_map(u64::to_ne_bytes);
+        bytes.take(length as usize).collect()
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.word(self.1, slot::LOCK).store(0, Release);
+    }
+}
