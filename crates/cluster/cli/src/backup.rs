@@ -81,7 +81,7 @@ pub(crate) struct BackupArgs {
     /// access is configured by AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
     /// AWS_SECRET_ACCESS_KEY.
     #[arg(long, global = true, value_name = "URL")]
-    backup_to: Option<Location>,
+    pub(crate) backup_to: Option<Location>,
     /// Interval between checks for a new checkpoint to back up.
     #[arg(long, global = true, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     backup_interval: Duration,

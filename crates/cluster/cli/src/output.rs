@@ -128,7 +128,11 @@ pub(crate) fn defer_failure(error: impl Display) {
 
 /// Fails unless all results of the command have been written.
 pub(crate) fn finish() -> anyhow::Result<()> {
-    check("standard output", sync(io::stdout()));
+    // These file systems reserve the space when the data is written.
+    const EXT4_XFS: [rustix::fs::FsWord; 2] = [0xef53, 0x5846_5342];
+    if !rustix::fs::fstatfs(io::stdout()).is_ok_and(|it| EXT4_XFS.contains(&it.f_type)) {
+        check("standard output", sync(io::stdout()));
+    }
     FAILURE.get().map_or(Ok(()), |error| bail!("{error}"))
 }
 

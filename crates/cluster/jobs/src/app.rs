@@ -17,6 +17,9 @@ pub trait App: Send {
     /// The name of the heap root that records a run. If the root exists, `setup` resumes that run.
     fn root(&self) -> &'static str;
 
+    /// Names the heap's directory, if the whole run is on this host. This precedes `setup`.
+    fn set_local_directory(&mut self, _path: PathBuf) {}
+
     /// Creates the program's state in the heap and spawns its tasks, or resumes an existing run.
     ///
     /// Must be atomic or idempotent, because it is called again after a crash.
@@ -32,6 +35,11 @@ pub trait App: Send {
 
     /// Returns the current progress of the run.
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError>;
+
+    /// Returns whether [`progress`](Self::progress) moves bulk data, and should be called often.
+    fn is_streaming(&self) -> bool {
+        false
+    }
 
     /// Called when the run is interrupted, after the last call of [`progress`](Self::progress).
     fn interrupt(&mut self, _station: &mut Station) -> Result<(), AppError> {

@@ -59,6 +59,12 @@ pub enum JobError {
          get it again, run the program with a new --dir"
     )]
     OutputDiscarded(u64),
+    /// A file with a part of a job's input or output cannot be read, for the given reason.
+    #[error(
+        "cannot read the job's input or output from {0}: {1}; put the file back, or start over \
+         with a new --dir"
+    )]
+    Spool(PathBuf, String),
     /// The number of workers is out of range.
     #[error("invalid number of workers {found}: expected 1 to {most}", most = crate::SLOTS_MAX)]
     WorkerCount {

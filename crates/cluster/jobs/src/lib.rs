@@ -20,6 +20,7 @@ mod catalog;
 mod collector;
 mod error;
 mod executable;
+mod journal;
 mod launcher;
 pub mod native;
 mod obstacle;

@@ -7,16 +7,15 @@
 
 use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, RandomState};
-use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use plurix::checkpoint::CheckpointStore;
-use plurix::collections::HeapBTreeMap;
 use plurix::net::Address;
 use plurix::zerocopy::FromZeros;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
+pub use crate::journal::{Journal, Spool, Staged};
 use crate::record::{record, root};
 use crate::submit::Invocation;
 use crate::{Entry, JobError, Stream};
@@ -26,8 +25,6 @@ pub const WORKER_COMMAND: &str = "native-worker";
 /// What a suspended job of `plurix submit` waits for.
 pub(crate) const NEW_STATION: &str = "a new station, which tries the job's checkpoint again; start \
                                       one with 'plurix station', or give up with 'plurix cancel'";
-/// Maximum number of entries that one transaction removes.
-const TRIM_ENTRIES: usize = 256;
 
 /// The first byte of an entry of the output journal.
 pub mod tag {
@@ -39,68 +36,6 @@ pub mod tag {
     pub const WARNING: u8 = 2;
     /// A report of a recovery.
     pub const RECOVERY: u8 = 3;
-}
-
-/// A sequence of byte strings. The position of an entry is the total length of its predecessors.
-#[plain]
-pub struct Journal {
-    entries: HeapBTreeMap<u64, Ptr<[u8]>>,
-    /// Entries that end at or before this position have been removed.
-    pub start: u64,
-    /// The position of the next entry.
-    pub end: u64,
-}
-
-impl Journal {
-    fn create(tx: &mut Transaction<'_>) -> Result<Self> {
-        let entries = HeapBTreeMap::create(tx)?;
-        Ok(Self {
-            entries,
-            start: 0,
-            end: 0,
-        })
-    }
-
-    /// Appends an entry, which must not be empty. Returns its position.
-    pub fn push(&mut self, tx: &mut Transaction<'_>, bytes: &[u8]) -> Result<u64> {
-        let (position, entry) = (self.end, tx.alloc_slice_from(bytes)?);
-        self.entries.insert(tx, position, entry)?;
-        self.end += bytes.len() as u64;
-        Ok(position)
-    }
-
-    /// Returns the last entry whose position is in `range`, with that position.
-    pub fn last(&self, tx: &Transaction<'_>, range: Range<u64>) -> Result<Option<(u64, Vec<u8>)>> {
-        let found = self.entries.range(tx, range)?.next_back().transpose()?;
-        found
-            .map(|(position, entry)| Ok((*position, tx.get(*entry)?.to_vec())))
-            .transpose()
-    }
-
-    /// Removes the entry at `position`, if there is one.
-    pub fn remove(&self, tx: &mut Transaction<'_>, position: u64) -> Result<()> {
-        self.entries
-            .remove(tx, position)?
-            .map_or(Ok(()), |entry| tx.free(entry))
-    }
-
-    /// Removes some entries that end at or before `position`. Returns whether all are removed.
-    fn trim(&mut self, tx: &mut Transaction<'_>, position: u64) -> Result<bool> {
-        for _ in 0..TRIM_ENTRIES {
-            match self
-                .entries
-                .first(tx)?
-                .map(|(start, it)| (*start, start + it.len() as u64))
-            {
-                Some((start, end)) if end <= position => {
-                    self.remove(tx, start)?;
-                    self.start = end;
-                }
-                _ => return Ok(true),
-            }
-        }
-        Ok(false)
-    }
 }
 
 /// The state of a native job, in addition to its record.
@@ -268,6 +203,40 @@ impl NativeState {
             Self::update(tx, number, |tx, state| journal(state).trim(tx, position))
         };
         while !station.transaction(trim)? {}
+        let garbage = station.transaction(|tx| {
+            let Some(mut state) = find_in(tx, number)? else {
+                return Ok(Vec::new());
+            };
+            let garbage = journal(&mut state)
+                .spool(tx, false)?
+                .garbage(position == u64::MAX);
+            if state.is_resumable != 0 && !garbage.is_empty() {
+                tx.durable();
+            }
+            Ok(garbage)
+        })?;
+        // The next call tries again.
+        garbage.iter().for_each(|it| drop(std::fs::remove_file(it)));
+        Ok(())
+    }
+
+    /// Stores the bulk of the streams of job `number` in `directory`, which its worker must see. If
+    /// that is not `is_wanted`, moves them from there to the heap.
+    pub fn spool(
+        station: &mut Station,
+        number: u64,
+        directory: &Path,
+        is_wanted: bool,
+    ) -> Result<()> {
+        let change = |tx: &mut Transaction<'_>, state: &mut Self| {
+            let mut is_complete = true;
+            for (journal, name) in [(&mut state.input, "input"), (&mut state.output, "output")] {
+                journal.set_spool(tx, &directory.join(format!("{name}.spool")))?;
+                is_complete &= is_wanted || journal.unspool(tx)?;
+            }
+            Ok(is_complete)
+        };
+        while !station.transaction(|tx| Self::update(tx, number, change))? {}
         Ok(())
     }
 
@@ -391,9 +360,8 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     let Some(state) = find_in(tx, number)? else {
         return Ok(());
     };
-    for mut journal in [state.undo, state.input, state.output] {
-        while !journal.trim(tx, u64::MAX)? {}
-        journal.entries.destroy(tx)?;
+    for journal in [state.undo, state.input, state.output] {
+        journal.destroy(tx)?;
     }
     (0..crate::SLOTS_MAX).try_for_each(|slot| Contact::remove(tx, number, slot))?;
     tx.free(state.directory)?;

@@ -125,7 +125,9 @@ impl Coordinator {
             if progress.is_finished() {
                 break;
             }
-            if changed_at.elapsed() < IDLE_AFTER || station.wait_for_update(IDLE_WAIT)? {
+            if self.app.is_streaming() {
+                std::thread::sleep(POLL_INTERVAL / 20);
+            } else if changed_at.elapsed() < IDLE_AFTER || station.wait_for_update(IDLE_WAIT)? {
                 // A wake-up for every commit would slow down the workers. A short run is polled
                 // more often, so that its end is noticed soon.
                 std::thread::sleep((start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL));

@@ -129,7 +129,10 @@ struct Program {
 
 impl Run<'_> {
     /// Returns the program's report, or fails with [`Error::Interrupted`] once the run must stop.
-    fn drive(&mut self, local: Option<&Local>, app: Box<dyn App>) -> Result<app::Report> {
+    fn drive(&mut self, local: Option<&Local>, mut app: Box<dyn App>) -> Result<app::Report> {
+        if let Some(local) = local {
+            app.set_local_directory(local.directory()?);
+        }
         let (cluster, normal_period) = match local {
             Some(local) => (self.start_local(local)?, LOCAL_PERIOD),
             None => (startup::start(self)?, REMOTE_PERIOD),

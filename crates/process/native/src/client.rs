@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use plurix::Station;
 use plurix_jobs::native::NativeState;
 use plurix_process::{Files, History, Root};
+use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::bundle::InputKind;
@@ -227,20 +228,26 @@ impl Input {
                 if !is_readable(stream, timeout)? {
                     break;
                 }
-                let mut part = [0; 1 << 16];
-                let count = stream.read(&mut part)?;
-                self.unsent.extend_from_slice(&part[..count]);
+                self.unsent.reserve(ENTRY_BYTES - self.unsent.len());
+                let read = rustix::io::read(&*stream, spare_capacity(&mut self.unsent));
+                let count = read.map_err(io::Error::from)?;
                 has_ended = count == 0;
+                if !has_ended && self.unsent.len() < ENTRY_BYTES {
+                    std::thread::sleep(crate::input::PIPE_DELAY);
+                }
             }
             if self.unsent.is_empty() && !has_ended {
                 return Ok(());
             }
-            let mut crc = self.crc.clone();
-            crc.update(&self.unsent);
+            let is_durable = state.is_resumable != 0;
+            let spool = station.transaction(|tx| state.input.spool(tx, is_durable));
+            let staged = spool?.stage(&self.unsent);
+            let (mut crc, length) = (self.crc.clone(), self.unsent.len() as u64);
+            crc.combine(&crc32fast::Hasher::new_with_initial_len(staged.crc, length));
             station.transaction(|tx| {
                 NativeState::update(tx, number, |tx, state| {
                     if !self.unsent.is_empty() {
-                        state.input.push(tx, &self.unsent)?;
+                        state.input.push_staged(tx, &staged)?;
                     }
                     state.input_crc = crc.clone().finalize().into();
                     Ok(())
@@ -253,6 +260,8 @@ impl Input {
             if count < ENTRY_BYTES {
                 break;
             }
+            // A larger pipe needs fewer wake-ups. The stream may be something else.
+            let _ = rustix::pipe::fcntl_setpipe_size(stream, ENTRY_BYTES);
         }
         Ok(())
     }

@@ -5,12 +5,18 @@
 
 use std::io::{self, PipeReader, PipeWriter, Write as _};
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use plurix_process::Result;
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::heap::Heap;
+use crate::output::ENTRY_BYTES;
 use crate::{WorkerError, host_error};
+
+/// Time for the other side of a pipe to move many bytes. Otherwise each of its calls would cause a
+/// wake-up.
+pub(crate) const PIPE_DELAY: Duration = Duration::from_micros(400);
 
 /// The pipe from which the program reads its input.
 #[derive(Debug)]
@@ -65,12 +71,17 @@ impl Feeder {
                 self.writer.take_if(|_| state.is_input_complete != 0);
                 break;
             }
-            let entry = heap.update(|tx, state| {
+            heap.update(|_, state| {
                 state.input_fetched = state.input_fetched.max(position);
-                state.input.last(tx, 0..position + 1)
+                Ok(())
             })?;
+            let entry = heap.transaction(|tx, state| state.input.last(tx, 0..position + 1))?;
             let (start, bytes) =
                 entry.ok_or_else(|| host_error(WorkerError::Lost("the job's input")))?;
+            if bytes.len() >= ENTRY_BYTES / 2 {
+                // This fails for a user who has reached the limit on pipe buffers.
+                let _ = rustix::pipe::fcntl_setpipe_size(writer, ENTRY_BYTES);
+            }
             (self.fetched, self.offset) = (bytes, (position - start) as usize);
         }
         Ok(None)

@@ -119,7 +119,11 @@ impl Output {
     /// Queues what the program has written to a stream, unless it has written it before.
     pub(crate) fn write(&mut self, index: usize, bytes: &[u8], writer: Writer) -> Result<()> {
         let stream = &mut self.streams[index];
-        let is_buffer = bytes.len().is_multiple_of(BUFFER_BYTES) && Replay::is_text(bytes);
+        let is_buffer = bytes.len().is_multiple_of(BUFFER_BYTES)
+            && bytes
+                .rchunks(BUFFER_BYTES)
+                .next()
+                .is_some_and(Replay::is_text);
         // Any thread may have put a line into the buffer that this thread flushes.
         stream.is_concurrent |= *stream.writer.get_or_insert(writer.thread) != writer.thread
             || (is_buffer && !writer.is_alone);
@@ -172,7 +176,13 @@ impl Output {
                 usize::from(it[0]) == index && it.len() + part.len() <= ENTRY_BYTES
             };
             match self.queue.back_mut().filter(has_room) {
-                Some(entry) => entry.extend_from_slice(part),
+                Some(entry) => {
+                    // Repeated growth would copy bulk output once more.
+                    if entry.len() > ENTRY_BYTES / 16 {
+                        entry.reserve_exact(ENTRY_BYTES - entry.len());
+                    }
+                    entry.extend_from_slice(part);
+                }
                 None => self.queue.push_back([&[index as u8], part].concat()),
             }
         }
@@ -194,7 +204,7 @@ impl Output {
                 batch.push(entry[..=length as usize].to_vec());
             }
             size += entry.len() + 64;
-            if length + 1 < entry.len() as u64 || size >= ENTRY_BYTES {
+            if length + 1 < entry.len() as u64 || size >= ENTRY_BYTES / 2 {
                 break;
             }
         }
@@ -219,33 +229,33 @@ impl Output {
     }
 }
 
-/// Moves the released part of `output` to the heap. Only one thread may call this at a time.
-pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<()> {
-    loop {
-        let (batch, is_concurrent) = {
-            let output = lock(output);
-            (
-                output.peek(),
-                output.streams.each_ref().map(|it| it.is_concurrent.into()),
-            )
-        };
-        if batch.is_empty() {
-            return Ok(());
-        }
-        heap.update(|tx, state| {
-            state.is_concurrent = is_concurrent;
-            for entry in &batch {
-                state.output.push(tx, entry)?;
-                if let Some(bytes) = state.output_bytes.get_mut(usize::from(entry[0])) {
-                    *bytes += entry.len() as u64 - 1;
-                }
-            }
-            Ok(())
-        })?;
-        lock(output).consume(&batch);
-        // Let small writes accumulate until the next call.
-        if batch.iter().map(|it| it.len() + 64).sum::<usize>() < ENTRY_BYTES / 2 {
-            return Ok(());
-        }
+/// Moves the next released entries of `output` to the heap. Returns whether it should be called
+/// again without a delay. Only one thread may call this at a time.
+pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<bool> {
+    let (batch, is_concurrent) = {
+        let output = lock(output);
+        (
+            output.peek(),
+            output.streams.each_ref().map(|it| it.is_concurrent.into()),
+        )
+    };
+    if batch.is_empty() {
+        return Ok(false);
     }
+    let mut spool = heap.transaction(|tx, it| it.output.spool(tx, it.is_resumable != 0))?;
+    let staged = Vec::from_iter(batch.iter().map(|it| spool.stage(it)));
+    heap.update(|tx, state| {
+        state.is_concurrent = is_concurrent;
+        for (entry, staged) in batch.iter().zip(&staged) {
+            state.output.push_staged(tx, staged)?;
+            if let Some(bytes) = state.output_bytes.get_mut(usize::from(entry[0])) {
+                *bytes += entry.len() as u64 - 1;
+            }
+        }
+        Ok(())
+    })?;
+    let mut output = lock(output);
+    output.consume(&batch);
+    // Let small writes accumulate until the next call.
+    Ok(output.queue.len() > 1)
 }

@@ -28,7 +28,7 @@ use tracing::debug;
 use self::host::JobHost;
 use self::startup::Startup;
 use crate::heap::Heap;
-use crate::input::Feeder;
+use crate::input::{Feeder, PIPE_DELAY};
 use crate::output::{self, Output};
 use crate::watchdog::Watchdog;
 use crate::{WorkerError, fallback, host_error, launch, lock, peers, profile};
@@ -72,7 +72,10 @@ impl Shared {
 
     fn publish(&self) -> Result<()> {
         let _publisher = lock(&self.publisher);
-        output::publish(&self.output, &self.heap)
+        if output::publish(&self.output, &self.heap)? {
+            self.wake_streams.wake();
+        }
+        Ok(())
     }
 }
 
@@ -284,7 +287,7 @@ fn follow(
 
 /// Moves output, input and signals between the program and the heap.
 fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<()> {
-    let timeout = Timespec::try_from(STREAM_PERIOD).expect("the period is short");
+    let (mut fetched, mut busy_until) = (0, Instant::now());
     loop {
         shared.wake_streams.reset();
         shared.publish()?;
@@ -293,9 +296,8 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
             .map_or(Ok(None), |it| it.feed(&shared.heap))?;
         let state = shared.heap.state()?;
         let unprinted = state.output.end - state.output_printed;
-        shared
-            .is_backlogged
-            .store(is_attached && unprinted >= BACKLOG_BYTES, Ordering::Relaxed);
+        let is_backlogged = is_attached && unprinted >= BACKLOG_BYTES;
+        shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
         if !is_attached && unprinted > RETAINED_BYTES {
             return Err(host_error(WorkerError::TooMuchOutput));
         }
@@ -311,6 +313,16 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
                 let _: () = signals.for_each(|it| process.signal(it.0.as_raw()));
                 Ok(())
             })?;
+        }
+        // Commits do not wake this thread, so it polls more often while data is flowing.
+        let progress = state.input_fetched + state.output_printed;
+        if std::mem::replace(&mut fetched, progress) != progress {
+            busy_until = Instant::now() + STREAM_PERIOD;
+        }
+        let period = STREAM_PERIOD / if Instant::now() < busy_until { 10 } else { 1 };
+        let timeout = Timespec::try_from(period).expect("the period is short");
+        if full_pipe.is_some() {
+            std::thread::sleep(PIPE_DELAY);
         }
         let mut fds = vec![PollFd::new(&shared.wake_streams.0, PollFlags::IN)];
         fds.extend(full_pipe.iter().map(|it| PollFd::new(it, PollFlags::OUT)));

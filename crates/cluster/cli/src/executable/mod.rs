@@ -11,11 +11,13 @@ mod options;
 mod stdin;
 
 use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use plurix::envelope::Format;
 use plurix::{Ptr, Station, Transaction, plain};
 use plurix_jobs::app::{App, AppError, Placement, Progress, Report};
-use plurix_jobs::native::{make_resumable, suspension};
+use plurix_jobs::native::{NativeState, make_resumable, suspension};
 use plurix_jobs::{
     JobError, Language, State, Submission, WaitReporter, find, poll, set_checkpoint_policy,
     submit_with,
@@ -29,6 +31,9 @@ pub(crate) use options::{Options, StartOptions};
 
 /// The heap root of the [`JobRecord`].
 const NAME: &str = "program";
+/// The streams count as fast for some time after this many bytes have passed between two polls.
+const STREAMING_BYTES: u64 = 256 << 10;
+const STREAMING_PERIOD: Duration = Duration::from_millis(50);
 
 /// The heap record that identifies the job of this run.
 #[plain]
@@ -74,6 +79,10 @@ pub(crate) struct JobApp {
     native: Option<Native>,
     is_quiet: bool,
     is_temporary: bool,
+    local_directory: Option<PathBuf>,
+    is_heap_copied: bool,
+    /// The size of the streams at the latest poll, and the time until which they count as fast.
+    streamed: (u64, Instant),
 }
 
 impl JobApp {
@@ -96,7 +105,15 @@ impl JobApp {
             native,
             is_quiet: options.is_quiet,
             is_temporary: start.is_temporary,
+            local_directory: None,
+            is_heap_copied: options.is_heap_copied,
+            streamed: (0, Instant::now()),
         })
+    }
+
+    fn spool(&self, station: &mut Station, number: u64) -> plurix::Result<()> {
+        let mut directory = self.local_directory.iter();
+        directory.try_for_each(|it| NativeState::spool(station, number, it, !self.is_heap_copied))
     }
 
     /// Cancels a job that cannot be resumed, and deletes the backups of its files.
@@ -119,6 +136,14 @@ fn to_app_error(error: JobError) -> AppError {
 impl App for JobApp {
     fn root(&self) -> &'static str {
         NAME
+    }
+
+    fn set_local_directory(&mut self, path: PathBuf) {
+        self.local_directory = Some(path).filter(|_| self.native.is_some());
+    }
+
+    fn is_streaming(&self) -> bool {
+        Instant::now() < self.streamed.1
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
@@ -167,6 +192,7 @@ impl App for JobApp {
                         job.workers
                     );
                 }
+                self.spool(station, number)?;
                 if let Some(native) = &mut self.native {
                     native.resume(station, number, &self.submission.directory)?;
                 }
@@ -192,6 +218,7 @@ impl App for JobApp {
             if !self.is_temporary {
                 station.transaction(|tx| make_resumable(tx, self.number))?;
             }
+            self.spool(station, self.number)?;
             self.output.attach(station, self.number)?;
             if self.is_quiet {
                 self.output.reader.omit_recoveries();
@@ -219,6 +246,11 @@ impl App for JobApp {
         let is_printed = printed?;
         if let Some(native) = &mut self.native {
             native.forward(station, self.number, job.state == State::Running)?;
+            let state = station.transaction(|tx| NativeState::get(tx, self.number))?;
+            let size = state.input.end + state.output.end;
+            if size >= std::mem::replace(&mut self.streamed.0, size) + STREAMING_BYTES {
+                self.streamed.1 = Instant::now() + STREAMING_PERIOD;
+            }
         }
         if self.inputs.forget_outputs(&mut self.stored) {
             station.transaction(|tx| {

@@ -26,6 +26,9 @@ pub(crate) struct Options {
     /// Omits the reports of recoveries from the job's output.
     #[arg(skip)]
     pub(crate) is_quiet: bool,
+    /// Whether the heap has replicas or backups, which must contain the job's streams.
+    #[arg(skip)]
+    pub(crate) is_heap_copied: bool,
 }
 
 /// The configuration of a job, apart from its command line.

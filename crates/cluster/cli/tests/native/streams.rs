@@ -43,6 +43,24 @@ fn slow_large_output_passes_through_and_a_closed_pipe_ends_the_job() {
 }
 
 #[test]
+fn spooled_output_moves_with_the_heap_and_is_verified() {
+    let sandbox = Sandbox::new();
+    let run = |before: &str, options: &str| {
+        sandbox.native(&format!("{before} && $PLURIX run {options} seq 500000"))
+    };
+    let native = sandbox.native("seq 500000");
+    run(":", "--dir ../a").assert_equals(&native);
+    run("mv ../a ../b", "--dir ../b").assert_equals(&native);
+    run(
+        "cp -a ../b ../c; echo x 1<>../c/output.spool/0",
+        "--dir ../c",
+    )
+    .assert_fails(1, "checksum");
+    run(":", "--dir ../b --backup-to ../backup").assert_equals(&native);
+    run("rm -r ../b/output.spool", "--dir ../b").assert_equals(&native);
+}
+
+#[test]
 fn lines_with_timings_appear_once_and_held_output_is_exact() {
     concurrently(["", "--hold-output"], |option| {
         let Some(sandbox) = Sandbox::with_program("streams.c", "") else {

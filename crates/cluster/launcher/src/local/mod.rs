@@ -45,6 +45,10 @@ impl Local {
         Ok(Self { dir, lan })
     }
 
+    pub(crate) fn directory(&self) -> std::io::Result<std::path::PathBuf> {
+        std::path::absolute(&self.dir.heap)
+    }
+
     pub(crate) fn plan(&self, config: &Config) -> Result<(Job, Site)> {
         let mut job = Job::new(random(), vec![String::new()], config.settings.clone());
         (job.is_local, job.is_resumed) = (true, self.dir.has_files());

@@ -15,17 +15,17 @@ use crate::timing::Plan;
 /// empty or starts Plurix.
 #[rustfmt::skip]
 const WORKLOADS: [(&str, &str, u32, f64, &str); 7] = [
-    ("stdout", "`seq` prints $N lines to a file", 50_000_000, 1.05, "$RUN seq $N >out"),
-    ("stdin", "$N MB are piped into `md5sum`", 780, 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
+    ("stdout", "`seq` prints $N lines to a file", 150_000_000, 1.05, "$RUN seq $N >out"),
+    ("stdin", "$N MB are piped into `md5sum`", 2400, 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
     ("file", "`awk` writes $N lines to a new file", 20_000_000, 1.03,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
-    ("append", "Python appends and flushes $N lines", 100_000, 1.1,
+    ("append", "Python appends and flushes $N lines", 1_000_000, 1.1,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
-    ("overwrite", "$N MiB are overwritten six times", 256, 1.2,
+    ("overwrite", "$N MiB are overwritten six times", 1024, 1.2,
      r#"$RUN python3 -c "import os; f = os.open('old', os.O_RDWR); b = os.urandom(1 << 16)
 for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
-    ("tar", "`tar` extracts $N small files", 8800, 1.3, "$RUN tar xf old"),
-    ("sqlite", "$N SQLite transactions without syncs", 10_000, 1.3,
+    ("tar", "`tar` extracts $N small files", 44_000, 1.3, "$RUN tar xf old"),
+    ("sqlite", "$N SQLite transactions without syncs", 30_000, 1.3,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
 run('pragma synchronous=off'); run('create table t(x)')
 for i in range($N): run('insert into t values (?)', [i])""#),
@@ -40,7 +40,7 @@ esac"#;
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let plurix = fs::canonicalize(find_executable()?)?;
     let measure = |(name, description, size, target, script): (&str, &str, u32, f64, &str)| {
-        let size = (size / plan.scale.choose(200, 1, 1)).to_string();
+        let size = (size / plan.scale.choose(600, 1, 1)).to_string();
         let shell = |directory: &Path, script, prefix| {
             let (start, mut command) = (Instant::now(), Command::new("sh"));
             command.args(["-ec", script]).current_dir(directory);
@@ -60,7 +60,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             shell(directory.path(), script, prefix)
         };
         let rounds =
-            (0..plan.scale.choose(1, 1, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
+            (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
         let rounds = rounds.collect::<Result<Vec<_>>>()?;
         let (name, description) = (
             format!("native-writes-{name}"),
