@@ -21,6 +21,8 @@ pub(crate) struct CostModel {
     /// Size of the largest checkpoint that was abandoned since the latest commit. The next
     /// checkpoint has to upload those pages again.
     abandoned_pages: u64,
+    /// Work since the latest checkpoint that the program will have to repeat after the next.
+    pub(crate) deferred: Duration,
     /// Set from a failure of the team until the next checkpoint has ended.
     pub(crate) is_recovering: bool,
 }
@@ -46,7 +48,7 @@ impl CostModel {
         // Use the lower of the two predictions, so that one unusually slow checkpoint is ignored.
         let predictions = self.samples.into_iter().flatten().map(extrapolate);
         let predicted = predictions.min();
-        predicted.unwrap_or_else(|| extrapolate((Duration::ZERO, 0)))
+        predicted.unwrap_or_else(|| extrapolate((Duration::ZERO, 0))) + self.deferred
     }
 
     /// Returns the time from the previous checkpoint to the next, which has `pages` modified pages.

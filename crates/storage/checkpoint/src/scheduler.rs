@@ -98,6 +98,12 @@ impl Scheduler {
         self.costs.is_recovering = true;
     }
 
+    /// Adds `time` to the cost of the next checkpoint. The program has spent it on work that each
+    /// interval needs once, such as saving the old contents of a file.
+    pub fn add_cost(&mut self, time: Duration) {
+        self.costs.deferred += time;
+    }
+
     /// Makes a checkpoint due immediately.
     pub fn expedite(&mut self) {
         self.is_urgent = true;
@@ -121,6 +127,7 @@ impl Scheduler {
     pub fn begin(&mut self, pages: u64) -> Attempt {
         self.postpone();
         (self.is_urgent, self.starts_early) = (false, false);
+        self.costs.deferred = Duration::ZERO;
         Attempt {
             pages,
             preparation: Duration::ZERO,
@@ -184,7 +191,10 @@ mod tests {
         scheduler.start_early();
         assert_eq!(scheduler.interval(10_000), Some(MIN_INTERVAL));
         assert!(scheduler.interval(100_000) > Some(MIN_INTERVAL));
+        scheduler.add_cost(MIN_INTERVAL);
+        assert!(scheduler.interval(0) > Some(MIN_INTERVAL));
         scheduler.begin(0);
+        assert_eq!(scheduler.interval(0), Some(MIN_INTERVAL));
         assert!(scheduler.interval(10_000) > Some(MIN_INTERVAL));
     }
 }

@@ -140,6 +140,11 @@ impl CheckpointStore {
         self.scheduler.on_restart();
     }
 
+    /// Adds `time` to the cost of the next checkpoint, which lengthens an automatic interval.
+    pub fn add_cost(&mut self, time: Duration) {
+        self.scheduler.add_cost(time);
+    }
+
     /// Returns a warning, once, if checkpoints exceed the default overhead.
     pub fn take_warning(&mut self) -> Option<String> {
         self.scheduler.take_warning()
