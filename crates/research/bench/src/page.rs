@@ -28,7 +28,7 @@ This page is generated from one run of `cargo xtask bench`. Add `--scale full` f
 a larger heap, or `--profile dev` to reuse the development build, which has assertions enabled and
 is slower than the default `dist` profile. `cargo xtask bench NAME...` updates only the rows of the
 named benchmarks, which then state their own commit. The `team-checkpoint-slowdown-*`,
-`native-speed` and `native-writes` benchmarks take minutes, and run only if they are named.
+`native-speed`, `native-jobs` and `native-writes` benchmarks take minutes, and run only if named.
 
 Values and ratios are medians over the rounds, with the 10th and 90th percentiles in parentheses.
 The baseline is a limit of the machine or a competing system, measured in alternating rounds. The

@@ -46,7 +46,7 @@ impl Benchmark {
     /// Returns whether the benchmark takes so long that it runs only if it is named.
     pub(crate) fn is_long(&self) -> bool {
         self.name.starts_with("team-checkpoint-slowdown")
-            || matches!(self.name, "native-speed" | "native-writes")
+            || matches!(self.name, "native-speed" | "native-writes" | "native-jobs")
     }
 }
 
@@ -131,6 +131,8 @@ benchmarks! {
         "native-startup" native::startup: "added start-up and exit time"
         "native-checkpoints" native::checkpoints: "longest pause and peak memory with 1 GiB"
         "native-large" native::large::run: "pause, time to stop and disk space with 4 GiB"
+        "native-jobs" native::writes::run_jobs:
+            "a parallel build and a pipeline, against native runs (runs only if named)"
         "native-writes" native::writes::run:
             "tools that write files and streams (needs Python; runs only if named)"
         "native-recovery" native::recovery: "time from a kill until the program computes again"

@@ -11,10 +11,12 @@ use crate::measurement::{Measurement, Target};
 use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
 
-/// The name, the description, `$N`, the target ratio and the script of each workload. `$RUN` is
-/// empty or starts Plurix.
+/// The name, the description, `$N`, the target ratio and the script of a workload. `$RUN` is empty
+/// or starts Plurix.
+type Workload = (&'static str, &'static str, u32, f64, &'static str);
+
 #[rustfmt::skip]
-const WORKLOADS: [(&str, &str, u32, f64, &str); 7] = [
+const WORKLOADS: [Workload; 7] = [
     ("stdout", "`seq` prints $N lines to a file", 150_000_000, 1.05, "$RUN seq $N >out"),
     ("stdin", "$N MB are piped into `md5sum`", 2400, 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
     ("file", "`awk` writes $N lines to a new file", 20_000_000, 1.03,
@@ -31,15 +33,47 @@ run('pragma synchronous=off'); run('create table t(x)')
 for i in range($N): run('insert into t values (?)', [i])""#),
 ];
 
+/// Process trees that occupy two cores for about a minute.
+#[rustfmt::skip]
+const JOBS: [Workload; 2] = [
+    ("make", "`make -j2` compiles $N C files", 600, 1.03, "$RUN make -j2 CFLAGS=-O2"),
+    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 600_000, 1.03,
+     "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
+];
+
 /// Creates the input of workload `$NAME`.
 const SETUP: &str = r#"case $NAME in
     overwrite) head -c ${N}M /dev/urandom >old;;
     tar) mkdir d; seq ${N}00 | split -a5 -l100 - d/; tar cf old d; rm -r d;;
+    make) for i in $(seq $N); do
+            printf '#include <%s.h>\n' math pthread stdio stdlib string unistd >$i.c
+            seq 40 | sed "s/.*/int f${i}_&(int n, int s) { while (n--) s += rand() % &; return s; }/" >>$i.c
+        done
+        printf 'all.a: $(patsubst %%.c,%%.o,$(wildcard *.c))\n\tar rc $@ $^\n' >Makefile;;
+    bwa) python3 -c "import random; random.seed(1); g = ''.join(random.choices('ACGT', k=1000000))
+print('>g', g, sep='\n', file=open('genome', 'w'))
+for i in range($N): at = random.randrange(999000); print(f'>{i}\n' + g[at:at + 250].replace('ACG', 'AG'))" >reads
+        bwa index genome;;
 esac"#;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    compare(plan, "native-writes", &WORKLOADS)
+}
+
+/// Omits the jobs whose programs are not installed.
+pub(crate) fn run_jobs(plan: &Plan) -> Result<Vec<Measurement>> {
+    let exists = |name| Command::new(name).arg("--version").output().is_ok();
+    let is_installed = |it: &Workload| exists(it.0) && (it.0 != "bwa" || exists("samtools"));
+    compare(
+        plan,
+        "native-jobs",
+        &Vec::from_iter(JOBS.into_iter().filter(is_installed)),
+    )
+}
+
+fn compare(plan: &Plan, group: &str, workloads: &[Workload]) -> Result<Vec<Measurement>> {
     let plurix = fs::canonicalize(find_executable()?)?;
-    let measure = |(name, description, size, target, script): (&str, &str, u32, f64, &str)| {
+    let measure = |(name, description, size, target, script): Workload| {
         let size = (size / plan.scale.choose(600, 1, 1)).to_string();
         let shell = |directory: &Path, script, prefix| {
             let (start, mut command) = (Instant::now(), Command::new("sh"));
@@ -62,12 +96,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let rounds =
             (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
         let rounds = rounds.collect::<Result<Vec<_>>>()?;
-        let (name, description) = (
-            format!("native-writes-{name}"),
-            description.replace("$N", &size),
-        );
+        let (name, description) = (format!("{group}-{name}"), description.replace("$N", &size));
         let result = Measurement::with_baseline(name, description, "s", "native", &rounds);
         Ok(result.target(Target::RatioAtMost(target)))
     };
-    WORKLOADS.into_iter().map(measure).collect()
+    workloads.iter().copied().map(measure).collect()
 }
