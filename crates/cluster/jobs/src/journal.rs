@@ -157,6 +157,12 @@ impl Journal {
         Ok(())
     }
 
+    /// Returns whether the journal has a directory for segments.
+    #[must_use]
+    pub fn is_spooling(&self) -> bool {
+        !self.spool.is_null()
+    }
+
     /// Moves one spooled entry to the heap. If there is none, ends spooling and returns `true`.
     pub fn unspool(&mut self, tx: &mut Transaction<'_>) -> Result<bool> {
         let count = if self.spool_start < self.spool_end {
@@ -178,9 +184,7 @@ impl Journal {
 
     /// Returns the segments. Writes to them are synced if the journal `is_durable`.
     pub fn spool(&self, tx: &Transaction<'_>, is_durable: bool) -> Result<Spool> {
-        let path = (!self.spool.is_null())
-            .then(|| tx.get(self.spool))
-            .transpose()?;
+        let path = self.is_spooling().then(|| tx.get(self.spool)).transpose()?;
         Ok(Spool {
             directory: path.map(|it| OsStr::from_bytes(it).into()),
             used: self.spool_start..self.spool_end,

@@ -253,7 +253,7 @@ impl Input {
                     Ok(())
                 })
             })?;
-            let count = std::mem::take(&mut self.unsent).len();
+            let count = self.unsent.drain(..).len();
             (self.position, self.crc) = (self.position + count as u64, crc);
             self.ended_at = has_ended.then(Instant::now);
             // Return to the caller, which has other work, unless the stream is fast.

@@ -54,6 +54,8 @@ pub(crate) struct Shared {
     pub(crate) modified_pages: Arc<AtomicU64>,
     /// Set if the program waits for disk space that backups occupy.
     pub(crate) needs_space: AtomicBool,
+    /// Time spent on saving the old contents of files that the schedule does not know yet.
+    pub(crate) saving_time: Mutex<Duration>,
     watchdog: Watchdog,
     /// Held while output is being published.
     publisher: Mutex<()>,

@@ -67,9 +67,11 @@ pub(crate) fn make_portable(tracee: Tracee) -> Result<()> {
     for vma in procfs::maps(tracee.pid)? {
         if vma.range.contains(&registers.rip) {
             restrict_trampolines(tracee, vma.range).context(ACTION)?;
+        } else if vma.range.contains(&registers.rsp) {
+            reserve_signal_stack(tracee, registers.rsp..vma.range.end).context(ACTION)?;
         }
     }
-    reserve_signal_stack(tracee, registers.rsp).context(ACTION)
+    Ok(())
 }
 
 /// Makes the trampolines in `range` save only the components of this CPU, on whichever CPU they
@@ -106,16 +108,18 @@ fn find_masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
 }
 
 /// Raises `AT_MINSIGSTKSZ` on the initial `stack`, so that it holds for every CPU.
-fn reserve_signal_stack(tracee: Tracee, stack: u64) -> io::Result<()> {
+fn reserve_signal_stack(tracee: Tracee, stack: Range<u64>) -> io::Result<()> {
     const AT_MINSIGSTKSZ: u64 = 51;
+    let mut words = vec![0_u64; (stack.end - stack.start) as usize / 8];
+    tracee.read_bytes(
+        stack.start,
+        zerocopy::IntoBytes::as_mut_bytes(&mut words[..]),
+    )?;
     // The auxiliary vector follows the number of arguments, the arguments and the environment.
-    let mut address = stack + 8 * (tracee.read::<u64>(stack)? + 2);
-    while tracee.read::<u64>(address)? != 0 {
-        address += 8;
-    }
-    while let [key @ 1..=u64::MAX, value] = tracee.read::<[u64; 2]>(address + 8)? {
-        address += 16;
-        if key == AT_MINSIGSTKSZ {
+    let mut rest = stack.step_by(8).zip(&words).skip(words[0] as usize + 2);
+    rest.find(|it| *it.1 == 0);
+    while let (Some((_, key @ 1..)), Some((address, &value))) = (rest.next(), rest.next()) {
+        if *key == AT_MINSIGSTKSZ {
             tracee.write(address, &value.max(SIGNAL_FRAME_BYTES))?;
         }
     }

@@ -1,5 +1,6 @@
 //! Backups: deleted files and overwritten bytes, under hidden names next to the original.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
@@ -16,7 +17,7 @@ use super::location::has_name_prefix;
 use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, nfs, space};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
-use crate::procfs;
+use crate::{PAGE_BYTES, RangeSet, data_pages, procfs};
 
 /// Old contents of at least this size are saved in a backup instead of the log.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -43,6 +44,8 @@ pub(super) struct Extract {
     /// The part that a rollback restores, and the part that the backup contains.
     pub(super) range: Range<u64>,
     pub(super) stored: Range<u64>,
+    /// For each page that has a newer version after `stored`, its offsets in the file and there.
+    patches: BTreeMap<u64, u64>,
     inode: u64,
     created: Option<SystemTime>,
     owner: u32,
@@ -61,7 +64,7 @@ impl Extract {
     pub(super) fn open(&self, root: &Root) -> Result<File> {
         let is_genuine = |it: &Inode| {
             it.metadata.is_file()
-                && it.metadata.len() == self.stored.end - self.stored.start
+                && it.metadata.len() >= self.stored.end - self.stored.start
                 && [self.owner, rustix::process::geteuid().as_raw()].contains(&it.metadata.uid())
                 && (it.id().matches(self.inode, self.created) || !root.has_original_inodes)
         };
@@ -71,6 +74,80 @@ impl Extract {
             .filter(is_genuine)
             .ok_or_else(|| missing(root, &self.backup))?;
         inode.open(OFlags::RDONLY).context(action)
+    }
+
+    /// Fills `bytes` with the old contents at `offset`, which is aligned if there are patches.
+    pub(super) fn read(&self, backup: &File, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        backup.read_exact_at(bytes, offset - self.stored.start)?;
+        for (page, position) in self.patches.range(offset..offset + bytes.len() as u64) {
+            let mut pages = bytes[(page - offset) as usize..].chunks_mut(PAGE_BYTES as usize);
+            backup.read_exact_at(pages.next().unwrap_or_default(), *position)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the pages of `file` that differ from `backup`, given that some are `unchanged`.
+    /// Returns `None` after an error, or if a new backup is cheaper than their patches.
+    pub(super) fn changed_pages(
+        &self,
+        backup: &File,
+        file: &File,
+        unchanged: Option<&RangeSet>,
+    ) -> Option<RangeSet> {
+        const STEP_BYTES: usize = 128 << 10;
+        let (start, length) = (self.stored.start, self.stored.end - self.stored.start);
+        let room = (length + length / 2).checked_sub(backup.metadata().ok()?.len())?;
+        let candidates = match unchanged {
+            Some(it) => RangeSet::from(self.range.clone()).difference(it),
+            None => {
+                let mut data = data_pages(file, self.range.clone());
+                data.extend(
+                    data_pages(backup, 0..length)
+                        .iter()
+                        .map(|it| start + it.start..start + it.end),
+                );
+                data.extend(self.patches.keys().map(|it| *it..it + PAGE_BYTES));
+                data
+            }
+        };
+        let (mut changed, mut total) = (RangeSet::default(), 0);
+        let [mut old, mut new] = [(); 2].map(|()| vec![0; STEP_BYTES]);
+        for range in candidates.within(self.range.clone()) {
+            for offset in range.clone().step_by(STEP_BYTES) {
+                let count = STEP_BYTES.min((range.end - offset) as usize);
+                self.read(backup, offset, &mut old[..count]).ok()?;
+                file.read_exact_at(&mut new[..count], offset).ok()?;
+                for at in (0..count).step_by(PAGE_BYTES as usize) {
+                    let end = count.min(at + PAGE_BYTES as usize);
+                    if old[at..end] != new[at..end] {
+                        changed.insert(offset + at as u64..offset + end as u64);
+                        total += PAGE_BYTES;
+                    }
+                }
+                (total <= room).then_some(())?;
+            }
+        }
+        Some(changed)
+    }
+
+    /// Appends the `changed` pages of `file` to `backup`, which keeps the older extracts valid.
+    fn patch(&mut self, backup: &File, file: &File, changed: &RangeSet) -> io::Result<()> {
+        let (end, mut bytes) = (
+            backup.metadata()?.len().next_multiple_of(PAGE_BYTES),
+            Vec::new(),
+        );
+        for range in changed.iter() {
+            let start = bytes.len();
+            bytes.resize(start + (range.end - range.start) as usize, 0);
+            file.read_exact_at(&mut bytes[start..], range.start)?;
+            self.patches.extend(
+                range
+                    .clone()
+                    .step_by(PAGE_BYTES as usize)
+                    .map(|it| (it, end + start as u64 + it - range.start)),
+            );
+        }
+        backup.write_all_at(&bytes, end)
     }
 
     /// Returns the offset and the contents of each chunk of `backup` that differs from `file`.
@@ -84,7 +161,7 @@ impl Extract {
             .step_by(CHUNK_BYTES as usize)
             .filter_map(move |offset| {
                 let mut old = vec![0; CHUNK_BYTES.min(self.range.end - offset) as usize];
-                match backup.read_exact_at(&mut old, offset - self.stored.start) {
+                match self.read(backup, offset, &mut old) {
                     Ok(()) if has_bytes(file, offset, &old) => None,
                     read => Some(read.map(|()| (offset, old))),
                 }
@@ -116,7 +193,7 @@ pub(super) struct Backup {
     pub(super) id: Option<FileId>,
     /// The disk space that the backup occupies.
     pub(super) bytes: u64,
-    /// Set for a copy of a mapped file, which later epochs reuse while the file does not change.
+    /// Set for a copy of a mapped file, which later epochs patch and reuse.
     pub(super) mapped: Option<(FileId, Extract)>,
 }
 
@@ -147,7 +224,7 @@ impl Files {
         let is_mapping = purpose == Purpose::Mapping;
         if length >= CHUNK_BYTES {
             let copied = match is_mapping
-                .then(|| self.reuse(id, &source, &range))
+                .then(|| self.reuse(host, id, &source, &range))
                 .flatten()
             {
                 Some(reused) => Ok(reused),
@@ -227,24 +304,36 @@ impl Files {
         Ok(Some(extract))
     }
 
-    /// Takes the latest backup of `range` of a mapped file, if the file still has those contents.
-    fn reuse(&mut self, id: FileId, file: &File, range: &Range<u64>) -> Option<(Backup, Extract)> {
+    /// Takes the latest backup of `range` of a mapped file, after adding the modified pages to it.
+    fn reuse(
+        &mut self,
+        host: &dyn Host,
+        id: FileId,
+        file: &File,
+        range: &Range<u64>,
+    ) -> Option<(Backup, Extract)> {
         let is_match = |it: &Backup| {
             it.mapped
                 .as_ref()
                 .is_some_and(|it| it.0 == id && it.1.range == *range)
         };
-        let index = self
-            .backups
-            .iter()
-            .rposition(is_match)
-            .filter(|_| !self.space.is_reclaiming())?;
-        let (_, extract) = self.backups[index].mapped.clone()?;
-        let is_equal = extract
-            .differences(&extract.open(&self.root).ok()?, file)
-            .next()
-            .is_none();
-        is_equal.then(|| (self.backups.remove(index), extract))
+        let index =
+            self.backups.iter().rposition(is_match).filter(|_| {
+                !self.space.is_reclaiming() && range.start.is_multiple_of(PAGE_BYTES)
+            })?;
+        let (_, mut extract) = self.backups[index].mapped.clone()?;
+        let backup = extract.open(&self.root).ok()?;
+        let changed = extract.changed_pages(&backup, file, self.unchanged.get(&extract.backup))?;
+        if !changed.is_empty() {
+            let backup = open_as_owner(&procfs::path_of(&backup), OFlags::WRONLY).ok()?;
+            extract.patch(&backup, file, &changed).ok()?;
+            needs_sync(host, file)
+                .then(|| backup.sync_data())
+                .transpose()
+                .ok()?;
+            self.backups[index].bytes += changed.len();
+        }
+        Some((self.backups.remove(index), extract))
     }
 
     /// Copies `range` of `source` to a new backup next to `file`. The inner error is the copy's.
@@ -262,12 +351,14 @@ impl Files {
         let position = self.log(host, &backup, None, Change::Copying)?;
         self.flush(host)?;
         let path = self.root.resolve(&backup);
-        // A temporary job cannot continue after its disk has lost power.
-        let needs_sync =
-            host.log_generation().is_some() || !nfs::is_local(&procfs::path_of(source));
+        let needs_sync = needs_sync(host, source);
         let copied = create_private(&path).and_then(|mut copy| {
-            source.seek(SeekFrom::Start(range.start))?;
-            io::copy(&mut source.take(range.end - range.start), &mut copy)?;
+            for data in data_pages(source, range.clone()).within(range.clone()) {
+                source.seek(SeekFrom::Start(data.start))?;
+                copy.seek(SeekFrom::Start(data.start - range.start))?;
+                io::copy(&mut source.take(data.end - data.start), &mut copy)?;
+            }
+            copy.set_len(source.metadata()?.len().clamp(range.start, range.end) - range.start)?;
             needs_sync.then(|| copy.sync_all()).transpose()?;
             copy.metadata()
         });
@@ -281,6 +372,7 @@ impl Files {
                 backup: backup.clone(),
                 range: range.start..range.start + it.len(),
                 stored: range.start..range.start + it.len(),
+                patches: BTreeMap::new(),
                 inode: it.ino(),
                 created: it.created().ok(),
                 owner: it.uid(),
@@ -304,6 +396,12 @@ impl Files {
         let directories = std::collections::BTreeSet::from_iter(directories);
         let _ = super::Unsynced::new(directories.into_iter().map(Path::to_owned)).sync();
     }
+}
+
+/// Returns whether the backups of `file` must be synced. A temporary job cannot continue after its
+/// own disk has lost power.
+fn needs_sync(host: &dyn Host, file: &File) -> bool {
+    host.log_generation().is_some() || !nfs::is_local(&procfs::path_of(file))
 }
 
 /// Deletes a backup. A directory remains if it contains anything but backups.

@@ -7,33 +7,42 @@
 //! **Invariant**: an announcement is the newest record of the log until its batch has been logged.
 //!
 //! A copy of the batch in the [`GrantTable`] survives a kill. After the loss of the host, a
-//! rollback removes the entries in the scope whose creation times were announced. Batches are
-//! limited to local file systems, whose other users have then failed as well.
+//! rollback [quarantines](crate::quarantine) the entries in the scope whose creation times were
+//! announced. Batches are limited to local file systems, whose other users have then failed as
+//! well. If the job itself ends with its host, any directory can be a scope.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::io::{Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::FileExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::error::{Context as _, Result};
-use crate::grants::{PERIODS, Rate};
-use crate::record::FORMAT;
-use crate::{Change, FileId, Files, GrantTable, Host, Location, Record, nfs};
+use crate::grants::{FENCE_CYCLES, PERIODS, Rate, directory};
+use crate::record::{FORMAT, decode};
+use crate::{Change, FileId, Files, GrantTable, Host, Location, Record, nfs, space, sys};
 
 /// Maximum size of the records of a batch, which one commit must hold.
 const BYTES_MAX: u64 = 512 << 10;
 /// Maximum number of directory trees that are remembered as scopes.
 const TREES_MAX: usize = 1024;
+/// In the copy of a batch, this position has the granted directory instead of a record.
+const DIRECTORY: u64 = u64::MAX;
 
 #[derive(Debug)]
-struct Batch {
+pub(crate) struct Batch {
     /// The position of the announcement, and that of the next record.
     start: u64,
     end: u64,
-    scope: Location,
+    pub(crate) scope: Location,
     expiry: Instant,
+    /// The directory to [grant](directory), and the time-stamp counter at which that grant ends.
+    pub(crate) directory: Option<(Location, FileId)>,
+    pub(crate) expiry_cycles: u64,
     records: BTreeMap<u64, Vec<u8>>,
     /// The positions of the records of each entry that was created in this batch.
     files: BTreeMap<FileId, Vec<u64>>,
@@ -45,13 +54,11 @@ struct Batch {
 /// The open batch, and the history that decides about the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Batches {
-    open: Option<Batch>,
+    pub(crate) open: Option<Batch>,
     creations: Rate,
     /// The topmost directories that the program has created.
     trees: BTreeSet<Location>,
     pub(crate) last_deleted: Option<Location>,
-    /// The latest file that got a grant with its creation.
-    pub(crate) last_granted: Option<FileId>,
     barrier: Option<SystemTime>,
 }
 
@@ -80,6 +87,14 @@ impl Batches {
         self.trees.retain(|it| !it.path().starts_with(from.path()));
     }
 
+    /// Notes that threads have created `count` files without requests, and may have deleted them.
+    pub(crate) fn on_granted_creations(&mut self, count: u64) {
+        if count > 0 {
+            self.creations.add(count);
+            self.last_deleted = self.open.as_ref().map(|it| it.scope.clone());
+        }
+    }
+
     /// Adds the entry `id` to the batch if that has its `Creating` record at `position`.
     pub(crate) fn adopt(&mut self, id: FileId, position: u64) -> bool {
         let batch = self.open.as_mut().filter(|it| position > it.start);
@@ -90,8 +105,18 @@ impl Batches {
 impl Batch {
     fn admits(&self, entry: &Location) -> bool {
         entry.path().starts_with(self.scope.path())
+            && entry.path().has_root() == self.scope.path().has_root()
             && Instant::now() < self.expiry
             && self.end - self.start < BYTES_MAX
+    }
+
+    /// Adds a record, and returns its position.
+    fn push(&mut self, record: Vec<u8>) -> u64 {
+        let position = self.end;
+        self.copy(position, &record);
+        self.end += record.len() as u64;
+        self.records.insert(position, record);
+        position
     }
 
     /// Queues a record for the copy, or else the removal of one.
@@ -116,16 +141,28 @@ impl Files {
         let coarse = Duration::try_from(clock_gettime(ClockId::RealtimeCoarse));
         let first = UNIX_EPOCH + coarse.unwrap_or_default();
         let directory = self.root.resolve(&entry.sibling(""));
-        let Some(scope) = batches.tree_of(entry).or(name).filter(|_| {
-            Some(first) > batches.barrier
-                && nfs::is_local(&directory)
-                && directory.metadata().is_ok_and(|it| it.created().is_ok())
-        }) else {
+        if Some(first) <= batches.barrier
+            || !nfs::is_local(&directory)
+            || directory.metadata().and_then(|it| it.created()).is_err()
+        {
             return Ok(());
+        }
+        let (expiry, expiry_cycles) = (Instant::now() + PERIODS[0], sys::cycles() + FENCE_CYCLES);
+        let (scope, last) = match batches.tree_of(entry).or(name) {
+            Some(scope) => (scope, SystemTime::now() + 2 * PERIODS[0]),
+            None if !host.survives_host_loss()
+                && self
+                    .grant_table()?
+                    .file
+                    .metadata()
+                    .is_ok_and(|it| it.nlink() > 0) =>
+            {
+                (entry.sibling(""), first)
+            }
+            None => return Ok(()),
         };
         self.end_batch(host)?;
-        let expiry = Instant::now() + PERIODS[0];
-        let change = Change::Announced(first..SystemTime::now() + 2 * PERIODS[0]);
+        let change = Change::Announced(first..last);
         let bytes = FORMAT.encode(&Record::new(scope.clone(), change))?;
         let start = host.log(&bytes)?;
         (self.log_position, self.needs_flush) = (start + 1, true);
@@ -135,6 +172,8 @@ impl Files {
             end: start + bytes.len() as u64,
             scope,
             expiry,
+            directory: None,
+            expiry_cycles,
             records: BTreeMap::new(),
             files: BTreeMap::new(),
             copy_end: GrantTable::BYTES,
@@ -194,10 +233,32 @@ impl Files {
         if !is_covered {
             return self.end_batch(host).map(|()| None);
         }
-        batch.copy(position, bytes);
-        batch.end += bytes.len() as u64;
-        batch.records.insert(position, bytes.to_vec());
-        Ok(Some(position))
+        Ok(Some(batch.push(bytes.to_vec())))
+    }
+
+    /// Adds the `record` of a granted creation to the batch, without ending it.
+    pub(crate) fn log_in_batch(&mut self, id: FileId, record: Vec<u8>) {
+        let batch = self
+            .batches
+            .open
+            .as_mut()
+            .expect("a batch outlasts its directory grant");
+        let position = batch.push(record);
+        batch.files.insert(id, vec![position]);
+        self.log_position = position + 1;
+    }
+
+    /// Notes the `directory` in which the program will probably create its next files.
+    pub(crate) fn expect_creations_in(&mut self, directory: Location) {
+        let path = self.root.resolve(&directory);
+        let is_watched = self.can_reclaim() && !space::has_room(&path);
+        if let Some(batch) = &mut self.batches.open {
+            batch.copy(DIRECTORY, directory.path().join("*").as_os_str().as_bytes());
+            let id = path.metadata().ok().map(|it| FileId::of(&it));
+            batch.directory = id
+                .filter(|it| it.created.is_some() && !is_watched)
+                .map(|it| (directory, it));
+        }
     }
 
     /// Removes a record from the open batch or from the log.
@@ -222,6 +283,7 @@ impl Files {
 
     /// Replaces the announcement of the open batch with its records.
     pub(crate) fn end_batch(&mut self, host: &mut dyn Host) -> Result<()> {
+        debug_assert!(!self.grants.has_directory());
         let batch = self.batches.open.take();
         batch.map_or(Ok(()), |it| {
             host.replace_last(it.start..it.end, &it.records)
@@ -230,7 +292,7 @@ impl Files {
 }
 
 /// Logs the batch in the `table` of a failed execution, if its announcement is still in the log.
-pub(crate) fn recover(table: &GrantTable, host: &mut dyn Host) -> Result<()> {
+pub(crate) fn recover(table: &Arc<GrantTable>, host: &mut dyn Host) -> Result<()> {
     let (mut file, mut copy) = (&table.file, Vec::new());
     let read = file.seek(SeekFrom::Start(GrantTable::BYTES));
     (read.and_then(|_| file.read_to_end(&mut copy))).context("read the table of write grants")?;
@@ -243,10 +305,24 @@ pub(crate) fn recover(table: &GrantTable, host: &mut dyn Host) -> Result<()> {
             [] => records.remove(&position),
             _ => records.insert(position, record.to_vec()),
         };
-        (rest, end) = (next, end.max(position + length));
+        (rest, end) = (next, end.max(position.checked_add(length).unwrap_or(0)));
+    }
+    if let Some(pattern) = records.remove(&DIRECTORY) {
+        let granted = Location::default()
+            .child(OsStr::from_bytes(&pattern))
+            .sibling("");
+        for record in directory::recover(table, &granted)? {
+            let position = end;
+            end += record.len() as u64;
+            records.insert(position, record);
+        }
     }
     match (records.pop_first(), host.last_record(0..u64::MAX)?) {
         (Some(first), Some(last)) if first == last => host.replace_last(first.0..end, &records),
+        // The execution has failed before it could copy the announcement.
+        (_, Some((position, last))) if matches!(decode(&last)?.change, Change::Announced(it) if it.is_empty()) => {
+            host.remove_record(position)
+        }
         _ => Ok(()),
     }
 }

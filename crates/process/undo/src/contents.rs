@@ -6,6 +6,7 @@ use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
+use std::time::Instant;
 
 use libc::*;
 use rustix::fs::{OFlags, fcntl_getfl};
@@ -309,6 +310,7 @@ impl Files {
         range: Range<u64>,
     ) -> Result<Option<&mut Changed>> {
         let (id, size) = (target.id, target.metadata.len());
+        self.surveyed.remove(&id);
         if let Some((_, written)) = self.unnamed.get_mut(&id) {
             // A write beyond the end also changes the bytes in between.
             written.insert(range.start.min(size)..range.end);
@@ -344,6 +346,7 @@ impl Files {
 
     /// Ends the grant for `file`, and returns its metadata, which the program can no longer change.
     pub(super) fn quiesce(&mut self, host: &mut dyn Host, file: &File) -> Result<Metadata> {
+        self.revoke_directory(host)?;
         self.revoke(host, FileId::of(&file.metadata().context(ACTION)?))?;
         file.metadata().context(ACTION)
     }
@@ -395,7 +398,11 @@ impl Files {
             .into_iter()
             .chain(unsaved.iter().map(|it| (it, purpose)))
         {
+            let start = Instant::now();
             self.save(host, (target, &location), range.clone(), purpose)?;
+            if purpose != Purpose::Mapping {
+                host.on_saved(start.elapsed());
+            }
             self.changed
                 .entry(target.id)
                 .and_modify(|it| match purpose {
@@ -417,7 +424,9 @@ impl Files {
         if new_size < size
             && let Ok(path) = fs::read_link(&target.link)
         {
-            self.protect_foreign_data(host, &self.root.locate(&path), id)?;
+            let file = self.root.locate(&path);
+            self.quarantine.review(&self.root, &file, new_size == 0);
+            self.protect_foreign_data(host, &file, id)?;
             // The bytes that an earlier execution has appended disappear.
             self.replays.remove(&id);
         }

@@ -27,6 +27,14 @@ pub trait Host {
     /// or `None` if the job would not be resumed after that.
     fn log_generation(&self) -> Option<u32>;
 
+    /// Returns whether the job could continue after this host has failed.
+    fn survives_host_loss(&mut self) -> bool {
+        true
+    }
+
+    /// Reports time spent on saving bytes before a write. Each checkpoint can cause it again.
+    fn on_saved(&mut self, _time: std::time::Duration) {}
+
     /// Requests a checkpoint and the deletion of all older backups. Changes to files wait until
     /// [`crate::Files::end_reclaim`] is called.
     fn request_space(&mut self);

@@ -37,6 +37,7 @@ mod nfs;
 mod operation;
 mod pages;
 mod procfs;
+mod quarantine;
 mod ranges;
 mod record;
 mod replay;
@@ -65,11 +66,13 @@ use backups::{Backup, Purpose};
 pub use contents::Write;
 use error::Context as _;
 pub use error::{Error, Result};
+pub use grants::directory::layout as directory_grant;
 pub use grants::{GrantTable, slot};
 pub use host::Host;
 use inventory::{Catalog, Marker, Role};
 pub use inventory::{History, InodeNumbers, Inventory, SharedInventory};
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
+pub use mapped::Survey;
 pub use operation::{Operation, Outcome, Request};
 pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
 pub use procfs::strip_deleted;
@@ -133,6 +136,7 @@ pub struct Files {
     anchors: BTreeMap<u64, Location>,
     grants: grants::Grants,
     batches: batch::Batches,
+    quarantine: quarantine::Quarantine,
     /// The total time for which requests have stopped the program. The caller adds to it, so that
     /// a slow file server or log does not make frequent changes look rare.
     pub waited: Duration,
@@ -183,6 +187,10 @@ pub struct Files {
     unnamed: BTreeMap<FileId, (usize, RangeSet)>,
     /// The inodes that the program has mapped shared from a writable descriptor.
     mapped: BTreeSet<u64>,
+    /// The files of the current [`Survey`] that no request has changed.
+    surveyed: BTreeSet<FileId>,
+    /// During a checkpoint, the bytes of each backup that are known to equal those of its file.
+    unchanged: BTreeMap<Location, RangeSet>,
 }
 
 impl Files {
@@ -195,6 +203,7 @@ impl Files {
             waited: Duration::ZERO,
             grants: Default::default(),
             batches: Default::default(),
+            quarantine: quarantine::Quarantine::load(&root),
             inventory: SharedInventory::new(root.clone()),
             root,
             log_position: 0,
@@ -222,6 +231,8 @@ impl Files {
             marked_at: None,
             unnamed: BTreeMap::new(),
             mapped: BTreeSet::new(),
+            surveyed: BTreeSet::new(),
+            unchanged: BTreeMap::new(),
         }
     }
 
@@ -373,10 +384,13 @@ impl Files {
         &mut self,
         host: &mut dyn Host,
         mapped: impl Iterator<Item = &'a Location>,
+        survey: Option<Survey>,
     ) -> Result<(Snapshot, Unsynced)> {
         self.settle(host)?;
         self.batches.raise_barrier();
         self.complete_marker(host)?;
+        self.quarantine
+            .review(&self.root, &Location::default(), false);
         self.end_epoch();
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
         let snapshot = Snapshot {
@@ -393,7 +407,14 @@ impl Files {
         };
         self.window = None;
         self.space.on_checkpoint();
-        self.save_mapped(host, mapped)?;
+        self.unchanged.extend(
+            survey
+                .into_iter()
+                .flat_map(|it| it.into_results(&self.surveyed)),
+        );
+        let saved = self.save_mapped(host, mapped);
+        self.unchanged.clear();
+        saved?;
         self.publish_root(host)?;
         Ok((snapshot, self.take_unsynced(host)))
     }
@@ -446,6 +467,15 @@ impl Files {
                 let written = file.and_then(|mut it| it.write_all(&rest));
                 written.context(format_args!("append to {}", self.root.describe(&location)))?;
             }
+        }
+        if let [first, others @ ..] = &self.quarantine.finish(&self.root)?[..] {
+            host.warn(format!(
+                "the program has not written again some data from the moment at which its host was \
+                 lost; in case another process wrote that data, it is preserved as {} ({} such \
+                 files in total)",
+                self.root.describe(first),
+                others.len() + 1
+            ));
         }
         (self.former_paths.iter()).for_each(|it| former_paths::remove_link(it));
         let changes = std::mem::take(&mut self.changes);

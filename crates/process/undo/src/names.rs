@@ -18,7 +18,6 @@ use super::{
 };
 use crate::Host;
 use crate::error::{Context as _, Result};
-use crate::grants::Usage;
 
 /// Maximum number of dangling symbolic links that are followed.
 pub(super) const LINKS_MAX: usize = 40;
@@ -176,9 +175,6 @@ impl Files {
         if entry.metadata.is_some() {
             return Ok(Outcome::Proceed);
         }
-        if let Some(id) = self.batches.last_granted.take() {
-            self.try_revoke(request.host, id)?;
-        }
         self.begin_batch(request.host, &entry.location)?;
         let position = self.log(request.host, &entry.location, None, change)?;
         if !self.complete(request, &entry)? {
@@ -200,6 +196,12 @@ impl Files {
             self.log(request.host, &entry.location, Some(id), change)?;
             if is_batched {
                 self.remove_record(request.host, position)?;
+                let location = &entry.location;
+                self.expect_creations_in(if is_mkdir {
+                    location.clone()
+                } else {
+                    location.sibling("")
+                });
             }
             // The inode number may be that of a file which has disappeared with an open grant.
             self.try_revoke(request.host, id)?;
@@ -217,16 +219,7 @@ impl Files {
                 self.changed
                     .insert(id, Changed::new(entry.location, 0, true));
                 if is_batched {
-                    self.batches.last_granted = Some(id);
-                    let is_watched = self.can_reclaim() && !space::has_room(&entry.path);
-                    self.grant(
-                        request.host,
-                        &metadata,
-                        Usage {
-                            is_watched,
-                            ..Usage::default()
-                        },
-                    )?;
+                    self.grant_new_file(request.host, id, 0)?;
                 }
             }
         }
@@ -385,6 +378,7 @@ impl Files {
             .id()
             .map_or(Ok(()), |it| self.revoke(request.host, it))?;
         self.flush(request.host)?;
+        self.quarantine.review(&self.root, &entry.location, true);
         if !self.is_disposable(&entry) && self.back_up(request.host, &entry, false)?.is_some() {
             return Ok(Outcome::Return(0));
         }
@@ -434,6 +428,7 @@ impl Files {
             return Ok(Outcome::Proceed);
         };
         let is_exchange = flags & RENAME_EXCHANGE != 0;
+        self.quarantine.review(&self.root, &from.location, false);
         self.sync_name(from.id())?;
         self.sync_name(to.id().filter(|_| is_exchange))?;
         self.make_spares(request.host, &from.location, &to.location)?;

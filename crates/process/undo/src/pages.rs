@@ -14,14 +14,15 @@ pub fn whole_pages(range: Range<u64>) -> Range<u64> {
     range.start & !(PAGE_BYTES - 1)..range.end.saturating_add(PAGE_BYTES - 1) & !(PAGE_BYTES - 1)
 }
 
-/// Returns the offsets of the pages in the first `size` bytes of a file that are not holes. Changes
-/// the file's offset.
-pub fn data_pages(file: &std::fs::File, size: u64) -> RangeSet {
+/// Returns the offsets of the pages in `range` of a file that are not holes. Changes the
+/// file's offset.
+pub fn data_pages(file: &std::fs::File, range: Range<u64>) -> RangeSet {
     use rustix::fs::{SeekFrom, seek};
-    let (mut pages, mut end) = (RangeSet::default(), 0);
+    let (mut pages, mut end, size) = (RangeSet::default(), range.start, range.end);
     while end < size {
         let start = match seek(file, SeekFrom::Data(end)) {
             Err(rustix::io::Errno::NXIO) => break,
+            Ok(start) if start >= size => break,
             start => start.unwrap_or(end),
         };
         end = seek(file, SeekFrom::Hole(start))

@@ -12,7 +12,7 @@ use crate::grants::{Terms, slot};
 use crate::{FileId, Location, Result, durability, inventory};
 
 /// Raise the version when any type in a [`Record`] changes.
-pub(crate) const FORMAT: Format = Format::new("undo record", 3);
+pub(crate) const FORMAT: Format = Format::new("undo record", 4);
 
 /// A record of the undo log. The change that it describes may not have happened, so undoing it
 /// checks the file first.
@@ -36,7 +36,8 @@ pub(crate) enum Change {
     Creating {
         kind: Option<u32>,
     },
-    /// Follows `Creating`, and identifies the entry. `is_link` is set if the file has other names.
+    /// Follows or replaces `Creating`, and identifies the entry. The program has written its first
+    /// `size` bytes. `is_link` is set if the file has other names.
     Created {
         kind: u32,
         size: u64,

@@ -123,6 +123,7 @@ impl Files {
     pub fn clean_up(root: Root, previous: &mut Previous<'_>) -> Result<()> {
         let mut files = Self::new(root);
         files.find_backups(previous, u64::MAX)?;
+        files.quarantine.finish(&files.root)?;
         Marker::remove(&files.root);
         GrantTable::remove(&files.root);
         Self::delete_backups(files.take_backups(u64::MAX));

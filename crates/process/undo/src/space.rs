@@ -109,6 +109,10 @@ impl Files {
             Operation::Map { length, .. } => *length,
             _ => 0,
         };
+        match self.revoke_directory(request.host) {
+            Err(Error::Busy) => return Ok(Outcome::Retry),
+            revoked => revoked?,
+        }
         if !self.space.is_reclaiming() && self.is_short_of_space(wanted) {
             self.begin_reclaim(request.host);
         }
@@ -128,6 +132,7 @@ impl Files {
         };
         if !must_retry {
             self.space.starved.take_if(|it| *it == request.thread);
+            self.grant_directory();
             return outcome;
         }
         if self.can_reclaim() {

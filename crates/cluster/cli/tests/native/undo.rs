@@ -153,8 +153,21 @@ fn bursts_and_copies_between_descriptors_are_rolled_back() {
     let Some(sandbox) = Sandbox::with_program("bursts.c", "") else {
         return;
     };
-    let outcome = sandbox.start(&format!("{RUN} ../bursts")).roll_back();
+    fs::write(sandbox.0.join("endless"), "").unwrap();
+    let mut run = sandbox.start(&format!("{RUN} ../bursts"));
+    run.advance();
+    fs::remove_file(sandbox.0.join("endless")).unwrap();
+    let outcome = run.kill_and_finish();
     outcome.assert_equals(&sandbox.native("../bursts"));
+}
+
+#[test]
+fn stores_to_a_large_mapped_file_are_rolled_back() {
+    let Some(sandbox) = Sandbox::with_program("stores.c", "") else {
+        return;
+    };
+    let outcome = sandbox.start(&format!("{RUN} ../stores")).roll_back();
+    outcome.assert_equals(&sandbox.native("../stores"));
 }
 
 #[test]

@@ -199,6 +199,8 @@ impl Checkpointer {
                 }
                 continue;
             }
+            self.store
+                .add_cost(std::mem::take(&mut lock(&self.shared.saving_time)));
             let expected = resident.saturating_sub(self.previous_pages.0) + self.previous_pages.1;
             let is_overdue = obstacle.as_ref().is_some_and(|it| it.is_reported);
             let journal_bytes = state.undo.end

@@ -40,7 +40,7 @@ impl Checkpointer {
     /// Uploads and commits a checkpoint.
     pub(super) fn upload(&mut self, is_distributed: bool) -> Uploaded {
         let (start, is_blocking) = (Instant::now(), self.policy.is_blocking());
-        self.tracker.iter().for_each(Tracker::survey_files);
+        self.tracker.iter_mut().for_each(Tracker::survey_files);
         // Distributed threads modify only their caches, so the process itself is a snapshot.
         let makes_copies = !is_blocking && !is_distributed;
         let precopied = if makes_copies { self.precopy()? } else { 0 };

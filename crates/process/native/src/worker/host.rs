@@ -54,6 +54,20 @@ impl undo::Host for JobHost {
         (!self.bundle.manifest.options.is_temporary).then_some(self.shared.heap.generation)
     }
 
+    fn survives_host_loss(&mut self) -> bool {
+        // Only a run on one host spools its streams.
+        let is_local = self
+            .shared
+            .heap
+            .state()
+            .is_ok_and(|it| it.output.is_spooling());
+        !(is_local && self.bundle.manifest.options.is_temporary)
+    }
+
+    fn on_saved(&mut self, time: std::time::Duration) {
+        *lock(&self.shared.saving_time) += time;
+    }
+
     fn request_space(&mut self) {
         self.shared.needs_space.store(true, Ordering::Relaxed);
     }
@@ -108,6 +122,15 @@ impl Host for JobHost {
         output.write(stream, bytes, writer)?;
         if (before..output.queued()).contains(&(ENTRY_BYTES as u64)) && !output.is_held() {
             self.shared.wake_streams.wake();
+        }
+        let is_held = output.is_held();
+        drop(output);
+        // A single call can write gigabytes, which must not accumulate in memory.
+        while !is_held
+            && before >= BACKLOG_BYTES
+            && lock(&self.shared.output).queued() >= 2 * BACKLOG_BYTES
+        {
+            self.shared.publish()?;
         }
         Ok(())
     }

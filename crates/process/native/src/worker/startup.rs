@@ -58,6 +58,7 @@ impl Startup {
             input: Mutex::default(),
             modified_pages: Arc::default(),
             needs_space: AtomicBool::new(false),
+            saving_time: Mutex::default(),
             watchdog: Watchdog::default(),
             publisher: Mutex::default(),
             is_backlogged: AtomicBool::new(false),

@@ -124,15 +124,16 @@ impl Splice {
         }?)
     }
 
-    /// Takes the bytes for a stream from the source.
-    pub(crate) fn read(&mut self) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; self.length as usize];
+    /// Takes the next part of a stream from the source, after `done` bytes. It is empty at the end.
+    pub(crate) fn read(&mut self, done: usize) -> io::Result<Vec<u8>> {
+        const PART_BYTES: usize = 16 << 20;
+        let mut bytes = vec![0; PART_BYTES.min(self.length as usize - done)];
         let count = match self.offsets[0] {
-            Some(offset) => self.source.read_at(&mut bytes, offset)?,
+            Some(offset) => self.source.read_at(&mut bytes, offset + done as u64)?,
             None => self.source.read(&mut bytes)?,
         };
-        bytes.truncate(self.advance(count)?);
-        Ok(bytes)
+        bytes.truncate(count);
+        self.advance(done + count).map(|_| bytes)
     }
 
     fn advance(&self, count: usize) -> io::Result<usize> {

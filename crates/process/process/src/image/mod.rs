@@ -170,9 +170,10 @@ impl Image {
             Self::examine(job, &mut Collector::default())?;
         }
         let mappings = job.for_each(|process| mappings::capture(process, &[]))?;
-        tracker
-            .get_or_insert_with(|| Tracker::new(job))
-            .update(job, &mappings)
+        let tracker = tracker.get_or_insert_with(|| Tracker::new(job));
+        tracker.update(job, &mappings)?;
+        tracker.begin_survey(job, &mappings);
+        Ok(())
     }
 
     /// Examines a paused job, and fails if it has state that cannot be restored.
@@ -226,15 +227,17 @@ impl Image {
         let mappings = image
             .processes
             .iter()
-            .map(|it| (it.pid(), it.mappings.clone()));
+            .map(|it| (it.pid(), it.mappings.clone()))
+            .collect();
         let tracker = tracker.get_or_insert_with(|| Tracker::new(job));
-        tracker.update(job, &mappings.collect())?;
+        tracker.update(job, &mappings)?;
+        let survey = tracker.end_survey(job, &mappings);
         let is_mapped = |index| image.mappings().any(|it| it.maps_unnamed(index));
         let changed = job.files.take_unnamed(collector.unnamed, is_mapped);
         tracker
             .set_files(changed)
             .context("inspect an unnamed file")?;
-        let (files, unsynced) = job.files.checkpoint(host, image.writable_files())?;
+        let (files, unsynced) = job.files.checkpoint(host, image.writable_files(), survey)?;
         image.files = files;
         Ok((image, unsynced))
     }

@@ -14,6 +14,7 @@ mod objects;
 mod pool;
 mod snapshot;
 mod space;
+mod stores;
 mod tracker;
 
 use std::collections::BTreeMap;
@@ -160,6 +161,6 @@ mod tests {
         let file = std::fs::File::from(memfd_create("sparse", MemfdFlags::CLOEXEC).unwrap());
         file.write_all_at(b"x", OFFSET).unwrap();
         let last_page = OFFSET..OFFSET + PAGE_BYTES;
-        assert_eq!(data_pages(&file, OFFSET + 1), last_page.into());
+        assert_eq!(data_pages(&file, 0..OFFSET + 1), last_page.into());
     }
 }

@@ -175,6 +175,35 @@ impl Space {
         Ok(())
     }
 
+    /// Write-protects all pages of a shared mapping. The program must be paused.
+    pub(super) fn protect_shared(&self, range: &Range<u64>) -> io::Result<()> {
+        let userfault = self.userfault.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        userfault.register(range, UFFDIO_REGISTER_MODE_WP)?;
+        let query = Query {
+            all_of: PAGE_IS_WRITTEN,
+            protects: true,
+            ..Query::default()
+        };
+        pagemap::scan(&self.pagemap, range.clone(), query, |_, _| {})?;
+        // That query skips the addresses without a page table.
+        pagemap::scan(
+            &self.pagemap,
+            range.clone(),
+            Query { all_of: 0, ..query },
+            |_, _| {},
+        )
+    }
+
+    /// Returns the pages in `range` that are not write-protected.
+    pub(super) fn find_unprotected(&self, range: &Range<u64>) -> io::Result<RangeSet> {
+        const PM_UFFD_WP: u64 = 1 << 57;
+        let mut pages = RangeSet::default();
+        self.read_pagemap(range, |page, flags| {
+            pages.extend((flags.bits() & PM_UFFD_WP == 0).then_some(page));
+        })?;
+        Ok(pages)
+    }
+
     pub(super) fn unforkable(&self) -> impl Iterator<Item = Range<u64>> {
         let all = self.mappings.iter().map(|it| it.0.clone());
         all.filter(|it| self.forkable.within(it.clone()).next().is_none())

@@ -16,6 +16,7 @@ use std::os::unix::fs::FileExt;
 use super::objects::Objects;
 use super::pool::Pool;
 use super::space::Space;
+use super::stores::Stores;
 use super::{
     FIRST_OBJECT, FIRST_POOL, NAMED_FILES, PageIndex, SPACE_BYTES, Snapshot, data_pages,
     file_address, file_position, read_pages, relative_to, shift, whole_pages,
@@ -43,6 +44,7 @@ pub struct Tracker {
     /// The pages of `files`.
     file_pages: RangeSet,
     inventory: SharedInventory,
+    stores: Option<Stores>,
     clean: RangeSet,
     /// Whether the job was running during the last scan.
     is_running: bool,
@@ -78,6 +80,7 @@ impl Tracker {
             files: BTreeMap::new(),
             file_pages: RangeSet::default(),
             inventory: job.files.inventory.clone(),
+            stores: None,
             clean: RangeSet::default(),
             is_running: false,
         }
@@ -142,7 +145,7 @@ impl Tracker {
         for (index, file, written) in files {
             let size = file.metadata()?.len();
             let pages = |range| whole_pages(shift(range, file_address(index)));
-            (self.file_pages).extend(data_pages(&file, size).iter().map(pages));
+            (self.file_pages).extend(data_pages(&file, 0..size).iter().map(pages));
             changed.extend(written.within(0..size).map(pages));
             self.files.insert(index, file);
         }
@@ -150,9 +153,28 @@ impl Tracker {
         Ok(())
     }
 
+    /// Prepares [`survey_files`](Self::survey_files) while the job is paused.
+    pub(crate) fn begin_survey(
+        &mut self,
+        job: &mut Process,
+        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+    ) {
+        self.stores = Stores::begin(job, &self.spaces, mappings);
+    }
+
     /// Examines the files of the running job, in order to shorten the next pause.
-    pub fn survey_files(&self) {
+    pub fn survey_files(&mut self) {
         self.inventory.lock().survey();
+        self.stores.iter_mut().for_each(Stores::survey);
+    }
+
+    /// Returns what is known about the mapped files of the paused job.
+    pub(crate) fn end_survey(
+        &mut self,
+        job: &Process,
+        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+    ) -> Option<plurix_undo::Survey> {
+        self.stores.take()?.end(job, &self.spaces, mappings)
     }
 
     /// Returns the pages that a checkpoint needs, and those among them that are not clean.

@@ -5,10 +5,16 @@
 .equ .LPWRITE, 18
 .equ .LWRITEV, 20
 .equ .LSCHED_YIELD, 24
+.equ .LGETPID, 39
 .equ .LFCNTL, 72
+.equ .LUNLINK, 87
+.equ .LREADLINK, 89
 .equ .LFCHMOD, 91
 .equ .LGETTID, 186
+.equ .LOPENAT, 257
+.equ .LUNLINKAT, 263
 .equ .LUTIMENSAT, 280
+.equ .LPWRITEV, 296
 .equ .LSTATX, 332
 
 # The variables, as distances below the stack pointer.
@@ -20,10 +26,14 @@
 .equ .Lfourth, {frame} - 40
 .equ .Lfifth, {frame} - 48
 .equ .Lsixth, {frame} - 56
-.equ .Lvector, {frame} + 8
-.equ .Lvector_end, {frame} + 16
-.equ .Llength, {frame} + 24
-.equ .Lstatus, {frame} + 280
+.equ .Lowner, {frame} - 64
+.equ .Llength, {result} - 8
+.equ .Lresult, {result}
+.equ .Lvector, {result} + 8
+.equ .Lvector_end, {result} + 16
+.equ .Lname, {result} + 24
+.equ .Lname_bytes, {result} + 32
+.equ .Lstatus, {result} + 288
 
 .macro plurix_restore_arguments
     mov rdi, [rsp - .Lfile]
@@ -41,11 +51,8 @@
     mov rcx, [rsp - .Lsite]
 .endm
 
-# Locks the word at r8, and leaves the thread's id in rdx. Preserves r10.
+# Stores rdx in the lock at r8. Preserves r10.
 .macro plurix_lock
-    mov eax, .LGETTID
-    syscall
-    mov edx, eax
     mov edi, {lock_tries}
 2:  xor eax, eax
     lock cmpxchg [r8], rdx
@@ -58,17 +65,51 @@
 3:  mov r9, r8
 .endm
 
-# Unlike fstat, this neither flushes the file to an NFS server nor makes its timestamps finer.
-.macro plurix_stat
-    mov rdi, [rsp - .Lfile]
-    lea rsi, [rip + .Lempty_path]
-    mov edx, 0x5000                             # AT_EMPTY_PATH | AT_STATX_DONT_SYNC
-    mov r10d, 0x301                             # STATX_TYPE | STATX_INO | STATX_SIZE
+# The process and the stack pointer identify the thread.
+.macro plurix_lock_slot
+    mov eax, [rip + .Lpid]
+    test eax, eax
+    jnz 2f
+    mov eax, .LGETPID
+    syscall
+2:  mov rdx, rsp
+    shr rdx, 5
+    shl rdx, {pid_bits}
+    or rdx, rax
+    mov [rsp - .Lowner], rdx
+    plurix_lock
+.endm
+
+# Examines the path rsi in the directory rdi, and sets the zero flag if that succeeds. Unlike
+# fstat, this neither flushes a file to an NFS server nor makes its timestamps finer.
+.macro plurix_statx flags
+    mov edx, \flags | 0x4000                    # AT_STATX_DONT_SYNC
+    mov r10d, 0xb05                             # STATX_TYPE, NLINK, INO, SIZE and BTIME
     lea r8, [rsp - .Lstatus]
     mov eax, .LSTATX
     syscall
     test rax, rax
-    jnz .Lrefuse
+.endm
+
+.macro plurix_stat descriptor=.Lfile, failure=.Lrefuse
+    mov rdi, [rsp - \descriptor]
+    lea rsi, [rip + .Lempty_path]
+    plurix_statx 0x1000                         # AT_EMPTY_PATH
+    jnz \failure
+.endm
+
+.macro plurix_check_expiry slot
+    rdtsc
+    shl rdx, 32
+    or rax, rdx
+    cmp rax, [\slot + {expiry}]
+    jae .Lrefuse
+.endm
+
+# Sets r8 to the newest entry of the directory grant.
+.macro plurix_find_newest
+    mov r8, [r9 + {newest}]
+    lea r8, [r9 + 8 * r8]
 .endm
 
 # Sets the zero flag if the key at an address is that of the file.
@@ -86,17 +127,21 @@
 plurix_process_handler:
     cmp byte ptr [rip + .Lstate], 1
     jne .Lignore
-.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LFCHMOD
+.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LFCHMOD, .LUNLINK, .LUNLINKAT, .LREADLINK
     cmp rax, offset \call
     je .Lsave
 .endr
-    cmp rax, offset .LUTIMENSAT
+    cmp rax, offset .LOPENAT
+    jne 2f
+    test dl, 0x40                               # O_CREAT
+    jnz .Lsave
+2:  cmp rax, offset .LUTIMENSAT
     jne .Lignore
     test rsi, rsi
     jz .Lsave
 .Lignore:
     jmp rcx
-    .org plurix_process_handler + {saved} - 64, 0xcc
+    .org plurix_process_handler + {saved} - 76, 0xcc
 .Lsave:
     mov [rsp - .Lnumber], rax
     mov [rsp - .Lsite], rcx
@@ -106,8 +151,16 @@ plurix_process_handler:
     mov [rsp - .Lfourth], r10
     mov [rsp - .Lfifth], r8
     mov [rsp - .Lsixth], r9
+    mov qword ptr [rsp - .Lowner], 0
     .org plurix_process_handler + {saved}, 0x90
     xor r9d, r9d
+    mov [rsp - .Llength], r9
+.irp call, .LOPENAT, .LUNLINK, .LUNLINKAT
+    cmp rax, offset \call
+    je .Lchange_directory
+.endr
+    cmp rax, offset .LREADLINK
+    je .Lread_link
     plurix_stat
     cmp dword ptr [rsp - .Lnumber], .LWRITEV
     ja .Lfind_grant
@@ -150,6 +203,9 @@ plurix_process_handler:
 .Lbuffer:
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
     je .Lrefuse
+    mov eax, .LGETTID
+    syscall
+    mov edx, eax
     plurix_lock
     mov rdi, [r9 + {end}]
     mov rax, [rsp - .Llength]
@@ -171,14 +227,111 @@ plurix_process_handler:
     plurix_restore_arguments
     jmp .Lcommit
 
+    # The companion needs only the paths that contain "/exe".
+.Lread_link:
+    shl eax, 8
+    mov al, [rdi]
+    inc rdi
+    cmp eax, 0x2f657865
+    je .Lrefuse
+    test al, al
+    jnz .Lread_link
+    jmp .Lexecute
+
+    # See the directory grant of the undo log. The thread may be rewound after any store.
+.Lchange_directory:
+    movabs r8, {directory}
+    plurix_check_expiry r8
+    plurix_lock_slot
+    plurix_restore_arguments
+    cmp dword ptr [rsp - .Lnumber], .LUNLINK
+    jne 2f
+    mov rsi, rdi
+    mov edi, -100                               # AT_FDCWD
+2:  plurix_statx 0x100                          # AT_SYMLINK_NOFOLLOW
+    cmp dword ptr [rsp - .Lnumber], .LOPENAT
+    je .Lcreate
+    test rax, rax
+    jnz .Lrefuse
+    cmp dword ptr [rsp - .Lstatus + {stx_nlink}], 1
+    jne .Lrefuse
+    plurix_compare_key r9, {key}
+    jne .Lrefuse
+    plurix_check_expiry r9
+    mov qword ptr [r9 + {key}], 0
+    plurix_find_newest
+    mov qword ptr [r8], {uncertain}
+    jmp .Lexecute
+
+    # Copy the path, and cut it at rdx, after its last slash.
+.Lcreate:
+    cmp rax, -2                                 # ENOENT
+    jne .Lrefuse
+    xor ecx, ecx
+2:  mov edx, ecx
+3:  cmp ecx, {path_bytes}
+    jae .Lrefuse
+    mov al, [rsi + rcx]
+    mov [r9 + rcx + {path}], al
+    inc ecx
+    cmp al, 0x2f
+    je 2b
+    test al, al
+    jnz 3b
+    mov [r9 + rdx + {path}], al
+    add rsi, rdx
+    sub ecx, edx
+    mov [rsp - .Lname], rsi
+    mov [rsp - .Lname_bytes], rcx
+    sub ecx, 2
+    cmp ecx, {name_bytes} - 2
+    ja .Lrefuse
+    mov rcx, [r9 + {prefix}]
+    lea rdi, [r9 + {prefix} + 8]
+    xor eax, eax                                # An empty prefix leaves the flags unchanged.
+    repe cmpsb
+    jne .Lrefuse
+    mov rdi, [rsp - .Lfile]
+    lea rsi, [r9 + {path}]
+    plurix_statx 0x1000                         # AT_EMPTY_PATH
+    jnz .Lrefuse
+    plurix_compare_key r9, {directory_key}
+    jne .Lrefuse
+    plurix_check_expiry r9
+
+    # Close the newest entry unless it is free, and fill in the next.
+    plurix_find_newest
+    cmp qword ptr [r8], {uncertain}
+    je .Lrefuse
+    jb 2f
+    cmp qword ptr [r9 + {newest}], {newest_max} - {entry_words}
+    ja .Lrefuse
+    mov qword ptr [r9 + {key}], 0
+    mov rax, [r9 + {size}]
+    mov [r8 + {entry_size}], rax
+    add qword ptr [r9 + {newest}], {entry_words}
+    plurix_find_newest
+2:  mov qword ptr [r9 + {size}], 0
+    mov qword ptr [r8 + {entry_id}], 0
+    mov rsi, [rsp - .Lname]
+    mov rcx, [rsp - .Lname_bytes]
+    lea rdi, [r8 + {entry_name}]
+    rep movsb
+    inc qword ptr [r9 + {creations}]
+    mov qword ptr [r8], {uncertain}
+    jmp .Lexecute
+
     # The same steps as `Slot::admit`.
 .Lfind_grant:
+    movabs r8, {directory}
+    plurix_compare_key r8, {key}
+    je 4f
     mov eax, [rsp - .Lstatus + {stx_ino}]
     and eax, {slots} - 1
     imul eax, eax, {slot_bytes}
     movabs r8, {grants}
     add r8, rax
-    plurix_lock
+4:  plurix_lock_slot
     mov rax, [rsp - .Lstatus + {stx_size}]
     cmp rax, [r9 + {size}]
     je 2f
@@ -188,11 +341,7 @@ plurix_process_handler:
     jne .Lrefuse
 2:  plurix_compare_key r9, {key}
     jne .Lrefuse
-    rdtsc
-    shl rdx, 32
-    or rax, rdx
-    cmp rax, [r9 + {expiry}]
-    jae .Lrefuse
+    plurix_check_expiry r9
     cmp dword ptr [rsp - .Lnumber], .LWRITEV
     jbe 2f
     cmp qword ptr [r9 + {is_new}], 0
@@ -287,15 +436,64 @@ plurix_process_handler:
     syscall
     .org plurix_process_handler + {done}, 0xcc
 .Ldone:
-    # The companion may be able to free space.
+    mov [rsp - .Lresult], rax
+    test r9, r9
+    jz .Lreturn
+    cmp dword ptr [rsp - .Lnumber], .LOPENAT
+    je .Lopened
+.irp call, .LUNLINK, .LUNLINKAT
+    cmp dword ptr [rsp - .Lnumber], \call
+    je .Lunlinked
+.endr
+    cmp rax, [rsp - .Llength]
+    jb .Lstop
+.Lcheck_space:
     cmp rax, -28                                # ENOSPC
-    je .Lrefuse
+    je .Lstop
     cmp rax, -122                               # EDQUOT
-    je .Lrefuse
+    je .Lstop
+.Lreturn:
+    plurix_restore_arguments
+    mov rax, [rsp - .Lresult]
     plurix_unlock
     add rcx, 2
     jmp rcx
 
+    # The companion may be able to free space. It moves the thread away from this call.
+.Lstop:
+    mov eax, .LPWRITEV
+    syscall
+    ud2
+
+.Lunlinked:
+    test rax, rax
+    jnz .Lcheck_space
+.Lfree_entry:
+    plurix_find_newest
+    mov qword ptr [r8], 0
+    jmp .Lcheck_space
+
+.Lopened:
+    test rax, rax
+    js .Lfree_entry
+    plurix_stat .Lresult, .Lreturn
+    plurix_find_newest
+.irp word, 0, 8
+    mov rax, [rsp - .Lstatus + {stx_btime} + \word]
+    mov [r8 + {entry_id} + 16 + \word], rax
+.endr
+    mov rax, [rsp - .Lstatus + {stx_dev}]
+    mov [r8 + {entry_id} + 8], rax
+    mov [r9 + {key} + 8], rax
+    mov rax, [rsp - .Lstatus + {stx_ino}]
+    mov [r8 + {entry_id}], rax
+    mov qword ptr [r8], {created}
+    mov [r9 + {key}], rax
+    jmp .Lreturn
+
+    .org plurix_process_handler + {pid}, 0xcc
+.Lpid:
+    .long 0
     .org plurix_process_handler + {bytes} - 2, 0xcc
 .Lempty_path:
     .byte 0

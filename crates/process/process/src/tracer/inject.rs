@@ -126,7 +126,11 @@ pub(crate) struct Events {
 impl Events {
     fn receive(&self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
         let event = ptrace::wait(should_block).context("wait for the program")?;
-        Ok(event.map(|(tid, stop)| (tid, fast_path::on_event(self.fast_path.as_ref(), tid, stop))))
+        Ok(event.map(|(tid, stop)| match stop {
+            // This is left to the code that reads the call, which saves reading the registers.
+            Stop::Seccomp => (tid, stop),
+            _ => (tid, fast_path::on_event(self.fast_path.as_ref(), tid, stop)),
+        }))
     }
 
     /// Returns whether each of `threads` has stopped or exited. Their events remain queued.

@@ -42,6 +42,7 @@ impl Programs {
             },
             Program::inherit,
         );
+        super::fast_path::set_pid(Tracee::main(pid), 0);
         let shares = |kind| sys::is_shared([parent, pid], kind, [0; 2]).unwrap_or(false);
         child.borrows_memory_since = shares(abi::KCMP_VM).then(Instant::now);
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);

@@ -129,14 +129,15 @@ impl Program {
 
     /// Permits the calls of the fast path. A rule without a call number would keep the kernel from
     /// caching the result for any call.
-    fn allow_handler(&mut self) {
+    fn allow_handler(&mut self, files: &files::Files) {
         let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
         let (start, end) = (
             bound(HANDLER, true),
             bound(HANDLER + handler::BYTES as u64, false),
         );
         let upper_half = (INSTRUCTION + 4, BPF_JEQ, (HANDLER >> 32) as u32, true);
-        for call in [SYS_statx, SYS_fcntl].into_iter().chain(fast_path::CALLS) {
+        let calls = [SYS_statx, SYS_fcntl].into_iter().chain(fast_path::CALLS);
+        for call in calls.filter(|it| *it != SYS_readlink || !files.checks_paths()) {
             self.rule(&[is_call(call), upper_half, start, end], SECCOMP_RET_ALLOW);
         }
     }
@@ -164,7 +165,7 @@ pub(super) fn filter(
     let mut program = Program::default();
     let is_foreign = (ARCHITECTURE, BPF_JEQ, AUDIT_ARCH_X86_64, false);
     program.rule(&[is_foreign], SECCOMP_RET_TRACE);
-    program.allow_handler();
+    program.allow_handler(files);
     if process.is_unprivileged {
         [SYS_chown, SYS_fchown, SYS_lchown, SYS_fchownat]
             .iter()

@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use super::inject::DATA;
+use super::inject::{DATA, HANDLER};
 use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait, before_sigtimedwait};
 use super::{Allocations, Host, Library, Process, Tracee, Writer, fast_path, observed};
 use crate::error::{Context as _, Result};
@@ -26,6 +26,14 @@ impl Process {
         tracee: Tracee,
     ) -> Result<()> {
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
+        if (HANDLER..DATA).contains(&call.instruction) {
+            fast_path::on_event(
+                self.events.fast_path.as_ref(),
+                tracee.tid,
+                ptrace::Stop::Seccomp,
+            );
+            return Ok(());
+        }
         if self.patch_if_hot(tracee, &call)? {
             return Ok(());
         }
@@ -209,15 +217,17 @@ impl Process {
             if host.is_congested() {
                 return Ok(Outcome::Retry);
             }
-            let bytes = splice.read();
-            host.write_output(
-                stream,
-                bytes.as_deref().unwrap_or_default(),
-                Writer { thread, is_alone },
-            )?;
-            return Ok(Outcome::Return(
-                bytes.map_or_else(code, |it| it.len() as i64),
-            ));
+            let mut done = 0;
+            loop {
+                match splice.read(done) {
+                    Ok(bytes) if !bytes.is_empty() => {
+                        host.write_output(stream, &bytes, Writer { thread, is_alone })?;
+                        done += bytes.len();
+                    }
+                    Err(error) if done == 0 => return Ok(Outcome::Return(code(error))),
+                    _ => return Ok(Outcome::Return(done as i64)),
+                }
+            }
         }
         let operation = match splice.as_write() {
             Ok(write) => Operation::Write(write),

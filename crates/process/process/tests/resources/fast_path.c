@@ -22,6 +22,36 @@ static void *block(void *unused) {
     return unused;
 }
 
+/* Signals interrupt the handler anywhere. */
+static void create_files(void) {
+    char directory[] = "treeXXXXXX", name[64], target[256];
+    struct stat status;
+    CHECK(mkdtemp(directory));
+    for (int i = 0; i < 600; i++) {
+        sprintf(name, "%s/%d", directory, i / 2);
+        int new = open(name, O_WRONLY | O_CREAT | O_EXCL, 0400);
+        CHECK(write(new, name, 9) == 9 && close(new) == 0);
+        CHECK(stat(name, &status) == 0 && status.st_size == 9 && status.st_mode == 0100400);
+        CHECK(readlink(name, target, sizeof target) == -1 && errno == EINVAL);
+        if (i % 2 == 0) CHECK(unlink(name) == 0);
+        if (i % 100 == 1) CHECK(open(name, O_CREAT | O_EXCL, 0) == -1 && errno == EEXIST);
+        if (i % 100 == 31) CHECK(unlinkat(AT_FDCWD, name, AT_REMOVEDIR) == -1 && errno == ENOTDIR);
+    }
+    int length = readlink("/proc/self/exe", target, sizeof target);
+    CHECK(length > 8 && memcmp(target + length - 8, "/program", 8) == 0);
+}
+
+/* A write that is cut short is withdrawn and repeated, and must take effect once. */
+static void reach_limit(int flags) {
+    struct rlimit old;
+    int limited = open("limited", O_WRONLY | O_CREAT | flags, 0600);
+    CHECK(getrlimit(RLIMIT_FSIZE, &old) == 0);
+    CHECK(setrlimit(RLIMIT_FSIZE, &(struct rlimit){1003, old.rlim_max}) == 0);
+    for (int i = 0; i <= 100; i++) CHECK(write(limited, large, 10) == (i < 100 ? 10 : 3));
+    CHECK(setrlimit(RLIMIT_FSIZE, &old) == 0 && lseek(limited, 0, SEEK_CUR) == 1003);
+    CHECK(close(limited) == 0 && unlink("limited") == 0);
+}
+
 static void create(void) {
     sink = open("/dev/null", O_WRONLY), file = open("numbers", O_RDWR | O_CREAT, 0600);
     signal(SIGALRM, on_alarm);
@@ -43,7 +73,9 @@ static void verify(void) {
         struct iovec parts[] = {{NULL, 0}, {&written, 3}, {(char *)&written + 3, 5}};
         CHECK((i % 2 ? write(file, &written, 8) : writev(file, parts, 3)) == 8);
     }
+    create_files();
     setitimer(ITIMER_REAL, &(struct itimerval){0}, NULL);
+    reach_limit(0), reach_limit(O_APPEND);
     CHECK(lseek(file, 0, SEEK_END) == 8 * written);
     for (long i = 0, found; i < written; i++) CHECK(pread(file, &found, 8, 8 * i) == 8 && found == i);
 

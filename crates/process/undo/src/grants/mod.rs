@@ -9,12 +9,13 @@
 //! contents, so settling preserves the order of the records of each file.
 //!
 //! A rollback settles the open grants from the table. If that was lost with its host, the grant
-//! counts as fully used, and a change after its deadline is preserved as that of another process.
+//! counts as fully used. A change after its deadline is then preserved as that of another process,
+//! and an earlier extension is [quarantined](crate::quarantine).
 
+pub(crate) mod directory;
 mod table;
 
 use std::collections::BTreeMap;
-use std::fs::Metadata;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -38,7 +39,7 @@ pub use table::{GrantTable, slot};
 pub(crate) const PERIODS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(2)];
 /// Threads use a grant only for this many cycles, about 100 ms, after the latest check of the
 /// job's lease. This fences a host that has been replaced. The check is repeated periodically.
-const FENCE_CYCLES: u64 = 250_000_000;
+pub(crate) const FENCE_CYCLES: u64 = 250_000_000;
 const FENCE_PERIOD: Duration = Duration::from_millis(25);
 /// Time between the check of a grant and the timestamp of its write, on a local file system and on
 /// a file server, which has its own clock.
@@ -58,6 +59,11 @@ impl Rate {
     /// Time in which the count decreases by one, unless requests take longer than that.
     const LEAK: Duration = Duration::from_millis(3);
     const FREQUENT: u64 = 16;
+
+    /// Counts operations that a grant has permitted.
+    pub(crate) fn add(&mut self, count: u64) {
+        (self.count, self.latest) = (self.count.saturating_add(count), None);
+    }
 
     /// Counts an operation, and returns whether operations are frequent. The `waited` time, which
     /// the program has spent in all requests so far, is ignored.
@@ -99,13 +105,15 @@ struct Grant {
 
 /// The circumstances of a new grant.
 #[derive(Debug, Default)]
-pub(crate) struct Usage {
-    pub(crate) is_append: bool,
+struct Usage {
+    is_append: bool,
     /// Set if the writes still need requests, because they could fail for lack of space.
-    pub(crate) is_watched: bool,
-    pub(crate) is_remote: bool,
+    is_watched: bool,
+    is_remote: bool,
+    /// Set if the file has no name, and therefore needs no records.
+    is_unnamed: bool,
     /// A copy of the bytes that the program will probably overwrite next.
-    pub(crate) ahead: Option<Extract>,
+    ahead: Option<Extract>,
 }
 
 /// The open grants, and the files that may get one.
@@ -113,6 +121,10 @@ pub(crate) struct Usage {
 pub(crate) struct Grants {
     table: Option<Arc<GrantTable>>,
     by_slot: BTreeMap<usize, Grant>,
+    /// The [`directory`] in which threads may create files.
+    directory: Option<Location>,
+    /// The latest file that got a grant with its creation.
+    newest: Option<FileId>,
     fenced_at: Option<Instant>,
     /// The recent writes to each file, and the end of the latest overwrite.
     writes: BTreeMap<FileId, (Rate, u64)>,
@@ -135,6 +147,10 @@ impl Grants {
             rate.count = 0;
         }
         rate.begin(waited)
+    }
+
+    pub(crate) fn has_directory(&self) -> bool {
+        self.directory.is_some()
     }
 
     fn slot_of(&self, id: FileId) -> Option<usize> {
@@ -181,23 +197,43 @@ impl Files {
         index.map(lock).transpose()
     }
 
-    /// Grants further writes to a file that no thread is writing.
-    pub(crate) fn grant(
+    /// Grants writes to a file of the open batch, instead of to the previous one.
+    pub(crate) fn grant_new_file(
         &mut self,
         host: &mut dyn Host,
-        file: &Metadata,
-        usage: Usage,
+        id: FileId,
+        size: u64,
     ) -> Result<()> {
-        let (id, size) = (FileId::of(file), file.len());
+        if let Some(previous) = self.grants.newest.replace(id) {
+            self.try_revoke(host, previous)?;
+        }
+        let is_watched = self
+            .batches
+            .open
+            .as_ref()
+            .is_none_or(|it| it.directory.is_none());
+        self.grant(
+            host,
+            id,
+            size,
+            Usage {
+                is_watched,
+                ..Usage::default()
+            },
+        )
+    }
+
+    /// Grants further writes to a file with `size` bytes that no thread is writing.
+    fn grant(&mut self, host: &mut dyn Host, id: FileId, size: u64, usage: Usage) -> Result<()> {
         let index = id.inode as usize % slot::COUNT;
         let is_free = self.settle_slot(host, index)?;
         let Some(slot) = self.grant_table()?.lock(index).filter(|_| is_free) else {
             return Ok(());
         };
-        let changed = self.changed.get(&id).filter(|_| file.nlink() > 0);
+        let changed = self.changed.get(&id).filter(|_| !usage.is_unnamed);
         let (floor, is_new) = changed.map_or((0, false), |it| (it.floor, it.is_new));
         let ranges = match changed {
-            None if file.nlink() > 0 => return Ok(()),
+            None if !usage.is_unnamed => return Ok(()),
             Some(it) if size > it.claimed => return Ok(()),
             _ if usage.is_append => (size..size + APPEND_BYTES_MAX).into(),
             Some(it) => it.saved.union(&(floor..u64::MAX).into()),
@@ -275,7 +311,10 @@ impl Files {
         let ahead = match frontier.zip(Target::new(&write.file, &metadata)) {
             // A backup would make all further writes to such a file system synchronous.
             Some((offset, target)) if !reports_late => {
-                self.save_ahead(host, &target, offset, write.length)?
+                let start = Instant::now();
+                let ahead = self.save_ahead(host, &target, offset, write.length)?;
+                host.on_saved(start.elapsed());
+                ahead
             }
             _ => None,
         };
@@ -283,8 +322,10 @@ impl Files {
             (is_watched || ahead.is_some()) && (reports_late || !space::has_room(&link));
         self.grant(
             host,
-            &metadata,
+            FileId::of(&metadata),
+            metadata.len(),
             Usage {
+                is_unnamed: metadata.nlink() == 0,
                 is_append,
                 is_watched,
                 is_remote,
@@ -325,6 +366,7 @@ impl Files {
         host.check_lease()?;
         let current = self.grants.by_slot.iter().filter(|it| now < it.1.expiry);
         current.for_each(|it| table.extend(*it.0, end));
+        self.grant_directory();
         Ok(())
     }
 
@@ -338,6 +380,10 @@ impl Files {
     }
 
     fn settle_until(&mut self, host: &mut dyn Host, time: Instant) -> Result<bool> {
+        match self.revoke_directory(host) {
+            Err(Error::Busy) => return Ok(false),
+            revoked => revoked?,
+        }
         let due = self.grants.by_slot.iter().filter(|it| it.1.expiry <= time);
         let mut is_complete = true;
         for index in Vec::from_iter(due.map(|it| *it.0)) {
@@ -408,15 +454,15 @@ impl Files {
 pub(crate) fn recover(root: &Root, host: &mut dyn Host) -> Result<()> {
     if let Some(table) = GrantTable::find(root) {
         batch::recover(&table, host)?;
-        for slot in table.into_slots() {
+        for slot in (0..slot::COUNT).map(|it| table.seize(it)) {
             let [position, deadline] = slot.get(slot::RECORD);
             if deadline != 0
                 && let Some((_, bytes)) = host.last_record(position..position + 1)?
                 && let mut record = decode(&bytes)?
                 && let (Change::Granted(terms), Some(inode)) = (&record.change, record.inode)
                 && terms.deadline == deadline
- // The user may have replaced the file with a copy.
- && root.resolve(&record.file).metadata().is_ok_and(|it| it.ino() == inode)
+                // The user may have replaced the file with a copy.
+                && root.resolve(&record.file).metadata().is_ok_and(|it| it.ino() == inode)
             {
                 for change in exact_changes(root, (&record.file, inode), terms.clone(), &slot)? {
                     record.change = change;

@@ -1,7 +1,7 @@
 //! The table of grants, which the program's threads share with the undo log.
 //!
 //! It is a file in `/dev/shm`, so a rollback on the same host still finds it after all processes
-//! have been killed. The [batch](crate::batch) follows the slots in that file.
+//! have been killed. The [batch](crate::batch) follows the grants in that file.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, OFlags, major, memfd_create, minor};
 
+use super::directory::layout;
 use crate::access::{Inode, create_private};
 use crate::location::has_name_prefix;
 use crate::{BACKUP_PREFIX, FileId, Root, SharedWords};
@@ -31,8 +32,10 @@ pub mod slot {
     pub const COUNT: usize = 128;
     /// Size of a slot.
     pub const WORDS: usize = 64;
-    /// Zero, or the id of the thread that is writing the file. It protects the other words.
+    /// Zero, or a value that identifies the thread that is writing. It protects the other words.
     pub const LOCK: usize = 0;
+    /// Number of low bits of [`LOCK`] that hold the id of the thread's process.
+    pub const PID_BITS: u32 = 22;
     /// The two words of [`FileId::key`](crate::FileId::key).
     pub const KEY: usize = 1;
     /// The end of the grant, as a value of the time-stamp counter.
@@ -78,8 +81,8 @@ pub struct GrantTable {
 }
 
 impl GrantTable {
-    /// Size of the slots in bytes.
-    pub const BYTES: u64 = (slot::COUNT * slot::WORDS * 8) as u64;
+    /// Size of the slots and the [directory grant](layout) in bytes.
+    pub const BYTES: u64 = 8 * (slot::COUNT * slot::WORDS + layout::WORDS) as u64;
 
     fn path(root: &Root) -> Option<PathBuf> {
         let name = root.history.hidden_name("table.grants");
@@ -87,7 +90,7 @@ impl GrantTable {
     }
 
     fn map(file: File) -> io::Result<Arc<Self>> {
-        let words = SharedWords::map(&file, slot::COUNT * slot::WORDS)?;
+        let words = SharedWords::map(&file, Self::BYTES as usize / 8)?;
         Ok(Arc::new(Self { file, words }))
     }
 
@@ -115,10 +118,11 @@ impl GrantTable {
         let _ = Self::path(root).map(fs::remove_file);
     }
 
-    /// Releases the lock of `thread`, which has exited or will not continue its write.
-    pub fn release(&self, thread: i32) {
-        for words in self.words.chunks(slot::WORDS) {
-            let _ = words[slot::LOCK].compare_exchange(thread as u64, 0, Release, Relaxed);
+    /// Releases the locks whose values belong to threads that will not continue their calls.
+    pub fn release(&self, is_abandoned: impl Fn(u64) -> bool) {
+        for words in self.words.chunks(slot::WORDS).take(slot::COUNT + 1) {
+            let release = |it| (![0, !0].contains(&it) && is_abandoned(it)).then_some(0);
+            let _ = words[slot::LOCK].fetch_update(Release, Relaxed, release);
         }
     }
 
@@ -147,9 +151,9 @@ impl GrantTable {
         Some(Slot(Arc::clone(self), index))
     }
 
-    /// Returns the slots of a table whose threads have all exited.
-    pub(super) fn into_slots(self: Arc<Self>) -> impl Iterator<Item = Slot> {
-        (0..slot::COUNT).map(move |it| Slot(Arc::clone(&self), it))
+    /// Returns a slot of a table whose threads have all exited.
+    pub(super) fn seize(self: &Arc<Self>, index: usize) -> Slot {
+        Slot(Arc::clone(self), index)
     }
 }
 
@@ -185,9 +189,28 @@ impl Slot {
     }
 
     pub(super) fn set(&self, word: usize, values: impl IntoIterator<Item = u64>) {
-        for (word, value) in (word..slot::WORDS).zip(values) {
+        let end = if self.1 == slot::COUNT {
+            layout::WORDS
+        } else {
+            slot::WORDS
+        };
+        for (word, value) in (word..end).zip(values) {
             self.0.word(self.1, word).store(value, Relaxed);
         }
+    }
+
+    /// Stores the length of `bytes`, followed by the bytes.
+    pub(super) fn set_bytes(&self, word: usize, bytes: &[u8]) {
+        let pack = |it: &[u8]| {
+            it.iter()
+                .rfold(0, |word, byte| word << 8 | u64::from(*byte))
+        };
+        self.set(
+            word,
+            [bytes.len() as u64]
+                .into_iter()
+                .chain(bytes.chunks(8).map(pack)),
+        );
     }
 
     /// Notes a write to `range` of a file with `size` bytes, unless the grant does not cover it.
@@ -212,10 +235,7 @@ impl Slot {
         self.set(slot::CALLS, self.get::<1>(slot::CALLS).map(|it| it + 1));
         self.set(slot::PREVIOUS_SIZE, [size]);
         if let Some(head) = head {
-            let mut bytes = [0; slot::HEAD_BYTES];
-            bytes[..head.len()].copy_from_slice(head);
-            let words = bytes.as_chunks().0.iter().map(|it| u64::from_ne_bytes(*it));
-            self.set(slot::HEAD, [head.len() as u64].into_iter().chain(words));
+            self.set_bytes(slot::HEAD, head);
         }
         self.set(slot::SIZE, [size.max(range.end)]);
         true

@@ -175,7 +175,7 @@ impl Inventory {
                 }
                 true => entry.status.mode & libc::S_IRUSR != 0,
                 false => open(&path, id, false)
-                    .map(|it| stored.data = data_pages(&it, size))
+                    .map(|it| stored.data = data_pages(&it, 0..size))
                     .is_ok(),
             };
             if !is_readable || stored.data.len() > room {

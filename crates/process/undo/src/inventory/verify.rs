@@ -448,17 +448,19 @@ fn judge_missing(root: &Root, file: &Location, entry: &Entry) -> Verdict {
 fn read_rolled_back(
     root: &Root,
     host: &mut dyn Host,
-    (file, current): (&Location, &File),
+    (file, mut current): (&Location, &File),
     saved: &[(Range<u64>, u64)],
     range: Range<u64>,
 ) -> Result<Vec<u8>> {
     let action = format!("check the contents of {}", root.describe(file));
-    let read = |mut file: &File, offset, buffer: &mut [u8]| {
-        file.seek(SeekFrom::Start(offset))?;
-        file.chain(io::repeat(0)).read_exact(buffer)
-    };
     let mut block = vec![0; (range.end - range.start) as usize];
-    read(current, range.start, &mut block).context(&action)?;
+    current
+        .seek(SeekFrom::Start(range.start))
+        .context(&action)?;
+    current
+        .chain(io::repeat(0))
+        .read_exact(&mut block)
+        .context(&action)?;
     for (old, position) in saved
         .iter()
         .filter(|it| it.0.start < range.end && range.start < it.0.end)
@@ -478,7 +480,9 @@ fn read_rolled_back(
                 ahead: Some(extract),
                 ..
             }) => {
-                read(&extract.open(root)?, start - extract.stored.start, part).context(&action)?;
+                extract
+                    .read(&extract.open(root)?, start, part)
+                    .context(&action)?;
             }
             _ => {}
         }

@@ -28,6 +28,7 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         .unwrap()
         .map(|it| it.unwrap().path());
     paths
+        .filter(|it| it.is_file())
         .map(|it| (it.clone(), fs::read(it).unwrap()))
         .collect()
 }
@@ -151,6 +152,50 @@ fn foreign_data_survives_a_kill_in_a_grant_or_a_batch() {
             perform(&mut files, &mut log, path, open, call).unwrap();
         }
         assert_eq!(log.warnings.concat().contains("b.conflict-"), name == "b");
+    }
+}
+
+#[test]
+fn data_from_the_moment_of_a_host_loss_is_preserved_unless_it_is_repeated() {
+    let create = [Call::Unlink("c/a"), Call::Open("c/a", libc::O_CREAT)];
+    for (foreign, burst) in
+        [None, Some("b"), None, Some("c/b")]
+            .into_iter()
+            .zip([&[][..], &[], &create, &create])
+    {
+        let (directory, mut log, mut open) = (directory(), Log::default(), None);
+        let (path, mut calls) = (directory.path(), vec![Call::Mkdir("c"), Call::Open("b", 0)]);
+        // Without a job number, the table of grants has no name.
+        let (mut files, mut done, mut remaining) = (Files::new(root(path)), 0, 2);
+        while remaining > 0 {
+            calls.extend(burst.iter().chain([&Call::Write(None, 3, 1)]));
+            for call in &calls[std::mem::replace(&mut done, calls.len())..] {
+                perform(&mut files, &mut log, path, &mut open, *call).unwrap();
+            }
+            remaining -= u32::from(files.settle_delay().is_some());
+        }
+        open = None;
+        if let Some(name) = foreign {
+            let file = File::options()
+                .create(true)
+                .append(true)
+                .open(path.join(name));
+            std::io::Write::write_all(&mut file.unwrap(), b"foreign").unwrap();
+        }
+        Files::roll_back(root(path), &mut log, None, &[]).unwrap();
+        let mut files = Files::roll_back(root(path), &mut log, None, &[]).unwrap();
+        for call in calls {
+            perform(&mut files, &mut log, path, &mut open, call).unwrap();
+        }
+        drop(files.finish(&mut log).unwrap());
+        let mut all = contents(path)
+            .into_values()
+            .chain(contents(&path.join("c")).into_values());
+        assert_eq!(
+            all.any(|it| memchr::memmem::find(&it, b"foreign").is_some()),
+            foreign.is_some()
+        );
+        assert!(foreign.is_some() || log.warnings.is_empty());
     }
 }
 

@@ -198,7 +198,7 @@ impl Job {
     fn capture(&mut self, files: &mut Files) -> Result<Snapshot> {
         files.settle(&mut self.log)?;
         files.update_inventory(empty(), empty(), empty(), empty());
-        Ok(files.checkpoint(&mut self.log, empty())?.0)
+        Ok(files.checkpoint(&mut self.log, empty(), None)?.0)
     }
 
     fn commit(&mut self, files: &mut Files, trims_log: bool) -> Result<()> {
@@ -251,6 +251,14 @@ fn check(size: u64, is_temporary: bool, executions: &[Execution]) {
             job.crash_in(*crash, |job| job.roll_back().map(drop));
         }
         files = job.roll_back().unwrap();
+    }
+    // The calls are not repeated, so the quarantined bytes would become conflict copies.
+    if executions
+        .iter()
+        .flat_map(|it| it.2.iter().chain([&it.1]))
+        .any(|it| it.lost.is_some())
+    {
+        let _ = fs::remove_file(crate::quarantine::Quarantine::path(&job.root()));
     }
     Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end)).unwrap();
     job.assert_matches_model(true);

@@ -103,6 +103,11 @@ impl Undo<'_> {
         let has_grown = inode.metadata.len() > terms.size;
         if is_late && (has_grown || terms.ahead.is_some()) && !self.claim(record, inode)? {
             self.files.preserve(self.host, &record.file, inode)?;
+        } else if has_grown
+            && !self.claimed.contains(&inode.id())
+            && (self.lost.is_none() || record.is_shared)
+        {
+            self.quarantine(&record.file, inode, terms.size)?;
         }
         if let Some(extract) = &terms.ahead {
             self.restore_extract(record, inode, extract, Purpose::Write)?;

@@ -20,6 +20,7 @@ use super::{Change, FileId, Files, Location, Record, Snapshot, backups, nfs};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
 use crate::{procfs, sys};
+pub(crate) use names::conflict_name;
 
 /// What the records say about one inode number.
 #[derive(Debug, Default)]
@@ -142,7 +143,13 @@ impl Undo<'_> {
                     windows.push(position);
                     0
                 }
-                Change::Modified { size, .. } | Change::Extended { to: size, .. } => size,
+                Change::Modified { size, .. }
+                | Change::Created {
+                    size,
+                    is_link: false,
+                    ..
+                }
+                | Change::Extended { to: size, .. } => size,
                 Change::Appended { offset, length, .. } => offset + length,
                 _ => 0,
             };
@@ -221,6 +228,17 @@ impl Undo<'_> {
         format!("roll back {}", self.files.root.describe(file))
     }
 
+    /// Retains the bytes of a file from `offset` on, which may be those of another process.
+    fn quarantine(&mut self, file: &Location, inode: &Inode, offset: u64) -> Result<()> {
+        let Files {
+            quarantine, root, ..
+        } = &mut *self.files;
+        let added = quarantine.add(root, file, inode, offset);
+        self.files.unsynced.insert(Location::default());
+        // The job's directory may be read-only.
+        added.or_else(|_| self.files.preserve(self.host, file, inode))
+    }
+
     /// Undoes one record. Returns `false` if another process prevents that. The record must then
     /// stay in the log, so that the next rollback finds the same obstacle.
     fn undo(&mut self, position: u64, record: &Record) -> Result<bool> {
@@ -237,6 +255,13 @@ impl Undo<'_> {
         match (&record.change, Inode::at(&path).context(self.action(file))?) {
             (Change::Deleted, _) => self.deleted.extend(record.inode),
             (Change::Creating { .. }, _) if is_identified => {}
+            (Change::Announced(times), _) if times.is_empty() => {
+                return Err(Error::Incompatible(format!(
+                    "cannot {}, because the job's file in /dev/shm was deleted; run the job with \
+                     --dir",
+                    self.action(file)
+                )));
+            }
             (Change::Announced(times), _) => {
                 if !self.files.root.has_original_inodes {
                     self.host.warn(format!(
@@ -300,6 +325,7 @@ impl Undo<'_> {
             && sys::handle_checksum(&inode.handle).is_some_and(|it| !handles.contains(&it))
         {
             self.files.preserve(self.host, &record.file, &inode)?;
+            self.claimed.insert(inode.id());
         }
         self.found
             .entry(inode.id())

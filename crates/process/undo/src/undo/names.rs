@@ -159,6 +159,10 @@ impl Undo<'_> {
         } else if deadline.is_ok_and(|it| found.ctime() > it.as_secs() as i64) {
             self.move_aside(scope)
         } else {
+            let inode = Inode::at(&path).context(self.action(scope))?;
+            if let Some(inode) = inode.filter(|it| it.metadata.is_file()) {
+                self.quarantine(scope, &inode, 0)?;
+            }
             fs::remove_file(&path)
         };
         removed.context(self.action(scope))
@@ -320,7 +324,7 @@ impl Files {
 }
 
 /// Returns an unused name for the data of another process at `file`.
-fn conflict_name(file: &Location) -> Location {
+pub(crate) fn conflict_name(file: &Location) -> Location {
     let name = file.path().file_name().unwrap_or_default().as_bytes();
     let stem = OsStr::from_bytes(&name[..name.len().min(STEM_BYTES_MAX)]).display();
     file.sibling(&format!("{stem}.conflict-{:08x}", random() as u32))

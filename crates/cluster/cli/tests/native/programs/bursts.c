@@ -29,6 +29,17 @@ static void create(const char *name) {
     CHECK(write(file, name, 5) == 5 && fchmod(file, 0440) == 0 && close(file) == 0);
 }
 
+/* Replaces the wait at the second point, so that the failure finds a directory grant in use. */
+static void create_until_killed(void) {
+    char name[32];
+    for (int i = 0;; i++, usleep(i / 10)) {
+        sprintf(name, "tree/extra%d", i);
+        create(name);
+        if (i % 3 == 0) CHECK(unlink(name) == 0);
+        if (i == 300) fprintf(stderr, "point 2\n");
+    }
+}
+
 static void copy(int step) {
     char name[32];
     int ends[2];
@@ -51,7 +62,9 @@ int main(void) {
     counters = open("counters", O_RDWR | O_CREAT, 0600);
     CHECK(ftruncate(counters, BLOCKS * BLOCK) == 0 && mkdir("tree", 0700) == 0);
     for (int step = 0; step < STEPS; step++) {
+        if (step == 140 && access("../endless", F_OK) == 0) create_until_killed();
         begin_step(step);
+        if (step % 8 != 3) continue;
         pthread_t other;
         CHECK(pthread_create(&other, NULL, extend, NULL) == 0);
         extend(NULL);

@@ -90,6 +90,17 @@ pub(in crate::tracer) fn disable(tracee: Tracee) -> Result<()> {
         .context(ACTION)
 }
 
+/// Sets [`handler::PID`]. It must be zero in a new process, and while processes share their memory.
+pub(in crate::tracer) fn set_pid(tracee: Tracee, pid: i32) {
+    if tracee
+        .read(HANDLER + handler::PID)
+        .is_ok_and(|it: i32| it != pid)
+    {
+        // This fails only for a process that has been killed.
+        let _ = tracee.write(HANDLER + handler::PID, &pid);
+    }
+}
+
 /// Returns a free page near `site` into which neither the heap nor the stack is likely to grow.
 fn free_page(maps: &[Vma], site: u64) -> Option<u64> {
     let ends = [1 << 16]
@@ -112,15 +123,24 @@ impl Process {
         tracee: Tracee,
         call: &Syscall,
     ) -> Result<bool> {
-        if !CALLS.contains(&call.number) || !call.is_64_bit() || self.home.is_some() {
+        let only_opens = call.number == SYS_openat && call.arguments[2] as c_int & O_CREAT == 0;
+        if !CALLS.contains(&call.number) || only_opens || !call.is_64_bit() || self.home.is_some() {
             return Ok(false);
         }
+        let is_borrowed = self
+            .programs
+            .by_id
+            .values()
+            .any(|it| it.borrows_memory_since.is_some());
         let (program, site) = (
             self.programs.get(tracee.pid),
             call.instruction - SYSCALL_BYTES,
         );
         let stops = program.stops.entry(site).or_default();
         *stops += 1;
+        if *stops >= STOPS_MIN && !is_borrowed && program.obstacle.is_none() {
+            set_pid(tracee, tracee.pid);
+        }
         if *stops < STOPS_MIN
             || !stops.is_power_of_two()
             || program.obstacle.is_some()

@@ -1,0 +1,96 @@
+//! Finds the pages of mapped files that the job modifies during a [`Survey`].
+//!
+//! **Invariant**: a page counts as unmodified only if it is still write-protected in every writable
+//! mapping, and no such mapping was added, removed or inherited since the survey began.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use plurix_undo::Survey;
+
+use super::space::Space;
+use crate::files::Location;
+use crate::image::Mapping;
+use crate::sys::Pid;
+use crate::tracer::Process;
+
+/// A writable mapping of a named file.
+#[derive(Debug, PartialEq, Eq)]
+struct View {
+    pid: Pid,
+    addresses: Range<u64>,
+    file: Location,
+    offset: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Stores {
+    survey: Survey,
+    views: Vec<View>,
+    last_space: u64,
+}
+
+fn views(mappings: &BTreeMap<Pid, Vec<Mapping>>) -> Vec<View> {
+    let all = mappings
+        .iter()
+        .flat_map(|(pid, all)| all.iter().map(move |it| (*pid, it)));
+    let view = |(pid, it): (Pid, &Mapping)| {
+        Some(View {
+            pid,
+            addresses: it.range.clone(),
+            file: it.writable_file()?.clone(),
+            offset: it.offsets().start,
+        })
+    };
+    all.filter_map(view).collect()
+}
+
+impl Stores {
+    /// Starts to observe the paused `job`. Returns `None` if the kernel cannot.
+    pub(super) fn begin(
+        job: &mut Process,
+        spaces: &BTreeMap<u64, Space>,
+        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+    ) -> Option<Self> {
+        let views = views(mappings);
+        let survey = job.files.begin_survey(views.iter().map(|it| &it.file));
+        for view in views.iter().filter(|it| survey.covers(&it.file)) {
+            let space = spaces.values().find(|it| it.pid == view.pid)?;
+            space.protect_shared(&view.addresses).ok()?;
+        }
+        let last_space = job.programs.last_space;
+        Some(Self {
+            survey,
+            views,
+            last_space,
+        })
+    }
+
+    /// Compares the files with their backups while the job runs.
+    pub(super) fn survey(&mut self) {
+        self.survey.run();
+    }
+
+    /// Returns the survey without the pages that the paused `job` has modified meanwhile.
+    pub(super) fn end(
+        mut self,
+        job: &Process,
+        spaces: &BTreeMap<u64, Space>,
+        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+    ) -> Option<Survey> {
+        if self.last_space != job.programs.last_space || self.views != views(mappings) {
+            return None;
+        }
+        self.views.retain(|it| self.survey.covers(&it.file));
+        for view in self.views {
+            let space = spaces
+                .values()
+                .find(|it| it.pid == view.pid && it.can_precopy)?;
+            let offset = |address| address - view.addresses.start + view.offset;
+            let pages = space.find_unprotected(&view.addresses).ok()?;
+            let pages = pages.iter().map(|it| offset(it.start)..offset(it.end));
+            self.survey.exclude(&view.file, &pages.collect());
+        }
+        Some(self.survey)
+    }
+}
