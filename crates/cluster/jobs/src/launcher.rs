@@ -35,6 +35,9 @@ const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
 /// How long a worker slot must be free before a station that was excluded from the job takes it.
 /// After this delay, no other station is assumed to be available.
 const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
+/// A host that is excluded twice within this time has not advanced the job. The checkpoints in
+/// between prove nothing, because a program may be checkpointed just before it fails again.
+const RELAPSE_PERIOD: Duration = Duration::from_secs(60);
 /// Stations take a native job in the order of their load, and station 1 before others of the same
 /// load. Each rank in that order waits this much longer.
 const NATIVE_STAGGER: Duration = Duration::from_millis(30);
@@ -65,8 +68,8 @@ pub struct Launcher {
     running: BTreeMap<(u64, usize), Arc<Supervisor>>,
     /// For each job with a free slot, the time at which this station first saw one.
     understaffed_since: BTreeMap<u64, Instant>,
-    /// The jobs from which this host was excluded, each with its progress counter at that time.
-    excluded: BTreeMap<u64, u64>,
+    /// The jobs from which this host was excluded, each with its progress counter and the time.
+    excluded: BTreeMap<u64, (u64, Instant)>,
     obstacles: Vec<(u64, Obstacle, String)>,
     files: BTreeMap<u64, Arc<Executable>>,
     events: Sender<WorkerExit>,
@@ -229,8 +232,9 @@ impl Launcher {
                 None => Ok((0, false)),
             })?;
         // A native job returns to an excluded host without progress only if no other can run it.
-        let previous = self.excluded.insert(number, progress);
-        let is_repeated = previous >= Some(progress);
+        let previous = self.excluded.insert(number, (progress, Instant::now()));
+        let is_repeated =
+            previous.is_some_and(|(count, at)| count >= progress || at.elapsed() < RELAPSE_PERIOD);
         let is_last_host =
             is_native && event.slot_index == 0 && (is_repeated || station.members() == 1);
         if is_last_host && obstacle != Obstacle::CheckpointUnavailable {
