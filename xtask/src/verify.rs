@@ -57,7 +57,10 @@ fn run(root: &Path, step: Step) -> Result<()> {
             .iter()
             .try_for_each(|format| cargo(root, &format!("{format} --check"))),
         Step::Tidy => tidy::run(root),
-        Step::Lints => cargo(root, "clippy --workspace --all-targets -- -D warnings"),
+        Step::Lints => cargo(
+            root,
+            "clippy --workspace --all-targets --test models -- -D warnings",
+        ),
         Step::Tests => cargo(root, "test --workspace"),
         Step::Docs => cargo(root, "doc --workspace --no-deps --document-private-items"),
     }
