@@ -27,6 +27,8 @@ use crate::{Exit, output, signals};
 
 /// Maximum time between two checks of the [`resume_gate`].
 const GATE_PERIOD: Duration = Duration::from_millis(20);
+/// Minimum time between two polls of a running job. A wake-up for each commit would slow it down.
+const WORKER_PAUSE: Duration = Duration::from_millis(10);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -220,6 +222,9 @@ fn run_session(
             .store(launcher.has_workers(), Ordering::Relaxed);
         // An update that arrived after the poll does not end the wait.
         if !station.run_next_task()? && station.snapshot() == polled {
+            if launcher.has_workers() {
+                std::thread::sleep(WORKER_PAUSE);
+            }
             station.wait_for_update(launcher.poll_interval())?;
         }
     }

@@ -6,6 +6,7 @@
 //! **Invariant**: the bytes of an entry are at least as durable as the entry.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use plurix::collections::HeapBTreeMap;
 use plurix::zerocopy::FromZeros;
 use plurix::{Ptr, Result, Transaction, plain, private};
-use rustix::fs::OFlags;
+use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 
 use crate::JobError;
 
@@ -24,6 +25,8 @@ const TRIM_ENTRIES: usize = 256;
 const SPOOLED_BYTES_MIN: usize = 64 << 10;
 /// A segment contains the entries that start in a range of this size.
 const SEGMENT_BYTES: u64 = 8 << 20;
+/// Maximum number of segments that wait to be reused.
+const SPARE_SEGMENTS: u64 = 8;
 
 /// A sequence of byte strings. The position of an entry is the total length of its predecessors.
 #[plain]
@@ -50,7 +53,7 @@ struct Entry {
 }
 
 /// The segments of a journal. Only one thread at a time may write to them.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Spool {
     directory: Option<PathBuf>,
     used: Range<u64>,
@@ -90,8 +93,7 @@ impl Spool {
         let path = self.segment(self.used.end);
         let file = private::open_with(&path, OFlags::WRONLY | OFlags::CREATE)?;
         if self.is_durable && file.metadata()?.len() == 0 {
-            (directory.ancestors().take(2))
-                .try_for_each(|it| std::fs::File::open(it)?.sync_all())?;
+            (directory.ancestors().take(2)).try_for_each(|it| File::open(it)?.sync_all())?;
         }
         file.write_all_at(bytes, self.used.end % SEGMENT_BYTES)?;
         self.is_durable.then(|| file.sync_data()).transpose()?;
@@ -113,6 +115,14 @@ impl Spool {
             Ok(_) => Err(JobError::Spool(path, "wrong checksum".to_owned())),
             Err(error) => Err(JobError::Spool(path, error.to_string())),
         }
+    }
+
+    /// Turns `garbage` into a future segment, whose pages then need not be allocated. Returns
+    /// `false` if there are enough.
+    pub(crate) fn recycle(&self, garbage: &Path) -> bool {
+        let mut names =
+            (1..=SPARE_SEGMENTS).map(|it| self.segment(self.used.end + it * SEGMENT_BYTES));
+        names.any(|it| renameat_with(CWD, garbage, CWD, it, RenameFlags::NOREPLACE).is_ok())
     }
 
     /// Returns the segments that have no entries. If the journal `is_closed`, none will be added.
@@ -220,6 +230,27 @@ impl Journal {
         found
             .map(|(position, entry)| Ok((*position, self.read(tx, *entry)?)))
             .transpose()
+    }
+
+    /// If the entry at `position` is spooled, returns its segment and its range in that file. The
+    /// checksum is not verified.
+    pub fn locate(
+        &self,
+        tx: &Transaction<'_>,
+        position: u64,
+    ) -> Result<Option<(File, Range<u64>)>> {
+        let Some(entry) = self
+            .entries
+            .get(tx, position)?
+            .filter(|it| it.bytes.is_null())
+        else {
+            return Ok(None);
+        };
+        let file = private::open(&self.spool(tx, false)?.segment(entry.offset));
+        let start = entry.offset % SEGMENT_BYTES;
+        Ok(file
+            .ok()
+            .map(|it| (it, start..start + u64::from(entry.length))))
     }
 
     fn read(&self, tx: &Transaction<'_>, entry: Entry) -> Result<Vec<u8>> {

@@ -203,20 +203,25 @@ impl NativeState {
             Self::update(tx, number, |tx, state| journal(state).trim(tx, position))
         };
         while !station.transaction(trim)? {}
-        let garbage = station.transaction(|tx| {
+        let (garbage, reuser) = station.transaction(|tx| {
             let Some(mut state) = find_in(tx, number)? else {
-                return Ok(Vec::new());
+                return Ok(Default::default());
             };
-            let garbage = journal(&mut state)
-                .spool(tx, false)?
-                .garbage(position == u64::MAX);
+            let spool = journal(&mut state).spool(tx, false)?;
+            let garbage = spool.garbage(position == u64::MAX);
             if state.is_resumable != 0 && !garbage.is_empty() {
                 tx.durable();
             }
-            Ok(garbage)
+            // A pipe may still refer to pages of the input, and a rename would not be durable.
+            let can_reuse = state.is_resumable == 0 && spool == state.output.spool(tx, false)?;
+            Ok((garbage, can_reuse.then_some(spool)))
         })?;
-        // The next call tries again.
-        garbage.iter().for_each(|it| drop(std::fs::remove_file(it)));
+        for path in garbage {
+            if !reuser.as_ref().is_some_and(|it| it.recycle(&path)) {
+                // The next call tries again.
+                let _ = std::fs::remove_file(path);
+            }
+        }
         Ok(())
     }
 

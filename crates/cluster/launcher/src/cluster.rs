@@ -85,6 +85,8 @@ impl Cluster {
 pub fn observer_options(credentials: Credentials) -> Options {
     let mut options = Options::default();
     (options.observer, options.credentials) = (true, credentials);
+    // Spinning would take a processor from the job.
+    options.spin = Duration::ZERO;
     options
 }
 

@@ -18,7 +18,7 @@ use crate::bundle::InputKind;
 /// A larger file on standard input is opened by its path instead of being stored in the heap.
 const STORED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of bytes of a stream that are uploaded before the worker has fetched them.
-const WINDOW_BYTES: u64 = 8 << 20;
+pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 /// Time after which a silent pipe is accepted in place of an input that was not a pipe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const ENTRY_BYTES: usize = 1 << 20;
@@ -312,14 +312,14 @@ pub fn adopt_directory(
 
 /// Deletes the backups of files that job `number` has deleted or overwritten. Call this for a job
 /// that will not be resumed. It does nothing for other kinds of job, or if this host lacks the
-/// job's directory.
-pub fn clean_up(station: &mut Station, number: u64) -> Result<(), ClientError> {
+/// job's directory. Returns a warning if conflict copies remain.
+pub fn clean_up(station: &mut Station, number: u64) -> Result<Option<String>, ClientError> {
     if !station.transaction(|tx| NativeState::exists(tx, number))? {
-        return Ok(());
+        return Ok(None);
     }
     let directory = station.transaction(|tx| NativeState::get(tx, number)?.directory(tx))?;
     let Ok(root) = Root::open(&directory, [0; 2]) else {
-        return Ok(());
+        return Ok(None);
     };
     let state = station.transaction(|tx| NativeState::get(tx, number))?;
     let job = plurix_jobs::poll(station, number).map_err(crate::host_error)?;

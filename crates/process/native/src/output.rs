@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::{Bytes, BytesMut};
 use plurix_jobs::native::tag;
 use plurix_process::{Replay, Result, Writer};
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,9 @@ pub(crate) const REMEDY: &str = "use --hold-output for a program whose output is
 pub(crate) struct Output {
     streams: [Stream; 2],
     /// The unpublished entries, each starting with its tag.
-    queue: VecDeque<Vec<u8>>,
+    queue: VecDeque<Bytes>,
+    /// The entry that follows those, and that can still grow. It may be empty.
+    open: BytesMut,
     /// Number of bytes of the two streams that may be published, if the rest is held back.
     released: Option<[u64; 2]>,
 }
@@ -48,13 +51,14 @@ impl Output {
     pub(crate) fn resume(mut self, heap: &Heap, holds_output: bool) -> Result<Self> {
         let state = heap.state()?;
         // Drop the queued bytes that were published after the checkpoint.
+        self.seal();
         for entry in &mut self.queue {
             if let Some(stream) = self.streams.get_mut(usize::from(entry[0])) {
                 let published =
                     state.output_bytes[usize::from(entry[0])].saturating_sub(stream.dequeued);
-                stream.dequeued += entry
-                    .drain(1..entry.len().min(published as usize + 1))
-                    .len() as u64;
+                let count = (entry.len() - 1).min(published as usize);
+                stream.dequeued += count as u64;
+                *entry = skip(entry, count);
             }
         }
         self.queue
@@ -101,7 +105,7 @@ impl Output {
 
     /// Returns whether all output is in the heap.
     pub(crate) fn is_published(&self) -> bool {
-        self.queue.is_empty()
+        self.queue.is_empty() && self.open.is_empty()
     }
 
     /// Returns whether output is held back until a checkpoint contains it.
@@ -133,6 +137,11 @@ impl Output {
             .filter(|_| is_buffer);
         let (lines, partial) = bytes.split_at(last_newline.map_or(bytes.len(), |it| it + 1));
         let earlier = std::mem::replace(&mut stream.partial_line, partial.to_vec());
+        if stream.replay.is_idle() {
+            self.push(index, &earlier);
+            self.push(index, lines);
+            return Ok(());
+        }
         self.filter(index, |replay, is_ordered, output| {
             replay.filter(&earlier, is_ordered, output)?;
             replay.filter(lines, is_ordered, output)
@@ -160,7 +169,6 @@ impl Output {
         if let Err(error) = apply(&mut stream.replay, !stream.is_concurrent, &mut new) {
             return Err(host_error(error));
         }
-        stream.accepted += new.len() as u64;
         // Standard error usually has timings, which always differ.
         if stream.replay.take_difference() && index == usize::from(tag::STDOUT) {
             let text = format!(
@@ -168,32 +176,50 @@ impl Output {
                  before the failure; the earlier text stands, and lines that differ only in \
                  numbers or in their order are not printed again; {REMEDY}\n"
             );
-            self.queue
-                .push_back([&[tag::WARNING], text.as_bytes()].concat());
+            self.push(tag::WARNING.into(), text.as_bytes());
         }
-        for part in new.chunks(ENTRY_BYTES) {
-            let has_room = |it: &&mut Vec<u8>| {
-                usize::from(it[0]) == index && it.len() + part.len() <= ENTRY_BYTES
-            };
-            match self.queue.back_mut().filter(has_room) {
-                Some(entry) => {
-                    // Repeated growth would copy bulk output once more.
-                    if entry.len() > ENTRY_BYTES / 16 {
-                        entry.reserve_exact(ENTRY_BYTES - entry.len());
-                    }
-                    entry.extend_from_slice(part);
-                }
-                None => self.queue.push_back([&[index as u8], part].concat()),
-            }
-        }
+        self.push(index, &new);
         Ok(())
     }
 
-    /// Returns copies of the next entries that may be published.
-    fn peek(&self) -> Vec<Vec<u8>> {
+    /// Queues `bytes` under a tag, which for a stream is its index.
+    fn push(&mut self, tag: usize, bytes: &[u8]) {
+        if let Some(stream) = self.streams.get_mut(tag) {
+            stream.accepted += bytes.len() as u64;
+        }
+        for part in bytes.chunks(ENTRY_BYTES) {
+            if self.open.first() != Some(&(tag as u8)) || self.open.len() + part.len() > ENTRY_BYTES
+            {
+                self.seal();
+                self.open.extend_from_slice(&[tag as u8]);
+            } else if self.open.len() > ENTRY_BYTES / 16 {
+                // Repeated growth would copy bulk output once more.
+                self.open.reserve(ENTRY_BYTES - self.open.len());
+            }
+            self.open.extend_from_slice(part);
+        }
+    }
+
+    fn seal(&mut self) {
+        if !self.open.is_empty() {
+            self.queue
+                .push_back(std::mem::take(&mut self.open).freeze());
+        }
+    }
+
+    /// Returns the next entries that may be published.
+    fn peek(&mut self) -> Vec<Bytes> {
         let released = self.released.unwrap_or([u64::MAX; 2]);
         let mut allowed = [0, 1].map(|it| released[it].saturating_sub(self.streams[it].dequeued));
         let (mut batch, mut size) = (Vec::new(), 0);
+        if self
+            .queue
+            .back()
+            .is_none_or(|it| it.len() < ENTRY_BYTES / 2)
+            && allowed != [0, 0]
+        {
+            self.seal();
+        }
         for entry in &self.queue {
             let mut length = entry.len() as u64 - 1;
             if let Some(allowed) = allowed.get_mut(usize::from(entry[0])) {
@@ -201,39 +227,43 @@ impl Output {
                 *allowed -= length;
             }
             if length > 0 {
-                batch.push(entry[..=length as usize].to_vec());
+                batch.push(entry.slice(..=length as usize));
             }
             size += entry.len() + 64;
-            if length + 1 < entry.len() as u64 || size >= ENTRY_BYTES / 2 {
+            if length + 1 < entry.len() as u64 || size > ENTRY_BYTES + 64 {
                 break;
             }
         }
         batch
     }
 
-    /// Removes the entries that [`peek`](Self::peek) has returned. The last one may have grown.
-    fn consume(&mut self, batch: &[Vec<u8>]) {
+    /// Removes the entries that [`peek`](Self::peek) has returned. The last one may be partial.
+    fn consume(&mut self, batch: &[Bytes]) {
         for published in batch {
             if let Some(stream) = self.streams.get_mut(usize::from(published[0])) {
                 stream.dequeued += published.len() as u64 - 1;
             }
-            if let Some(mut entry) = self
+            if let Some(entry) = self
                 .queue
                 .pop_front()
                 .filter(|it| it.len() > published.len())
             {
-                entry.drain(1..published.len());
-                self.queue.push_front(entry);
+                self.queue.push_front(skip(&entry, published.len() - 1));
             }
         }
     }
+}
+
+/// Returns `entry` without the first `count` bytes after its tag.
+fn skip(entry: &[u8], count: usize) -> Bytes {
+    [&entry[..1], &entry[1 + count..]].concat().into()
 }
 
 /// Moves the next released entries of `output` to the heap. Returns whether it should be called
 /// again without a delay. Only one thread may call this at a time.
 pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<bool> {
     let (batch, is_concurrent) = {
-        let output = lock(output);
+        let mut output = lock(output);
         (
             output.peek(),
             output.streams.each_ref().map(|it| it.is_concurrent.into()),
@@ -257,5 +287,5 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<
     let mut output = lock(output);
     output.consume(&batch);
     // Let small writes accumulate until the next call.
-    Ok(output.queue.len() > 1)
+    Ok(!output.queue.is_empty())
 }

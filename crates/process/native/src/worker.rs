@@ -317,7 +317,7 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
             })?;
         }
         // Commits do not wake this thread, so it polls more often while data is flowing.
-        let progress = state.input_fetched + state.output_printed;
+        let progress = state.input.end + state.output_printed;
         if std::mem::replace(&mut fetched, progress) != progress {
             busy_until = Instant::now() + STREAM_PERIOD;
         }

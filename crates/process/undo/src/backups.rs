@@ -150,6 +150,25 @@ impl Extract {
         backup.write_all_at(&bytes, end)
     }
 
+    /// Returns the smallest range that contains all bytes in which `file` differs from `backup`.
+    pub(super) fn changed_span(
+        &self,
+        backup: &File,
+        file: &File,
+    ) -> io::Result<Option<Range<u64>>> {
+        let mut span = None;
+        for chunk in self.differences(backup, file) {
+            let (offset, old) = chunk?;
+            let mut new = old.clone();
+            let count = file.read_at(&mut new, offset)?;
+            let differs = |it: &usize| old[*it] != new[*it];
+            if let Some((first, last)) = (0..count).find(differs).zip((0..count).rfind(differs)) {
+                span.get_or_insert(offset + first as u64..0).end = offset + last as u64 + 1;
+            }
+        }
+        Ok(span)
+    }
+
     /// Returns the offset and the contents of each chunk of `backup` that differs from `file`.
     pub(super) fn differences(
         &self,

@@ -291,6 +291,17 @@ impl Files {
             self.advance_marker(host)?;
         }
         match record.change {
+            Change::Overwritten {
+                offset,
+                bytes,
+                purpose: Purpose::Write,
+            } => self
+                .quarantine
+                .on_overwritten(file, offset..offset + bytes.len() as u64),
+            Change::Copied {
+                extract,
+                purpose: Purpose::Write,
+            } => self.quarantine.on_overwritten(file, extract.range),
             Change::Created { .. } => self.changes.on_changed(file, Role::Created),
             Change::Modified { .. } | Change::Mode(_) => {
                 self.changes.on_changed(file, Role::Changed)
@@ -468,14 +479,8 @@ impl Files {
                 written.context(format_args!("append to {}", self.root.describe(&location)))?;
             }
         }
-        if let [first, others @ ..] = &self.quarantine.finish(&self.root)?[..] {
-            host.warn(format!(
-                "the program has not written again some data from the moment at which its host was \
-                 lost; in case another process wrote that data, it is preserved as {} ({} such \
-                 files in total)",
-                self.root.describe(first),
-                others.len() + 1
-            ));
+        if let Some(warning) = self.quarantine.finish(&self.root)? {
+            host.warn(warning);
         }
         (self.former_paths.iter()).for_each(|it| former_paths::remove_link(it));
         let changes = std::mem::take(&mut self.changes);

@@ -5,7 +5,8 @@
 //! job's directory.
 //!
 //! **Invariant**: the bytes remain there until the program has written them again, or has deleted
-//! their file. When the job ends, all others become conflict copies.
+//! their file. Bytes that had replaced older ones are also released once the program overwrites
+//! their range. When the job ends, all others become conflict copies.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,9 +22,9 @@ use crate::access::{Inode, create_private};
 use crate::error::{Context as _, Result};
 use crate::inventory::is_own;
 use crate::undo::conflict_name;
-use crate::{Location, Root};
+use crate::{Location, RangeSet, Root};
 
-const FORMAT: Format = Format::new("quarantined range", 1);
+const FORMAT: Format = Format::new("quarantined range", 2);
 /// An item starts with the lengths of its origin and of its bytes, and with a word that is set once
 /// the item is released. This header is written last.
 const HEADER_BYTES: u64 = 24;
@@ -36,6 +37,8 @@ struct Item {
     /// The offsets of the header and of the bytes in the hidden file.
     header: u64,
     bytes: Range<u64>,
+    /// If the bytes had replaced older ones, the offsets that the program has not overwritten again.
+    unwritten: Option<RangeSet>,
 }
 
 /// The retained bytes, by the files that they were in.
@@ -69,7 +72,7 @@ impl Quarantine {
         store
             .read_exact_at(&mut origin, header + HEADER_BYTES)
             .ok()?;
-        let (file, offset) = FORMAT.decode(&origin).ok()?;
+        let (file, offset, is_overwrite): (_, u64, bool) = FORMAT.decode(&origin).ok()?;
         let start = header + HEADER_BYTES + origin_bytes;
         self.end = start.checked_add(length)?;
         if released == 0 {
@@ -78,35 +81,50 @@ impl Quarantine {
                 offset,
                 header,
                 bytes,
+                unwritten: is_overwrite.then(|| (offset..offset.saturating_add(length)).into()),
             });
         }
         Some(())
     }
 
-    /// Copies the bytes of `file` from `offset` on.
+    /// Copies a `range` of `file`. A range that ends at `u64::MAX` has extended the file, and any
+    /// other has overwritten it.
     pub(crate) fn add(
         &mut self,
         root: &Root,
         file: &Location,
         inode: &Inode,
-        offset: u64,
+        range: Range<u64>,
     ) -> io::Result<()> {
         let store = match &mut self.store {
             Some(store) => store,
             none => none.insert(create_private(&Self::path(root))?),
         };
-        let origin = FORMAT.encode(&(file, offset)).map_err(io::Error::other)?;
+        let origin = FORMAT
+            .encode(&(file, range.start, range.end < u64::MAX))
+            .map_err(io::Error::other)?;
         let mut source = inode.open(OFlags::RDONLY)?;
-        source.seek(SeekFrom::Start(offset))?;
+        source.seek(SeekFrom::Start(range.start))?;
         store.set_len(self.end)?;
         store.seek(SeekFrom::Start(self.end + HEADER_BYTES))?;
-        let copied = io::copy(&mut origin.chain(source), store);
+        let copied = io::copy(
+            &mut origin.chain(source.take(range.end - range.start)),
+            store,
+        );
         // An incomplete copy must not keep the disk full.
         let length = copied.inspect_err(|_| drop(store.set_len(self.end)))? - origin.len() as u64;
         let header = [origin.len() as u64, length, 0].map(u64::to_le_bytes);
         store.write_all_at(header.as_flattened(), self.end)?;
         store.sync_data()?;
         self.read_item().ok_or(io::ErrorKind::InvalidData.into())
+    }
+
+    /// Notes that the program has overwritten a `range` of `file`.
+    pub(crate) fn on_overwritten(&mut self, file: &Location, range: Range<u64>) {
+        let items = self.items.get_mut(file).into_iter().flatten();
+        items
+            .flat_map(|it| &mut it.unwritten)
+            .for_each(|it| it.remove(range.clone()));
     }
 
     /// Releases the bytes at or below `scope` that are in their files again, or all of them if the
@@ -122,7 +140,10 @@ impl Quarantine {
             let file = inode
                 .filter(|it| it.metadata.is_file())
                 .and_then(|it| it.open(OFlags::RDONLY).ok());
-            let is_repeated = |it: &Item| file.as_ref().is_some_and(|file| it.is_in(file, store));
+            let is_repeated = |it: &Item| {
+                it.unwritten.as_ref().is_some_and(RangeSet::is_empty)
+                    || file.as_ref().is_some_and(|file| it.is_in(file, store))
+            };
             for item in items.extract_if(.., |it| is_deleting || is_repeated(it)) {
                 // If this fails, the next execution reviews the item again.
                 let _ = store.write_all_at(&[1], item.header + HEADER_BYTES - 8);
@@ -134,11 +155,12 @@ impl Quarantine {
         }
     }
 
-    /// Turns the bytes of a job that has ended into conflict copies, and returns their names.
-    pub(crate) fn finish(&mut self, root: &Root) -> Result<Vec<Location>> {
+    /// Turns the bytes of a job that has ended into conflict copies, and returns a warning if
+    /// there are any.
+    pub(crate) fn finish(&mut self, root: &Root) -> Result<Option<String>> {
         self.review(root, &Location::default(), false);
         let (Some(store), mut copies) = (&mut self.store, Vec::new()) else {
-            return Ok(Vec::new());
+            return Ok(None);
         };
         for (file, item) in self
             .items
@@ -163,7 +185,15 @@ impl Quarantine {
             copies.push(name);
         }
         self.delete(root);
-        Ok(copies)
+        Ok(copies.first().map(|first| {
+            format!(
+                "the program has not written again some data from the moment at which its host was \
+                 lost; in case another process wrote that data, it is preserved as {} ({} such \
+                 files in total)",
+                root.describe(first),
+                copies.len()
+            )
+        }))
     }
 
     fn delete(&mut self, root: &Root) {

@@ -119,16 +119,16 @@ impl Files {
     }
 
     /// Deletes all backups of a job that has ended. `previous` returns the last undo record before
-    /// a position.
-    pub fn clean_up(root: Root, previous: &mut Previous<'_>) -> Result<()> {
+    /// a position. Returns a warning if conflict copies remain.
+    pub fn clean_up(root: Root, previous: &mut Previous<'_>) -> Result<Option<String>> {
         let mut files = Self::new(root);
         files.find_backups(previous, u64::MAX)?;
-        files.quarantine.finish(&files.root)?;
+        let warning = files.quarantine.finish(&files.root)?;
         Marker::remove(&files.root);
         GrantTable::remove(&files.root);
         Self::delete_backups(files.take_backups(u64::MAX));
         remove_mounted_directories(&files.root);
-        Ok(())
+        Ok(warning)
     }
 
     /// Lists the backups that the records before position `end` refer to.

@@ -191,7 +191,10 @@ fn check_mpi_rank(is_fatal: bool) -> Result<(), AppError> {
 
 /// Deletes the hidden backups of the files of a job that will not be resumed.
 pub(crate) fn clean_up(station: &mut Station, number: u64) -> Result<(), AppError> {
-    plurix_native::clean_up(station, number).map_err(to_app_error)
+    if let Some(text) = plurix_native::clean_up(station, number).map_err(to_app_error)? {
+        output::eprint_line(format_args!("warning: {text}"));
+    }
+    Ok(())
 }
 
 fn to_app_error(error: ClientError) -> AppError {

@@ -58,7 +58,7 @@ impl Presence {
 impl Session {
     fn rejoin_loop(&self, cluster: &Cluster) {
         let mut options = observer_options(cluster.credentials.clone());
-        (options.station, options.spin) = (self.number, Duration::ZERO);
+        options.station = self.number;
         options.join_timeout = Duration::ZERO;
         let (mut outage_start, mut is_reported) = (Instant::now(), false);
         while self.presence.strong_count() > 0 {

@@ -51,22 +51,9 @@
     mov rcx, [rsp - .Lsite]
 .endm
 
-# Stores rdx in the lock at r8. Preserves r10.
+# Takes the lock at r8, and preserves r10. The process and the stack pointer identify the thread;
+# that value remains in rdx.
 .macro plurix_lock
-    mov edi, {lock_tries}
-2:  xor eax, eax
-    lock cmpxchg [r8], rdx
-    je 3f
-    dec edi
-    jz .Lrefuse
-    mov eax, .LSCHED_YIELD
-    syscall
-    jmp 2b
-3:  mov r9, r8
-.endm
-
-# The process and the stack pointer identify the thread.
-.macro plurix_lock_slot
     mov eax, [rip + .Lpid]
     test eax, eax
     jnz 2f
@@ -77,7 +64,16 @@
     shl rdx, {pid_bits}
     or rdx, rax
     mov [rsp - .Lowner], rdx
-    plurix_lock
+    mov edi, {lock_tries}
+2:  xor eax, eax
+    lock cmpxchg [r8], rdx
+    je 3f
+    dec edi
+    jz .Lrefuse
+    mov eax, .LSCHED_YIELD
+    syscall
+    jmp 2b
+3:  mov r9, r8
 .endm
 
 # Examines the path rsi in the directory rdi, and sets the zero flag if that succeeds. Unlike
@@ -203,10 +199,15 @@ plurix_process_handler:
 .Lbuffer:
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
     je .Lrefuse
+    plurix_lock
+    cmp rdx, [r9 + {writer}]
+    je 2f
+    mov qword ptr [r9 + {writer}], 0
     mov eax, .LGETTID
     syscall
-    mov edx, eax
-    plurix_lock
+    mov [r9 + {writer} + 8], rax
+    mov [r9 + {writer}], rdx
+2:  mov edx, [r9 + {writer} + 8]
     mov rdi, [r9 + {end}]
     mov rax, [rsp - .Llength]
     lea r8, [rdi + rax + 12]
@@ -242,7 +243,7 @@ plurix_process_handler:
 .Lchange_directory:
     movabs r8, {directory}
     plurix_check_expiry r8
-    plurix_lock_slot
+    plurix_lock
     plurix_restore_arguments
     cmp dword ptr [rsp - .Lnumber], .LUNLINK
     jne 2f
@@ -331,7 +332,7 @@ plurix_process_handler:
     imul eax, eax, {slot_bytes}
     movabs r8, {grants}
     add r8, rax
-4:  plurix_lock_slot
+4:  plurix_lock
     mov rax, [rsp - .Lstatus + {stx_size}]
     cmp rax, [r9 + {size}]
     je 2f

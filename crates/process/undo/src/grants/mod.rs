@@ -10,7 +10,7 @@
 //!
 //! A rollback settles the open grants from the table. If that was lost with its host, the grant
 //! counts as fully used. A change after its deadline is then preserved as that of another process,
-//! and an earlier extension is [quarantined](crate::quarantine).
+//! and an earlier one is [quarantined](crate::quarantine).
 
 pub(crate) mod directory;
 mod table;

@@ -7,7 +7,7 @@ mod model;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use plurix_wire::envelope::FormatError;
@@ -196,6 +196,50 @@ fn data_from_the_moment_of_a_host_loss_is_preserved_unless_it_is_repeated() {
             foreign.is_some()
         );
         assert!(foreign.is_some() || log.warnings.is_empty());
+    }
+}
+
+#[test]
+fn foreign_write_in_front_of_an_overwrite_survives_a_host_loss() {
+    for foreign in [&b""[..], b"foreign"] {
+        let (directory, mut log) = (directory(), Log::default());
+        let (path, old) = (directory.path(), vec![0; 1 << 20]);
+        fs::write(path.join("b"), &old).unwrap();
+        let file = File::options().write(true).open(path.join("b")).unwrap();
+        let (mut files, open) = (Files::new(root(path)), &mut file.try_clone().ok());
+        let (mut end, mut remaining) = (0, 3);
+        while remaining > 0 {
+            perform(
+                &mut files,
+                &mut log,
+                path,
+                open,
+                Call::Write(Some(end), 1, 1),
+            )
+            .unwrap();
+            (end, remaining) = (
+                end + 1,
+                remaining - u32::from(files.settle_delay().is_some()),
+            );
+        }
+        file.write_all_at(foreign, end + 10).unwrap();
+        let mut files = Files::roll_back(root(path), &mut log, None, &[]).unwrap();
+        // The program's own bytes need not be the same again.
+        perform(
+            &mut files,
+            &mut log,
+            path,
+            open,
+            Call::Write(Some(0), end, 7),
+        )
+        .unwrap();
+        drop(files.finish(&mut log).unwrap());
+        assert!(
+            contents(path)
+                .values()
+                .any(|it| memchr::memmem::find(it, foreign).is_some())
+        );
+        assert!(!foreign.is_empty() || log.warnings.is_empty());
     }
 }
 

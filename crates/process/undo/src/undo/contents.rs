@@ -103,11 +103,19 @@ impl Undo<'_> {
         let has_grown = inode.metadata.len() > terms.size;
         if is_late && (has_grown || terms.ahead.is_some()) && !self.claim(record, inode)? {
             self.files.preserve(self.host, &record.file, inode)?;
-        } else if has_grown
-            && !self.claimed.contains(&inode.id())
-            && (self.lost.is_none() || record.is_shared)
-        {
-            self.quarantine(&record.file, inode, terms.size)?;
+        } else if !self.claimed.contains(&inode.id()) && (self.lost.is_none() || record.is_shared) {
+            if has_grown {
+                self.quarantine(&record.file, inode, terms.size..u64::MAX)?;
+            }
+            if let Some(extract) = &terms.ahead {
+                let backup = extract.open(&self.files.root)?;
+                let span = inode
+                    .open(OFlags::RDONLY)
+                    .and_then(|it| extract.changed_span(&backup, &it));
+                if let Some(span) = span.context(self.action(&record.file))? {
+                    self.quarantine(&record.file, inode, span)?;
+                }
+            }
         }
         if let Some(extract) = &terms.ahead {
             self.restore_extract(record, inode, extract, Purpose::Write)?;

@@ -9,6 +9,7 @@ mod names;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::SystemTime;
 
@@ -228,12 +229,12 @@ impl Undo<'_> {
         format!("roll back {}", self.files.root.describe(file))
     }
 
-    /// Retains the bytes of a file from `offset` on, which may be those of another process.
-    fn quarantine(&mut self, file: &Location, inode: &Inode, offset: u64) -> Result<()> {
+    /// Retains a `range` of a file, which another process may have written.
+    fn quarantine(&mut self, file: &Location, inode: &Inode, range: Range<u64>) -> Result<()> {
         let Files {
             quarantine, root, ..
         } = &mut *self.files;
-        let added = quarantine.add(root, file, inode, offset);
+        let added = quarantine.add(root, file, inode, range);
         self.files.unsynced.insert(Location::default());
         // The job's directory may be read-only.
         added.or_else(|_| self.files.preserve(self.host, file, inode))

@@ -161,7 +161,7 @@ impl Undo<'_> {
         } else {
             let inode = Inode::at(&path).context(self.action(scope))?;
             if let Some(inode) = inode.filter(|it| it.metadata.is_file()) {
-                self.quarantine(scope, &inode, 0)?;
+                self.quarantine(scope, &inode, 0..u64::MAX)?;
             }
             fs::remove_file(&path)
         };

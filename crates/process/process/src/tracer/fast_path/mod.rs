@@ -59,11 +59,12 @@ pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop 
     };
     if let (Some(shared), Some((_, owner))) = (shared, rewound) {
         // A thread can end in the handler only with its process, whose own event comes last.
-        shared.grants.release(|it| match owner {
+        let is_abandoned = |it| match owner {
             Some(owner) => it == owner,
             None => it % (1 << slot::PID_BITS) == tid as u64,
-        });
-        shared.output.release(tid);
+        };
+        shared.grants.release(is_abandoned);
+        shared.output.release(is_abandoned);
     }
     rewound.map_or(stop, |it| it.0)
 }

@@ -15,10 +15,9 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
-use crate::sys::Pid;
 use crate::tracer::{Host, Process, Writer};
 
-/// Zero, or the id of the thread that is adding a record.
+/// Zero, or a value that identifies the thread that is adding a record.
 pub(crate) const LOCK: usize = 0;
 /// The offset that follows the last complete record.
 pub(crate) const END: usize = 1;
@@ -26,8 +25,10 @@ pub(crate) const END: usize = 1;
 pub(crate) const LIMIT: usize = 2;
 /// The [keys](FileId::key) of the two streams.
 pub(crate) const STREAMS: usize = 3;
+/// The latest value of [`LOCK`] and the id of its thread, which saves a system call.
+pub(crate) const WRITER: usize = 7;
 /// The offset of the first record.
-const START: u64 = 64;
+const START: u64 = 128;
 pub(super) const BYTES: u64 = 512 << 10;
 /// Maximum time that output remains in the buffer.
 const PERIOD: Duration = Duration::from_millis(10);
@@ -59,8 +60,12 @@ impl OutputBuffer {
         })
     }
 
-    pub(super) fn release(&self, tid: Pid) {
-        let _ = self.header[LOCK].compare_exchange(tid as u64, 0, Release, Relaxed);
+    /// Releases the lock if its value belongs to a thread that will not continue its call.
+    pub(super) fn release(&self, is_abandoned: impl Fn(u64) -> bool) {
+        let _ =
+            self.header[LOCK].fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
+        // A later thread may get the same stack.
+        self.header[WRITER].store(0, Relaxed);
     }
 
     pub(in crate::tracer) fn open(&mut self) {
