@@ -124,9 +124,20 @@ impl Probe {
         spawn("plurix-probe", move || {
             let (mut pacer, mut outage_start) = (Pacer::new(Duration::ZERO, SLOW_PERIOD), None);
             let (mut period, mut pause) = (Duration::MAX, Duration::ZERO);
+            let mut changed_at = Instant::now();
             loop {
-                match periods.recv_timeout(period.saturating_sub(pause)) {
-                    Ok(new) => period = periods.try_iter().last().unwrap_or(new),
+                // Frequent requests would slow down a long, uneventful run.
+                let quiet = (changed_at.elapsed() / 8).min(SLOW_PERIOD / 2);
+                let delay = if period == FAST_PERIOD {
+                    period
+                } else {
+                    period.max(quiet)
+                };
+                match periods.recv_timeout(delay.saturating_sub(pause)) {
+                    Ok(new) => {
+                        (period, changed_at) =
+                            (periods.try_iter().last().unwrap_or(new), Instant::now())
+                    }
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }

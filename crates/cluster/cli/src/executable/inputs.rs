@@ -48,6 +48,7 @@ impl Inputs {
     /// Collects the inputs. Files are skipped unless the job `is_resumable`, because reading them
     /// takes time.
     pub(crate) fn collect(submission: &Submission, executable: &[u8], is_resumable: bool) -> Self {
+        let executable = if is_resumable { executable } else { &[] };
         let options = format!("{} {:?}", submission.workers, submission.model);
         let arguments = submission.arguments.iter().map(|text| text.as_bytes());
         let mut values = BTreeMap::from([

@@ -56,12 +56,13 @@ impl undo::Host for JobHost {
 
     fn survives_host_loss(&mut self) -> bool {
         // Only a run on one host spools its streams.
-        let is_local = self
-            .shared
-            .heap
-            .state()
-            .is_ok_and(|it| it.output.is_spooling());
-        !(is_local && self.bundle.manifest.options.is_temporary)
+        let is_local = || {
+            self.shared
+                .heap
+                .state()
+                .is_ok_and(|it| it.output.is_spooling())
+        };
+        !(self.bundle.manifest.options.is_temporary && is_local())
     }
 
     fn on_saved(&mut self, time: std::time::Duration) {

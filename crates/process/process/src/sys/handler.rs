@@ -47,6 +47,7 @@ std::arch::global_asm!(
     key = const 8 * slot::KEY,
     expiry = const 8 * slot::EXPIRY,
     append = const 8 * slot::APPEND,
+    appender = const 8 * slot::APPENDER,
     is_new = const 8 * slot::IS_NEW,
     size = const 8 * slot::SIZE,
     previous_size = const 8 * slot::PREVIOUS_SIZE,

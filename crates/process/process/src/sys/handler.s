@@ -353,8 +353,15 @@ plurix_process_handler:
 2:  mov rdi, [rsp - .Lfile]
     mov r8, [r9 + {size}]
     cmp qword ptr [r9 + {append}], 0
+    je 2f
+    cmp edi, [r9 + {appender} + 4]
     jne 3f
-    mov r8, [rsp - .Lfourth]
+    mov eax, [rsp - .Lowner]
+    and eax, (1 << {pid_bits}) - 1
+    cmp eax, [r9 + {appender}]
+    je 4f
+    jmp 3f
+2:  mov r8, [rsp - .Lfourth]
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
     je 2f
     xor esi, esi

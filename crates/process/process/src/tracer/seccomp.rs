@@ -127,8 +127,8 @@ impl Program {
         self.push(BPF_RET, action, [0; 2]);
     }
 
-    /// Permits the calls of the fast path. A rule without a call number would keep the kernel from
-    /// caching the result for any call.
+    /// Permits the calls of the fast path. The kernel cannot cache the result for a call to which
+    /// such a rule applies, so each rule names a call that would otherwise stop.
     fn allow_handler(&mut self, files: &files::Files) {
         let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
         let (start, end) = (
@@ -136,7 +136,8 @@ impl Program {
             bound(HANDLER + handler::BYTES as u64, false),
         );
         let upper_half = (INSTRUCTION + 4, BPF_JEQ, (HANDLER >> 32) as u32, true);
-        let calls = [SYS_statx, SYS_fcntl].into_iter().chain(fast_path::CALLS);
+        let statx = (files.checks_paths() || !files.numbers.is_empty()).then_some(SYS_statx);
+        let calls = statx.into_iter().chain([SYS_fcntl]).chain(fast_path::CALLS);
         for call in calls.filter(|it| *it != SYS_readlink || !files.checks_paths()) {
             self.rule(&[is_call(call), upper_half, start, end], SECCOMP_RET_ALLOW);
         }
@@ -175,8 +176,10 @@ pub(super) fn filter(
         let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
         program.trace(call, &[bound(loader.start, true), bound(loader.end, false)]);
     }
-    program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC)]);
-    program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC)]);
+    program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC | O_ACCMODE)]);
+    program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC | O_ACCMODE)]);
+    let overwrites = (argument(2), BPF_JSET, O_APPEND as u32, false);
+    program.trace(SYS_fcntl, &[equals(1, F_SETFL), overwrites]);
     program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
     program.trace(SYS_mprotect, &[has(2, PROT_WRITE)]);
     program.trace(SYS_pkey_mprotect, &[has(2, PROT_WRITE)]);

@@ -34,7 +34,7 @@ impl Process {
             );
             return Ok(());
         }
-        if self.patch_if_hot(tracee, &call)? {
+        if self.patch_if_hot(tracee, &call)? || self.check_appenders(tracee, &call)? {
             return Ok(());
         }
         files::check_paths(&self.files, host, tracee, &call)?;
@@ -189,7 +189,15 @@ impl Process {
             execute: &mut || Ok(self.events.complete_syscall(thread)?),
             result: None,
         };
-        Ok(self.files.on_request(&mut request, &operation)?)
+        let outcome = self.files.on_request(&mut request, &operation)?;
+        if let Operation::Write(write) = &operation {
+            self.name_appender(
+                tracee,
+                call.arguments[0] as u32,
+                FileId::of(&write.metadata),
+            );
+        }
+        Ok(outcome)
     }
 
     /// Returns 0 for standard output, and 1 for standard error.

@@ -35,7 +35,8 @@ use crate::{Change, FileId, Files, Host, Location, RangeSet, Root, Write, batch,
 use table::Slot;
 pub use table::{GrantTable, slot};
 
-/// Duration of a grant on a local file system, and on a file server, where settling it flushes.
+/// Duration of a grant, which limits the changes that a lost host leaves unrecorded. The longer one
+/// applies on a file server, where settling flushes the file, and to a job that ends with its host.
 pub(crate) const PERIODS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(2)];
 /// Threads use a grant only for this many cycles, about 100 ms, after the latest check of the
 /// job's lease. This fences a host that has been replaced. The check is repeated periodically.
@@ -239,7 +240,8 @@ impl Files {
             Some(it) => it.saved.union(&(floor..u64::MAX).into()),
             None => RangeSet::from(0..u64::MAX),
         };
-        let [period, margin] = [PERIODS, MARGINS].map(|it| it[usize::from(usage.is_remote)]);
+        let period = PERIODS[usize::from(usage.is_remote || !host.survives_host_loss())];
+        let margin = MARGINS[usize::from(usage.is_remote)];
         let (location, ahead) = (changed.map(|it| it.location.clone()), usage.ahead);
         let expiry = Instant::now() + period;
         let deadline =

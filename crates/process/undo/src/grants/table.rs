@@ -58,6 +58,9 @@ pub mod slot {
     pub const HEAD_BYTES: usize = 32;
     /// The position and the deadline of the grant's record.
     pub(crate) const RECORD: usize = 16;
+    /// A descriptor that is known to have `O_APPEND`, in the upper half, and the id of its process.
+    /// It is zero for a new grant, and all ones if there is none.
+    pub const APPENDER: usize = 18;
     /// The remaining words are triples of a start, a frontier and a limit. A write must begin
     /// between the first two and end by the limit. It moves the frontier to its end.
     pub const RANGES: usize = 19;
@@ -124,6 +127,23 @@ impl GrantTable {
             let release = |it| (![0, !0].contains(&it) && is_abandoned(it)).then_some(0);
             let _ = words[slot::LOCK].fetch_update(Release, Relaxed, release);
         }
+    }
+
+    /// Sets the [`slot::APPENDER`] of a new grant for appends to file `id` to the result of `find`.
+    pub fn name_appender(&self, id: FileId, find: impl FnOnce() -> Option<u64>) {
+        let word = |it| self.word(id.inode as usize % slot::COUNT, it);
+        let get = |it| word(it).load(Relaxed);
+        if [slot::KEY, slot::KEY + 1].map(get) == id.key()
+            && get(slot::APPEND) != 0
+            && get(slot::APPENDER) == 0
+        {
+            word(slot::APPENDER).store(find().unwrap_or(!0), Release);
+        }
+    }
+
+    /// Removes the [`slot::APPENDER`] of every grant.
+    pub fn clear_appenders(&self) {
+        (0..slot::COUNT).for_each(|it| self.word(it, slot::APPENDER).store(!0, Release));
     }
 
     fn word(&self, index: usize, word: usize) -> &AtomicU64 {

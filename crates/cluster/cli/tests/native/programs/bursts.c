@@ -24,6 +24,19 @@ static void increment(int first) {
     }
 }
 
+/* Lets a descriptor that has just made many appends overwrite its file, in one of three ways. */
+static void append_and_overwrite(int way) {
+    int log = open("log", O_RDWR | O_CREAT | O_APPEND, 0600);
+    int other = way == 0 ? open("log", O_RDWR) : -1;
+    for (int i = 0; i < 200; i++) CHECK(write(log, "line\n", 5) == 5);
+    if (way == 1) other = open("log", O_RDWR);
+    CHECK(way == 2 ? fcntl(log, F_SETFL, 0) == 0 : dup2(other, log) == log && close(other) == 0);
+    char count;
+    CHECK(pread(log, &count, 1, way) == 1 && lseek(log, way, SEEK_SET) == way);
+    count++;
+    CHECK(write(log, &count, 1) == 1 && close(log) == 0);
+}
+
 static void create(const char *name) {
     int file = open(name, O_WRONLY | O_CREAT | O_EXCL, 0600);
     CHECK(write(file, name, 5) == 5 && fchmod(file, 0440) == 0 && close(file) == 0);
@@ -71,6 +84,7 @@ int main(void) {
         CHECK(pthread_join(other, NULL) == 0);
         increment(step * 200 % BLOCKS);
         copy(step);
+        append_and_overwrite(step % 3);
         for (int i = 0; i < 20; i++) {
             create("journal");
             CHECK(unlink("journal") == 0);

@@ -10,6 +10,7 @@
 //! is moved to its call site, before or after the call. Signal handlers and checkpoints therefore
 //! never see the handler.
 
+mod appender;
 pub(crate) mod output_buffer;
 mod patch;
 
