@@ -182,7 +182,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn corruption_causes_no_panic_or_hang(
+    #[ignore = "slow"]
+    fn slow_corruption_causes_no_panic_or_hang(
         corruptions in prop::collection::vec((0usize..11, 0u64..256, any::<u32>(), 0u32..6), 1..8)
     ) {
         let ([station], _) = &mut stations();

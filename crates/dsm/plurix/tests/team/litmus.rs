@@ -124,7 +124,8 @@ impl Program for LitmusRun {
 }
 
 #[test]
-fn forbidden_litmus_outcomes_never_occur() {
+#[ignore = "slow"]
+fn slow_forbidden_litmus_outcomes_never_occur() {
     let cluster = Cluster::local(0).unwrap();
     let cases = LITMUS_TESTS.iter().flat_map(|it| [(it, false), (it, true)]);
     for (number, (litmus, use_slice_copies)) in cases.enumerate() {

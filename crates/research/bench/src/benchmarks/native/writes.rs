@@ -16,16 +16,19 @@ use crate::timing::Plan;
 type Workload = (&'static str, &'static str, u32, f64, &'static str);
 
 #[rustfmt::skip]
-const WORKLOADS: [Workload; 7] = [
+const WORKLOADS: [Workload; 8] = [
     ("stdout", "`seq` prints $N lines to a file", 150_000_000, 1.05, "$RUN seq $N >out"),
     ("stdin", "$N MB are piped into `md5sum`", 2400, 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
     ("file", "`awk` writes $N lines to a new file", 20_000_000, 1.03,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
-    ("append", "Python appends and flushes $N lines", 1_000_000, 1.1,
+    ("append", "Python appends and flushes $N lines", 3_000_000, 1.1,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
     ("overwrite", "$N MiB are overwritten six times", 1024, 1.2,
      r#"$RUN python3 -c "import os; f = os.open('old', os.O_RDWR); b = os.urandom(1 << 16)
 for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
+    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", 24_576, 1.2,
+     r#"$RUN python3 -c "import os; f = os.open('out', os.O_RDWR | os.O_CREAT); b = os.urandom(1 << 16)
+for i in range(16 * $N): os.pwrite(f, b, i % 4096 << 16)""#),
     ("tar", "`tar` extracts $N small files", 44_000, 1.3, "$RUN tar xf old"),
     ("sqlite", "$N SQLite transactions without syncs", 30_000, 1.3,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
