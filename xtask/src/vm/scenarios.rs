@@ -102,7 +102,7 @@ fn nfs_full(cluster: &Cluster) -> Result<()> {
     let run = client.plurix_run();
     client.run(&format!(
         "cd {NFS}; head -c 32M /dev/zero >old
-        script='rm old; until [ -e ~/stop ]; do printf %063d\\\\n $((++i)); done >new; echo $i'
+        script='rm old; until [ -e ~/stop ]; do printf %063d\\\\n $((++i)); done >>new; echo $i'
         ({run} --checkpoint-interval 1h bash -c \"$script\" >~/count; echo $? >~/exit) &>~/log &"
     ))?;
     let has_written = || server.holds("find /export/new -size +64k | grep .");

@@ -27,8 +27,8 @@ use crate::{Exit, output, signals};
 
 /// Maximum time between two checks of the [`resume_gate`].
 const GATE_PERIOD: Duration = Duration::from_millis(20);
-/// Minimum time between two polls of a running job. A wake-up for each commit would slow it down.
-const WORKER_PAUSE: Duration = Duration::from_millis(10);
+/// Time between two polls of a running job. A wake-up for each commit would slow it down.
+const WORKER_PERIOD: Duration = Duration::from_millis(25);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -222,10 +222,11 @@ fn run_session(
             .store(launcher.has_workers(), Ordering::Relaxed);
         // An update that arrived after the poll does not end the wait.
         if !station.run_next_task()? && station.snapshot() == polled {
+            let mut timeout = launcher.poll_interval();
             if launcher.has_workers() {
-                std::thread::sleep(WORKER_PAUSE);
+                std::thread::sleep(std::mem::take(&mut timeout).min(WORKER_PERIOD));
             }
-            station.wait_for_update(launcher.poll_interval())?;
+            station.wait_for_update(timeout)?;
         }
     }
     Ok(())

@@ -61,7 +61,7 @@ pub struct NativeState {
     pub output: Journal,
     /// Number of bytes of standard output and of standard error so far.
     pub output_bytes: [u64; 2],
-    /// For each of the two streams, nonzero if several threads have written to it.
+    /// For each of the two streams, nonzero if the job had several threads when it wrote to it.
     pub is_concurrent: [u64; 2],
     /// The position up to which `plurix run` has printed the output.
     pub output_printed: u64,

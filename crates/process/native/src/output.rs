@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use plurix_jobs::native::tag;
-use plurix_process::{Replay, Result, Writer};
+use plurix_process::{Replay, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::heap::Heap;
@@ -42,7 +42,7 @@ struct Stream {
     /// The end of a full stdio buffer. It waits for the rest of its line, so that a [`Replay`] can
     /// compare whole lines.
     partial_line: Vec<u8>,
-    writer: Option<i32>,
+    /// Set if the order of the lines may differ between two executions.
     is_concurrent: bool,
 }
 
@@ -121,16 +121,15 @@ impl Output {
     }
 
     /// Queues what the program has written to a stream, unless it has written it before.
-    pub(crate) fn write(&mut self, index: usize, bytes: &[u8], writer: Writer) -> Result<()> {
+    pub(crate) fn write(&mut self, index: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
         let stream = &mut self.streams[index];
         let is_buffer = bytes.len().is_multiple_of(BUFFER_BYTES)
             && bytes
                 .rchunks(BUFFER_BYTES)
                 .next()
                 .is_some_and(Replay::is_text);
-        // Any thread may have put a line into the buffer that this thread flushes.
-        stream.is_concurrent |= *stream.writer.get_or_insert(writer.thread) != writer.thread
-            || (is_buffer && !writer.is_alone);
+        // Even a single writer may print the results of other threads as they arrive.
+        stream.is_concurrent |= !is_alone;
         let last_newline = bytes
             .iter()
             .rposition(|it| *it == b'\n')
@@ -288,4 +287,19 @@ pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<
     output.consume(&batch);
     // Let small writes accumulate until the next call.
     Ok(!output.queue.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_from_another_process_are_not_mistaken_for_timings() {
+        let mut output = Output::default();
+        output.streams[0].replay.expect(b"1 1\n1 2\n");
+        for line in ["2 1\n", "2 2\n", "1 1\n", "1 2\n"] {
+            output.write(0, line.as_bytes(), false).unwrap();
+        }
+        assert_eq!(output.peek().last().unwrap(), "\x002 1\n2 2\n");
+    }
 }

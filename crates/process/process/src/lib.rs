@@ -49,4 +49,4 @@ pub use procfs::path_of;
 pub use sys::namespaces::{Namespaces, enter_namespaces};
 pub use sys::stop_signals::redirect_stop_signals;
 pub use sys::{Limit, limits, open_terminal, resident_buffer, signal_name};
-pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, Process, Writer};
+pub use tracer::{Allocations, Exit, Host, Launch, Library, Origin, Process};

@@ -161,6 +161,10 @@ impl Files {
             }
             None => return Ok(()),
         };
+        // Settling this grant later would end the new batch, and so on for each further file.
+        if let Some(id) = self.grants.newest.take() {
+            self.try_revoke(host, id)?;
+        }
         self.end_batch(host)?;
         let change = Change::Announced(first..last);
         let bytes = FORMAT.encode(&Record::new(scope.clone(), change))?;

@@ -28,6 +28,8 @@ const RESERVE_BYTES: u64 = 4 << 20;
 const RESERVE_AFTER: u32 = 16;
 /// Maximum number of bytes that other processes may have appended between a record and its write.
 pub(super) const SEARCH_BYTES: u64 = 1 << 20;
+/// A shared log gets grants again after this many appends without one of another process.
+const SOLE_APPENDS_MIN: u64 = 128;
 
 const ACTION: &str = "inspect a file of the program";
 
@@ -158,7 +160,7 @@ impl Files {
         // Another thread could move the file offset before this one continues.
         let is_racy = !request.is_alone && write.offset.is_none();
         let outcome = if slot.is_none() && is_logged_append {
-            write.emulate(|bytes| self.append(request, file, bytes))?
+            write.emulate(|bytes| self.append(request, write, bytes))?
         } else if !(is_racy || is_watched || is_append || earns_grant || write.is_transfer) {
             Outcome::Proceed
         } else if length <= EMULATED_BYTES_MAX
@@ -185,7 +187,17 @@ impl Files {
             false => outcome,
         };
         let is_shared = self.shared.contains(&id);
-        let needs_records = (is_shared && is_append) || self.foreign.contains_key(&id);
+        let needs_records = match is_append {
+            true => {
+                self.replays.contains_key(&id)
+                    || (is_shared
+                        && self
+                            .changed
+                            .get(&id)
+                            .is_none_or(|it| it.sole_appends < SOLE_APPENDS_MIN))
+            }
+            false => self.foreign.contains_key(&id),
+        };
         if earns_grant && !needs_records && !matches!(outcome, Outcome::Retry) {
             let frontier = overwritten.map(|_| end).filter(|_| !is_shared);
             self.grant_after(request.host, write, [is_append, is_watched], frontier)?;
@@ -251,9 +263,10 @@ impl Files {
     fn append(
         &mut self,
         request: &mut Request<'_>,
-        mut file: &File,
+        write: &Write<'_>,
         bytes: &[u8],
     ) -> Result<io::Result<usize>> {
+        let mut file = &write.file;
         let metadata = file.metadata().context("inspect a file of the program")?;
         let (id, offset, mut filtered) = (FileId::of(&metadata), metadata.len(), Vec::new());
         let mut new = bytes;
@@ -283,17 +296,23 @@ impl Files {
             self.on_appended(id, offset..offset + length);
             self.flush(request.host)?;
         }
-        Ok(match new.len() == bytes.len() {
-            true => file.write(new),
-            false => file.write_all(new).map(|()| bytes.len()),
+        // `pwrite` also appends, but leaves the file offset unchanged.
+        Ok(match (write.offset, new.len() == bytes.len()) {
+            (None, true) => file.write(new),
+            (None, false) => file.write_all(new).map(|()| bytes.len()),
+            (Some(at), true) => file.write_at(new, at),
+            (Some(at), false) => file.write_all_at(new, at).map(|()| bytes.len()),
         })
     }
 
     /// Notes that the log has an `Appended` record for `range`.
     pub(super) fn on_appended(&mut self, id: FileId, range: Range<u64>) {
         if let Some(changed) = self.changed.get_mut(&id) {
-            self.shared
-                .extend((range.start > changed.claimed).then_some(id));
+            changed.sole_appends += 1;
+            if range.start > changed.claimed {
+                changed.sole_appends = 0;
+                self.shared.insert(id);
+            }
             // The record identifies these bytes, so they must be restored if they are overwritten.
             (changed.floor, changed.claimed) = (range.end, range.end);
             changed.saved.remove(range.start..u64::MAX);
@@ -458,6 +477,7 @@ impl Changed {
             is_new,
             floor: size,
             claimed: size,
+            sole_appends: 0,
             ahead: None,
             overwritten_per_grant: 0,
             saved: RangeSet::default(),

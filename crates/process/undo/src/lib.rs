@@ -93,6 +93,8 @@ struct Changed {
     floor: u64,
     /// The size up to which the log attributes the file's growth to the program.
     claimed: u64,
+    /// Number of `Appended` records since another process has last extended the file.
+    sole_appends: u64,
     /// The latest copy that was made in front of a sequential overwrite.
     ahead: Option<backups::Extract>,
     /// Number of old bytes that the latest grant has overwritten.

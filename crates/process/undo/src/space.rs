@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{fstatvfs, statvfs};
 
-use super::{Change, Files, Operation, Outcome, Request};
+use super::{Change, Files, GrantTable, Operation, Outcome, Request};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
 
@@ -165,6 +165,8 @@ impl Files {
         if let Err(error) = file.sync_data() {
             self.space.rejection = Some(error.to_string());
             self.log_global(host, Change::WritesLost)?;
+            // The table describes writes that the files lack, as after the loss of the host.
+            GrantTable::remove(&self.root);
             host.warn(format!(
                 "a file server has rejected the program's writes: {error}; rolling back to repeat \
                  them more slowly, because the old contents of files may have used up the space"

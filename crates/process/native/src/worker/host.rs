@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use plurix_jobs::native::tag;
-use plurix_process::{Host, Library, Result, Writer};
+use plurix_process::{Host, Library, Result};
 use plurix_undo as undo;
 
 use super::{BACKLOG_BYTES, Shared};
@@ -117,10 +117,10 @@ impl Host for JobHost {
             || lock(&self.shared.output).queued() >= BACKLOG_BYTES
     }
 
-    fn write_output(&mut self, stream: usize, bytes: &[u8], writer: Writer) -> Result<()> {
+    fn write_output(&mut self, stream: usize, bytes: &[u8], is_alone: bool) -> Result<()> {
         let mut output = lock(&self.shared.output);
         let before = output.queued();
-        output.write(stream, bytes, writer)?;
+        output.write(stream, bytes, is_alone)?;
         if (before..output.queued()).contains(&(ENTRY_BYTES as u64)) && !output.is_held() {
             self.shared.wake_streams.wake();
         }

@@ -72,7 +72,6 @@ std::arch::global_asm!(
     uncertain = const directory::UNCERTAIN,
     created = const directory::CREATED,
     streams = const 8 * buffer::STREAMS,
-    writer = const 8 * buffer::WRITER,
     end = const 8 * buffer::END,
     limit = const 8 * buffer::LIMIT,
     stx_mode = const offset_of!(linux_raw_sys::general::statx, stx_mode),

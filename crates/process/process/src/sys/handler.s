@@ -10,7 +10,6 @@
 .equ .LUNLINK, 87
 .equ .LREADLINK, 89
 .equ .LFCHMOD, 91
-.equ .LGETTID, 186
 .equ .LOPENAT, 257
 .equ .LUNLINKAT, 263
 .equ .LUTIMENSAT, 280
@@ -51,8 +50,7 @@
     mov rcx, [rsp - .Lsite]
 .endm
 
-# Takes the lock at r8, and preserves r10. The process and the stack pointer identify the thread;
-# that value remains in rdx.
+# Takes the lock at r8, and preserves r10. The process and the stack pointer identify the thread.
 .macro plurix_lock
     mov eax, [rip + .Lpid]
     test eax, eax
@@ -200,24 +198,15 @@ plurix_process_handler:
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
     je .Lrefuse
     plurix_lock
-    cmp rdx, [r9 + {writer}]
-    je 2f
-    mov qword ptr [r9 + {writer}], 0
-    mov eax, .LGETTID
-    syscall
-    mov [r9 + {writer} + 8], rax
-    mov [r9 + {writer}], rdx
-2:  mov edx, [r9 + {writer} + 8]
     mov rdi, [r9 + {end}]
     mov rax, [rsp - .Llength]
-    lea r8, [rdi + rax + 12]
+    lea r8, [rdi + rax + 8]
     cmp r8, [r9 + {limit}]
     ja .Lrefuse
     add rdi, r9
-    mov [rdi], edx
-    mov [rdi + 4], r10d
-    mov [rdi + 8], eax
-    add rdi, 12
+    mov [rdi], r10d
+    mov [rdi + 4], eax
+    add rdi, 8
     mov rdx, [rsp - .Lvector]
 2:  mov rsi, [rdx]
     mov rcx, [rdx + 8]

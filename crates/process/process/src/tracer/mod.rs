@@ -72,7 +72,8 @@ pub trait Host: plurix_undo::Host {
     fn is_congested(&mut self) -> bool;
 
     /// Accepts bytes for standard output (`stream` 0) or standard error (`stream` 1).
-    fn write_output(&mut self, stream: usize, bytes: &[u8], writer: Writer) -> Result<()>;
+    /// `is_alone` is set if the job has only one thread.
+    fn write_output(&mut self, stream: usize, bytes: &[u8], is_alone: bool) -> Result<()>;
 
     /// Decides what the dynamic loader finds at `path`.
     fn library(&mut self, path: &Path) -> Result<Library>;
@@ -81,15 +82,6 @@ pub trait Host: plurix_undo::Host {
     fn script(&mut self, _path: &Path) -> Result<Option<std::fs::File>> {
         Ok(None)
     }
-}
-
-/// The thread that has written some output.
-#[derive(Debug, Clone, Copy)]
-pub struct Writer {
-    /// The id of the thread.
-    pub thread: i32,
-    /// Whether the program has no other threads and no child processes.
-    pub is_alone: bool,
 }
 
 /// What the dynamic loader finds at a path.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::inject::{DATA, HANDLER};
 use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait, before_sigtimedwait};
-use super::{Allocations, Host, Library, Process, Tracee, Writer, fast_path, observed};
+use super::{Allocations, Host, Library, Process, Tracee, fast_path, observed};
 use crate::error::{Context as _, Result};
 use crate::files::splice::{self, Splice};
 use crate::files::{self, FileId, Operation, Outcome, Request, stat};
@@ -170,7 +170,7 @@ impl Process {
                 .iter_mut()
                 .for_each(|it| it.output.open());
             return Ok(write.emulate(|bytes| {
-                host.write_output(stream, bytes, Writer { thread, is_alone })?;
+                host.write_output(stream, bytes, is_alone)?;
                 Ok(Ok(bytes.len()))
             })?);
         }
@@ -229,7 +229,7 @@ impl Process {
             loop {
                 match splice.read(done) {
                     Ok(bytes) if !bytes.is_empty() => {
-                        host.write_output(stream, &bytes, Writer { thread, is_alone })?;
+                        host.write_output(stream, &bytes, is_alone)?;
                         done += bytes.len();
                     }
                     Err(error) if done == 0 => return Ok(Outcome::Return(code(error))),

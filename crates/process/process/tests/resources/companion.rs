@@ -206,7 +206,7 @@ impl Host for MemoryHost {
     fn is_congested(&mut self) -> bool {
         false
     }
-    fn write_output(&mut self, stream: usize, bytes: &[u8], _: Writer) -> Result<()> {
+    fn write_output(&mut self, stream: usize, bytes: &[u8], _: bool) -> Result<()> {
         let text = String::from_utf8_lossy(bytes);
         match stream {
             0 => self.submit(text.into()),

@@ -129,7 +129,7 @@ pub(crate) struct Grants {
     /// The [`directory`] in which threads may create files.
     directory: Option<Location>,
     /// The latest file that got a grant with its creation.
-    newest: Option<FileId>,
+    pub(crate) newest: Option<FileId>,
     fenced_at: Option<Instant>,
     /// The recent writes to each file, and the end of the latest overwrite.
     writes: BTreeMap<FileId, (Rate, u64)>,

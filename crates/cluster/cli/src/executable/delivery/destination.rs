@@ -2,14 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, Write as _};
-use std::os::fd::{AsFd, AsRawFd as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Instant, SystemTime};
 
 use plurix_jobs::Entry;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::fs::{Mode, OFlags, fcntl_getfl};
 use rustix::io::Errno;
 use rustix::pipe::PIPE_BUF;
 use serde::{Deserialize, Serialize};
@@ -81,6 +81,8 @@ impl History {
 #[derive(Debug)]
 pub(super) struct Destination {
     file: File,
+    /// For a pipe, a nonblocking descriptor. Other processes share the flags of `file`.
+    pipe: Option<OwnedFd>,
     /// The device and the inode.
     pub(super) id: (u64, u64),
     /// The file, opened for reading.
@@ -100,9 +102,14 @@ impl Destination {
     pub(super) fn open(stream: impl AsFd) -> io::Result<Self> {
         let file = File::from(stream.as_fd().try_clone_to_owned()?);
         let metadata = file.metadata()?;
-        let link = (metadata.is_file()).then(|| format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let pipe = (metadata.file_type().is_fifo())
+            .then(|| rustix::fs::open(&link, flags, Mode::empty()).ok());
+        let link = metadata.is_file().then_some(link);
         let path = link.as_ref().map(fs::read_link).transpose()?;
         let mut destination = Self {
+            pipe: pipe.flatten(),
             id: (metadata.dev(), metadata.ino()),
             contents: link.and_then(|it| File::open(it).ok()),
             initial_length: metadata.len(),
@@ -322,9 +329,10 @@ impl Destination {
             &mut [PollFd::new(&self.file, PollFlags::OUT)],
             timeout.as_ref(),
         );
-        let written = match ready {
-            Ok(1..) => rustix::io::write(&self.file, &bytes[..bytes.len().min(limit)]),
-            other => other,
+        let written = match (ready, &self.pipe) {
+            (Ok(1..), Some(pipe)) => rustix::io::write(pipe, bytes),
+            (Ok(1..), None) => rustix::io::write(&self.file, &bytes[..bytes.len().min(limit)]),
+            (other, _) => other,
         };
         match written {
             Err(Errno::INTR | Errno::AGAIN) => Ok(0),

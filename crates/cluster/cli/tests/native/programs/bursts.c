@@ -28,6 +28,7 @@ static void increment(int first) {
 static void append_and_overwrite(int way) {
     int log = open("log", O_RDWR | O_CREAT | O_APPEND, 0600);
     int other = way == 0 ? open("log", O_RDWR) : -1;
+    CHECK(pwrite(log, "first\n", 6, 0) == 6 && lseek(log, 0, SEEK_CUR) == 0);
     for (int i = 0; i < 200; i++) CHECK(write(log, "line\n", 5) == 5);
     if (way == 1) other = open("log", O_RDWR);
     CHECK(way == 2 ? fcntl(log, F_SETFL, 0) == 0 : dup2(other, log) == log && close(other) == 0);

@@ -1,6 +1,6 @@
 //! Collects the writes to standard output and standard error in shared memory, in their order.
 //!
-//! A header of 64-bit words is followed by records: the thread, the stream and the length, as
+//! A header of 64-bit words is followed by records: the stream and the length, as
 //! 32-bit words, and the bytes. A write that stops opens the buffer for a short time, so an idle
 //! program needs no polling.
 
@@ -15,7 +15,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
-use crate::tracer::{Host, Process, Writer};
+use crate::tracer::{Host, Process};
 
 /// Zero, or a value that identifies the thread that is adding a record.
 pub(crate) const LOCK: usize = 0;
@@ -25,10 +25,8 @@ pub(crate) const END: usize = 1;
 pub(crate) const LIMIT: usize = 2;
 /// The [keys](FileId::key) of the two streams.
 pub(crate) const STREAMS: usize = 3;
-/// The latest value of [`LOCK`] and the id of its thread, which saves a system call.
-pub(crate) const WRITER: usize = 7;
 /// The offset of the first record.
-const START: u64 = 128;
+const START: u64 = 64;
 pub(super) const BYTES: u64 = 512 << 10;
 /// Maximum time that output remains in the buffer.
 const PERIOD: Duration = Duration::from_millis(10);
@@ -64,8 +62,6 @@ impl OutputBuffer {
     pub(super) fn release(&self, is_abandoned: impl Fn(u64) -> bool) {
         let _ =
             self.header[LOCK].fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
-        // A later thread may get the same stack.
-        self.header[WRITER].store(0, Relaxed);
     }
 
     pub(in crate::tracer) fn open(&mut self) {
@@ -104,10 +100,10 @@ impl OutputBuffer {
         }
         let mut rest = &*copy;
         while let Some(words) = rest.as_chunks().0.first_chunk()
-            && let [thread, stream @ (0 | 1), length] = words.map(i32::from_ne_bytes)
-            && let Some((bytes, next)) = rest[12..].split_at_checked(length as usize)
+            && let [stream @ (0 | 1), length] = words.map(i32::from_ne_bytes)
+            && let Some((bytes, next)) = rest[8..].split_at_checked(length as usize)
         {
-            host.write_output(stream as usize, bytes, Writer { thread, is_alone })?;
+            host.write_output(stream as usize, bytes, is_alone)?;
             rest = next;
         }
         match rest.is_empty() {

@@ -39,7 +39,7 @@ for i in range($N): run('insert into t values (?)', [i])""#),
 /// Process trees that occupy two cores for about a minute.
 #[rustfmt::skip]
 const JOBS: [Workload; 2] = [
-    ("make", "`make -j2` compiles $N C files", 600, 1.03, "$RUN make -j2 CFLAGS=-O2"),
+    ("make", "`make -j2` compiles $N C files", 400, 1.03, "$RUN make -j2 CFLAGS=-O2"),
     ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 600_000, 1.03,
      "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
 ];
