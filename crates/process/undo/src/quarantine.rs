@@ -37,7 +37,7 @@ struct Item {
     /// The offsets of the header and of the bytes in the hidden file.
     header: u64,
     bytes: Range<u64>,
-    /// If the bytes had replaced older ones, the offsets that the program has not overwritten again.
+    /// If the bytes had replaced older ones, the offsets that the program has yet to overwrite.
     unwritten: Option<RangeSet>,
 }
 

@@ -49,7 +49,7 @@ fn is_line_end(byte: &u8) -> bool {
 
 /// Returns a line without the numbers that may differ between two executions.
 ///
-/// If the job has only one thread, the order of the lines identifies them, so every number is ignored.
+/// With only one thread, the order of the lines identifies them, so every number is ignored.
 /// Otherwise a line is identified by its integers, and only the fractional numbers are ignored.
 fn key(line: &[u8], is_ordered: bool) -> Vec<u8> {
     let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b'.';
