@@ -36,7 +36,8 @@ const LOCAL_PERIOD: Duration = Duration::from_millis(100);
 const REMOTE_PERIOD: Duration = Duration::from_secs(1);
 /// Grace period for the coordinator, which may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
-/// Time allowed for printing the output up to a final checkpoint and recording its position.
+/// Time allowed for printing the output up to a final checkpoint and recording its position, or for
+/// deleting the backups of a job that cannot be resumed.
 const OUTPUT_GRACE: Duration = Duration::from_secs(5);
 
 /// How a run has ended.
@@ -367,9 +368,11 @@ impl Run<'_> {
         // An interrupt between printing output and recording its position would make the resumed
         // run repeat that output, so first wait for the coordinator to stop.
         self.program.should_stop.store(true, Ordering::Release);
-        if self.preemption.is_saved() {
+        let is_working = self.preemption.stage == Stage::Work;
+        let deletes_backups = is_working && self.config.is_native && self.config.dir.is_none();
+        if self.preemption.is_saved() || deletes_backups {
             self.await_coordinator(OUTPUT_GRACE);
-        } else if self.preemption.stage == Stage::Work {
+        } else if is_working {
             self.await_coordinator(COORDINATOR_GRACE);
         }
         self.program.interrupt.iter().for_each(Interrupt::interrupt);

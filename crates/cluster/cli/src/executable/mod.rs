@@ -119,6 +119,9 @@ impl JobApp {
     /// Cancels a job that cannot be resumed, and deletes the backups of its files.
     fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
         if self.is_temporary && self.native.is_some() {
+            // Once the job is canceled, a station may free the log that lists the backups. Until
+            // then, the program can make new ones.
+            native::clean_up(station, self.number)?;
             plurix_jobs::cancel(station, self.number)?;
             native::clean_up(station, self.number)?;
         }
