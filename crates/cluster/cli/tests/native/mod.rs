@@ -304,7 +304,16 @@ impl Run<'_> {
             code: status.code(),
             output: fs::read(&self.output).unwrap(),
             log: self.log(),
-            files: read_tree(&TestPath(self.directory)),
+            files: read_tree(&TestPath(self.directory.clone())),
+        }
+    }
+}
+
+impl Drop for Run<'_> {
+    /// Prints the log of a failed test, since a timeout says nothing about its cause.
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("standard error of the script:\n{}", self.log());
         }
     }
 }
