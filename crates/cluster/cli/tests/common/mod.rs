@@ -148,7 +148,16 @@ pub(crate) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no '{part}' in: {text}");
 }
 
-/// Calls `poll` until it returns a value. Panics after [`WAIT_TIMEOUT`].
+/// Returns the recent number of runnable threads per processor, up to 5.
+fn slowdown() -> f64 {
+    let text = fs::read_to_string("/proc/loadavg").unwrap();
+    let loads = text.split(' ').take(2).map(|it| it.parse().unwrap());
+    let processors = std::thread::available_parallelism().unwrap().get();
+    (loads.fold(0.0, f64::max) / processors as f64).min(5.0)
+}
+
+/// Calls `poll` until it returns a value. Panics after [`WAIT_TIMEOUT`], or later if the machine is
+/// overloaded.
 #[track_caller]
 pub(crate) fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
     poll_every(Duration::from_millis(5), what, poll)
@@ -161,13 +170,17 @@ pub(crate) fn poll_every<T>(
     what: &str,
     mut poll: impl FnMut() -> Option<T>,
 ) -> T {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let start = Instant::now();
     loop {
         let started = Instant::now();
         if let Some(value) = poll() {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        let waited = start.elapsed().div_duration_f64(WAIT_TIMEOUT);
+        assert!(
+            waited < 1.0 || waited < slowdown(),
+            "timed out waiting for {what}"
+        );
         // A poll that starts a process must leave the processors to the job under test.
         let backoff = (4 * started.elapsed()).min(Duration::from_millis(100));
         std::thread::sleep(period.max(backoff));
