@@ -47,7 +47,10 @@ fn slow_jacobi_resumes_from_last_checkpoint() {
         let failures = run["failures"].as_array().unwrap();
         let shrinks = extra_args.ends_with("--on-failure shrink");
         let is_not_restarted = |failure: &serde_json::Value| failure["ready_after_ms"].is_null();
-        let is_consistent = !shrinks || failures.iter().all(is_not_restarted);
+        // A station is replaced if the others have reported waiting for it to form the team.
+        let was_awaited = |it: &serde_json::Value| it["ready_after_ms"].as_f64() > Some(4000.0);
+        let is_consistent =
+            !shrinks || failures.iter().all(is_not_restarted) || failures.iter().any(was_awaited);
         assert!(is_consistent, "{extra_args}: {run}");
         run["facts"]["first_phase"].as_u64() > Some(0)
     };
@@ -56,6 +59,7 @@ fn slow_jacobi_resumes_from_last_checkpoint() {
         "--stations 2 --kill 2@200ms --kill server@100ms --checkpoint-interval 20ms",
         "--stations 3 --kill 1@150ms --kill 3@250ms --on-failure shrink",
         "--stations 2 --threads 2 --kill 2@200ms --on-failure shrink",
+        "--stations 2 --kill 2@0ms --on-failure shrink",
     ] {
         resumes(extra_args);
     }

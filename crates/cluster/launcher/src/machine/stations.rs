@@ -129,6 +129,12 @@ impl Stations {
             is_settled &= cx.job.stations().all(|it| is_connected(status, it))
                 && slots.stations().into_iter().all(|it| slots.is_ready(it));
         }
+        if cx.job.settings.shrinks_on_failure && is_team_blocked(status) {
+            // A team cannot shrink before it has formed.
+            for number in cx.job.stations() {
+                slots.start_if_due(MemberId::Station(number), cx);
+            }
+        }
         let has_rejoined = |at: &mut Duration| is_settled && requested_at > *at;
         if !self.is_rebalancing && self.moved_at.take_if(has_rejoined).is_some() {
             // Other stations may have claimed the worker processes of the moved ones meanwhile.
@@ -192,6 +198,13 @@ impl Stations {
         }
         is_moving
     }
+}
+
+/// Whether a station warns that its team cannot run. An overdue checkpoint does not block a team.
+fn is_team_blocked(status: &Status) -> bool {
+    let connected = status.stations.iter().filter(|it| it.connected);
+    let mut teams = connected.filter_map(|it| Some(&it.stats.as_ref()?.team));
+    teams.any(|it| it.warning.is_some() && it.checkpoint_overdue_ms == 0)
 }
 
 /// Restarts this host's failed stations, and starts the missing ones that are `placed` on it.
