@@ -30,6 +30,8 @@ pub const RETAINED_BYTES: u64 = 1 << 30;
 const CLAIM: &str = "programs/collector";
 /// Maximum time that an exiting station waits for its collector thread to finish.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
+/// Maximum length of each wait in [`cancel_with`].
+const CANCEL_GRACE: Duration = Duration::from_secs(2);
 /// Bounds of the back-off after a collection has failed.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
@@ -109,6 +111,11 @@ fn claim(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     if finished(tx)?.is_none() && catalog::garbage(tx)?.is_none() {
         return Ok(None);
     }
+    take_role(tx)
+}
+
+/// Like [`claim`], even if there is nothing to collect.
+fn take_role(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     let own = tx.incarnation();
     let Some(claim) = tx.find_root::<u64>(CLAIM)? else {
         let claim = tx.alloc(own.0)?;
@@ -132,6 +139,36 @@ fn run(address: &Address, options: Options, claim: Incarnation) -> Result<()> {
     let mut station = Station::join(address, options)?;
     collect(&mut station)?;
     station.transaction(|tx| unclaim(tx, claim))
+}
+
+/// Cancels job `number`, and calls `clean_up` after its workers have exited but before its state is
+/// freed. Waits for them, and for a running collection, for up to two seconds each. Returns `None`
+/// if the job was not running.
+pub fn cancel_with<T>(
+    station: &mut Station,
+    number: u64,
+    clean_up: impl FnOnce(&mut Station) -> T,
+) -> Result<Option<T>> {
+    wait_briefly(station, |tx| Ok(take_role(tx)?.is_some()))?;
+    let was_running = crate::cancel(station, number)?;
+    wait_briefly(station, |tx| match record(tx, number)? {
+        Some(at) if was_running => Ok(!slots::has_live_worker(tx, tx.get(at)?)?),
+        _ => Ok(true),
+    })?;
+    let result = was_running.then(|| clean_up(station));
+    station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
+    Ok(result)
+}
+
+fn wait_briefly(
+    station: &mut Station,
+    is_done: impl Fn(&mut Transaction<'_>) -> Result<bool>,
+) -> Result<()> {
+    let start = Instant::now();
+    while !station.transaction(&is_done)? && start.elapsed() < CANCEL_GRACE {
+        station.wait_for_update(CANCEL_GRACE / 100)?;
+    }
+    Ok(())
 }
 
 /// Frees everything but the result of job `number`, which has ended, unless its workers take long

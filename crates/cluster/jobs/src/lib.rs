@@ -33,7 +33,7 @@ mod submit;
 mod supervisor;
 mod worker;
 
-pub use collector::{RETAINED_BYTES, RETAINED_JOBS, collect_now};
+pub use collector::{RETAINED_BYTES, RETAINED_JOBS, cancel_with, collect_now};
 pub use error::JobError;
 pub use executable::{INTERFACE, Language, check as check_executable};
 pub use launcher::{Launcher, LauncherOptions, rebalance};

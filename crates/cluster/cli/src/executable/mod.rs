@@ -119,11 +119,8 @@ impl JobApp {
     /// Cancels a job that cannot be resumed, and deletes the backups of its files.
     fn discard_if_temporary(&self, station: &mut Station) -> Result<(), AppError> {
         if self.is_temporary && self.native.is_some() {
-            // Once the job is canceled, a station may free the log that lists the backups. Until
-            // then, the program can make new ones.
-            native::clean_up(station, self.number)?;
-            plurix_jobs::cancel(station, self.number)?;
-            native::clean_up(station, self.number)?;
+            let clean_up = |it: &mut Station| native::clean_up(it, self.number);
+            plurix_jobs::cancel_with(station, self.number, clean_up)?.transpose()?;
         }
         Ok(())
     }

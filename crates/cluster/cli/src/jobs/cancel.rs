@@ -2,11 +2,12 @@
 
 use anyhow::bail;
 use clap::Args;
-use plurix_jobs::find;
+use plurix_jobs::{cancel_with, find};
 
 use super::join_observer;
 use crate::Exit;
 use crate::client::args::ConnectArgs;
+use crate::executable::native::clean_up;
 
 const EXAMPLES: &str = "\
 Example:
@@ -24,9 +25,9 @@ pub(crate) struct CancelOptions {
 pub(crate) fn cancel(options: &CancelOptions) -> anyhow::Result<Exit> {
     let (mut station, number) = (join_observer(&options.server)?, options.number);
     let state = find(&mut station, number)?.state;
-    if !plurix_jobs::cancel(&mut station, number)? {
-        bail!("job {number} has already finished: {}", state.name());
+    match cancel_with(&mut station, number, |it| clean_up(it, number))? {
+        Some(cleaned) => cleaned?,
+        None => bail!("job {number} has already finished: {}", state.name()),
     }
-    crate::executable::native::clean_up(&mut station, number)?;
     Ok(Exit::Done)
 }
