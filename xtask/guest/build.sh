@@ -58,7 +58,7 @@ printf '%s\n' root:x:0: user:x:1000: nogroup:x:65534: >root/etc/group
     echo 127.0.0.1 localhost
     for number in {1..9}; do echo "10.79.0.$number node$number"; done
 } >root/etc/hosts
-echo '/export 10.79.0.0/24(rw,no_subtree_check)' >root/etc/exports
+echo '/export 10.79.0.0/24(rw,no_subtree_check,fsid=1)' >root/etc/exports
 ln -sfn /run root/var/run
 
 # The guests can reach only each other, so one key serves as host key and user key.

@@ -20,7 +20,7 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 12] = [
+pub(super) const ALL: [(&str, Scenario); 13] = [
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
     ("power-cut", |it| power_cut(it, HASWELL, SKYLAKE, "journal")),
@@ -33,6 +33,7 @@ pub(super) const ALL: [(&str, Scenario); 12] = [
     ("nfs-3", |it| nfs_rollback(it, "3")),
     ("nfs-4.2", |it| nfs_rollback(it, "4.2")),
     ("nfs-takeover", nfs_takeover),
+    ("nfs-full", nfs_full),
     ("ptrace-scope", ptrace_scope),
     ("docker", docker),
     ("mixed-hosts", mixed_hosts),
@@ -91,6 +92,36 @@ fn nfs_takeover(cluster: &Cluster) -> Result<()> {
     first.cut_power();
     job.resume(&second)?;
     job.finish(&second)
+}
+
+/// The server rejects writes that have already returned, because a backup occupies their space.
+fn nfs_full(cluster: &Cluster) -> Result<()> {
+    let [server, client] = cluster.boot([SKYLAKE, HASWELL])?;
+    server.run_as_root("mount -t tmpfs -o size=2G none /export")?;
+    share(&server, &[&client], "4.2")?;
+    let run = client.plurix_run();
+    client.run(&format!(
+        "cd {NFS}; head -c 32M /dev/zero >old
+        script='rm old; until [ -e ~/stop ]; do printf %063d\\\\n $((++i)); done >>new; echo $i'
+        set +e
+        ({run} --checkpoint-interval 1h bash -c \"$script\" >~/count; echo $? >~/exit) &>~/log &"
+    ))?;
+    let has_written = || server.holds("find /export/new -size +64k | grep .");
+    wait_until("many writes", has_written)?;
+    server.run_as_root(
+        "until mount -o remount,size=$(du -sk /export | cut -f1)k /export; do :; done",
+    )?;
+    wait_until("the rollback", || client.holds("grep 'has rejected' log"))?;
+    wait_until("the release of the backup", || {
+        server.holds("! find /export -size +31M | grep .")
+    })?;
+    wait_until("the repeated writes", has_written)?;
+    wait_until("the exit", || client.holds("touch stop; test -s exit"))?;
+    client
+        .run(&format!(
+            "cat log; grep -x 0 exit && seq -f %063.0f $(<count) | cmp - {NFS}/new"
+        ))
+        .map(drop)
 }
 
 /// Under each of Yama's restrictions, `plurix doctor` predicts whether a job works.

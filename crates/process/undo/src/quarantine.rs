@@ -2,7 +2,7 @@
 //!
 //! If a host is lost with its [table of grants](crate::GrantTable), its last changes have no exact
 //! records, and another process may have made some of them. They are moved to a hidden file in the
-//! job's directory.
+//! job's directory. If that disk is full, they are kept in memory, and a second failure loses them.
 //!
 //! **Invariant**: the bytes remain there until the program has written them again, or has deleted
 //! their file. Bytes that had replaced older ones are also released once the program overwrites
@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use plurix_wire::envelope::Format;
-use rustix::fs::OFlags;
+use rustix::fs::{MemfdFlags, OFlags, memfd_create};
 
 use crate::access::{Inode, create_private};
 use crate::error::{Context as _, Result};
@@ -90,6 +90,34 @@ impl Quarantine {
     /// Copies a `range` of `file`. A range that ends at `u64::MAX` has extended the file, and any
     /// other has overwritten it.
     pub(crate) fn add(
+        &mut self,
+        root: &Root,
+        file: &Location,
+        inode: &Inode,
+        range: Range<u64>,
+    ) -> io::Result<()> {
+        match self.append(root, file, inode, range.clone()) {
+            Err(error) if crate::space::is_full(&error) => {
+                self.move_to_memory()?;
+                self.append(root, file, inode, range)
+            }
+            appended => appended,
+        }
+    }
+
+    /// Continues with a copy of the hidden file that lasts only as long as this process.
+    fn move_to_memory(&mut self) -> io::Result<()> {
+        let mut copy = File::from(memfd_create("plurix-quarantine", MemfdFlags::CLOEXEC)?);
+        if let Some(store) = &mut self.store {
+            store.set_len(self.end)?;
+            store.rewind()?;
+            io::copy(store, &mut copy)?;
+        }
+        self.store = Some(copy);
+        Ok(())
+    }
+
+    fn append(
         &mut self,
         root: &Root,
         file: &Location,

@@ -12,7 +12,7 @@ use crate::grants::{Terms, slot};
 use crate::{FileId, Location, Result, durability, inventory};
 
 /// Raise the version when any type in a [`Record`] changes.
-pub(crate) const FORMAT: Format = Format::new("undo record", 4);
+pub(crate) const FORMAT: Format = Format::new("undo record", 5);
 
 /// A record of the undo log. The change that it describes may not have happened, so undoing it
 /// checks the file first.
@@ -104,6 +104,9 @@ pub(crate) enum Change {
     Granted(Terms),
     /// Entries with these creation times, at or below this path, belong to a [batch](crate::batch).
     Announced(Range<SystemTime>),
+    /// A file server has rejected granted writes, possibly because of the [space](crate::space) of
+    /// backups. A rollback leaves this record in the log.
+    WritesLost,
 }
 
 impl Record {

@@ -4,6 +4,10 @@
 //! changes to files wait for an early checkpoint, which releases the backups. The call is then
 //! repeated. If a call has failed and no checkpoint is possible, the backups are *forfeited*: the
 //! program continues, but cannot roll back until its next checkpoint.
+//!
+//! A file server reports an exceeded quota only when the data is flushed, which is too late to
+//! repeat the call. If that happens to a grant, the execution fails. The next one is *cautious*: it
+//! flushes each write while backups exist.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{fstatvfs, statvfs};
 
-use super::{Change, Files, Operation, Outcome, Request};
+use super::{Change, Files, GrantTable, Operation, Outcome, Request};
 use crate::Host;
-use crate::error::{Error, Result};
+use crate::error::{Context as _, Error, Result};
 
 /// Number of written bytes between two checks of the free space.
 const CHECK_BYTES: u64 = 1 << 20;
@@ -43,11 +47,22 @@ pub(super) struct Space {
     /// Whether a request for a checkpoint has failed in this epoch.
     is_declined: bool,
     is_forfeited: bool,
+    pub(super) is_cautious: bool,
+    /// The error with which a file server has rejected granted writes.
+    rejection: Option<String>,
 }
 
 impl Space {
     pub(super) fn is_reclaiming(&self) -> bool {
         self.reclaiming.is_some()
+    }
+
+    /// Fails if a file server has rejected granted writes, so that only a rollback can help.
+    pub(super) fn check_rejection(&self) -> Result<()> {
+        let rejection = self.rejection.clone().map(io::Error::other);
+        rejection
+            .map_or(Ok(()), Err)
+            .context("write the program's files to their server")
     }
 
     /// Returns whether the disk of `file` can spare `bytes` for a backup.
@@ -145,6 +160,21 @@ impl Files {
         Ok(Outcome::Retry)
     }
 
+    /// Flushes a file on a server, which has been open since before the writes to check.
+    pub(super) fn confirm_writes(&mut self, host: &mut dyn Host, file: &File) -> Result<()> {
+        if let Err(error) = file.sync_data() {
+            self.space.rejection = Some(error.to_string());
+            self.log_global(host, Change::WritesLost)?;
+            // The table describes writes that the files lack, as after the loss of the host.
+            GrantTable::remove(&self.root);
+            host.warn(format!(
+                "a file server has rejected the program's writes: {error}; rolling back to repeat \
+                 them more slowly, because the old contents of files may have used up the space"
+            ));
+        }
+        self.space.check_rejection()
+    }
+
     /// Returns whether releasing backups could help a call that has failed for lack of space.
     pub(super) fn can_reclaim(&self) -> bool {
         let is_large = || {
@@ -192,6 +222,7 @@ impl Files {
 
     pub(super) fn begin_reclaim(&mut self, host: &mut dyn Host) {
         self.space.reclaiming = Some(self.backups.len());
+        self.space.is_cautious = true;
         host.request_space();
     }
 

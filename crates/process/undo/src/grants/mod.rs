@@ -16,6 +16,7 @@ pub(crate) mod directory;
 mod table;
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +26,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::access::Inode;
+use crate::access::{Inode, open_as_owner};
 use crate::backups::{Extract, Purpose};
 use crate::contents::{SEARCH_BYTES, Target};
 use crate::error::{Context as _, Error, Result};
@@ -102,6 +103,7 @@ struct Grant {
     /// The position and the location of the record. A file without a name has none.
     record: Option<(u64, Location)>,
     expiry: Instant,
+    unconfirmed: Option<File>,
 }
 
 /// The circumstances of a new grant.
@@ -111,6 +113,8 @@ struct Usage {
     /// Set if the writes still need requests, because they could fail for lack of space.
     is_watched: bool,
     is_remote: bool,
+    /// The file, if its server may reject the writes later because of backups.
+    unconfirmed: Option<File>,
     /// Set if the file has no name, and therefore needs no records.
     is_unnamed: bool,
     /// A copy of the bytes that the program will probably overwrite next.
@@ -290,6 +294,7 @@ impl Files {
             ranges,
             record,
             expiry,
+            unconfirmed: usage.unconfirmed,
         };
         self.grants.by_slot.insert(index, grant);
         Ok(())
@@ -310,9 +315,10 @@ impl Files {
         let link = crate::procfs::path_of(&write.file);
         let is_remote = !nfs::is_local(&link);
         let reports_late = nfs::is_remote(&write.file);
+        let is_cautious = reports_late && self.space.is_cautious;
         let ahead = match frontier.zip(Target::new(&write.file, &metadata)) {
-            // A backup would make all further writes to such a file system synchronous.
-            Some((offset, target)) if !reports_late => {
+            // A backup would make all further writes synchronous.
+            Some((offset, target)) if !is_cautious => {
                 let start = Instant::now();
                 let ahead = self.save_ahead(host, &target, offset, write.length)?;
                 host.on_saved(start.elapsed());
@@ -320,8 +326,14 @@ impl Files {
             }
             _ => None,
         };
-        let is_watched =
-            (is_watched || ahead.is_some()) && (reports_late || !space::has_room(&link));
+        let has_backups = is_watched || ahead.is_some();
+        let is_watched = has_backups && (is_cautious || !space::has_room(&link));
+        // Each open file description reports an error once, so the program's own may miss it.
+        let unconfirmed = (reports_late && has_backups && !is_watched)
+            .then(|| open_as_owner(&link, OFlags::WRONLY));
+        let Ok(unconfirmed) = unconfirmed.transpose() else {
+            return Ok(());
+        };
         self.grant(
             host,
             FileId::of(&metadata),
@@ -331,6 +343,7 @@ impl Files {
                 is_append,
                 is_watched,
                 is_remote,
+                unconfirmed,
                 ahead,
             },
         )
@@ -354,6 +367,7 @@ impl Files {
     /// Logs the changes whose records have been postponed for the maximum time, and lets the
     /// threads continue to use the other grants.
     pub fn settle_expired(&mut self, host: &mut dyn Host) -> Result<()> {
+        self.space.check_rejection()?;
         if self.settle_delay().is_none()
             || self
                 .grants
@@ -377,6 +391,7 @@ impl Files {
     /// # Errors
     /// [`Error::Busy`] if a thread is writing.
     pub fn settle(&mut self, host: &mut dyn Host) -> Result<()> {
+        self.space.check_rejection()?;
         let is_complete = self.settle_until(host, Instant::now() + PERIODS[1])?;
         is_complete.then_some(()).ok_or(Error::Busy)
     }
@@ -406,12 +421,14 @@ impl Files {
             terms,
             ranges,
             record,
+            unconfirmed,
             ..
         }) = self.grants.by_slot.remove(&index)
         else {
             return Ok(true);
         };
         slot.set(slot::EXPIRY, [0]);
+        unconfirmed.map_or(Ok(()), |it| self.confirm_writes(host, &it))?;
         let ([low, high], [calls]) = (slot.get(slot::WRITTEN), slot.get(slot::CALLS));
         let [start, frontier] = slot.get(slot::RANGES);
         let (rate, end) = self.grants.writes.entry(id).or_default();

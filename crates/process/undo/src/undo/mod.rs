@@ -98,8 +98,11 @@ impl Files {
         let mut end = u64::MAX;
         while let Some((position, bytes)) = undo.host.last_record(snapshot.log_position..end)? {
             let record = decode(&bytes)?;
-            use Change::{Relocated, Staged, Window};
-            if !matches!(record.change, Window(_) | Relocated(_) | Staged(_)) {
+            use Change::{Relocated, Staged, Window, WritesLost};
+            if !matches!(
+                record.change,
+                Window(_) | Relocated(_) | Staged(_) | WritesLost
+            ) {
                 let is_undone = undo.undo(position, &record)?;
                 if let Change::Renamed { .. } = record.change {
                     // A rename that has not happened could also apply to an older state.
@@ -131,6 +134,7 @@ impl Undo<'_> {
         while let Some((position, bytes)) = self.host.last_record(start..end)? {
             self.files.log_position = self.files.log_position.max(position + 1);
             let record = decode(&bytes)?;
+            self.files.space.is_cautious |= matches!(record.change, Change::WritesLost);
             let size = match record.change {
                 Change::Forfeited => {
                     let text = "cannot roll back the program's files, because their disk had no \
