@@ -6,9 +6,10 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::SystemTime;
 
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags, fallocate, fstatfs};
 use serde::{Deserialize, Serialize};
 
 use super::access::{Inode, create_private, open_as_owner, with_owner_access};
@@ -17,7 +18,7 @@ use super::location::has_name_prefix;
 use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, nfs, space};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
-use crate::{PAGE_BYTES, RangeSet, data_pages, procfs};
+use crate::{PAGE_BYTES, RangeSet, data_pages, procfs, sys};
 
 /// Old contents of at least this size are saved in a backup instead of the log.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -360,7 +361,7 @@ impl Files {
         &mut self,
         host: &mut dyn Host,
         file: &Location,
-        mut source: &File,
+        source: &File,
         range: Range<u64>,
     ) -> Result<io::Result<(Backup, Extract)>> {
         if !self.space.admits_copy(source, range.end - range.start) {
@@ -371,11 +372,9 @@ impl Files {
         self.flush(host)?;
         let path = self.root.resolve(&backup);
         let needs_sync = needs_sync(host, source);
-        let copied = create_private(&path).and_then(|mut copy| {
+        let copied = create_private(&path).and_then(|copy| {
             for data in data_pages(source, range.clone()).within(range.clone()) {
-                source.seek(SeekFrom::Start(data.start))?;
-                copy.seek(SeekFrom::Start(data.start - range.start))?;
-                io::copy(&mut source.take(data.end - data.start), &mut copy)?;
+                copy_range(source, data.clone(), &copy, data.start - range.start)?;
             }
             copy.set_len(source.metadata()?.len().clamp(range.start, range.end) - range.start)?;
             needs_sync.then(|| copy.sync_all()).transpose()?;
@@ -417,6 +416,41 @@ impl Files {
     }
 }
 
+/// Copies `range` of `source` to `offset` in `target`.
+///
+/// The program waits meanwhile. ext4 cannot share blocks between files and serializes the writes to
+/// one file, so a second thread copies half of each large part through a mapping.
+fn copy_range(source: &File, range: Range<u64>, target: &File, offset: u64) -> io::Result<()> {
+    let translate = |at| offset + (at - range.start);
+    let copy = |part: Range<u64>| {
+        let (mut source, mut target) = (source, target);
+        source.seek(SeekFrom::Start(part.start))?;
+        target.seek(SeekFrom::Start(translate(part.start)))?;
+        io::copy(&mut source.take(part.end - part.start), &mut target).map(drop)
+    };
+    let length = range.end - range.start;
+    if length < 4 * CHUNK_BYTES
+        || fstatfs(target)?.f_type != libc::EXT4_SUPER_MAGIC
+        || fallocate(target, FallocateFlags::empty(), offset, length).is_err()
+    {
+        return copy(range.clone());
+    }
+    for start in range.clone().step_by(AHEAD_BYTES_MAX as usize) {
+        let end = range.end.min(start + AHEAD_BYTES_MAX);
+        let middle = start.midpoint(end);
+        let second_half = || sys::copy_by_mapping(source, middle..end, target, translate(middle));
+        thread::scope(|scope| {
+            let helper = thread::Builder::new().spawn_scoped(scope, second_half);
+            copy(start..middle)?;
+            match helper.map(|it| it.join()) {
+                Ok(Ok(Ok(()))) => Ok(()),
+                _ => copy(middle..end),
+            }
+        })?;
+    }
+    Ok(())
+}
+
 /// Returns whether the backups of `file` must be synced. A temporary job cannot continue after its
 /// own disk has lost power.
 fn needs_sync(host: &dyn Host, file: &File) -> bool {
@@ -439,5 +473,19 @@ pub(super) fn delete(path: &Path) {
         && let Some(directory) = path.parent()
     {
         let _ = with_owner_access(directory, remove);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unaligned_range_of_several_parts_is_copied() {
+        let [source, target] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+        let bytes = Vec::from_iter(1..=251).repeat(140_000);
+        source.write_all_at(&bytes, 0).unwrap();
+        copy_range(&source, 7..bytes.len() as u64, &target, 100).unwrap();
+        assert!(has_bytes(&target, 100, &bytes[7..]) && has_bytes(&target, 0, &[0; 100]));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::AtomicU64;
 
@@ -46,6 +47,44 @@ impl Drop for SharedWords {
         // SAFETY: no reference to the mapping outlives `self`.
         let _ = unsafe { munmap(self.0.cast(), self.1 * 8) };
     }
+}
+
+/// Copies `range` of `source` to `offset` in `target`, which must be long enough.
+pub(crate) fn copy_by_mapping(
+    source: &File,
+    range: Range<u64>,
+    target: &File,
+    offset: u64,
+) -> io::Result<()> {
+    let (skipped, count) = (
+        offset % crate::PAGE_BYTES,
+        (range.end - range.start) as usize,
+    );
+    let (any, length) = (std::ptr::null_mut(), skipped as usize + count);
+    let access = ProtFlags::READ | ProtFlags::WRITE;
+    // SAFETY: the kernel chooses an unused address.
+    let start = unsafe {
+        mmap(
+            any,
+            length,
+            access,
+            MapFlags::SHARED,
+            target,
+            offset - skipped,
+        )
+    }?;
+    for advice in [libc::MADV_HUGEPAGE, libc::MADV_POPULATE_WRITE] {
+        // SAFETY: these hints, which save page faults, do not change any contents.
+        unsafe { libc::madvise(start, length, advice) };
+    }
+    let buffer = start.wrapping_byte_add(skipped as usize);
+    // SAFETY: the buffer is inside the mapping. The kernel reports a failed access as an error.
+    let read = unsafe { libc::pread(source.as_raw_fd(), buffer, count, range.start as i64) };
+    // SAFETY: there is no reference to the mapping.
+    unsafe { munmap(start, length) }?;
+    (read == count as isize)
+        .then_some(())
+        .ok_or(io::ErrorKind::UnexpectedEof.into())
 }
 
 /// Returns the CPU's time-stamp counter.
