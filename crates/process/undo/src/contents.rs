@@ -186,23 +186,24 @@ impl Files {
             )?,
             false => outcome,
         };
-        let is_shared = self.shared.contains(&id);
-        let needs_records = match is_append {
-            true => {
-                self.replays.contains_key(&id)
-                    || (is_shared
-                        && self
-                            .changed
-                            .get(&id)
-                            .is_none_or(|it| it.sole_appends < SOLE_APPENDS_MIN))
-            }
-            false => self.foreign.contains_key(&id),
-        };
-        if earns_grant && !needs_records && !matches!(outcome, Outcome::Retry) {
-            let frontier = overwritten.map(|_| end).filter(|_| !is_shared);
+        if earns_grant && !self.needs_records(id, is_append) && !matches!(outcome, Outcome::Retry) {
+            let frontier = overwritten
+                .map(|_| end)
+                .filter(|_| !self.shared.contains(&id));
             self.grant_after(request.host, write, [is_append, is_watched], frontier)?;
         }
         Ok(outcome)
+    }
+
+    /// Returns whether each write to a file must be told apart from data of another process or of
+    /// an earlier execution.
+    fn needs_records(&self, id: FileId, is_append: bool) -> bool {
+        let sole_appends = self.changed.get(&id).map_or(0, |it| it.sole_appends);
+        let is_shared = self.shared.contains(&id) && sole_appends < SOLE_APPENDS_MIN;
+        match is_append {
+            true => is_shared || self.replays.contains_key(&id),
+            false => self.foreign.contains_key(&id),
+        }
     }
 
     /// Withdraws a write that backups may have cut short. `position` is the file offset before the

@@ -119,9 +119,11 @@
 .globl plurix_process_handler
 .hidden plurix_process_handler
 plurix_process_handler:
+    cmp rax, offset .LREADLINK                  # This call needs no shared memory.
+    je .Lsave
     cmp byte ptr [rip + .Lstate], 1
     jne .Lignore
-.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LFCHMOD, .LUNLINK, .LUNLINKAT, .LREADLINK
+.irp call, .LWRITE, .LPWRITE, .LWRITEV, .LFCHMOD, .LUNLINK, .LUNLINKAT
     cmp rax, offset \call
     je .Lsave
 .endr

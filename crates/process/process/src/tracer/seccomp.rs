@@ -143,6 +143,24 @@ impl Program {
         }
     }
 
+    /// Selects the calls whose effects are [`observed`].
+    fn trace_observed(&mut self) {
+        observed::CALLS
+            .iter()
+            .for_each(|call| self.trace(*call, &[]));
+        self.trace(SYS_mmap, &[has(3, observed::MAP_FLAGS)]);
+        self.trace(SYS_eventfd2, &[has(1, EFD_SEMAPHORE)]);
+        for &(call, index, values) in observed::CALLS_WITH {
+            values
+                .iter()
+                .for_each(|it| self.trace(call, &[equals(index, *it)]));
+        }
+        for &(call, values) in observed::CALLS_EXCEPT {
+            let differs = |it: &c_int| (argument(0), BPF_JEQ, *it as u32, false);
+            self.trace(call, &Vec::from_iter(values.iter().map(differs)));
+        }
+    }
+
     fn trace(&mut self, call: c_long, conditions: &[Condition]) {
         self.rule(&[&[is_call(call)], conditions].concat(), SECCOMP_RET_TRACE);
     }
@@ -150,6 +168,14 @@ impl Program {
 
 fn is_call(call: c_long) -> Condition {
     (NUMBER, BPF_JEQ, call as u32, true)
+}
+
+fn has(index: u32, bits: c_int) -> Condition {
+    (argument(index), BPF_JSET, bits as u32, true)
+}
+
+fn equals(index: u32, value: c_int) -> Condition {
+    (argument(index), BPF_JEQ, value as u32, true)
 }
 
 /// Builds the filter. The files of the dynamic loader of `process` are redirected.
@@ -161,8 +187,6 @@ pub(super) fn filter(
 ) -> Vec<BpfInstruction> {
     let (executable, files) = (&process.program.executable, &*process.files);
     let loader = &executable.loader;
-    let has = |index, bits: c_int| (argument(index), BPF_JSET, bits as u32, true);
-    let equals = |index, value: c_int| (argument(index), BPF_JEQ, value as u32, true);
     let mut program = Program::default();
     let is_foreign = (ARCHITECTURE, BPF_JEQ, AUDIT_ARCH_X86_64, false);
     program.rule(&[is_foreign], SECCOMP_RET_TRACE);
@@ -172,10 +196,13 @@ pub(super) fn filter(
             .iter()
             .for_each(|call| program.trace(*call, &[]));
     }
-    for call in [SYS_open, SYS_openat, SYS_stat, SYS_newfstatat] {
-        let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
-        program.trace(call, &[bound(loader.start, true), bound(loader.end, false)]);
+    let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
+    let (start, end) = (bound(loader.start, true), bound(loader.end, false));
+    for call in [SYS_open, SYS_openat, SYS_stat] {
+        program.trace(call, &[start, end]);
     }
+    let has_path = (argument(3), BPF_JSET, AT_EMPTY_PATH as u32, false);
+    program.trace(SYS_newfstatat, &[start, end, has_path]);
     program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC | O_ACCMODE)]);
     program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC | O_ACCMODE)]);
     let overwrites = (argument(2), BPF_JSET, O_APPEND as u32, false);
@@ -227,20 +254,7 @@ pub(super) fn filter(
         // The CPU-time clock of a given process or thread has a negative id.
         program.trace(SYS_clock_gettime, &[has(0, c_int::MIN)]);
     }
-    observed::CALLS
-        .iter()
-        .for_each(|call| program.trace(*call, &[]));
-    program.trace(SYS_mmap, &[has(3, observed::MAP_FLAGS)]);
-    program.trace(SYS_eventfd2, &[has(1, EFD_SEMAPHORE)]);
-    for &(call, index, values) in observed::CALLS_WITH {
-        values
-            .iter()
-            .for_each(|it| program.trace(call, &[equals(index, *it)]));
-    }
-    for &(call, values) in observed::CALLS_EXCEPT {
-        let differs = |it: &c_int| (argument(0), BPF_JEQ, *it as u32, false);
-        program.trace(call, &Vec::from_iter(values.iter().map(differs)));
-    }
+    program.trace_observed();
     // The number -1 marks a call that the companion has skipped.
     let is_unknown = [
         (NUMBER, BPF_JGT, LAST_KNOWN_CALL, true),

@@ -23,6 +23,8 @@ use crate::tracer::{Batch, GRANTS, HANDLER, OUTPUT, Process, RESERVED, Tracee};
 
 /// Number of stops after which a site is patched. They have cost about as much as patching does.
 const STOPS_MIN: u64 = 32;
+/// The same for `readlink`, for which the process need not map the shared memory.
+const READLINK_STOPS_MIN: u64 = 4;
 /// Maximum time to wait for the other threads of the process to stop.
 const STOP_TIMEOUT: Duration = Duration::from_millis(20);
 /// Maximum distance between a site and its trampoline.
@@ -141,7 +143,13 @@ impl Process {
         if *stops >= STOPS_MIN && !is_borrowed && program.obstacle.is_none() {
             set_pid(tracee, tracee.pid);
         }
-        if *stops < STOPS_MIN
+        let is_readlink = call.number == SYS_readlink;
+        let stops_min = if is_readlink {
+            READLINK_STOPS_MIN
+        } else {
+            STOPS_MIN
+        };
+        if *stops < stops_min
             || !stops.is_power_of_two()
             || program.obstacle.is_some()
             || program.borrows_memory_since.is_some()
@@ -155,13 +163,14 @@ impl Process {
         }
         let state = tracee.read(HANDLER + handler::STATE).unwrap_or(DISABLED);
         let code: [u8; 14] = tracee.read(site - JUMP_BYTES - 1).unwrap_or_default();
+        let must_attach = state == DETACHED && !is_readlink;
         // A restored process is patched, but not attached.
-        let has_work = replaceable(code).is_some() || (state == DETACHED && code[1] == 0xe9);
+        let has_work = replaceable(code).is_some() || (must_attach && code[1] == 0xe9);
         if !has_work || state == DISABLED || !self.stop_siblings(tracee)? {
             return Ok(false);
         }
         repeat_syscall(tracee, call.number)?;
-        let attached = if state == DETACHED {
+        let attached = if must_attach {
             self.attach_handler(tracee)
         } else {
             Ok(())
