@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
+use plurix::platform::until_tick;
 use plurix::team::job::WorkerEnvironment;
 use plurix::{ErrorKind, Interrupt};
 use plurix_jobs::{Launcher, LauncherOptions, Obstacle};
@@ -28,7 +29,7 @@ use crate::{Exit, output, signals};
 /// Maximum time between two checks of the [`resume_gate`].
 const GATE_PERIOD: Duration = Duration::from_millis(20);
 /// Time between two polls of a running job. A wake-up for each commit would slow it down.
-const WORKER_PERIOD: Duration = Duration::from_millis(25);
+const WORKER_PERIOD: Duration = Duration::from_millis(40);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -224,7 +225,7 @@ fn run_session(
         if !station.run_next_task()? && station.snapshot() == polled {
             let mut timeout = launcher.poll_interval();
             if launcher.has_workers() {
-                std::thread::sleep(std::mem::take(&mut timeout).min(WORKER_PERIOD));
+                std::thread::sleep(std::mem::take(&mut timeout).min(until_tick(WORKER_PERIOD)));
             }
             station.wait_for_update(timeout)?;
         }

@@ -26,7 +26,7 @@ const SPOOLED_BYTES_MIN: usize = 64 << 10;
 /// A segment contains the entries that start in a range of this size.
 const SEGMENT_BYTES: u64 = 8 << 20;
 /// Maximum number of segments that wait to be reused.
-const SPARE_SEGMENTS: u64 = 8;
+const SPARE_SEGMENTS: u64 = 16;
 
 /// A sequence of byte strings. The position of an entry is the total length of its predecessors.
 #[plain]

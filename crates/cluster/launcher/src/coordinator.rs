@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
+use plurix::platform::until_tick;
 use plurix::{ErrorKind, Interrupt, Station};
 use plurix_jobs::app::{App, AppError, Progress, Report};
 
@@ -127,10 +128,13 @@ impl Coordinator {
             }
             if self.app.is_streaming() {
                 std::thread::sleep(POLL_INTERVAL / 20);
-            } else if changed_at.elapsed() < IDLE_AFTER || station.wait_for_update(IDLE_WAIT)? {
+            } else if changed_at.elapsed() < IDLE_AFTER
+                || station.wait_for_update(until_tick(IDLE_WAIT))?
+            {
                 // A wake-up for every commit would slow down the workers. A short run is polled
                 // more often, so that its end is noticed soon.
-                std::thread::sleep((start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL));
+                let period = (start.elapsed() / 16).clamp(POLL_INTERVAL / 20, POLL_INTERVAL);
+                std::thread::sleep(until_tick(period));
             }
         }
         (self.inputs)(Input::Status(

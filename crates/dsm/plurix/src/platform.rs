@@ -108,6 +108,18 @@ pub trait Link: fmt::Debug + Send {
     }
 }
 
+/// Returns the time until the system clock is a multiple of `period`.
+///
+/// Threads that poll at such times interrupt the program together, so its caches and branch
+/// predictors suffer only once (Jones et al., "Improving the scalability of parallel jobs by adding
+/// parallel awareness to the operating system", SC 2003).
+#[must_use]
+pub fn until_tick(period: Duration) -> Duration {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let past = now.as_nanos().checked_rem(period.as_nanos());
+    period - Duration::from_nanos(past.unwrap_or(0) as u64)
+}
+
 /// Keeps a station's session alive while its program computes: it answers heartbeats and queues
 /// incoming messages. It never touches heap pages.
 #[derive(Debug)]
@@ -135,7 +147,7 @@ impl Service {
     pub(crate) fn period(&self) -> Duration {
         match self.0.upgrade() {
             Some(session) if session.has_dirty_pages() => RECALL_PERIOD,
-            _ => SERVICE_PERIOD,
+            _ => until_tick(SERVICE_PERIOD),
         }
     }
 }

@@ -14,6 +14,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use plurix::platform::until_tick;
 use plurix::team::job::{EXIT_RETRY, WorkerEnvironment};
 use plurix::{Options, Station};
 use plurix_jobs::native::{NativeState, Program};
@@ -322,7 +323,7 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
             busy_until = Instant::now() + STREAM_PERIOD;
         }
         let period = STREAM_PERIOD / if Instant::now() < busy_until { 10 } else { 1 };
-        let timeout = Timespec::try_from(period).expect("the period is short");
+        let timeout = Timespec::try_from(until_tick(period)).expect("the period is short");
         if full_pipe.is_some() {
             std::thread::sleep(PIPE_DELAY);
         }

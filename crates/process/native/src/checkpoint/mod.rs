@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use plurix::Ptr;
 use plurix::checkpoint::{CheckpointPolicy, CheckpointStore};
+use plurix::platform::until_tick;
 use plurix_jobs::native::{NativeState, tag};
 use plurix_process::{
     Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, PageIndex, RangeSet, Result, Tracker,
@@ -34,8 +35,8 @@ const WARN_AFTER: Duration = Duration::from_secs(1);
 /// Number of bytes that are read and sent together.
 const BATCH_BYTES: u64 = 256 << 10;
 /// A checkpoint is taken early if the journals have grown by this much, plus a tenth of the
-/// program's memory.
-const JOURNAL_BYTES_BASE: u64 = 32 << 20;
+/// program's memory. The second value applies if the streams are in files instead of the heap.
+const JOURNAL_BYTES_BASE: [u64; 2] = [32 << 20, 96 << 20];
 /// Printed output is freed once a temporary job, or a resumable one, has produced this much. The
 /// latter prints it again if its output file is truncated.
 const RETAINED_OUTPUT_BYTES: [u64; 2] = [64 << 20, 256 << 20];
@@ -177,7 +178,9 @@ impl Checkpointer {
         let mut obstacle = None::<Obstacle>;
         let (mut resident, mut measure_at) = (0, Instant::now());
         loop {
-            self.store.idle(POLL_PERIOD, &[]).map_err(host_error)?;
+            self.store
+                .idle(until_tick(POLL_PERIOD), &[])
+                .map_err(host_error)?;
             if is_enabled {
                 self.obstacles.poll(&self.main, &self.shared.heap)?;
             }
@@ -207,8 +210,8 @@ impl Checkpointer {
                 + state.input_fetched
                 + state.output.end
                 + lock(&self.shared.output).queued();
-            let is_full = journal_bytes
-                > self.journal_bytes + JOURNAL_BYTES_BASE + resident * PAGE_BYTES / 10;
+            let base = JOURNAL_BYTES_BASE[usize::from(state.output.is_spooling())];
+            let is_full = journal_bytes > self.journal_bytes + base + resident * PAGE_BYTES / 10;
             let is_urgent = is_enabled && (is_full || self.shared.has_much_held_output());
             let is_retry = obstacle.as_ref().is_some_and(|it| it.is_retried);
             if !self.store.is_due(expected.min(resident), is_overdue) && !is_retry && !is_urgent {
