@@ -30,7 +30,7 @@ pub(crate) const DATA: u64 = RESERVED.start + PAGE_BYTES;
 pub(crate) const VDSO: u64 = RESERVED.end - (1 << 20);
 /// The code and the shared memory of the [`fast_path`].
 pub(crate) const HANDLER: u64 = DATA - handler::BYTES as u64;
-pub(crate) const OUTPUT: u64 = GRANTS - (1 << 20);
+pub(crate) const OUTPUT: u64 = GRANTS - fast_path::output_buffer::BYTES;
 pub(crate) const GRANTS: u64 = VDSO - plurix_undo::GrantTable::BYTES;
 /// The part of the data area that is mapped only while a large batch runs, because it would count
 /// against the program's limits on virtual and locked memory.

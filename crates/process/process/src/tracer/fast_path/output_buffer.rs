@@ -27,9 +27,12 @@ pub(crate) const LIMIT: usize = 2;
 pub(crate) const STREAMS: usize = 3;
 /// The offset of the first record.
 const START: u64 = 64;
-pub(super) const BYTES: u64 = 512 << 10;
+pub(crate) const BYTES: u64 = 4 << 20;
 /// Maximum time that output remains in the buffer.
 const PERIOD: Duration = Duration::from_millis(10);
+/// A buffer that has received this many bytes stays open, and is next drained after a shorter time.
+const BULK_BYTES: u64 = 64 << 10;
+const BULK_PERIOD: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub(in crate::tracer) struct OutputBuffer {
@@ -75,30 +78,51 @@ impl OutputBuffer {
     }
 
     /// Passes the records to `host`. Unless a thread is adding one, also closes the buffer if that
-    /// is due or the host is congested.
+    /// is due and the output has slowed down, or if the host is congested.
     fn drain(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
         let is_due = self.delay() == Some(Duration::ZERO);
         if !is_due && self.header[END].load(Acquire) == START {
             return Ok(());
         }
+        let is_bulk = self.header[END].load(Acquire) >= self.drained + BULK_BYTES;
+        if is_bulk {
+            // The program can add records meanwhile.
+            let length = self.fetch()?;
+            self.deliver(host, length, is_alone)?;
+        }
+        let is_congested = host.is_congested();
         let is_locked = self.header[LOCK]
             .compare_exchange(0, !0, Acquire, Relaxed)
             .is_ok();
-        let end = self.header[END].load(Acquire).clamp(self.drained, BYTES);
-        let copy = &mut self.copy[..(end - self.drained) as usize];
-        self.file
-            .read_exact_at(copy, self.drained)
-            .context("read the program's output")?;
-        self.drained = if is_locked { START } else { end };
-        if is_due || host.is_congested() {
+        let length = self.fetch()?;
+        if is_congested || (is_due && !is_bulk) {
             self.header[LIMIT].store(0, Relaxed);
             self.closes_at = (!is_locked).then(|| Instant::now() + PERIOD);
+        } else if is_bulk {
+            self.closes_at = Some(Instant::now() + BULK_PERIOD);
         }
         if is_locked {
+            self.drained = START;
             self.header[END].store(START, Relaxed);
             self.header[LOCK].store(0, Release);
         }
-        let mut rest = &*copy;
+        self.deliver(host, length, is_alone)
+    }
+
+    /// Copies the new records, and returns their length.
+    fn fetch(&mut self) -> Result<usize> {
+        let end = self.header[END].load(Acquire).clamp(self.drained, BYTES);
+        let start = std::mem::replace(&mut self.drained, end);
+        let copy = &mut self.copy[..(end - start) as usize];
+        self.file
+            .read_exact_at(copy, start)
+            .context("read the program's output")?;
+        Ok(copy.len())
+    }
+
+    /// Passes the records in the first `length` bytes of the copy to `host`.
+    fn deliver(&self, host: &mut dyn Host, length: usize, is_alone: bool) -> Result<()> {
+        let mut rest = &self.copy[..length];
         while let Some(words) = rest.as_chunks().0.first_chunk()
             && let [stream @ (0 | 1), length] = words.map(i32::from_ne_bytes)
             && let Some((bytes, next)) = rest[8..].split_at_checked(length as usize)
