@@ -9,13 +9,17 @@
 //! A copy of the batch in the [`GrantTable`] survives a kill. After the loss of the host, a
 //! rollback [quarantines](crate::quarantine) the entries in the scope whose creation times were
 //! announced. Batches are limited to local file systems, whose other users have then failed as
-//! well. If the job itself ends with its host, any directory can be a scope.
+//! well.
+//!
+//! If the job itself ends with its host, the copy is as good as the log. Its batches are then
+//! *unscoped*: they last longer, and also collect the records of writes to older files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -38,7 +42,7 @@ pub(crate) struct Batch {
     /// The position of the announcement, and that of the next record.
     start: u64,
     end: u64,
-    pub(crate) scope: Location,
+    pub(crate) scope: Option<Location>,
     expiry: Instant,
     /// The directory to [grant](directory), and the time-stamp counter at which that grant ends.
     pub(crate) directory: Option<(Location, FileId)>,
@@ -91,7 +95,7 @@ impl Batches {
     pub(crate) fn on_granted_creations(&mut self, count: u64) {
         if count > 0 {
             self.creations.add(count);
-            self.last_deleted = self.open.as_ref().map(|it| it.scope.clone());
+            self.last_deleted = self.open.as_ref().and_then(|it| it.scope.clone());
         }
     }
 
@@ -104,8 +108,10 @@ impl Batches {
 
 impl Batch {
     fn admits(&self, entry: &Location) -> bool {
-        entry.path().starts_with(self.scope.path())
-            && entry.path().has_root() == self.scope.path().has_root()
+        let contains = |it: &Location| {
+            entry.path().starts_with(it.path()) && entry.path().has_root() == it.path().has_root()
+        };
+        self.scope.as_ref().is_none_or(contains)
             && Instant::now() < self.expiry
             && self.end - self.start < BYTES_MAX
     }
@@ -130,44 +136,63 @@ impl Batch {
 impl Files {
     /// Opens a batch for the creation of `entry` if that is possible and worthwhile.
     pub(crate) fn begin_batch(&mut self, host: &mut dyn Host, entry: &Location) -> Result<()> {
+        let directory = self.root.resolve(&entry.sibling(""));
+        let is_suitable = || {
+            nfs::is_local(&directory) && directory.metadata().and_then(|it| it.created()).is_ok()
+        };
+        let is_admitted = self
+            .batches
+            .open
+            .as_ref()
+            .is_some_and(|it| it.admits(entry));
+        if self.can_omit_scope(host)? {
+            return match is_suitable() {
+                true if is_admitted => Ok(()),
+                true => self.announce(host, None),
+                false => self.end_batch(host),
+            };
+        }
         let batches = &mut self.batches;
-        if !batches.creations.begin(self.waited)
-            || batches.open.as_ref().is_some_and(|it| it.admits(entry))
-        {
+        if !batches.creations.begin(self.waited) || is_admitted {
             return Ok(());
         }
         let name = batches.last_deleted.take().filter(|it| it == entry);
-        // File systems use this clock, which lags by some milliseconds.
-        let coarse = Duration::try_from(clock_gettime(ClockId::RealtimeCoarse));
-        let first = UNIX_EPOCH + coarse.unwrap_or_default();
-        let directory = self.root.resolve(&entry.sibling(""));
-        if Some(first) <= batches.barrier
-            || !nfs::is_local(&directory)
-            || directory.metadata().and_then(|it| it.created()).is_err()
-        {
-            return Ok(());
-        }
-        let (expiry, expiry_cycles) = (Instant::now() + PERIODS[0], sys::cycles() + FENCE_CYCLES);
-        let (scope, last) = match batches.tree_of(entry).or(name) {
-            Some(scope) => (scope, SystemTime::now() + 2 * PERIODS[0]),
-            None if !host.survives_host_loss()
-                && self
-                    .grant_table()?
-                    .file
-                    .metadata()
-                    .is_ok_and(|it| it.nlink() > 0) =>
-            {
-                (entry.sibling(""), first)
+        match batches.tree_of(entry).or(name) {
+            Some(scope) if Some(file_time()) > batches.barrier && is_suitable() => {
+                self.announce(host, Some(scope))
             }
-            None => return Ok(()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Opens an unscoped batch for a write to the file at `path`, if that is possible.
+    pub(crate) fn begin_write_batch(&mut self, host: &mut dyn Host, path: &Path) -> Result<()> {
+        match self.batches.open.is_none() && self.can_omit_scope(host)? && nfs::is_local(path) {
+            true => self.announce(host, None),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether every rollback will find the copy of a batch.
+    fn can_omit_scope(&mut self, host: &mut dyn Host) -> Result<bool> {
+        let has_name = |table: &GrantTable| table.file.metadata().is_ok_and(|it| it.nlink() > 0);
+        Ok(!host.survives_host_loss() && has_name(self.grant_table()?))
+    }
+
+    /// Replaces the open batch with an empty one.
+    fn announce(&mut self, host: &mut dyn Host, scope: Option<Location>) -> Result<()> {
+        let (period, times) = match scope {
+            Some(_) => (PERIODS[0], file_time()..SystemTime::now() + 2 * PERIODS[0]),
+            None => (PERIODS[1], UNIX_EPOCH..UNIX_EPOCH),
         };
+        let (expiry, expiry_cycles) = (Instant::now() + period, sys::cycles() + FENCE_CYCLES);
         // Settling this grant later would end the new batch, and so on for each further file.
         if let Some(id) = self.grants.newest.take() {
             self.try_revoke(host, id)?;
         }
         self.end_batch(host)?;
-        let change = Change::Announced(first..last);
-        let bytes = FORMAT.encode(&Record::new(scope.clone(), change))?;
+        let change = Change::Announced(times);
+        let bytes = FORMAT.encode(&Record::new(scope.clone().unwrap_or_default(), change))?;
         let start = host.log(&bytes)?;
         (self.log_position, self.needs_flush) = (start + 1, true);
         self.flush(host)?;
@@ -218,7 +243,7 @@ impl Files {
         id: Option<FileId>,
         (record, bytes): (&Record, &[u8]),
     ) -> Result<Option<u64>> {
-        use Change::{Appended, Created, Creating, Extended, Granted, Mode};
+        use Change::{Appended, Created, Creating, Extended, Granted, Mode, Modified, Overwritten};
         let Some(batch) = &mut self.batches.open else {
             return Ok(None);
         };
@@ -229,12 +254,21 @@ impl Files {
                 Some(it),
             ) => {
                 it.push(position);
-                !record.is_shared && position - batch.start < 2 * BYTES_MAX
+                true
             }
+            (
+                Modified { .. }
+                | Granted(_)
+                | Extended { .. }
+                | Appended { .. }
+                | Overwritten { .. },
+                None,
+            ) => batch.scope.is_none(),
             (Creating { kind: Some(_) }, _) => batch.admits(&record.file),
             _ => false,
         };
-        if !is_covered {
+        let size = position - batch.start + bytes.len() as u64;
+        if !is_covered || record.is_shared || size > 2 * BYTES_MAX {
             return self.end_batch(host).map(|()| None);
         }
         Ok(Some(batch.push(bytes.to_vec())))
@@ -268,6 +302,8 @@ impl Files {
     /// Removes a record from the open batch or from the log.
     pub(crate) fn remove_record(&mut self, host: &mut dyn Host, position: u64) -> Result<()> {
         let Some(batch) = self.batches.open.as_mut().filter(|it| position > it.start) else {
+            // The batch may have the records that replace this one.
+            self.copy_batch(host)?;
             return host.remove_record(position);
         };
         if batch.records.remove(&position).is_some() {
@@ -293,6 +329,11 @@ impl Files {
             host.replace_last(it.start..it.end, &it.records)
         })
     }
+}
+
+/// Returns the clock of file systems, which lags by some milliseconds.
+fn file_time() -> SystemTime {
+    UNIX_EPOCH + Duration::try_from(clock_gettime(ClockId::RealtimeCoarse)).unwrap_or_default()
 }
 
 /// Logs the batch in the `table` of a failed execution, if its announcement is still in the log.

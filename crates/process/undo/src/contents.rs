@@ -153,6 +153,9 @@ impl Files {
             changed.and_then(|it| it.unsaved(offset..end, metadata.len()).iter().last());
         let earns_grant =
             slot.is_none() && self.grants.on_write(id, overwritten.clone(), self.waited);
+        if slot.is_none() {
+            self.begin_write_batch(request.host, &target.link)?;
+        }
         if slot.is_none() && !is_logged_append {
             self.before_write(request.host, &target, offset..end)?;
             self.changes.on_written(id, offset..end);

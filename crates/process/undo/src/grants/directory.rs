@@ -142,8 +142,10 @@ impl Files {
                 .as_ref()
                 .and_then(|it| it.lock(slot::COUNT))
         {
-            let is_name = !directory.path().starts_with(batch.scope.path());
-            let name = batch.scope.path().file_name().filter(|_| is_name);
+            let scope = batch.scope.as_ref().map(Location::path);
+            let name = scope
+                .filter(|it| !directory.path().starts_with(it))
+                .and_then(|it| it.file_name());
             let prefix = name.map(|it| [it.as_bytes(), &[0]].concat());
             grant.set_bytes(layout::PREFIX, &prefix.unwrap_or_default());
             grant.set(layout::KEY, id.key());

@@ -382,6 +382,9 @@ impl Files {
         host.check_lease()?;
         let current = self.grants.by_slot.iter().filter(|it| now < it.1.expiry);
         current.for_each(|it| table.extend(*it.0, end));
+        if let Some(batch) = self.batches.open.as_mut().filter(|it| it.scope.is_none()) {
+            batch.expiry_cycles = end;
+        }
         self.grant_directory();
         Ok(())
     }

@@ -18,6 +18,7 @@ pub(super) struct Log {
     generation: u32,
     /// Set for a job that is not resumed after a power failure.
     pub(super) is_temporary: bool,
+    pub(super) ends_with_host: bool,
     pub(super) warnings: Vec<String>,
     /// Number of crash points that are passed before the crash.
     pub(super) crash_after: Option<u32>,
@@ -86,6 +87,10 @@ impl Host for Log {
 
     fn check_lease(&mut self) -> Result<()> {
         self.crash_point()
+    }
+
+    fn survives_host_loss(&mut self) -> bool {
+        !self.ends_with_host
     }
 
     fn request_space(&mut self) {}

@@ -233,7 +233,9 @@ impl Job {
         assert!(matches!(result, Ok(()) | Err(Error::Host(_))), "{result:?}");
         self.log.crash_after = None;
         // A temporary job loses its host instead of its power.
-        crash.lost.inspect(|_| GrantTable::remove(&self.root()));
+        if crash.lost.is_some() && !self.log.ends_with_host {
+            GrantTable::remove(&self.root());
+        }
         if let Some(count) = crash.lost.filter(|_| !self.log.is_temporary) {
             self.log.lose_power(count);
         }
@@ -241,9 +243,9 @@ impl Job {
 }
 
 /// Runs a job whose file `d/a` initially has `size` bytes.
-fn check(size: u64, is_temporary: bool, executions: &[Execution]) {
+fn check(size: u64, [is_temporary, is_local]: [bool; 2], executions: &[Execution]) {
     let mut job = Job::new(size);
-    job.log.is_temporary = is_temporary;
+    (job.log.is_temporary, job.log.ends_with_host) = (is_temporary, is_temporary && is_local);
     let mut files = job.roll_back().unwrap();
     for (events, crash, later_crashes) in executions {
         job.crash_in(*crash, |job| job.run(files, events));
@@ -294,7 +296,11 @@ fn rare_sequences_are_rolled_back() {
             // Deleting a file reveals whether the rollback took it for that of another process.
             let deletions = (vec![unlink("a"), unlink("b")], kill, vec![]);
             let crashes = vec![Crash { after, lost }, kill];
-            check(20, false, &[(events.clone(), kill, crashes), deletions]);
+            check(
+                20,
+                [false; 2],
+                &[(events.clone(), kill, crashes), deletions],
+            );
         }
     }
 }
@@ -303,7 +309,11 @@ fn rare_sequences_are_rolled_back() {
 fn a_sequential_overwrite_is_undone_without_the_grant_table() {
     let events = vec![Event::Call(Call::Open("a", 0)), Event::Burst(Some(0))];
     let (after, lost) = (None, Some(0));
-    check(20, true, &[(events, Crash { after, lost }, vec![])]);
+    check(
+        20,
+        [true, false],
+        &[(events, Crash { after, lost }, vec![])],
+    );
 }
 
 proptest! {
@@ -311,9 +321,10 @@ proptest! {
     fn files_match_the_model_after_any_crashes(
         // The old contents of a large file are saved in a backup instead of the log.
         size in prop_oneof![15 => Just(20), 1 => Just(1_100_000)],
-        is_temporary in prop::bool::weighted(0.25),
+        is_temporary in prop::bool::weighted(0.4),
+        is_local in any::<bool>(),
         executions in vec(execution(), 1..4),
     ) {
-        check(size, is_temporary, &executions);
+        check(size, [is_temporary, is_local], &executions);
     }
 }
