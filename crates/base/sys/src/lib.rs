@@ -8,6 +8,7 @@
 //! - [`cgroup`]: available memory and OOM kills.
 //! - [`peer_uid`]: the user at the other end of a Unix socket.
 //! - [`private`]: files and directories that are protected from other users.
+//! - [`LockedFile`]: a file lock that child processes cannot prolong.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
 //! - [`exit_immediately`]: process exit without exit handlers.
 //! - [`report_stop_signals`]: survival of a SIGTERM that is meant for the whole job.
@@ -16,6 +17,7 @@
 pub mod cgroup;
 mod error;
 mod exit;
+mod locked_file;
 mod malloc_tuning;
 mod mapped_file;
 pub mod mapping;
@@ -32,6 +34,7 @@ pub mod userfault;
 
 pub use error::Error;
 pub use exit::exit_immediately;
+pub use locked_file::LockedFile;
 pub use malloc_tuning::{release_freed_memory, retain_freed_memory};
 pub use mapped_file::MappedFile;
 pub use peer_credentials::peer_uid;

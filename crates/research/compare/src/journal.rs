@@ -253,6 +253,13 @@ pub struct Journal {
     outcomes: Vec<Outcome>,
 }
 
+impl Drop for Journal {
+    fn drop(&mut self) {
+        // A child process shares the lock until it calls `exec`.
+        let _ = self.file.unlock();
+    }
+}
+
 impl Journal {
     /// Opens or creates the journal and loads its outcomes. An incomplete last line is discarded.
     ///

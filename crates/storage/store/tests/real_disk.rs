@@ -141,6 +141,7 @@ fn directory_is_locked_while_store_is_open() {
     };
     let leader = open(directory.path()).unwrap();
     assert!(!is_free());
+    let _inherited = inherited(&directory.path().canonicalize().unwrap());
     drop(leader);
     assert!(is_free());
 }

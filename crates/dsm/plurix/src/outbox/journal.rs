@@ -9,11 +9,11 @@
 //!  entry number; consecutive records have consecutive numbers
 //! ```
 
-use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Error, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use plurix_sys::LockedFile;
 use plurix_wire::envelope::Format;
 
 use super::{Entry, Sink};
@@ -42,7 +42,7 @@ const PREFIX_BYTES_MAX: u64 = 20 + 1 + 8 + 1 + 20 + 1;
 /// [`Done`](super::Delivery::Done); an empty file accepts any first entry.
 #[derive(Debug)]
 pub struct Journal {
-    file: File,
+    file: LockedFile,
     last_number: u64,
     /// File offset after the last complete record.
     end: u64,
@@ -59,7 +59,7 @@ impl Journal {
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let file = super::open_locked(path.as_ref(), "is locked by another journal")?;
         let start = super::ensure_envelope(&file, path.as_ref(), FORMAT)?;
-        let mut reader = BufReader::new(&file);
+        let mut reader = BufReader::new(&*file);
         let (mut last_number, mut end) = (0, reader.seek(SeekFrom::Start(start))?);
         while let Some((number, bytes)) = read_record(&mut reader)?
             && (last_number == 0 || number == last_number + 1)

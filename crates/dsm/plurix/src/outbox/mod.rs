@@ -48,6 +48,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use plurix_sys::LockedFile;
 use plurix_wire::envelope::Format;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -99,7 +100,7 @@ impl<F: FnMut(&Entry) -> io::Result<()>> Sink for F {
 
 /// Opens or creates a sink's file and locks it until it is closed. `in_use` completes the error
 /// message for a file that is already locked.
-fn open_locked(path: &Path, in_use: &str) -> io::Result<File> {
+fn open_locked(path: &Path, in_use: &str) -> io::Result<LockedFile> {
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).create(true).truncate(false);
     let file = options.open(path)?;
@@ -112,7 +113,7 @@ fn open_locked(path: &Path, in_use: &str) -> io::Result<File> {
         };
         io::Error::new(io::Error::from(errno).kind(), message)
     })?;
-    Ok(file)
+    Ok(LockedFile(file))
 }
 
 /// Checks the envelope of a sink's `file`, or writes it to a new one. Returns the payload's offset.

@@ -15,6 +15,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use plurix_sys::LockedFile;
 use plurix_wire::envelope::Format;
 use zerocopy::little_endian::U64;
 
@@ -39,7 +40,7 @@ const SLOT_BYTES: usize = 16;
 #[derive(Debug)]
 pub struct Printer<W> {
     writer: W,
-    state: File,
+    state: LockedFile,
     /// File offsets of the slots for even and odd entries.
     slots: [u64; 2],
     last_number: u64,

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
-use plurix_sys::{MappedFile, private};
+use plurix_sys::{LockedFile, MappedFile, private};
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags, fadvise};
 use rustix::io::Errno;
 
@@ -58,7 +58,7 @@ pub struct RealDisk {
     workers: Option<Workers>,
     on_done: Arc<dyn Fn() + Send + Sync>,
     /// Declared after `workers`, so that the lock is released only after they have stopped writing.
-    lock: Option<Lock>,
+    lock: Option<[LockedFile; 2]>,
 }
 
 /// Background threads for I/O that would block the leader's event loop.
@@ -68,20 +68,6 @@ struct Workers {
     job_runner: Worker<Job, ()>,
     /// Number of jobs whose completion has not been received yet.
     pending_jobs: usize,
-}
-
-/// Holds the locks on the lock file and the directory until dropped.
-struct Lock {
-    file: File,
-    _directory: File,
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // Closing the file is not enough: a child process that another thread is spawning shares
-        // the descriptor, and thus the lock, until it calls `exec`.
-        let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
-    }
 }
 
 impl RealDisk {
@@ -148,10 +134,10 @@ impl Disk for RealDisk {
             file.rewind()?;
             let _ = writeln!(file, "{}", std::process::id());
         }
-        let _directory = File::open(&directory)?;
+        let opened = File::open(&directory)?;
         // Temporary-file cleaners skip locked directories (tmpfiles.d(5)). This is best effort.
-        let _ = rustix::fs::flock(&_directory, FlockOperation::NonBlockingLockShared);
-        self.lock = Some(Lock { file, _directory });
+        let _ = rustix::fs::flock(&opened, FlockOperation::NonBlockingLockShared);
+        self.lock = Some([file, opened].map(LockedFile));
         let create = move |segment| create(&directory, &segment);
         let (synced, done) = (Arc::clone(&self.on_done), Arc::clone(&self.on_done));
         let mut files = RealFiles::new(Arc::clone(&self.directory))?;
