@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::SystemTime;
 
-use rustix::fs::{FallocateFlags, OFlags, fallocate, fstatfs};
+use rustix::fs::{OFlags, fstatfs};
 use serde::{Deserialize, Serialize};
 
 use super::access::{Inode, create_private, open_as_owner, with_owner_access};
@@ -416,7 +416,7 @@ impl Files {
     }
 }
 
-/// Copies `range` of `source` to `offset` in `target`.
+/// Copies `range` of `source` to `offset` in `target`, which has no data after `offset`.
 ///
 /// The program waits meanwhile. ext4 cannot share blocks between files and serializes the writes to
 /// one file, so a second thread copies half of each large part through a mapping.
@@ -431,7 +431,7 @@ fn copy_range(source: &File, range: Range<u64>, target: &File, offset: u64) -> i
     let length = range.end - range.start;
     if length < 4 * CHUNK_BYTES
         || fstatfs(target)?.f_type != libc::EXT4_SUPER_MAGIC
-        || fallocate(target, FallocateFlags::empty(), offset, length).is_err()
+        || target.set_len(offset + length).is_err()
     {
         return copy(range.clone());
     }

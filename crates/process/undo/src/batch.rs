@@ -40,7 +40,7 @@ const DIRECTORY: u64 = u64::MAX;
 #[derive(Debug)]
 pub(crate) struct Batch {
     /// The position of the announcement, and that of the next record.
-    start: u64,
+    pub(crate) start: u64,
     end: u64,
     pub(crate) scope: Option<Location>,
     expiry: Instant,
@@ -243,7 +243,9 @@ impl Files {
         id: Option<FileId>,
         (record, bytes): (&Record, &[u8]),
     ) -> Result<Option<u64>> {
-        use Change::{Appended, Created, Creating, Extended, Granted, Mode, Modified, Overwritten};
+        use Change::{
+            Appended, Created, Creating, Deleted, Extended, Granted, Mode, Modified, Overwritten,
+        };
         let Some(batch) = &mut self.batches.open else {
             return Ok(None);
         };
@@ -261,7 +263,8 @@ impl Files {
                 | Granted(_)
                 | Extended { .. }
                 | Appended { .. }
-                | Overwritten { .. },
+                | Overwritten { .. }
+                | Deleted,
                 None,
             ) => batch.scope.is_none(),
             (Creating { kind: Some(_) }, _) => batch.admits(&record.file),

@@ -212,11 +212,10 @@ impl Files {
         if let Some(previous) = self.grants.newest.replace(id) {
             self.try_revoke(host, previous)?;
         }
-        let is_watched = self
-            .batches
-            .open
-            .as_ref()
-            .is_none_or(|it| it.directory.is_none());
+        let Some(batch) = &self.batches.open else {
+            return Ok(());
+        };
+        let is_watched = batch.directory.is_none();
         self.grant(
             host,
             id,

@@ -101,9 +101,12 @@ impl Files {
     pub(crate) fn advance_marker(&mut self, host: &mut dyn Host) -> Result<()> {
         let period = self.sync_period();
         if self.root.history.job != 0 && self.marked_at.is_none_or(|it| it.elapsed() >= period) {
-            self.needs_flush = true;
+            // The announcement of a batch is already durable, whereas a sync would end the batch.
+            let batch = self.batches.open.as_ref().filter(|it| it.scope.is_none());
+            let announced = batch.map(|it| it.start + 1);
+            self.needs_flush |= announced.is_none();
             self.flush(host)?;
-            self.marker = Marker::write(&self.root, self.log_position);
+            self.marker = Marker::write(&self.root, announced.unwrap_or(self.log_position));
             self.marked_at = Some(Instant::now());
             self.unsynced
                 .extend([self.root.history.marker(), Location::default()]);
