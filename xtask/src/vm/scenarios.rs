@@ -20,7 +20,8 @@ const COMMON_CHANGES: &str = "files append counter rotate replace scratch publis
 pub(super) type Scenario = fn(&Cluster) -> Result<()>;
 
 /// All scenarios by name.
-pub(super) const ALL: [(&str, Scenario); 13] = [
+pub(super) const ALL: [(&str, Scenario); 14] = [
+    ("smoke", smoke),
     ("linux-6.1", |it| kernel(it, HASWELL)),
     ("linux-6.12", |it| kernel(it, SKYLAKE)),
     ("power-cut", |it| power_cut(it, HASWELL, SKYLAKE, "journal")),
@@ -39,6 +40,13 @@ pub(super) const ALL: [(&str, Scenario); 13] = [
     ("mixed-hosts", mixed_hosts),
     ("fasttree", fasttree),
 ];
+
+/// The part of [`kernel`] that every CI run has time for.
+fn smoke(cluster: &Cluster) -> Result<()> {
+    let [guest] = cluster.boot([HASWELL])?;
+    Job::start(&guest, HOME, "arrays")?.roll_back(&guest)?;
+    jacobi(&guest, "--stations 2 --model weak")
+}
 
 /// Teams and executables recover on a kernel in its default configuration.
 fn kernel(cluster: &Cluster, machine: Machine) -> Result<()> {
