@@ -26,7 +26,7 @@ mod metrics;
 mod output;
 mod page_server;
 mod reporter;
-#[cfg(feature = "demo")]
+#[cfg(feature = "research")]
 mod research;
 mod restore;
 mod restore_point;
@@ -129,7 +129,7 @@ fn main() -> ExitCode {
         Command::Members(options) => members::run(&options),
         Command::Drain(options) => drain::drain(&options),
         Command::AddHost(options) => drain::add_host(&options),
-        #[cfg(feature = "demo")]
+        #[cfg(feature = "research")]
         Command::Research(command) => research::run(*command, &matches),
         Command::TestTeam(options) => test_team::run(&options),
         Command::Shutdown(options) => shutdown::run(&options),

@@ -188,7 +188,7 @@ fn run_session(
     let on_wait = |error: &plurix::Error| reporter.notice(format_args!("waiting: {error}"));
     let mut station = join(&options.server.address, config, on_wait)?;
     *lock(&stop.interrupt) = Some(station.interrupt_handle());
-    #[cfg(feature = "demo")]
+    #[cfg(feature = "research")]
     crate::research::register_tasks(&mut station);
     let recoveries = reporter.clone();
     station.on_recovery(move |recovery| recoveries.report(MemberEvent::recovered(recovery)));

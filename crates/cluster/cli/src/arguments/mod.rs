@@ -76,7 +76,7 @@ pub(crate) enum Command {
     Drain(drain::DrainOptions),
     /// Add a host to a running job, and move stations to it.
     AddHost(drain::AddOptions),
-    #[cfg(feature = "demo")]
+    #[cfg(feature = "research")]
     #[command(flatten)]
     Research(Box<crate::research::Command>),
     /// Shut down a page server and its stations gracefully.

@@ -1,10 +1,8 @@
 //! The optional commands for demonstrations and experiments. Only this folder may use the research
 //! crates.
 
-#[cfg(feature = "research")]
 mod compare;
 mod demo;
-#[cfg(feature = "research")]
 mod trace;
 
 use clap::ArgMatches;
@@ -19,10 +17,8 @@ pub(crate) enum Command {
     /// Run a built-in application or your own program, with options for experiments.
     Demo(demo::Options),
     /// Benchmark consistency models and checkpoint strategies, and write a report.
-    #[cfg(feature = "research")]
     Compare(compare::Options),
     /// Record memory accesses, and replay them on a real or simulated cluster.
-    #[cfg(feature = "research")]
     #[command(subcommand)]
     Trace(trace::Command),
 }
@@ -30,9 +26,7 @@ pub(crate) enum Command {
 pub(crate) fn run(command: Command, matches: &ArgMatches) -> anyhow::Result<Exit> {
     match command {
         Command::Demo(options) => demo::run(options, matches),
-        #[cfg(feature = "research")]
         Command::Compare(options) => compare::run(&options),
-        #[cfg(feature = "research")]
         Command::Trace(command) => trace::run(command, matches),
     }
 }
