@@ -279,3 +279,18 @@ fn staged_file_that_is_lost_before_the_first_checkpoint_is_refused() {
         let _ = fs::remove_file(&input);
     }
 }
+
+#[test]
+fn the_marker_neither_ends_an_unscoped_batch_nor_overtakes_the_log() {
+    let (directory, mut log) = (directory(), Log::default());
+    (log.is_temporary, log.ends_with_host) = (true, true);
+    let mut files = Files::new(root(directory.path()));
+    files.root.history.job = crate::random();
+    let call = Call::Open("new", libc::O_CREAT);
+    perform(&mut files, &mut log, directory.path(), &mut None, call).unwrap();
+    crate::GrantTable::remove(&files.root);
+    if directory.path().metadata().unwrap().created().is_ok() {
+        assert!(files.batches.open.is_some());
+    }
+    assert!(files.marker.0.unwrap() <= log.end);
+}
