@@ -1,0 +1,4 @@
+//! Integration tests of the applications.
+
+mod applications;
+mod teams;

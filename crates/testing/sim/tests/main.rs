@@ -1,0 +1,5 @@
+//! Integration tests of the simulator.
+
+mod masks;
+mod mutants;
+mod seeds;
