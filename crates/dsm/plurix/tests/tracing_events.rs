@@ -4,7 +4,10 @@
 
 mod common;
 
+use std::sync::Once;
+
 use plurix::{Result, Station, Transaction};
+use tempfile::NamedTempFile;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
@@ -12,15 +15,21 @@ use common::{increment, run, stations, word};
 
 /// Runs `body` and returns the tracing output of the current thread.
 fn capture(body: impl FnOnce()) -> String {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt()
-        .with_max_level(LevelFilter::DEBUG)
-        .with_span_events(FmtSpan::CLOSE)
-        .with_ansi(false)
-        .with_writer(file.reopen().unwrap())
-        .finish();
-    tracing::subscriber::with_default(subscriber, body);
-    std::fs::read_to_string(file).unwrap()
+    static INIT: Once = Once::new();
+    thread_local!(static OUTPUT: NamedTempFile = NamedTempFile::new().unwrap());
+    // A scoped subscriber would miss the call sites that a thread without one has reached first.
+    INIT.call_once(|| {
+        tracing_subscriber::fmt()
+            .with_max_level(LevelFilter::DEBUG)
+            .with_span_events(FmtSpan::CLOSE)
+            .with_ansi(false)
+            .with_writer(|| OUTPUT.with(|it| it.as_file().try_clone().unwrap()))
+            .init();
+    });
+    let output = || OUTPUT.with(|it| std::fs::read_to_string(it).unwrap());
+    let start = output().len();
+    body();
+    output().split_off(start)
 }
 
 /// Returns a transaction that increments a word. Its first attempt conflicts with `other`, which
