@@ -27,7 +27,7 @@ use crate::address::SOCKET_PATH_MAX;
 const OVERFLOW_UID: u32 = 65534;
 
 /// Returns whether this process can use abstract sockets. The user `nobody` cannot, because its id
-/// does not identify a peer.
+/// does not identify a peer inside the user namespace of a job.
 #[must_use]
 pub fn can_use_abstract_sockets() -> bool {
     rustix::process::geteuid().as_raw() != OVERFLOW_UID
@@ -149,11 +149,17 @@ fn socket_address(path: &Path) -> io::Result<(SockAddr, Option<File>)> {
     }
 }
 
+/// Returns whether every user has an id in this user namespace, as in the initial one.
+fn maps_all_users() -> bool {
+    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    map.split_whitespace().eq(["0", "0", "4294967295"])
+}
+
 /// Whether the peer is trusted. On an abstract socket, it must run as the same user. On a socket
 /// file, the handshake authenticates it.
 fn is_trusted(path: &Path, stream: &UnixStream) -> bool {
     let own_uid = rustix::process::geteuid().as_raw();
-    let is_own = |user| user == own_uid && user != OVERFLOW_UID;
+    let is_own = |user| user == own_uid && (user != OVERFLOW_UID || maps_all_users());
     abstract_name(path).is_none() || peer_uid(stream).is_ok_and(is_own)
 }
 
