@@ -38,10 +38,10 @@ pub(crate) fn check_contents(
             continue;
         };
         let found = found.unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
+        let differs = super::first_difference(&expected[..], &found[..]);
         require!(
-            expected[..] == found[..],
-            "the checkpoint at {at} differs from the log in {page}, first at byte {:?}",
-            expected.iter().zip(found.iter()).position(|(a, b)| a != b)
+            differs.is_none(),
+            "the checkpoint at {at} differs from the log in {page}, first at byte {differs:?}"
         );
     }
     Ok(())

@@ -94,6 +94,12 @@ macro_rules! require {
 }
 pub(crate) use require;
 
+/// Returns the offset of the first byte in which two pages differ.
+pub(crate) fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
+    // Most pages are equal, which `memcmp` detects much faster than a loop.
+    (a != b).then(|| a.iter().zip(b).take_while(|(a, b)| a == b).count())
+}
+
 /// The reads and writes of one transaction attempt.
 #[derive(Debug, Clone, Default)]
 pub struct Attempt {

@@ -43,7 +43,7 @@ pub(crate) fn check_memory(model: &Model, memory: &HeapMemory, at: CommitPoint) 
     for page in memory.present_pages() {
         let expected = model.page(page, at);
         let found = memory.page_bytes(page).expect("present");
-        let differs = found.iter().zip(&expected[..]).position(|(a, b)| a != b);
+        let differs = super::first_difference(&found[..], &expected[..]);
         require!(
             differs.is_none(),
             "page {page} differs from the log's at {at}, first at byte {}",

@@ -80,7 +80,8 @@ impl Snapshot {
         if *found == expected {
             return Ok(());
         }
-        let differs = (0..PAGE_BYTES).find(|at| found[*at] != expected[*at]);
+        let differs =
+            crate::oracle::first_difference(&found[..PAGE_BYTES], &expected[..PAGE_BYTES]);
         require!(
             differs.is_none(),
             "{context}: page {page} has {} at offset {}, but had {} at the barrier",
