@@ -129,7 +129,7 @@ impl Stations {
             is_settled &= cx.job.stations().all(|it| is_connected(status, it))
                 && slots.stations().into_iter().all(|it| slots.is_ready(it));
         }
-        if cx.job.settings.shrinks_on_failure && is_team_blocked(status) {
+        if cx.job.settings.shrinks_on_failure && is_team_incomplete(status) {
             // A team cannot shrink before it has formed.
             for number in cx.job.stations() {
                 slots.start_if_due(MemberId::Station(number), cx);
@@ -200,11 +200,11 @@ impl Stations {
     }
 }
 
-/// Whether a station warns that its team cannot run. An overdue checkpoint does not block a team.
-fn is_team_blocked(status: &Status) -> bool {
+/// Whether a station reports that its team is waiting for further stations.
+fn is_team_incomplete(status: &Status) -> bool {
     let connected = status.stations.iter().filter(|it| it.connected);
     let mut teams = connected.filter_map(|it| Some(&it.stats.as_ref()?.team));
-    teams.any(|it| it.warning.is_some() && it.checkpoint_overdue_ms == 0)
+    teams.any(|it| it.is_incomplete)
 }
 
 /// Restarts this host's failed stations, and starts the missing ones that are `placed` on it.

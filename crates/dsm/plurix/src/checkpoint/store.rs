@@ -178,9 +178,9 @@ impl CheckpointStore {
         let checkpoints = self.scheduler.timing(pages);
         let overdue = checkpoints.filter(|_| is_overdue);
         self.session.set_health(TeamHealth {
-            warning: None,
             checkpoint_overdue_ms: overdue.map_or(0, |it| it.at_risk_ms),
             checkpoints,
+            ..TeamHealth::default()
         });
         self.scheduler.is_due(pages)
     }

@@ -65,15 +65,20 @@ impl Warnings {
         self.incomplete_since = (missing > 0).then_some(since);
         let is_long = missing > 0 && since.elapsed() > REPORT_AFTER;
         let warning = is_long.then(|| format!("waiting for {missing} of {size} stations to join"));
-        self.set(warning, None);
+        self.publish(warning, None, is_long);
         Ok(())
     }
 
     /// Replaces the warning. `overdue` is the age of the last checkpoint if the next one is
     /// overdue.
     pub(crate) fn set(&mut self, warning: Option<String>, overdue: Option<Duration>) {
+        self.publish(warning, overdue, false);
+    }
+
+    fn publish(&mut self, warning: Option<String>, overdue: Option<Duration>, is_incomplete: bool) {
         let health = TeamHealth {
             warning: warning.map(|text| format!("team {}: {text}", self.team)),
+            is_incomplete,
             checkpoint_overdue_ms: overdue.map_or(0, |age| age.as_millis() as u64),
             checkpoints: self.checkpoints,
         };
