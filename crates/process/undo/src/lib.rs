@@ -404,6 +404,9 @@ impl Files {
         self.complete_marker(host)?;
         self.quarantine
             .review(&self.root, &Location::default(), false);
+        if self.quarantine.is_volatile() && self.quarantine.persist(&self.root).is_ok() {
+            self.unsynced.insert(Location::default());
+        }
         self.end_epoch();
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
         let snapshot = Snapshot {

@@ -2,7 +2,8 @@
 //!
 //! If a host is lost with its [table of grants](crate::GrantTable), its last changes have no exact
 //! records, and another process may have made some of them. They are moved to a hidden file in the
-//! job's directory. If that disk is full, they are kept in memory, and a second failure loses them.
+//! job's directory. If that disk is full, they are kept in memory until a checkpoint finds space
+//! for them, and the user is warned that a second failure would lose them.
 //!
 //! **Invariant**: the bytes remain there until the program has written them again, or has deleted
 //! their file. Bytes that had replaced older ones are also released once the program overwrites
@@ -46,6 +47,8 @@ struct Item {
 pub(crate) struct Quarantine {
     store: Option<File>,
     end: u64,
+    /// If `store` is in memory, the length of its start that the hidden file also has.
+    durable_end: Option<u64>,
     items: BTreeMap<Location, Vec<Item>>,
 }
 
@@ -56,12 +59,20 @@ impl Quarantine {
 
     /// Reads the items that earlier rollbacks have left.
     pub(crate) fn load(root: &Root) -> Self {
-        let (path, mut all) = (Self::path(root), Self::default());
-        let inode = Inode::at(&path).ok().flatten();
-        let inode = inode.filter(|it| it.metadata.is_file() && is_own(&path));
-        all.store = inode.and_then(|it| it.open(OFlags::RDWR).ok());
+        let mut all = Self {
+            store: Self::open(root),
+            ..Self::default()
+        };
         while all.read_item().is_some() {}
         all
+    }
+
+    /// Opens the hidden file, unless it is missing or another user has planted it.
+    fn open(root: &Root) -> Option<File> {
+        let path = Self::path(root);
+        let inode = Inode::at(&path).ok()?;
+        let inode = inode.filter(|it| it.metadata.is_file() && is_own(&path))?;
+        inode.open(OFlags::RDWR).ok()
     }
 
     fn read_item(&mut self) -> Option<()> {
@@ -97,7 +108,7 @@ impl Quarantine {
         range: Range<u64>,
     ) -> io::Result<()> {
         match self.append(root, file, inode, range.clone()) {
-            Err(error) if crate::space::is_full(&error) => {
+            Err(error) if crate::space::is_full(&error) && !self.is_volatile() => {
                 self.move_to_memory()?;
                 self.append(root, file, inode, range)
             }
@@ -113,7 +124,25 @@ impl Quarantine {
             store.rewind()?;
             io::copy(store, &mut copy)?;
         }
-        self.store = Some(copy);
+        (self.store, self.durable_end) = (Some(copy), Some(self.end));
+        Ok(())
+    }
+
+    /// Returns whether some bytes are only in memory.
+    pub(crate) fn is_volatile(&self) -> bool {
+        self.durable_end.is_some()
+    }
+
+    /// Moves the bytes that are only in memory to the hidden file. They stay there after an error.
+    pub(crate) fn persist(&mut self, root: &Root) -> io::Result<()> {
+        let (Some(memory), Some(durable_end)) = (&mut self.store, self.durable_end) else {
+            return Ok(());
+        };
+        let mut file = Self::open(root).map_or_else(|| create_private(&Self::path(root)), Ok)?;
+        memory.rewind()?;
+        let copied = io::copy(memory, &mut file).and_then(|_| file.sync_data());
+        copied.inspect_err(|_| drop(file.set_len(durable_end)))?;
+        (self.store, self.durable_end) = (Some(file), None);
         Ok(())
     }
 
@@ -246,5 +275,33 @@ impl Item {
                         .zip(&new)
                         .all(|(old, new)| old == new || *old == 0))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{directory, root};
+
+    #[test]
+    fn bytes_in_memory_survive_a_failure_once_they_are_persisted() {
+        let directory = directory();
+        let (root, mut quarantine) = (root(directory.path()), Quarantine::default());
+        let add = |quarantine: &mut Quarantine, name: &str| {
+            let file = Location::default().child(name.as_ref());
+            let inode = Inode::at(&root.resolve(&file)).unwrap().unwrap();
+            quarantine.add(&root, &file, &inode, 2..u64::MAX).unwrap();
+        };
+        add(&mut quarantine, "a");
+        quarantine.move_to_memory().unwrap();
+        add(&mut quarantine, "b");
+        assert_eq!(Quarantine::load(&root).items.len(), 1);
+        quarantine.persist(&root).unwrap();
+        assert!(!quarantine.is_volatile());
+
+        let mut loaded = Quarantine::load(&root);
+        assert_eq!(loaded.items.len(), 2);
+        // The files still have the bytes, so the stored ones are released if they are intact.
+        assert_eq!(loaded.finish(&root).unwrap(), None);
     }
 }

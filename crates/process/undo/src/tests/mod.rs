@@ -19,7 +19,7 @@ use crate::{Change, Error, FileId, Files, History, Host as _, Outcome, Request, 
 use calls::Call;
 use log::Log;
 
-fn root(path: &Path) -> Root {
+pub(crate) fn root(path: &Path) -> Root {
     Root::open(path, [path.metadata().unwrap().ino(); 2]).unwrap()
 }
 
@@ -33,7 +33,7 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         .collect()
 }
 
-fn directory() -> tempfile::TempDir {
+pub(crate) fn directory() -> tempfile::TempDir {
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     fs::write(directory.path().join("a"), "first").unwrap();
     fs::write(directory.path().join("b"), "old contents").unwrap();

@@ -238,7 +238,15 @@ impl Undo<'_> {
         let Files {
             quarantine, root, ..
         } = &mut *self.files;
+        let was_volatile = quarantine.is_volatile();
         let added = quarantine.add(root, file, inode, range);
+        if quarantine.is_volatile() && !was_volatile {
+            self.host.warn(format!(
+                "the disk has no space to retain the last writes to {}; if another process made \
+                 some of them, a further failure loses those, until you free some space",
+                root.describe(file)
+            ));
+        }
         self.files.unsynced.insert(Location::default());
         // The job's directory may be read-only.
         added.or_else(|_| self.files.preserve(self.host, file, inode))
