@@ -36,6 +36,7 @@ pub use loader::Loader;
 pub(crate) use loader::{Progress, load};
 pub(crate) use objects::{CodeFiles, ObjectId};
 pub use snapshot::Snapshot;
+pub(crate) use snapshot::SnapshotForks;
 pub(crate) use space::has_soft_dirty_bits;
 pub use tracker::Tracker;
 

@@ -8,6 +8,7 @@
 //! **Invariant**: if [`Snapshot::release`] succeeds, the pages that were read before the call had
 //! their contents of the pause.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -66,7 +67,7 @@ impl Snapshot {
         };
         match Fork::new(&mut job.events, pid, base, space) {
             Ok(fork) => {
-                job.snapshot_forks.insert(pid);
+                job.snapshot_forks.0.insert(pid);
                 self.forks.push(fork);
                 self.pages.extend(pages.iter().map(|it| shift(it, base)));
             }
@@ -99,7 +100,7 @@ impl Snapshot {
         for fork in &self.forks {
             let [start, end] = [addresses.start, addresses.end]
                 .map(|it| it.saturating_sub(fork.base).min(SPACE_BYTES));
-            if !job.snapshot_forks.contains(&fork.pid)
+            if !job.snapshot_forks.0.contains(&fork.pid)
                 || unmap(&mut job.events, fork.pid, fork.mapped.within(start..end)).is_err()
             {
                 return unsupported("has lost its snapshot to a signal or to a lack of memory");
@@ -118,24 +119,34 @@ impl Snapshot {
 
     /// Ends the snapshot's processes, and waits until they are gone.
     pub fn discard(&self, job: &mut Process) {
-        job.end_snapshot();
+        job.snapshot_forks.end(&mut job.events);
     }
 }
 
-impl Process {
-    fn end_snapshot(&mut self) {
-        for pid in std::mem::take(&mut self.snapshot_forks) {
-            self.events.kill_and_wait(pid);
+/// The processes of the current [`Snapshot`] whose exit has not been handled.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotForks(BTreeSet<Pid>);
+
+impl SnapshotForks {
+    pub(crate) fn on_exit(&mut self, pid: Pid) {
+        self.0.remove(&pid);
+    }
+
+    fn end(&mut self, events: &mut Events) {
+        for pid in std::mem::take(&mut self.0) {
+            events.kill_and_wait(pid);
         }
     }
 
     /// Ends the snapshot if it keeps the executable at `path` busy, which the job wants to change.
-    pub(crate) fn release_executable(&mut self, path: &Path) {
+    pub(crate) fn release_executable(&mut self, events: &mut Events, path: &Path) {
         let id = |path: &Path| Some(FileId::of(&path.metadata().ok()?));
-        let mut busy =
-            (self.snapshot_forks.iter()).filter_map(|it| id(format!("/proc/{it}/exe").as_ref()));
+        let mut busy = self
+            .0
+            .iter()
+            .filter_map(|it| id(format!("/proc/{it}/exe").as_ref()));
         if busy.any(|it| Some(it) == id(path)) {
-            self.end_snapshot();
+            self.end(events);
         }
     }
 }

@@ -171,7 +171,7 @@ impl Process {
         if is_restored {
             self.ids()
                 .into_iter()
-                .for_each(|it| self.find_stat_file(it));
+                .for_each(|it| self.tasks.find_stat_file(it));
         }
         self.for_each(|process| {
             let executable = &mut process.program.executable;

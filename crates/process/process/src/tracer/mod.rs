@@ -20,7 +20,7 @@ mod tracee;
 mod transfer;
 mod vdso_exit;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ use crate::distributed::Home;
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::files::{FileCalls, FileId, Files};
 use crate::image::MappingFlags;
-use crate::memory::{CodeFiles, PageIndex};
+use crate::memory::{CodeFiles, PageIndex, SnapshotForks};
 use crate::procfs;
 use crate::sys::namespaces::Namespaces;
 use crate::sys::ptrace::{self, Stop};
@@ -123,8 +123,7 @@ pub struct Process {
     pub(crate) code: CodeFiles,
     /// The addresses in the checkpoint that the job was restored from, until a tracker takes them.
     pub(crate) restored: PageIndex,
-    /// The processes of the current [snapshot](crate::Snapshot) whose exit has not been handled.
-    pub(crate) snapshot_forks: BTreeSet<Pid>,
+    pub(crate) snapshot_forks: SnapshotForks,
     /// Those of the first process, if it is [profiled](Launch::is_profiling).
     pub(crate) allocations: Allocations,
     pub(crate) namespaces: Namespaces,
@@ -182,18 +181,14 @@ impl Process {
                 None => false,
             };
             self.files.settle_expired(host)?;
-            if self.output_delay() == Some(Duration::ZERO) {
-                self.drain_output(host)?;
+            if self.events.output_delay() == Some(Duration::ZERO) {
+                self.events.drain_output(host, &self.tasks)?;
             }
             if (!has_event || handled % EVENTS_PER_POLL == 0) && self.poll(wake, !has_event)? {
                 break;
             }
         }
         Ok(self.exit.filter(|_| self.has_ended()))
-    }
-
-    fn output_delay(&self) -> Option<Duration> {
-        self.events.fast_path.as_ref()?.output.delay()
     }
 
     /// Warns once if descendants have outlived the program by [`ORPHAN_GRACE`].
@@ -225,7 +220,7 @@ impl Process {
         ];
         let limit = self.home.as_ref().and_then(|it| it.retry_delay());
         let limit = limit.or(self.report_orphans_at.map(|_| ORPHAN_GRACE));
-        let limit = [limit, self.files.settle_delay(), self.output_delay()]
+        let limit = [limit, self.files.settle_delay(), self.events.output_delay()]
             .into_iter()
             .flatten()
             .min();
@@ -321,7 +316,7 @@ impl Process {
 
     /// Handles an event, and resumes the thread unless it must wait.
     pub(crate) fn handle(&mut self, host: &mut dyn Host, tid: Pid, stop: Stop) -> Result<()> {
-        self.drain_output(host)?;
+        self.events.drain_output(host, &self.tasks)?;
         if let Stop::Exited(_) | Stop::Killed(_) = stop {
             self.on_exit(tid, stop);
             return Ok(());
@@ -339,7 +334,7 @@ impl Process {
                 self.files.settle_expired(host)?;
             }
             Stop::Syscall => {
-                self.follow_script(host, tracee)?;
+                self.tasks.get(tid).follow_script(host, &self.files)?;
                 return self.on_syscall_stop(tracee);
             }
             Stop::Signal(number) => return self.on_signal_stop(tracee, number),
@@ -411,7 +406,8 @@ impl Process {
             {
                 ptrace::interrupt(tid).context("stop the program")?;
             }
-            self.follow_stat_file(tracee)?;
+            self.start_times
+                .follow_stat_file(&mut self.tasks, &mut self.programs, tracee)?;
             self.on_syscall_return(tracee, call.number)?;
         } else if self
             .tasks
@@ -452,7 +448,7 @@ impl Process {
             .remove(&tid)
             .is_some_and(|it| it.obstacle.is_some());
         self.stop_signals.on_exit(tid);
-        self.snapshot_forks.remove(&tid);
+        self.snapshot_forks.on_exit(tid);
         let Some(program) = self.programs.on_exit(tid) else {
             return;
         };

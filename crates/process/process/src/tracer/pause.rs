@@ -46,7 +46,7 @@ impl Process {
             self.pause_locally(host)?;
         }
         self.paused = self.programs.ids();
-        self.drain_output(host)?;
+        self.events.drain_output(host, &self.tasks)?;
         Ok(self.files.settle(host)?)
     }
 
@@ -123,7 +123,7 @@ impl Process {
     fn stop_threads(&mut self, host: &mut dyn Host) -> Result<()> {
         let running = self.tasks.iter().filter(|it| !it.is_paused);
         for tid in Vec::from_iter(running.map(|it| it.id.tid)) {
-            self.interrupt(tid)?;
+            self.tasks.interrupt(&mut self.programs, tid)?;
         }
         let started_at = Instant::now();
         let mut checked_at = started_at;
@@ -172,7 +172,7 @@ impl Process {
                 && vdso_exit::step_out(&mut self.events, tracee, vdso)?
             {
                 // The thread stops again before it executes another instruction.
-                self.interrupt(tid)?;
+                self.tasks.interrupt(&mut self.programs, tid)?;
                 return self.tasks.resume(tid, 0);
             } else {
                 run_time = self.tasks.get(tid).vdso_backoff.next(registers);
@@ -180,17 +180,7 @@ impl Process {
         }
         self.handle(host, tid, stop)?;
         std::thread::sleep(run_time);
-        self.interrupt(tid)
-    }
-
-    pub(super) fn interrupt(&mut self, tid: Pid) -> Result<()> {
-        match self.tasks.by_id.get_mut(&tid) {
-            Some(it) if self.programs.get(it.id.pid).borrows_memory_since.is_none() => {
-                it.is_interrupting = true;
-                ignore_gone(ptrace::interrupt(tid).context(ACTION))
-            }
-            _ => Ok(()),
-        }
+        self.tasks.interrupt(&mut self.programs, tid)
     }
 
     /// Fails unless the job is one running process, as [distribution](crate::distributed) requires.

@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 
 use libc::*;
 
-use super::{Process, Tracee};
+use super::programs::Programs;
+use super::task::Task;
+use super::{Tasks, Tracee};
 use crate::error::{Context as _, Result};
 use crate::image::{CpuTime, TICK};
 use crate::procfs;
@@ -62,48 +64,56 @@ fn stat_path(tid: Pid, number: i32) -> Option<PathBuf> {
     Some(path)
 }
 
-impl Process {
+impl Tasks {
     /// Watches the threads of process `pid` if it has a `stat` file open, and otherwise ends that.
     pub(super) fn find_stat_file(&mut self, pid: Pid) {
         let all = std::iter::once(pid).flat_map(procfs::descriptors);
         let all = all.filter_map(|it| it.file_name().to_str()?.parse().ok());
-        let mut numbers = self.tasks.stat_files.remove(&pid).into_iter().chain(all);
+        let mut numbers = self.stat_files.remove(&pid).into_iter().chain(all);
         let found = numbers.find(|it| stat_path(pid, *it).is_some());
-        self.tasks.stat_files.extend(found.map(|it| (pid, it)));
+        self.stat_files.extend(found.map(|it| (pid, it)));
     }
+}
 
+impl StartTimes {
     /// Requests the result of `call` if it opens a file named `stat` after a restore.
-    pub(super) fn before_open(&mut self, tracee: Tracee, call: &Syscall) {
+    pub(super) fn before_open(&self, task: &mut Task, call: &Syscall) {
         let path = call.arguments[usize::from(call.number == SYS_openat)];
-        self.tasks.get(tracee.tid).is_opening_stat = matches!(call.number, SYS_open | SYS_openat)
-            && !self.start_times.original.is_empty()
-            && tracee.read_path(path).is_ok_and(|it| it.ends_with("stat"));
+        task.is_opening_stat = matches!(call.number, SYS_open | SYS_openat)
+            && !self.original.is_empty()
+            && task.id.read_path(path).is_ok_and(|it| it.ends_with("stat"));
     }
 
     /// Follows a system call that has returned, if it may have used a `stat` file.
-    pub(super) fn follow_stat_file(&mut self, tracee: Tracee) -> Result<()> {
+    pub(super) fn follow_stat_file(
+        &self,
+        tasks: &mut Tasks,
+        programs: &mut Programs,
+        tracee: Tracee,
+    ) -> Result<()> {
         let Tracee { tid, pid } = tracee;
-        let has_opened = std::mem::take(&mut self.tasks.get(tid).is_opening_stat);
-        if self.tasks.stat_files.contains_key(&pid) {
+        let has_opened = std::mem::take(&mut tasks.get(tid).is_opening_stat);
+        if tasks.stat_files.contains_key(&pid) {
             let mut registers = ptrace::registers(tid).context(ACTION)?;
             match registers.orig_rax {
                 SYS_read | SYS_pread64 | SYS_readv | SYS_preadv if registers.rax >= 0 => {
                     // If the file's process has just been reaped, the kernel's text remains.
-                    registers.rax = self.read_stat(tracee, &registers).unwrap_or(registers.rax);
+                    let result = self.read_stat(tasks, programs, tracee, &registers);
+                    registers.rax = result.unwrap_or(registers.rax);
                     ptrace::set_registers(tid, registers).context(ACTION)?;
                 }
                 SYS_close | SYS_close_range | SYS_dup2 | SYS_dup3 | SYS_execve => {
-                    self.find_stat_file(pid);
+                    tasks.find_stat_file(pid);
                 }
                 _ => {}
             }
         } else if has_opened {
-            self.find_stat_file(pid);
+            tasks.find_stat_file(pid);
             // The other threads are watched from their next stop.
-            for other in self.tasks.threads(pid) {
-                let is_running = other != tid && !self.tasks.get(other).is_paused;
-                if is_running && self.tasks.stat_files.contains_key(&pid) {
-                    self.interrupt(other)?;
+            for other in tasks.threads(pid) {
+                let is_running = other != tid && !tasks.get(other).is_paused;
+                if is_running && tasks.stat_files.contains_key(&pid) {
+                    tasks.interrupt(programs, other)?;
                 }
             }
         }
@@ -111,7 +121,13 @@ impl Process {
     }
 
     /// Repeats a completed read with the corrected text, and returns the new result.
-    fn read_stat(&mut self, tracee: Tracee, registers: &Registers) -> Option<i64> {
+    fn read_stat(
+        &self,
+        tasks: &mut Tasks,
+        programs: &Programs,
+        tracee: Tracee,
+        registers: &Registers,
+    ) -> Option<i64> {
         let [number, address, count, offset, ..] = registers.arguments();
         let path = stat_path(tracee.tid, number as i32)?;
         let mut file = tracee.descriptor(number as i32).ok()?;
@@ -121,9 +137,9 @@ impl Process {
             false => offset,
         };
         // As in the kernel, partial reads continue the text that the first one has generated.
-        let text = match self.tasks.get(tracee.pid).stat_text.take() {
+        let text = match tasks.get(tracee.pid).stat_text.take() {
             Some((old, text)) if start > 0 && old == path => text,
-            _ => self.stat_text(&path)?,
+            _ => self.stat_text(tasks, programs, &path)?,
         };
         let buffers: Vec<[u64; 2]> = match registers.orig_rax {
             SYS_read | SYS_pread64 => vec![[address, count]],
@@ -140,12 +156,12 @@ impl Process {
         if is_sequential {
             file.seek(SeekFrom::Start(start + result)).ok()?;
         }
-        self.tasks.get(tracee.pid).stat_text = Some((path, text));
+        tasks.get(tracee.pid).stat_text = Some((path, text));
         Some(result as i64)
     }
 
     /// Returns what the `stat` file at `path` would contain without any restore.
-    fn stat_text(&self, path: &Path) -> Option<Vec<u8>> {
+    fn stat_text(&self, tasks: &Tasks, programs: &Programs, path: &Path) -> Option<Vec<u8>> {
         let id = path.parent()?.file_name()?.to_str()?.parse().ok()?;
         let line = fs::read(path).ok()?;
         let (head, tail) = line.split_at_checked(line.iter().rposition(|it| *it == b')')? + 2)?;
@@ -153,9 +169,9 @@ impl Process {
         let tail = str::from_utf8(tail).ok()?.replace('t', "R");
         let mut fields = Vec::from_iter(tail.split(' ').map(str::to_owned));
         let start = fields.get_mut(START_TIME)?;
-        *start = self.start_times.get(id, start.parse().ok()?).to_string();
-        if let Some(task) = self.tasks.by_id.get(&id) {
-            let mut times = self.programs.by_id.get(&task.id.pid)?.cpu_time;
+        *start = self.get(id, start.parse().ok()?).to_string();
+        if let Some(task) = tasks.by_id.get(&id) {
+            let mut times = programs.by_id.get(&task.id.pid)?.cpu_time;
             if path.iter().any(|it| it == "task") {
                 times[0] = task.cpu_time;
             }

@@ -12,10 +12,12 @@ use std::path::PathBuf;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::syscalls::repeat_syscall;
-use super::{Host, Process, Tracee};
+use super::task::Task;
+use super::{Host, Tracee};
 use crate::error::{Context as _, Result};
+use crate::files::{self, Files};
+use crate::procfs;
 use crate::sys::ptrace::{self, Registers, Syscall};
-use crate::{files, procfs};
 
 const SHELLS: [&str; 9] = [
     "sh", "ash", "bash", "dash", "ksh", "mksh", "zsh", "csh", "tcsh",
@@ -66,17 +68,18 @@ impl Script {
     }
 }
 
-impl Process {
-    /// Handles the entry or the return of a system call, if `tracee` has yet to open its script.
-    pub(super) fn follow_script(&mut self, host: &mut dyn Host, tracee: Tracee) -> Result<()> {
-        let Some(script) = self.tasks.get(tracee.tid).script.take() else {
+impl Task {
+    /// Handles the entry or the return of a system call, if the thread has yet to open its script.
+    pub(super) fn follow_script(&mut self, host: &mut dyn Host, files: &Files) -> Result<()> {
+        let tracee = self.id;
+        let Some(script) = self.script.take() else {
             return Ok(());
         };
         let call = ptrace::syscall(tracee.tid).context(ACTION)?;
-        self.tasks.get(tracee.tid).script = match script {
+        self.script = match script {
             Script::Expected { paths, calls } => match opened_path(tracee, &call) {
                 Some(path) if paths.contains(&path) => {
-                    files::check_paths(&self.files, host, tracee, &call)?;
+                    files::check_paths(files, host, tracee, &call)?;
                     let copy = host.script(&path)?.or_else(|| copy(tracee, &call));
                     copy.map(|it| redirect(tracee, &call, it))
                         .transpose()

@@ -34,11 +34,16 @@ impl Process {
             );
             return Ok(());
         }
-        if self.patch_if_hot(tracee, &call)? || self.check_appenders(tracee, &call)? {
+        if self.patch_if_hot(tracee, &call)?
+            || self
+                .events
+                .check_appenders(&mut self.tasks, tracee, &call)?
+        {
             return Ok(());
         }
         files::check_paths(&self.files, host, tracee, &call)?;
-        self.before_open(tracee, &call);
+        self.start_times
+            .before_open(self.tasks.get(tracee.tid), &call);
         match self.decide(host, tracee, call)? {
             Outcome::Proceed => Ok(()),
             Outcome::Return(result) => ptrace::skip_syscall(tracee.tid, result).context(ACTION),
@@ -180,7 +185,8 @@ impl Process {
         if let Operation::Open(path, _) | Operation::Truncate(path, _) | Operation::Unlink(path) =
             &operation
         {
-            self.release_executable(path);
+            self.snapshot_forks
+                .release_executable(&mut self.events, path);
         }
         let mut request = Request {
             thread,
@@ -191,7 +197,8 @@ impl Process {
         };
         let outcome = self.files.on_request(&mut request, &operation)?;
         if let Operation::Write(write) = &operation {
-            self.name_appender(
+            self.events.name_appender(
+                &self.tasks,
                 tracee,
                 call.arguments[0] as u32,
                 FileId::of(&write.metadata),

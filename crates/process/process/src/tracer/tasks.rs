@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::programs::Programs;
 use super::task::Task;
 use super::transfer::Transfer;
 use super::{Tracee, ignore_gone};
@@ -40,6 +41,17 @@ impl Tasks {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Task> {
         self.by_id.values()
+    }
+
+    /// Makes thread `tid` stop, unless its process borrows the memory of its parent.
+    pub(super) fn interrupt(&mut self, programs: &mut Programs, tid: Pid) -> Result<()> {
+        match self.by_id.get_mut(&tid) {
+            Some(it) if programs.get(it.id.pid).borrows_memory_since.is_none() => {
+                it.is_interrupting = true;
+                ignore_gone(ptrace::interrupt(tid).context("stop the program"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the ids of the threads of process `pid`. The main thread is first.

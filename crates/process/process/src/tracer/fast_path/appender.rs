@@ -13,15 +13,16 @@ use rustix::fs::{OFlags, fcntl_getfl};
 use crate::error::Result;
 use crate::files::FileId;
 use crate::sys::ptrace::Syscall;
-use crate::tracer::{Process, Tracee};
+use crate::tracer::{Events, Tasks, Tracee};
 
 /// Maximum number of descriptors that are worth examining for one grant.
 const DESCRIPTORS_MAX: usize = 128;
 
-impl Process {
+impl Events {
     /// Maintains the invariant before `call`. Returns `true` if the call needs nothing else.
     pub(in crate::tracer) fn check_appenders(
         &mut self,
+        tasks: &mut Tasks,
         tracee: Tracee,
         call: &Syscall,
     ) -> Result<bool> {
@@ -39,25 +40,30 @@ impl Process {
                         .is_ok_and(|it| it.is_file())
             }
         };
-        self.tasks.get(tracee.tid).may_be_opening = may_overwrite && !sets_flags;
+        tasks.get(tracee.tid).may_be_opening = may_overwrite && !sets_flags;
         if may_overwrite {
-            (self.events.fast_path.iter()).for_each(|it| it.grants.clear_appenders());
+            (self.fast_path.iter()).for_each(|it| it.grants.clear_appenders());
         }
         if may_overwrite && sets_flags {
             // Other processes share the flags, and must not be examined before the change.
-            self.events.complete_syscall(tracee.tid)?;
+            self.complete_syscall(tracee.tid)?;
         }
         Ok(sets_flags)
     }
 
     /// Names the appender of a new grant for file `id`, after a write to `descriptor`.
-    pub(in crate::tracer) fn name_appender(&self, tracee: Tracee, descriptor: u32, id: FileId) {
-        let Some(shared) = &self.events.fast_path else {
+    pub(in crate::tracer) fn name_appender(
+        &self,
+        tasks: &Tasks,
+        tracee: Tracee,
+        descriptor: u32,
+        id: FileId,
+    ) {
+        let Some(shared) = &self.fast_path else {
             return;
         };
         shared.grants.name_appender(id, || {
-            let is_opening = self
-                .tasks
+            let is_opening = tasks
                 .iter()
                 .any(|it| it.id.pid == tracee.pid && it.may_be_opening);
             (!is_opening && only_appends(tracee, id).unwrap_or(false))

@@ -15,7 +15,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
-use crate::tracer::{Host, Process};
+use crate::tracer::{Events, Host, Tasks};
 
 /// Zero, or a value that identifies the thread that is adding a record.
 pub(crate) const LOCK: usize = 0;
@@ -72,8 +72,8 @@ impl OutputBuffer {
         self.header[LIMIT].store(BYTES, Relaxed);
     }
 
-    /// Returns the time until [`Process::drain_output`] is due.
-    pub(in crate::tracer) fn delay(&self) -> Option<Duration> {
+    /// Returns the time until [`drain`](Self::drain) is due.
+    fn delay(&self) -> Option<Duration> {
         Some(self.closes_at?.saturating_duration_since(Instant::now()))
     }
 
@@ -138,10 +138,19 @@ impl OutputBuffer {
     }
 }
 
-impl Process {
+impl Events {
+    /// Returns the time until [`drain_output`](Self::drain_output) is due.
+    pub(in crate::tracer) fn output_delay(&self) -> Option<Duration> {
+        self.fast_path.as_ref()?.output.delay()
+    }
+
     /// Passes the buffered output to `host`.
-    pub(in crate::tracer) fn drain_output(&mut self, host: &mut dyn Host) -> Result<()> {
-        let (shared, is_alone) = (self.events.fast_path.as_mut(), self.tasks.by_id.len() == 1);
+    pub(in crate::tracer) fn drain_output(
+        &mut self,
+        host: &mut dyn Host,
+        tasks: &Tasks,
+    ) -> Result<()> {
+        let (shared, is_alone) = (self.fast_path.as_mut(), tasks.by_id.len() == 1);
         shared.map_or(Ok(()), |it| it.output.drain(host, is_alone))
     }
 }

@@ -191,7 +191,9 @@ impl Process {
         if self.tasks.iter().any(|it| it.is_paused) {
             return Ok(false);
         }
-        others.iter().try_for_each(|it| self.interrupt(*it))?;
+        others
+            .iter()
+            .try_for_each(|it| self.tasks.interrupt(&mut self.programs, *it))?;
         let start = Instant::now();
         while !self.events.has_events_of(&others)? {
             if start.elapsed() > STOP_TIMEOUT {
