@@ -21,6 +21,8 @@ struct End {
     output: Vec<u8>,
     /// Bytes read from the ring that have not been consumed as frames.
     input: Vec<u8>,
+    /// Receives each read, so that `input` need not be extended with zeros first.
+    buffer: Vec<u8>,
 }
 
 impl End {
@@ -30,6 +32,7 @@ impl End {
             rings,
             output,
             input,
+            buffer: vec![0; PULL_BYTES],
         };
         assert!(end.try_sleep(), "a new ring has no input");
         end
@@ -48,13 +51,11 @@ impl End {
     fn pull(&mut self) -> bool {
         let before = self.input.len();
         loop {
-            let filled = self.input.len();
-            self.input.resize(filled + PULL_BYTES, 0);
-            let pulled = self.rings.pull(&mut self.input[filled..]);
+            let pulled = self.rings.pull(&mut self.buffer);
             let pulled = pulled.expect("both ends follow the ring protocol");
-            self.input.truncate(filled + pulled);
+            self.input.extend_from_slice(&self.buffer[..pulled]);
             if pulled == 0 {
-                return filled > before && self.rings.should_wake(WakeOn::InputOrSpace);
+                return self.input.len() > before && self.rings.should_wake(WakeOn::InputOrSpace);
             }
         }
     }
