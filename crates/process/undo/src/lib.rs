@@ -404,9 +404,6 @@ impl Files {
         self.complete_marker(host)?;
         self.quarantine
             .review(&self.root, &Location::default(), false);
-        if self.quarantine.is_volatile() && self.quarantine.persist(&self.root).is_ok() {
-            self.unsynced.insert(Location::default());
-        }
         self.end_epoch();
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
         let snapshot = Snapshot {
@@ -421,6 +418,7 @@ impl Files {
             catalog: self.inventory.lock().capture(host),
             marker: self.marker,
         };
+        self.renew_quarantine(host)?;
         self.window = None;
         self.space.on_checkpoint();
         self.unchanged.extend(
@@ -487,6 +485,7 @@ impl Files {
         if let Some(warning) = self.quarantine.finish(&self.root)? {
             host.warn(warning);
         }
+        self.renew_quarantine(host)?;
         (self.former_paths.iter()).for_each(|it| former_paths::remove_link(it));
         let changes = std::mem::take(&mut self.changes);
         self.inventory.lock().report_remaining(host, changes);

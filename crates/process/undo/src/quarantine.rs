@@ -2,8 +2,8 @@
 //!
 //! If a host is lost with its [table of grants](crate::GrantTable), its last changes have no exact
 //! records, and another process may have made some of them. They are moved to a hidden file in the
-//! job's directory. If that disk is full, they are kept in memory until a checkpoint finds space
-//! for them, and the user is warned that a second failure would lose them.
+//! job's directory. If that disk is full, the file is kept in memory until a checkpoint finds space
+//! for it. The undo log then has a copy, which each checkpoint moves after its own position.
 //!
 //! **Invariant**: the bytes remain there until the program has written them again, or has deleted
 //! their file. Bytes that had replaced older ones are also released once the program overwrites
@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use plurix_wire::envelope::Format;
 use rustix::fs::{MemfdFlags, OFlags, memfd_create};
 
@@ -23,13 +24,14 @@ use crate::access::{Inode, create_private};
 use crate::error::{Context as _, Result};
 use crate::inventory::is_own;
 use crate::undo::conflict_name;
-use crate::{Location, RangeSet, Root};
+use crate::{Change, Files, Host, Location, RangeSet, Root};
 
 const FORMAT: Format = Format::new("quarantined range", 2);
 /// An item starts with the lengths of its origin and of its bytes, and with a word that is set once
 /// the item is released. This header is written last.
 const HEADER_BYTES: u64 = 24;
 const CHUNK_BYTES: u64 = 1 << 20;
+const ACTION: &str = "retain the last writes before the failure";
 
 #[derive(Debug)]
 struct Item {
@@ -50,11 +52,77 @@ pub(crate) struct Quarantine {
     /// If `store` is in memory, the length of its start that the hidden file also has.
     durable_end: Option<u64>,
     items: BTreeMap<Location, Vec<Item>>,
+    /// The positions of the log's `Quarantined` records.
+    records: Vec<u64>,
+}
+
+/// The position, the offset and the bytes of a `Quarantined` record.
+pub(crate) type Chunk = (u64, u64, Bytes);
+
+impl Files {
+    /// Durably retains a `range` of `file`. A range that ends at `u64::MAX` has extended the file,
+    /// and any other has overwritten it.
+    pub(crate) fn quarantine(
+        &mut self,
+        host: &mut dyn Host,
+        (file, inode): (&Location, &Inode),
+        range: Range<u64>,
+    ) -> Result<()> {
+        let (quarantine, root) = (&mut self.quarantine, &self.root);
+        let logged_end = quarantine.durable_end.map_or(0, |_| quarantine.end);
+        let added = match quarantine.append(root, file, inode, range.clone()) {
+            Err(error) if crate::space::is_full(&error) && quarantine.durable_end.is_none() => {
+                let moved = quarantine.move_to_memory().map(drop);
+                moved.and_then(|()| quarantine.append(root, file, inode, range))
+            }
+            appended => appended,
+        };
+        self.unsynced.insert(Location::default());
+        self.log_quarantine(host, logged_end)?;
+        // The job's directory may be read-only.
+        added.or_else(|_| self.preserve(host, file, inode))
+    }
+
+    /// Copies a quarantine that is in memory to the log, from offset `start` on.
+    fn log_quarantine(&mut self, host: &mut dyn Host, start: u64) -> Result<()> {
+        // The first header is logged last, so that a crash leaves no incomplete item.
+        let mut end = self.quarantine.end;
+        while let (Some(store), Some(_)) = (&self.quarantine.store, self.quarantine.durable_end)
+            && end > start
+        {
+            let mut bytes = vec![0; CHUNK_BYTES.min(end - start) as usize];
+            end -= bytes.len() as u64;
+            store.read_exact_at(&mut bytes, end).context(ACTION)?;
+            let change = Change::Quarantined(end, bytes.into());
+            let position = self.log(host, &self.root.locate("/".as_ref()), None, change)?;
+            self.quarantine.records.push(position);
+        }
+        self.flush(host)
+    }
+
+    /// Replaces the quarantine's records in the log, with the hidden file if its disk has space.
+    pub(crate) fn renew_quarantine(&mut self, host: &mut dyn Host) -> Result<()> {
+        let obsolete = std::mem::take(&mut self.quarantine.records);
+        if obsolete.is_empty() {
+            return Ok(());
+        }
+        match self.quarantine.persist(&self.root) {
+            Ok(()) => self.sync_directory_of(&Quarantine::location(&self.root))?,
+            Err(_) => self.log_quarantine(host, 0)?,
+        }
+        obsolete
+            .into_iter()
+            .try_for_each(|it| host.remove_record(it))
+    }
 }
 
 impl Quarantine {
+    fn location(root: &Root) -> Location {
+        Location::default().sibling(&root.history.hidden_name("quarantine"))
+    }
+
     pub(crate) fn path(root: &Root) -> PathBuf {
-        root.resolve(&Location::default().sibling(&root.history.hidden_name("quarantine")))
+        root.resolve(&Self::location(root))
     }
 
     /// Reads the items that earlier rollbacks have left.
@@ -65,6 +133,21 @@ impl Quarantine {
         };
         while all.read_item().is_some() {}
         all
+    }
+
+    /// Adds the items that are only in the log, whose `chunks` are ordered from newest to oldest.
+    pub(crate) fn load_chunks(&mut self, chunks: Vec<Chunk>) -> Result<()> {
+        if chunks.is_empty() {
+            return Ok(());
+        }
+        let memory = self.move_to_memory().context(ACTION)?;
+        for (_, offset, bytes) in chunks.iter().rev() {
+            memory.write_all_at(bytes, *offset).context(ACTION)?;
+        }
+        self.records = chunks.iter().map(|it| it.0).collect();
+        (self.items, self.end) = Default::default();
+        while self.read_item().is_some() {}
+        Ok(())
     }
 
     /// Opens the hidden file, unless it is missing or another user has planted it.
@@ -98,43 +181,20 @@ impl Quarantine {
         Some(())
     }
 
-    /// Copies a `range` of `file`. A range that ends at `u64::MAX` has extended the file, and any
-    /// other has overwritten it.
-    pub(crate) fn add(
-        &mut self,
-        root: &Root,
-        file: &Location,
-        inode: &Inode,
-        range: Range<u64>,
-    ) -> io::Result<()> {
-        match self.append(root, file, inode, range.clone()) {
-            Err(error) if crate::space::is_full(&error) && !self.is_volatile() => {
-                self.move_to_memory()?;
-                self.append(root, file, inode, range)
-            }
-            appended => appended,
-        }
-    }
-
     /// Continues with a copy of the hidden file that lasts only as long as this process.
-    fn move_to_memory(&mut self) -> io::Result<()> {
+    fn move_to_memory(&mut self) -> io::Result<&File> {
         let mut copy = File::from(memfd_create("plurix-quarantine", MemfdFlags::CLOEXEC)?);
         if let Some(store) = &mut self.store {
             store.set_len(self.end)?;
             store.rewind()?;
             io::copy(store, &mut copy)?;
         }
-        (self.store, self.durable_end) = (Some(copy), Some(self.end));
-        Ok(())
+        self.durable_end = Some(self.end);
+        Ok(self.store.insert(copy))
     }
 
-    /// Returns whether some bytes are only in memory.
-    pub(crate) fn is_volatile(&self) -> bool {
-        self.durable_end.is_some()
-    }
-
-    /// Moves the bytes that are only in memory to the hidden file. They stay there after an error.
-    pub(crate) fn persist(&mut self, root: &Root) -> io::Result<()> {
+    /// Moves the bytes that are in memory to the hidden file. They stay in memory after an error.
+    fn persist(&mut self, root: &Root) -> io::Result<()> {
         let (Some(memory), Some(durable_end)) = (&mut self.store, self.durable_end) else {
             return Ok(());
         };
@@ -254,7 +314,10 @@ impl Quarantine {
     }
 
     fn delete(&mut self, root: &Root) {
-        *self = Self::default();
+        *self = Self {
+            records: std::mem::take(&mut self.records),
+            ..Self::default()
+        };
         // A failure only wastes space.
         let _ = fs::remove_file(Self::path(root));
     }
@@ -281,27 +344,83 @@ impl Item {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{directory, root};
+    use crate::Checkpoint;
+    use crate::tests::{Log, directory, root};
 
-    #[test]
-    fn bytes_in_memory_survive_a_failure_once_they_are_persisted() {
-        let directory = directory();
-        let (root, mut quarantine) = (root(directory.path()), Quarantine::default());
-        let add = |quarantine: &mut Quarantine, name: &str| {
+    /// Quarantines one range on disk, and a range of several chunks in memory.
+    fn fill(root: &Root, log: &mut Log) -> Result<Files> {
+        let mut files = Files::new(root.clone());
+        for name in ["a", "b"] {
             let file = Location::default().child(name.as_ref());
             let inode = Inode::at(&root.resolve(&file)).unwrap().unwrap();
-            quarantine.add(&root, &file, &inode, 2..u64::MAX).unwrap();
-        };
-        add(&mut quarantine, "a");
-        quarantine.move_to_memory().unwrap();
-        add(&mut quarantine, "b");
-        assert_eq!(Quarantine::load(&root).items.len(), 1);
-        quarantine.persist(&root).unwrap();
-        assert!(!quarantine.is_volatile());
+            if name == "b" {
+                fs::write(root.resolve(&file), vec![7; 3 << 20]).unwrap();
+                files.quarantine.move_to_memory().unwrap();
+            }
+            files.quarantine(log, (&file, &inode), 2..u64::MAX)?;
+            fs::write(root.resolve(&file), "").unwrap();
+        }
+        Ok(files)
+    }
 
-        let mut loaded = Quarantine::load(&root);
-        assert_eq!(loaded.items.len(), 2);
-        // The files still have the bytes, so the stored ones are released if they are intact.
-        assert_eq!(loaded.finish(&root).unwrap(), None);
+    fn conflict_copies(root: &Root) -> Vec<Vec<u8>> {
+        let entries = fs::read_dir(root.path().unwrap()).unwrap();
+        let mut all = Vec::from_iter(entries.map(|it| fs::read(it.unwrap().path()).unwrap()));
+        all.retain(|it| it == b"rst" || it.starts_with(&[7]));
+        all.sort();
+        all
+    }
+
+    #[test]
+    fn bytes_that_the_disk_cannot_take_survive_further_failures() {
+        for (checkpoints, has_space) in [(0, false), (1, false), (2, false), (1, true)] {
+            let (directory, mut log) = (directory(), Log::default());
+            let root = root(directory.path());
+            let (mut files, mut snapshot) = (fill(&root, &mut log).unwrap(), None);
+            let path = Quarantine::path(&root);
+            if checkpoints > 0 && !has_space {
+                // The hidden file can be neither opened nor created.
+                fs::remove_file(&path).unwrap();
+                fs::create_dir(&path).unwrap();
+            }
+            for _ in 0..checkpoints {
+                let taken = files.checkpoint(&mut log, std::iter::empty(), None);
+                snapshot = Some(taken.unwrap().0);
+                log.sync_log().unwrap();
+            }
+            assert_eq!(files.quarantine.records.is_empty(), has_space);
+            log.lose_power(usize::MAX);
+            let checkpoint = snapshot.as_ref().map(|snapshot| Checkpoint {
+                snapshot,
+                open: &[],
+                writable: &[],
+                pages: Box::leak(Box::new(|_: &_, _: &mut _| Ok(()))),
+            });
+            let mut files = Files::roll_back(root.clone(), &mut log, checkpoint, &[]).unwrap();
+            drop(files.finish(&mut log).unwrap());
+            let _ = fs::remove_dir(&path);
+            Files::clean_up(root.clone(), &mut |end| log.last_record(0..end)).unwrap();
+            assert!(conflict_copies(&root) == [vec![7; (3 << 20) - 2], b"rst".to_vec()]);
+        }
+    }
+
+    #[test]
+    fn a_crash_leaves_no_incomplete_item() {
+        for crash_after in 0.. {
+            let (directory, mut log) = (directory(), Log::default());
+            let root = root(directory.path());
+            log.crash_after = Some(crash_after);
+            let is_complete = fill(&root, &mut log).is_ok();
+            // Empty files release no item.
+            for name in ["a", "b"] {
+                fs::write(directory.path().join(name), "").unwrap();
+            }
+            Files::clean_up(root.clone(), &mut |end| log.last_record(0..end)).unwrap();
+            let large = conflict_copies(&root).into_iter().find(|it| it[0] == 7);
+            assert!(large.map_or(!is_complete, |it| it == vec![7; (3 << 20) - 2]));
+            if is_complete {
+                break;
+            }
+        }
     }
 }

@@ -12,7 +12,7 @@ use crate::grants::{Terms, slot};
 use crate::{FileId, Location, Result, durability, inventory};
 
 /// Raise the version when any type in a [`Record`] changes.
-pub(crate) const FORMAT: Format = Format::new("undo record", 5);
+pub(crate) const FORMAT: Format = Format::new("undo record", 6);
 
 /// A record of the undo log. The change that it describes may not have happened, so undoing it
 /// checks the file first.
@@ -107,6 +107,9 @@ pub(crate) enum Change {
     /// A file server has rejected granted writes, possibly because of the [space](crate::space) of
     /// backups. A rollback leaves this record in the log.
     WritesLost,
+    /// Bytes that the disk could not take at this offset of the [quarantine](crate::quarantine)'s
+    /// file. A rollback leaves this record in the log.
+    Quarantined(u64, Bytes),
 }
 
 impl Record {

@@ -131,17 +131,25 @@ impl Files {
         Ok(warning)
     }
 
-    /// Lists the backups that the records before position `end` refer to.
+    /// Lists the backups that the records before position `end` refer to. For the whole log of a job
+    /// that has ended, also loads the quarantine.
     fn find_backups(&mut self, previous: &mut Previous<'_>, mut end: u64) -> Result<()> {
-        let mut records = Vec::new();
+        let is_final = end == u64::MAX;
+        let (mut records, mut chunks) = (Vec::new(), Vec::new());
         while let Some((position, bytes)) = previous(end)? {
             let record = decode(&bytes)?;
-            if let Change::Renamed { .. } | Change::Copying | Change::Copied { .. } = record.change
-            {
-                records.push((position, record));
+            match record.change {
+                Change::Renamed { .. } | Change::Copying | Change::Copied { .. } => {
+                    records.push((position, record));
+                }
+                Change::Quarantined(offset, bytes) if is_final => {
+                    chunks.push((position, offset, bytes))
+                }
+                _ => {}
             }
             end = position;
         }
+        self.quarantine.load_chunks(chunks)?;
         let mut directories = BTreeSet::new();
         for (position, record) in records.into_iter().rev() {
             // Only the rename of a directory moves backups.

@@ -9,7 +9,7 @@ use crate::{Error, Host, Result};
 type Entry = (u64, Vec<u8>);
 
 #[derive(Default)]
-pub(super) struct Log {
+pub(crate) struct Log {
     pub(super) records: BTreeMap<u64, Vec<u8>>,
     /// The position of the next record.
     pub(super) end: u64,
@@ -21,7 +21,7 @@ pub(super) struct Log {
     pub(super) ends_with_host: bool,
     pub(super) warnings: Vec<String>,
     /// Number of crash points that are passed before the crash.
-    pub(super) crash_after: Option<u32>,
+    pub(crate) crash_after: Option<u32>,
 }
 
 impl Log {
@@ -33,7 +33,7 @@ impl Log {
     }
 
     /// Loses the newest `count` changes, unless they are synced.
-    pub(super) fn lose_power(&mut self, count: usize) {
+    pub(crate) fn lose_power(&mut self, count: usize) {
         for (end, removed) in self.unsynced.drain(..).rev().take(count) {
             self.end = end;
             self.records.split_off(&end);

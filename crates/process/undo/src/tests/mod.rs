@@ -17,7 +17,7 @@ use crate::durability::Window;
 use crate::grants::Terms;
 use crate::{Change, Error, FileId, Files, History, Host as _, Outcome, Request, Root};
 use calls::Call;
-use log::Log;
+pub(crate) use log::Log;
 
 pub(crate) fn root(path: &Path) -> Root {
     Root::open(path, [path.metadata().unwrap().ino(); 2]).unwrap()

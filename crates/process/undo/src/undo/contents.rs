@@ -105,7 +105,8 @@ impl Undo<'_> {
             self.files.preserve(self.host, &record.file, inode)?;
         } else if !self.claimed.contains(&inode.id()) && (self.lost.is_none() || record.is_shared) {
             if has_grown {
-                self.quarantine(&record.file, inode, terms.size..u64::MAX)?;
+                self.files
+                    .quarantine(self.host, (&record.file, inode), terms.size..u64::MAX)?;
             }
             if let Some(extract) = &terms.ahead {
                 let backup = extract.open(&self.files.root)?;
@@ -113,7 +114,8 @@ impl Undo<'_> {
                     .open(OFlags::RDONLY)
                     .and_then(|it| extract.changed_span(&backup, &it));
                 if let Some(span) = span.context(self.action(&record.file))? {
-                    self.quarantine(&record.file, inode, span)?;
+                    self.files
+                        .quarantine(self.host, (&record.file, inode), span)?;
                 }
             }
         }

@@ -9,7 +9,6 @@ mod names;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::SystemTime;
 
@@ -98,10 +97,10 @@ impl Files {
         let mut end = u64::MAX;
         while let Some((position, bytes)) = undo.host.last_record(snapshot.log_position..end)? {
             let record = decode(&bytes)?;
-            use Change::{Relocated, Staged, Window, WritesLost};
+            use Change::{Quarantined, Relocated, Staged, Window, WritesLost};
             if !matches!(
                 record.change,
-                Window(_) | Relocated(_) | Staged(_) | WritesLost
+                Window(_) | Relocated(_) | Staged(_) | WritesLost | Quarantined(..)
             ) {
                 let is_undone = undo.undo(position, &record)?;
                 if let Change::Renamed { .. } = record.change {
@@ -130,7 +129,7 @@ impl Files {
 impl Undo<'_> {
     /// Reads the records from position `start` on. Returns the positions of the windows.
     fn survey(&mut self, start: u64) -> Result<Vec<u64>> {
-        let (mut end, mut windows) = (u64::MAX, Vec::new());
+        let (mut end, mut windows, mut chunks) = (u64::MAX, Vec::new(), Vec::new());
         while let Some((position, bytes)) = self.host.last_record(start..end)? {
             self.files.log_position = self.files.log_position.max(position + 1);
             let record = decode(&bytes)?;
@@ -146,6 +145,10 @@ impl Undo<'_> {
                         self.lost = Some(window.clone());
                     }
                     windows.push(position);
+                    0
+                }
+                Change::Quarantined(offset, ref bytes) => {
+                    chunks.push((position, offset, bytes.clone()));
                     0
                 }
                 Change::Modified { size, .. }
@@ -178,6 +181,7 @@ impl Undo<'_> {
             }
             end = position;
         }
+        self.files.quarantine.load_chunks(chunks)?;
         Ok(windows)
     }
 
@@ -231,25 +235,6 @@ impl Undo<'_> {
 
     fn action(&self, file: &Location) -> String {
         format!("roll back {}", self.files.root.describe(file))
-    }
-
-    /// Retains a `range` of a file, which another process may have written.
-    fn quarantine(&mut self, file: &Location, inode: &Inode, range: Range<u64>) -> Result<()> {
-        let Files {
-            quarantine, root, ..
-        } = &mut *self.files;
-        let was_volatile = quarantine.is_volatile();
-        let added = quarantine.add(root, file, inode, range);
-        if quarantine.is_volatile() && !was_volatile {
-            self.host.warn(format!(
-                "the disk has no space to retain the last writes to {}; if another process made \
-                 some of them, a further failure loses those, until you free some space",
-                root.describe(file)
-            ));
-        }
-        self.files.unsynced.insert(Location::default());
-        // The job's directory may be read-only.
-        added.or_else(|_| self.files.preserve(self.host, file, inode))
     }
 
     /// Undoes one record. Returns `false` if another process prevents that. The record must then

@@ -161,7 +161,8 @@ impl Undo<'_> {
         } else {
             let inode = Inode::at(&path).context(self.action(scope))?;
             if let Some(inode) = inode.filter(|it| it.metadata.is_file()) {
-                self.quarantine(scope, &inode, 0..u64::MAX)?;
+                self.files
+                    .quarantine(self.host, (scope, &inode), 0..u64::MAX)?;
             }
             fs::remove_file(&path)
         };
