@@ -6,6 +6,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::io::Read as _;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
@@ -26,8 +27,10 @@ pub(crate) static UNPRIVILEGED_THREAD: OnceLock<Pid> = OnceLock::new();
 
 /// Reads `/proc/PID/NAME`.
 pub(crate) fn read(pid: Pid, name: &str) -> Result<Vec<u8>> {
-    let path = format!("/proc/{pid}/{name}");
-    fs::read(&path).context(format_args!("read {path}"))
+    // These files report a size of zero, so `fs::read` would start with a buffer of 32 bytes.
+    let (path, mut bytes) = (format!("/proc/{pid}/{name}"), Vec::with_capacity(4096));
+    let read = fs::File::open(&path).and_then(|it| it.take(u64::MAX).read_to_end(&mut bytes));
+    read.map(|_| bytes).context(format_args!("read {path}"))
 }
 
 /// Reads `/proc/PID/NAME` as text.

@@ -10,13 +10,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Result};
 use crate::image::Context;
-use crate::procfs;
+use crate::procfs::Vma;
 use crate::sys::{self, ptrace};
 use crate::tracer::{Events, Tracee};
 
@@ -59,14 +60,14 @@ impl Layout {
     }
 }
 
-/// Prepares a process that has just executed a program.
-pub(crate) fn make_portable(tracee: Tracee) -> Result<()> {
+/// Prepares a process that has just executed a program, and has the mappings `maps`.
+pub(crate) fn make_portable(tracee: Tracee, maps: &[Vma]) -> Result<()> {
     const ACTION: &str = "prepare the program for other CPUs";
     let registers = ptrace::registers(tracee.tid).context(ACTION)?;
     // The entry point is in the dynamic loader, or in a static executable that contains its code.
-    for vma in procfs::maps(tracee.pid)? {
+    for vma in maps {
         if vma.range.contains(&registers.rip) {
-            restrict_trampolines(tracee, vma.range).context(ACTION)?;
+            restrict_trampolines(tracee, vma.range.clone()).context(ACTION)?;
         } else if vma.range.contains(&registers.rsp) {
             reserve_signal_stack(tracee, registers.rsp..vma.range.end).context(ACTION)?;
         }
@@ -80,7 +81,10 @@ fn restrict_trampolines(tracee: Tracee, range: Range<u64>) -> io::Result<()> {
     let (start, mut code) = (range.start, vec![0; (range.end - range.start) as usize]);
     sys::read_memory(tracee.tid, &[range], &mut code)?;
     let kept = (HOST.bitmap() & !MPX) as u32;
-    find_masks(&code).try_for_each(|(at, mask)| tracee.write(start + at as u64, &(mask & kept)))
+    let memory = tracee.open_memory()?;
+    find_masks(&code).try_for_each(|(at, mask)| {
+        memory.write_all_at(&(mask & kept).to_ne_bytes(), start + at as u64)
+    })
 }
 
 /// Returns the offset and the value of `MASK` in each occurrence of this sequence:

@@ -36,14 +36,13 @@ pub(crate) struct Vdso {
 }
 
 impl Vdso {
-    /// Finds the vDSO of a new process. The range is empty if the kernel provides none.
-    pub(crate) fn find(tracee: Tracee) -> Result<Self> {
+    /// Finds the vDSO among the `maps` of a new process. The range is empty if there is none.
+    pub(crate) fn find(tracee: Tracee, maps: &[Vma]) -> Result<Self> {
         const ACTION: &str = "read the vDSO";
-        let maps = procfs::maps(tracee.pid)?;
         let Some(range) = maps
-            .into_iter()
+            .iter()
             .find(|it| it.is_named("[vdso]"))
-            .map(|it| it.range)
+            .map(|it| it.range.clone())
         else {
             return Ok(Self::default());
         };

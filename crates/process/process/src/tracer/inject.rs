@@ -11,6 +11,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::time::Instant;
 
 use libc::c_long;
@@ -219,11 +220,13 @@ impl Events {
             registers.rsp - PAGE_BYTES,
         );
         let original: [u8; stub::BYTES] = tracee.read(code).context(ACTION)?;
-        tracee.write(code, &stub::CODE).context(ACTION)?;
+        let memory = tracee.open_memory().context(ACTION)?;
+        let write = |address, bytes: &[u8]| memory.write_all_at(bytes, address).context(ACTION);
+        write(code, &stub::CODE)?;
         let mapped = self.run_at(tracee, &mut batch, code, table);
-        mapped.and(tracee.write(code, &original).context(ACTION))?;
-        tracee.write(HANDLER, &handler::CODE).context(ACTION)?;
-        tracee.write(RESERVED.start, &stub::CODE).context(ACTION)
+        mapped.and(write(code, &original))?;
+        write(HANDLER, &handler::CODE)?;
+        write(RESERVED.start, &stub::CODE)
     }
 
     /// Runs `batch` in a stopped thread, whose registers and signal mask are preserved.

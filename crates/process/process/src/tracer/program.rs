@@ -104,14 +104,15 @@ impl Program {
         (self.observed.memory, self.mapping_flags, self.stops) = Default::default();
         (self.space, self.borrows_memory_since) = (space, None);
         events.install_stub(main)?;
-        xsave::make_portable(main)?;
+        let maps = procfs::maps(self.pid)?;
+        xsave::make_portable(main, &maps)?;
         let path = std::fs::read_link(format!("/proc/{}/exe", self.pid));
         // A program that executes itself again runs the in-memory copy of its file.
         let name = Path::new(&former).file_name().unwrap_or_default().display();
         let path = path
             .ok()
             .filter(|it| *it != *format!("/memfd:{name} (deleted)"));
-        let vdso = Vdso::find(main)?;
+        let vdso = Vdso::find(main, &maps)?;
         self.kernel_code = vdso.range.clone();
         self.executable = Executable {
             family: space,

@@ -68,10 +68,14 @@ impl Tracee {
         if sys::write_memory(self.tid, address, bytes).is_ok_and(|it| it == bytes.len()) {
             return Ok(());
         }
-        let memory = File::options()
+        self.open_memory()?.write_all_at(bytes, address)
+    }
+
+    /// Opens the address space for writing, which is cheaper for several changes to code.
+    pub(crate) fn open_memory(self) -> io::Result<File> {
+        File::options()
             .write(true)
-            .open(format!("/proc/{}/mem", self.tid));
-        memory?.write_all_at(bytes, address)
+            .open(format!("/proc/{}/mem", self.tid))
     }
 
     /// Duplicates a descriptor of the program. The copy shares its offset and flags.

@@ -76,7 +76,7 @@ impl Shadow {
 
     /// Replaces the address space of the new process with a mapping of `memory`.
     fn prepare(events: &mut Events, main: Tracee, memory: File) -> Result<Self> {
-        let mut kernel_vdso = Vdso::find(main)?;
+        let mut kernel_vdso = Vdso::find(main, &procfs::maps(main.pid)?)?;
         let mut batch = clear_address_space(PID, &mut kernel_vdso)?;
         let name = batch.put(b"plurix-threads\0");
         batch.try_call(SYS_prctl, &[PR_SET_NAME as u64, name]);
