@@ -62,7 +62,10 @@ enum Task {
     /// Test recovery in virtual machines: other kernels and CPUs, NFS, and power cuts.
     Vm(vm::Options),
     /// Lint and test the separate workspace in gpu/, which needs a Vulkan driver.
-    Gpu,
+    Gpu {
+        /// Run only this part.
+        part: Option<gpu::Part>,
+    },
     /// Run the GPU benchmark, and update its table in docs/guide/how-to/gpu.md.
     GpuBench {
         /// Cargo profile. `dev` reuses the build of `cargo xtask gpu`, but is not optimized.
@@ -128,7 +131,7 @@ fn run(task: Task) -> Result<()> {
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
         Task::Vm(options) => vm::run(&root, &options),
-        Task::Gpu => gpu::check(&root),
+        Task::Gpu { part } => gpu::check(&root, part),
         Task::GpuBench { profile } => gpu::bench(&root, &profile),
         Task::Fix => verify::fix(&root),
         Task::Fuzz(options) => fuzz::fuzz(&root, &options),
