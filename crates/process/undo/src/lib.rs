@@ -169,6 +169,8 @@ pub struct Files {
     backups: Vec<Backup>,
     /// The latest hard link that the program has made to each inode.
     links: BTreeMap<u64, Location>,
+    /// The inodes whose latest change in this epoch is the creation of that link.
+    just_linked: BTreeSet<u64>,
     /// For each file whose appended bytes the rollback could not remove, a filter that drops them.
     replays: BTreeMap<FileId, (Location, Replay)>,
     /// Files in which the rollback has found data of other processes, each with the offset from
@@ -223,6 +225,7 @@ impl Files {
             unsynced: BTreeSet::new(),
             backups: Vec::new(),
             links: BTreeMap::new(),
+            just_linked: BTreeSet::new(),
             replays: BTreeMap::new(),
             foreign: BTreeMap::new(),
             retained_directories: BTreeSet::new(),
@@ -252,6 +255,9 @@ impl Files {
         id: Option<FileId>,
         change: Change,
     ) -> Result<u64> {
+        if let Some(id) = id {
+            self.just_linked.remove(&id.inode);
+        }
         let changed = id.and_then(|it| self.changed.get(&it));
         let is_shared = id.is_some_and(|it| self.shared.contains(&it));
         let is_lazy = match &change {
@@ -434,6 +440,7 @@ impl Files {
     }
 
     fn end_epoch(&mut self) {
+        self.just_linked.clear();
         self.anchors.retain(|_, it| !it.is_backup());
         let changed = std::mem::take(&mut self.changed).into_values();
         self.unsynced

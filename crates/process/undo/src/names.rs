@@ -215,6 +215,7 @@ impl Files {
                 // The inventory must read the link count of the other names again.
                 self.changes.on_dirty(id, 0..0);
                 self.links.insert(metadata.ino(), entry.location);
+                self.just_linked.insert(metadata.ino());
             } else if metadata.is_file() && metadata.len() == 0 {
                 self.changed
                     .insert(id, Changed::new(entry.location, 0, true));
@@ -378,7 +379,12 @@ impl Files {
             .id()
             .map_or(Ok(()), |it| self.revoke(request.host, it))?;
         self.flush(request.host)?;
-        self.quarantine.review(&self.root, &entry.location, true);
+        let link = self.replacement_of(&entry);
+        self.quarantine
+            .review(&self.root, &entry.location, link.is_none());
+        if let Some(link) = link {
+            return self.delete_as_rename(request, &entry, &link);
+        }
         if !self.is_disposable(&entry) && self.back_up(request.host, &entry, false)?.is_some() {
             return Ok(Outcome::Return(0));
         }
@@ -391,6 +397,33 @@ impl Files {
         }
         if self.complete(request, &entry)? {
             self.on_deleted(request.host, &entry)?;
+        }
+        Ok(Outcome::Proceed)
+    }
+
+    /// Returns the other name of `entry` that the program has just created.
+    fn replacement_of(&self, entry: &Entry) -> Option<Location> {
+        let inode = entry.id()?.inode;
+        let link = self.just_linked.get(&inode).and(self.other_name(inode))?;
+        let is_scratch = self.places.is_scratch(link) || self.places.is_scratch(&entry.location);
+        (*link != entry.location && !is_scratch).then(|| link.clone())
+    }
+
+    /// Logs the deletion of `entry` as a rename to its new `link`. Programs publish a file in this
+    /// way, and a backup would raise its link count.
+    fn delete_as_rename(
+        &mut self,
+        request: &mut Request<'_>,
+        entry: &Entry,
+        link: &Location,
+    ) -> Result<Outcome> {
+        self.sync_name(entry.id())?;
+        let (from, partner) = (entry.location.clone(), None);
+        let change = Change::Renamed { from, partner };
+        let position = self.log(request.host, link, entry.id(), change)?;
+        match self.complete(request, entry)? {
+            true => self.on_renamed(entry, &entry.location, link),
+            false => request.host.remove_record(position)?,
         }
         Ok(Outcome::Proceed)
     }
@@ -512,6 +545,7 @@ impl Files {
                 .for_each(|it| it.on_rename(from, to));
         } else {
             let name = (self.log_position, to.clone());
+            entry.id().map(|it| self.just_linked.remove(&it.inode));
             self.new_names.extend(entry.id().map(|it| (it.inode, name)));
             let changed = entry.id().and_then(|id| self.changed.get_mut(&id));
             replays

@@ -111,6 +111,19 @@ fn perform(
 }
 
 #[test]
+fn a_file_that_is_published_with_a_link_has_one_name() {
+    let (directory, mut log) = (directory(), Log::default());
+    let (path, before) = (directory.path(), contents(directory.path()));
+    let mut files = Files::new(root(path));
+    for call in [Call::Link("b", "c"), Call::Unlink("b")] {
+        perform(&mut files, &mut log, path, &mut None, call).unwrap();
+    }
+    assert_eq!(path.join("c").metadata().unwrap().nlink(), 1);
+    Files::roll_back(root(path), &mut log, None, &[]).unwrap();
+    assert_eq!(contents(path), before);
+}
+
+#[test]
 fn foreign_data_survives_a_kill_in_a_grant_or_a_batch() {
     type Burst = fn(u64) -> Call;
     let bursts: [(&str, Burst); 3] = [

@@ -276,6 +276,7 @@ fn rare_sequences_are_rolled_back() {
     let rename = |from, to| Event::Call(Call::Rename(from, to, 0));
     let exchange = |from, to| Event::Call(Call::Rename(from, to, libc::RENAME_EXCHANGE));
     let link = Event::Call(Call::Link("b", "a"));
+    let publish = Event::Call(Call::Link("b", "c"));
     let write = Event::Call(Call::Write(Some(20), 20, 0));
     let cut = Event::Call(Call::Resize(9));
     let [first, second, third] = [rename("a", "c"), rename("b", "a"), rename("c", "b")];
@@ -285,6 +286,10 @@ fn rare_sequences_are_rolled_back() {
         vec![unlink("d/a"), exchange("a", "d"), commit],
         vec![rename("a", "b"), capture, link, commit, open("a"), cut],
         vec![open("a"), write, capture, write],
+        vec![open("b"), write, publish, unlink("b"), write, unlink("c")],
+        vec![publish, open("c"), write, unlink("b")],
+        vec![publish, exchange("a", "c"), unlink("b")],
+        vec![publish, capture, commit, unlink("b")],
         vec![open("a"), Event::Burst(Some(0))],
         vec![open("a"), first, cut, write, second, third, cut, write],
     ] {
