@@ -58,6 +58,8 @@ pub struct Input {
     /// `None` if the input is not a stream, or has been closed.
     stream: Option<File>,
     ended_at: Option<Instant>,
+    /// The metadata of a file whose contents are stored with the job.
+    stored: Option<fs::Metadata>,
     /// The number of bytes of the stream that the heap has, and their checksum.
     position: u64,
     crc: crc32fast::Hasher,
@@ -91,6 +93,7 @@ impl Input {
         };
         let input = Self {
             stream: matches!(kind, InputKind::Stream | InputKind::Terminal).then_some(file),
+            stored: (kind == InputKind::Stored).then_some(metadata),
             kind,
             ended_at: None,
             position: 0,
@@ -98,6 +101,15 @@ impl Input {
             unsent: Vec::new(),
         };
         Ok((input, stored))
+    }
+
+    /// Returns whether the job has read an outdated copy of a file. Later calls return `false`.
+    pub fn take_outdated(&mut self) -> bool {
+        let version = |it: fs::Metadata| (it.len(), it.modified().ok());
+        let stored = self.stored.take();
+        stored.is_some_and(|old| {
+            fs::metadata("/proc/self/fd/0").is_ok_and(|new| version(new) != version(old))
+        })
     }
 
     /// Ends a terminal's input immediately, for a job that outlives this process.

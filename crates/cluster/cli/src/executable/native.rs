@@ -125,6 +125,12 @@ impl Native {
         is_running: bool,
     ) -> Result<(), AppError> {
         if !is_running {
+            if self.input.take_outdated() {
+                output::eprint_line(
+                    "warning: the file on standard input has changed, but the program has read a \
+                     copy from the start of the job; to read the changes, open the file in the job",
+                );
+            }
             // The program may have ended while the end of its input was held back.
             return Ok(self.input.close_after(station, number, Duration::ZERO)?);
         }

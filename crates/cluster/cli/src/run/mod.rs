@@ -74,6 +74,11 @@ pub(crate) fn run(
     } else if has_summary {
         // Print the summary on stderr, because stdout may carry the program's result.
         output::eprint_line(&summary);
+    } else if !options.quiet && !summary.kills_skipped.is_empty() {
+        let kills = summary.kills_skipped.join(", ");
+        output::eprint_line(format_args!(
+            "warning: the program ended before these kills: {kills}"
+        ));
     }
     backup_error.iter().for_each(output::eprint_line);
     Ok(match summary.exit_code {

@@ -31,7 +31,7 @@ pub(crate) struct Options {
     #[arg(skip)]
     pub(super) forwarded: ForwardedArgs,
     /// Number of stations. With several hosts, the default is one per host. An unmodified
-    /// executable uses only one, unless this option is given.
+    /// executable uses only one, unless this option or --workers is given.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 2,
         value_parser = clap::value_parser!(u32).range(1..=1000)

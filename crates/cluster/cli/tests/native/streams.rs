@@ -8,6 +8,23 @@ use crate::common::{assert_contains, concurrently};
 const SUM: &str = "200000 items, sum 20000100000\n";
 
 #[test]
+fn a_change_to_the_stored_input_and_a_late_kill_are_reported() {
+    let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
+        return;
+    };
+    for (script, is_changed) in [("cat", false), ("echo 2 >>in; cat", true)] {
+        let command = format!("echo 1 >in; $PLURIX run --kill 1@1h sh -c '{script}' <in");
+        let log = sandbox.start(&command).finish().log;
+        assert_eq!(
+            log.contains("standard input has changed"),
+            is_changed,
+            "{log}"
+        );
+        assert!(log.contains("ended before these kills"), "{log}");
+    }
+}
+
+#[test]
 fn input_is_read_exactly_once() {
     concurrently(
         ["(sleep 1; seq 200000) |", "seq 200000 >in; <in"],

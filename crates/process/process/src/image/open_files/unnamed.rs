@@ -57,7 +57,10 @@ impl Kind for Unnamed {
         } else if !file.path.to_string_lossy().contains("/.nfs")
             && process.files.has_name(&file.metadata)
         {
-            unsupported("has a file whose remaining name is unknown open")
+            unsupported(format!(
+                "has {} open, which still has a hard link at an unknown path",
+                file.path.display()
+            ))
         } else {
             Ok(true)
         }
