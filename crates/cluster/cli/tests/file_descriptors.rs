@@ -36,7 +36,8 @@ fn idle_connections_block_neither_clients_nor_checkpoints() {
 
     text(&format!("status --join {address}"));
     assert_eq!(get(metrics, "/healthz").0, 200);
-    Ledger::join(&address).unwrap().change_until(5);
+    // The server sheds a handshake that takes over 20 ms. A client with default options retries.
+    wait_for("a session", || Ledger::join(&address).ok()).change_until(5);
     text(&format!("checkpoint now --join {address}"));
     let errors = server.terminate();
     assert_eq!(errors.matches("unauthenticated").count(), 1, "{errors}");
