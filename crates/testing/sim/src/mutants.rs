@@ -27,6 +27,9 @@ pub(crate) struct MutationArgs {
     /// Stop testing a mutant at the first seed that detects it.
     #[arg(long)]
     first: bool,
+    /// Test only every third mutant, starting with this one.
+    #[arg(long, value_name = "0..2", value_parser = value_parser!(u8).range(..3))]
+    third: Option<u8>,
 }
 
 /// Detection results for one mutant.
@@ -51,23 +54,21 @@ pub(crate) fn parse(name: &str) -> Result<Mutant, String> {
     })
 }
 
-/// Tests the mutants in parallel and prints the results. The exit code is a failure if any mutant
+/// Tests the mutants and prints the results. The exit code is a failure if any mutant
 /// went undetected.
 pub(crate) fn mutation_test(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(mutant::AVAILABLE, MUTANTS_UNAVAILABLE);
     // Mutants are expected to trigger assertions, whose panic messages would bury the table.
     plurix_sim::install_quiet_panic_hook();
     println!("mutant                found in first seed  found by");
-    let is_wanted = |mutant: &Mutant| args.only.is_none_or(|only| only == *mutant);
-    let wanted: Vec<_> = Mutant::ALL.iter().copied().filter(is_wanted).collect();
+    let (first, step) = args.third.map_or((0, 1), |it| (it.into(), 3));
+    let wanted = Mutant::ALL.iter().skip(first).step_by(step);
     let mut missed = 0;
-    let find = |index| Detection::measure(wanted[index as usize], args);
-    let print = |detection: Detection| {
+    for mutant in wanted.filter(|it| args.only.is_none_or(|only| only == **it)) {
+        let detection = Detection::measure(*mutant, args);
         println!("{detection}");
         missed += usize::from(detection.found == 0);
-        ControlFlow::Continue(())
-    };
-    pool::run(0..wanted.len() as u64, seeds::cores(), find, print);
+    }
     if missed > 0 {
         eprintln!("{missed} mutant(s) survived every seed: the oracles have a gap");
         return Ok(ExitCode::FAILURE);
@@ -86,17 +87,25 @@ impl Detection {
             mutant: Some(mutant),
             ..Options::default()
         };
-        for seed in 1..=args.seeds {
-            detection.seeds = seed;
-            if let Some(failure) = run(seed, &options).failure {
-                *detection.oracles.entry(failure.oracle).or_default() += 1;
-                detection.found += 1;
-                detection.first_seed.get_or_insert(seed);
-                if args.first {
-                    break;
+        // A few mutants need most of the seeds, so the seeds run in parallel, not the mutants.
+        let simulate = |seed| (seed, run(seed, &options).failure.map(|it| it.oracle));
+        pool::run(
+            1..args.seeds + 1,
+            seeds::cores(),
+            simulate,
+            |(seed, oracle)| {
+                detection.seeds = seed;
+                if let Some(oracle) = oracle {
+                    *detection.oracles.entry(oracle).or_default() += 1;
+                    detection.found += 1;
+                    detection.first_seed.get_or_insert(seed);
                 }
-            }
-        }
+                match args.first && detection.found > 0 {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                }
+            },
+        );
         detection
     }
 }
