@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use plurix::checkpoints::{ShardReader, ShardSource as _, inspect};
 use rustix::process::Signal;
@@ -28,12 +29,24 @@ fn preempt(dir: &TestPath, options: &str, address: &str) -> String {
             code != Some(1) && !errors.contains("final backup"),
             "{errors}"
         );
-        if code == Some(85) {
+        if code == Some(85) && has_phases_left(dir, &job, options) {
             return job;
         }
         (files_in(dir).iter()).for_each(|it| fs::remove_dir_all(it).unwrap());
         iterations *= 3;
     }
+}
+
+/// Returns whether the team of the stopped `job` is unfinished. It keeps running during the final
+/// backup, and a finished team only reports its first run when it is resumed.
+fn has_phases_left(dir: &TestPath, job: &str, options: &str) -> bool {
+    let (heap, copy) = (dir.join("heap"), Scratch::new());
+    let copied = Command::new("cp")
+        .args(["-a", &heap.to_string(), &copy.to_string()])
+        .status();
+    assert!(copied.unwrap().success());
+    let servers = options.split("--backup-to").next().unwrap();
+    json(&format!("{job} --dir {copy}/heap {servers}"))["facts"]["first_phase"] != 0
 }
 
 /// Returns whether a station of the cluster at `address` has reported that it runs a team.
