@@ -131,8 +131,8 @@ impl Files {
         Ok(warning)
     }
 
-    /// Lists the backups that the records before position `end` refer to. For the whole log of a job
-    /// that has ended, also loads the quarantine.
+    /// Lists the backups that the records before position `end` refer to. For the whole log of a
+    /// job that has ended, also loads the quarantine.
     fn find_backups(&mut self, previous: &mut Previous<'_>, mut end: u64) -> Result<()> {
         let is_final = end == u64::MAX;
         let (mut records, mut chunks) = (Vec::new(), Vec::new());
