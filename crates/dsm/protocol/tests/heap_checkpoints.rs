@@ -204,3 +204,22 @@ fn size_triggered_checkpoint_is_paced_by_write_rate() {
     server.now = started + Span::from_millis(50);
     assert_eq!(remaining(&mut server), 0);
 }
+
+#[test]
+fn small_paced_checkpoint_sleeps_until_its_next_page_is_due() {
+    let mut settings = settings(CheckpointStrategy::NonBlocking);
+    settings.resident_pages_max = usize::MAX;
+    settings.checkpoint = Some(CheckpointSettings {
+        strategy: CheckpointStrategy::NonBlocking,
+        interval: Span::from_millis(400),
+        changed_bytes: u64::MAX,
+    });
+    let mut server = Server::with_member(settings);
+    (0..2).for_each(|page| _ = server.commit(0, page, 0, &[1]));
+    server.now = server.leader.next_checkpoint();
+    server.handle(Event::Tick);
+    let started = server.now;
+    server.collect(1000);
+    let delay = server.leader.next_checkpoint().since(started);
+    assert_eq!(delay, Span::from_millis(100));
+}

@@ -26,6 +26,10 @@ const INTERNAL_CONNECTION: ConnectionId = ConnectionId(0);
 /// for its acknowledgment may be one of them.
 const LEADER_POLLS_PER_YIELD: u32 = 64;
 
+/// After a sleep of this length, the server skips spinning once. The next event is probably just as
+/// far away, and spinning after each heartbeat would slow down the programs on this host.
+const IDLE_SLEEP: Duration = Duration::from_millis(2);
+
 /// What the event loop does after an iteration.
 pub(super) enum LoopAction {
     Continue,
@@ -104,7 +108,10 @@ impl PageServer {
         }
         let mut now = Instant::now();
         let begin = now;
-        let mut end = self.spinner.spin_deadline(begin);
+        let mut end = match std::mem::take(&mut self.is_idle) {
+            true => begin,
+            false => self.spinner.spin_deadline(begin),
+        };
         let leads = self.replicated.is_some() && self.core.is_leader();
         while now < end {
             let polls = self.spinner.polls_per_yield() * self.peers.polls_per_socket_poll();
@@ -142,7 +149,9 @@ impl PageServer {
             self.spinner.on_spin_timeout(now);
         }
         let due = Duration::from_nanos(self.next_timeout().since(self.now()).0);
-        self.peers.wait(due, events)
+        self.peers.wait(due, events)?;
+        self.is_idle = now.elapsed() >= IDLE_SLEEP;
+        Ok(())
     }
 
     /// Handles one event from a connection.

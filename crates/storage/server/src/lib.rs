@@ -241,6 +241,8 @@ pub struct PageServer {
     peers: Peers,
     startup_info: StartupInfo,
     spinner: Spinner,
+    /// Whether the latest wait for events was long.
+    is_idle: bool,
     log_dir: PathBuf,
     events: EventReporter,
     monitor: Monitor,
@@ -362,6 +364,7 @@ impl PageServer {
             peers,
             startup_info,
             spinner: Spinner::new(options.spin, origin).for_server(),
+            is_idle: false,
             log_dir: options.dir.join("log"),
             events: EventReporter::default(),
             monitor: Monitor::new(wakers.status_requested),

@@ -31,9 +31,9 @@ use super::pages::PageTable;
 use crate::state_hash::Unhashed;
 use crate::{ConnectionId, Span, Time};
 
-/// Interval between two batches of a paced checkpoint, unless `COLLECT_BATCH_PAGES` pages are due
-/// sooner. Pages are batched because passing them to the driver one by one costs more than copying
-/// them.
+/// Minimum interval between two batches of a paced checkpoint, unless `COLLECT_BATCH_PAGES` pages
+/// are due sooner. Pages are batched because passing them to the driver one by one costs more than
+/// copying them.
 const COLLECT_INTERVAL: Span = Span::from_millis(2);
 const COLLECT_BATCH_PAGES: u64 = 128;
 /// Delay before retrying a failed checkpoint, for example on a full disk.
@@ -225,7 +225,7 @@ impl HeapCheckpoints {
         cx: &mut Context,
     ) -> u64 {
         let pages = cx.pages.checkpoint.freeze(strategy.collects_pages());
-        *self.last_attempt = now;
+        (*self.last_attempt, *self.next_collect) = (now, now);
         debug_assert!(self.current_waiters.is_empty(), "checkpoint in progress");
         self.current_waiters = std::mem::take(&mut self.next_waiters);
         self.stage = Stage::Collecting(Collection {
@@ -258,7 +258,8 @@ impl HeapCheckpoints {
         if now < *self.next_collect && pace < COLLECT_BATCH_PAGES && due < collection.pages {
             return None;
         }
-        *self.next_collect = now + COLLECT_INTERVAL;
+        // A small checkpoint must not wake the server while none of its pages is due.
+        *self.next_collect = collection.time_of(due + 1).max(now + COLLECT_INTERVAL);
         let (pages, is_last) = table.collect(pace.min(limit as u64) as usize);
         if is_last {
             let position = collection.position;
@@ -323,5 +324,11 @@ impl Collection {
         }
         let share = u128::from(self.pages) * u128::from(elapsed) / u128::from(self.pacing_window.0);
         share as u64
+    }
+
+    /// Returns the earliest time at which `count` pages are due.
+    fn time_of(&self, count: u64) -> Time {
+        let product = u128::from(self.pacing_window.0) * u128::from(count.min(self.pages));
+        *self.started + Span(product.div_ceil(self.pages.max(1).into()) as u64)
     }
 }
