@@ -192,7 +192,7 @@ impl Files {
         if earns_grant && !self.needs_records(id, is_append) && !matches!(outcome, Outcome::Retry) {
             let frontier = overwritten
                 .map(|_| end)
-                .filter(|_| !self.shared.contains(&id));
+                .filter(|_| !self.shared.contains_key(&id));
             self.grant_after(request.host, write, [is_append, is_watched], frontier)?;
         }
         Ok(outcome)
@@ -201,8 +201,7 @@ impl Files {
     /// Returns whether each write to a file must be told apart from data of another process or of
     /// an earlier execution.
     fn needs_records(&self, id: FileId, is_append: bool) -> bool {
-        let sole_appends = self.changed.get(&id).map_or(0, |it| it.sole_appends);
-        let is_shared = self.shared.contains(&id) && sole_appends < SOLE_APPENDS_MIN;
+        let is_shared = (self.shared.get(&id)).is_some_and(|it| *it < SOLE_APPENDS_MIN);
         match is_append {
             true => is_shared || self.replays.contains_key(&id),
             false => self.foreign.contains_key(&id),
@@ -312,10 +311,9 @@ impl Files {
     /// Notes that the log has an `Appended` record for `range`.
     pub(super) fn on_appended(&mut self, id: FileId, range: Range<u64>) {
         if let Some(changed) = self.changed.get_mut(&id) {
-            changed.sole_appends += 1;
+            self.shared.entry(id).and_modify(|it| *it += 1);
             if range.start > changed.claimed {
-                changed.sole_appends = 0;
-                self.shared.insert(id);
+                self.shared.insert(id, 0);
             }
             // The record identifies these bytes, so they must be restored if they are overwritten.
             (changed.floor, changed.claimed) = (range.end, range.end);
@@ -345,7 +343,7 @@ impl Files {
         self.sync_name(Some(id))?;
         self.renew_window(host, target.metadata)?;
         if self.changed.get(&id).is_some_and(|it| size > it.claimed) {
-            self.shared.insert(id);
+            self.shared.insert(id, 0);
         }
         if !self.changed.contains_key(&id) {
             let path = fs::read_link(&target.link).context("find a file of the program")?;
@@ -481,7 +479,6 @@ impl Changed {
             is_new,
             floor: size,
             claimed: size,
-            sole_appends: 0,
             ahead: None,
             overwritten_per_grant: 0,
             saved: RangeSet::default(),

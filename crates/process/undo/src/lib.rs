@@ -93,8 +93,6 @@ struct Changed {
     floor: u64,
     /// The size up to which the log attributes the file's growth to the program.
     claimed: u64,
-    /// Number of `Appended` records since another process has last extended the file.
-    sole_appends: u64,
     /// The latest copy that was made in front of a sequential overwrite.
     ahead: Option<backups::Extract>,
     /// Number of old bytes that the latest grant has overwritten.
@@ -154,8 +152,9 @@ pub struct Files {
     window: Option<(Instant, Range<i64>)>,
     /// The log position and the new name of each inode whose rename or link may not be durable.
     new_names: BTreeMap<u64, (u64, Location)>,
-    /// Files that other processes have extended while the program was writing them.
-    shared: BTreeSet<FileId>,
+    /// Files that other processes have extended while the program was writing them, each with the
+    /// number of `Appended` records since the last such extension.
+    shared: BTreeMap<FileId, u64>,
     /// The inodes of deleted files that are in use, and have a hidden name.
     hidden: BTreeMap<u64, Location>,
     /// Whether `mprotect` could make a mapping of a file writable.
@@ -216,7 +215,7 @@ impl Files {
             sync_times: Default::default(),
             window: None,
             new_names: BTreeMap::new(),
-            shared: BTreeSet::new(),
+            shared: BTreeMap::new(),
             hidden: BTreeMap::new(),
             has_protected_mapping: false,
             remote_devices: BTreeMap::new(),
@@ -259,7 +258,7 @@ impl Files {
             self.just_linked.remove(&id.inode);
         }
         let changed = id.and_then(|it| self.changed.get(&it));
-        let is_shared = id.is_some_and(|it| self.shared.contains(&it));
+        let is_shared = id.is_some_and(|it| self.shared.contains_key(&it));
         let is_lazy = match &change {
             Change::Created { .. }
             | Change::Deleted

@@ -114,8 +114,8 @@ impl Files {
                 replay.expect(&bytes);
             }
         }
-        self.shared
-            .extend(self.replays.keys().chain(self.foreign.keys()));
+        let shared = self.replays.keys().chain(self.foreign.keys());
+        self.shared.extend(shared.map(|it| (*it, 0)));
     }
 
     /// Deletes all backups of a job that has ended. `previous` returns the last undo record before

@@ -124,6 +124,27 @@ fn a_file_that_is_published_with_a_link_has_one_name() {
 }
 
 #[test]
+fn a_log_that_was_shared_gets_grants_again_despite_frequent_checkpoints() {
+    let (directory, mut log, mut open) = (directory(), Log::default(), None);
+    let (path, append) = (directory.path(), Call::Write(None, 1, 1));
+    let mut files = Files::new(root(path));
+    for call in [Call::Open("b", 0), append] {
+        perform(&mut files, &mut log, path, &mut open, call).unwrap();
+    }
+    let foreign = File::options().append(true).open(path.join("b"));
+    std::io::Write::write_all(&mut foreign.unwrap(), b"foreign").unwrap();
+    let first_grant = (0..10_000).find(|count| {
+        perform(&mut files, &mut log, path, &mut open, append).unwrap();
+        let has_grant = files.settle_delay().is_some();
+        if count % 50 == 49 {
+            drop(files.checkpoint(&mut log, [].into_iter(), None).unwrap());
+        }
+        has_grant
+    });
+    assert!(first_grant > Some(100), "{first_grant:?}");
+}
+
+#[test]
 fn foreign_data_survives_a_kill_in_a_grant_or_a_batch() {
     type Burst = fn(u64) -> Call;
     let bursts: [(&str, Burst); 3] = [

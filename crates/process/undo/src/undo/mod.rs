@@ -284,7 +284,7 @@ impl Undo<'_> {
             }
             (_, Some(it)) => {
                 let (id, is_undone) = (it.id(), self.undo_change(position, record, it)?);
-                self.files.shared.extend((!is_undone).then_some(id));
+                self.files.shared.extend((!is_undone).then_some((id, 0)));
                 return Ok(is_undone);
             }
         }
