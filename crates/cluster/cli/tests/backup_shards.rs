@@ -34,6 +34,7 @@ fn preempt(dir: &TestPath, options: &str, address: &str) -> String {
         }
         (files_in(dir).iter()).for_each(|it| fs::remove_dir_all(it).unwrap());
         iterations *= 3;
+        assert!(iterations < 1_000_000, "no preempted job has resumed");
     }
 }
 
