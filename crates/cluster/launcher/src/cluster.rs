@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use plurix::net::{Address, Credentials};
+use plurix::platform::IDLE_PERIOD;
 use plurix::{CheckpointTiming, Options, RaftRole, Station, Status};
 
 use crate::pacer::{Pacer, backoff};
@@ -85,8 +86,8 @@ impl Cluster {
 pub fn observer_options(credentials: Credentials) -> Options {
     let mut options = Options::default();
     (options.observer, options.credentials) = (true, credentials);
-    // Spinning would take a processor from the job.
-    options.spin = Duration::ZERO;
+    // Spinning and frequent polling would take processor time from the job.
+    (options.spin, options.service_period) = (Duration::ZERO, IDLE_PERIOD);
     options
 }
 

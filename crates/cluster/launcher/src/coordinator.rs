@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-use plurix::platform::until_tick;
+use plurix::platform::{IDLE_PERIOD, until_tick};
 use plurix::{ErrorKind, Interrupt, Station};
 use plurix_jobs::app::{App, AppError, Progress, Report};
 
@@ -22,8 +22,6 @@ use crate::threads::{Sink, spawn};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long without a commit, the coordinator waits for one instead of polling.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
-/// Maximum time for which an idle coordinator delays input and signals.
-const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
 const MAX_SESSIONS: u32 = 100;
 
@@ -129,7 +127,7 @@ impl Coordinator {
             if self.app.is_streaming() {
                 std::thread::sleep(POLL_INTERVAL / 20);
             } else if changed_at.elapsed() < IDLE_AFTER
-                || station.wait_for_update(until_tick(IDLE_WAIT))?
+                || station.wait_for_update(until_tick(IDLE_PERIOD))?
             {
                 // A wake-up for every commit would slow down the workers. A short run is polled
                 // more often, so that its end is noticed soon.

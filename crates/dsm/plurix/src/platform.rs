@@ -25,8 +25,11 @@ use plurix_net::{ConnectError, Connection, NetError, SHM_POLLS_PER_SOCKET_POLL};
 use plurix_wire::ClusterId;
 use plurix_wire::message::{ToLeader, ToStation};
 
-/// Interval at which the background service polls the session while the program computes.
+/// Default interval at which the background service polls the session while the program computes.
 pub const SERVICE_PERIOD: Duration = Duration::from_millis(20);
+/// Polling interval for threads that accompany a program and have nothing urgent to do. Each
+/// wake-up takes time from the program, and evicts a part of its caches.
+pub const IDLE_PERIOD: Duration = Duration::from_millis(100);
 /// Polling interval while the station has dirty pages, which other stations may be waiting for.
 const RECALL_PERIOD: Duration = Duration::from_millis(1);
 
@@ -61,8 +64,8 @@ pub trait Platform: fmt::Debug + Send {
     /// Sleeps for `duration`. Used when there is no connection to wait on.
     fn sleep(&mut self, duration: Duration);
 
-    /// Arranges for `service` to be polled every [`SERVICE_PERIOD`], on a new thread if necessary,
-    /// until polling returns false. Unparking the returned thread triggers an immediate poll.
+    /// Arranges for `service` to be polled periodically, on a new thread if necessary, until
+    /// polling returns false. Unparking the returned thread triggers an immediate poll.
     fn start_service(&mut self, service: Service) -> std::io::Result<Option<JoinHandle<()>>>;
 }
 
@@ -123,7 +126,10 @@ pub fn until_tick(period: Duration) -> Duration {
 /// Keeps a station's session alive while its program computes: it answers heartbeats and queues
 /// incoming messages. It never touches heap pages.
 #[derive(Debug)]
-pub struct Service(pub(crate) Weak<dyn ServiceTarget>);
+pub struct Service {
+    pub(crate) session: Weak<dyn ServiceTarget>,
+    pub(crate) period: Duration,
+}
 
 /// The session that a [`Service`] polls.
 pub(crate) trait ServiceTarget: fmt::Debug + Send + Sync {
@@ -140,14 +146,14 @@ impl Service {
     /// whether to keep polling.
     #[must_use]
     pub fn poll(&self) -> bool {
-        self.0.upgrade().is_some_and(|session| session.poll())
+        self.session.upgrade().is_some_and(|session| session.poll())
     }
 
     /// Time until the next poll.
     pub(crate) fn period(&self) -> Duration {
-        match self.0.upgrade() {
+        match self.session.upgrade() {
             Some(session) if session.has_dirty_pages() => RECALL_PERIOD,
-            _ => until_tick(SERVICE_PERIOD),
+            _ => until_tick(self.period),
         }
     }
 }

@@ -73,9 +73,10 @@ pub struct BundleOptions {
 pub(crate) enum InputKind {
     /// `/dev/null`.
     Empty,
-    /// A file whose contents are stored with the job.
+    /// A file that the job's host may not see, and whose contents are stored with the job.
     Stored,
-    /// A file that is too large to be stored, with the offset to start at.
+    /// A file that the job opens, with the offset to start at. The path may be relative to the
+    /// job's directory.
     Path(OsString, u64),
     /// A pipe or a socket.
     Stream,

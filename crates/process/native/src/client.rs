@@ -15,7 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::bundle::InputKind;
 
-/// A larger file on standard input is opened by its path instead of being stored in the heap.
+/// Maximum size of a file on standard input that is stored in the heap for other hosts.
 const STORED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of bytes of a stream that are uploaded before the worker has fetched them.
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
@@ -58,6 +58,8 @@ pub struct Input {
     /// `None` if the input is not a stream, or has been closed.
     stream: Option<File>,
     ended_at: Option<Instant>,
+    /// The path of a file, and the offset to start at.
+    named: Option<(PathBuf, u64)>,
     /// The metadata of a file whose contents are stored with the job.
     stored: Option<fs::Metadata>,
     /// The number of bytes of the stream that the heap has, and their checksum.
@@ -68,31 +70,38 @@ pub struct Input {
 }
 
 impl Input {
-    /// Inspects standard input. Also returns the bytes to store with the job: the contents of a
-    /// small file, or a description of a large one.
-    pub fn open() -> io::Result<(Self, Vec<u8>)> {
+    /// Inspects standard input for a job that `is_local` if it runs only on this host. Also returns
+    /// the contents of a file that the job may be unable to open.
+    pub fn open(is_local: bool) -> io::Result<(Self, Vec<u8>)> {
         let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
         let (metadata, mut stored) = (file.metadata()?, Vec::new());
         let path = fs::read_link("/proc/self/fd/0")?;
+        let is_same = |it: fs::Metadata| (it.dev(), it.ino()) == (metadata.dev(), metadata.ino());
+        let has_name = metadata.is_file()
+            && (File::open(&path).and_then(|it| it.metadata())).is_ok_and(is_same);
+        let offset = file.stream_position().unwrap_or(0);
         let kind = if file.is_terminal() {
             InputKind::Terminal
         } else if metadata.file_type().is_char_device() && path == Path::new("/dev/null") {
             InputKind::Empty
         } else if !metadata.is_file() {
             InputKind::Stream
-        } else if metadata.len() > STORED_BYTES_MAX && path.is_file() {
-            let offset = file.stream_position()?;
-            stored = format!("{offset} {} {}", metadata.len(), metadata.mtime()).into_bytes();
-            InputKind::Path(path.into(), offset)
+        } else if has_name
+            && (is_local
+                || plurix_undo::is_on_file_server(&path)
+                || metadata.len() > STORED_BYTES_MAX)
+        {
+            let relative = path.strip_prefix(std::env::current_dir()?);
+            InputKind::Path(relative.unwrap_or(&path).into(), offset)
         } else {
             // Leave the offset unchanged, in case the file is also the input of a shell loop.
-            let offset = file.stream_position()?;
             stored = vec![0; metadata.len().saturating_sub(offset) as usize];
             file.read_exact_at(&mut stored, offset)?;
             InputKind::Stored
         };
         let input = Self {
             stream: matches!(kind, InputKind::Stream | InputKind::Terminal).then_some(file),
+            named: has_name.then_some((path, offset)),
             stored: (kind == InputKind::Stored).then_some(metadata),
             kind,
             ended_at: None,
@@ -101,6 +110,12 @@ impl Input {
             unsent: Vec::new(),
         };
         Ok((input, stored))
+    }
+
+    /// Returns the path of the file on standard input, if it has one, and the offset to start at.
+    #[must_use]
+    pub fn file(&self) -> Option<&(PathBuf, u64)> {
+        self.named.as_ref()
     }
 
     /// Returns whether the job has read an outdated copy of a file. Later calls return `false`.

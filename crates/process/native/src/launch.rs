@@ -5,7 +5,7 @@ use std::io::{self, Seek as _, SeekFrom};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use plurix_jobs::native::Program;
-use plurix_process::{Error, Launch, Result};
+use plurix_process::{Error, Launch, Result, Root};
 use rustix::termios::{Winsize, tcsetwinsize};
 
 use crate::bundle::{Bundle, InputKind, Manifest, memory_file};
@@ -50,18 +50,7 @@ pub(crate) fn prepare(
             let file = memory_file(&mut shared.heap.station(), "stdin".as_ref(), program.input)?;
             File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).map(Into::into)
         }
-        InputKind::Path(path, offset) if saved.is_none() => {
-            let file =
-                File::open(path).and_then(|mut it| it.seek(SeekFrom::Start(*offset)).map(|_| it));
-            Ok(OwnedFd::from(file.map_err(|error| {
-                Error::Incompatible(format!(
-                    "cannot open the job's standard input {}: {error}; put it on a file system \
-                     that all hosts share, or pass it through a pipe",
-                    path.display()
-                ))
-            })?))
-        }
-        // A checkpoint has the files that the program has open.
+        // A checkpoint has the files that the program has open. See also `open_input`.
         _ => File::open("/dev/null").map(Into::into),
     };
     let [stdout, stderr] = terminals.map(output_stream);
@@ -79,6 +68,24 @@ pub(crate) fn prepare(
         is_profiling: is_distributed && bundle.manifest.options.is_profiling,
     };
     Ok((launch, [stdout.0, stderr.0]))
+}
+
+/// Opens the file on standard input for a new program, if there is one. Call this after the
+/// rollback, because an earlier execution may have replaced the file.
+pub(crate) fn open_input(launch: &mut Launch, input: &InputKind, root: &Root) -> Result<()> {
+    let InputKind::Path(path, offset) = input else {
+        return Ok(());
+    };
+    let file = File::open(plurix_process::path_of(&root.duplicate()?).join(path))
+        .and_then(|mut it| it.seek(SeekFrom::Start(*offset)).map(|_| it));
+    launch.streams[0] = OwnedFd::from(file.map_err(|error| {
+        Error::Incompatible(format!(
+            "cannot open the job's standard input {}: {error}; put it on a file system that all \
+             hosts share, or pass it through a pipe",
+            path.display()
+        ))
+    })?);
+    Ok(())
 }
 
 /// Creates a terminal of the given size, or else a pipe. Returns the program's end last.

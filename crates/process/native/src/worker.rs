@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use plurix::platform::until_tick;
+use plurix::platform::{IDLE_PERIOD, until_tick};
 use plurix::team::job::{EXIT_RETRY, WorkerEnvironment};
 use plurix::{Options, Station};
 use plurix_jobs::native::{NativeState, Program};
@@ -34,8 +34,10 @@ use crate::output::{self, Output};
 use crate::watchdog::Watchdog;
 use crate::{WorkerError, fallback, host_error, launch, lock, peers, profile};
 
-/// Maximum delay of output, input and signals.
+/// Maximum delay of output, and of input while it is flowing.
 const STREAM_PERIOD: Duration = Duration::from_millis(20);
+/// Time after the latest input at which it no longer counts as flowing.
+const INPUT_IDLE_AFTER: Duration = Duration::from_millis(500);
 /// Time, beyond the failure timeout, for the previous worker to notice its replacement and exit.
 const PREDECESSOR_GRACE: Duration = Duration::from_secs(30);
 /// The program's writes wait while this many bytes are not published, or not printed.
@@ -62,6 +64,8 @@ pub(crate) struct Shared {
     publisher: Mutex<()>,
     /// Set while `plurix run` is far behind with printing.
     is_backlogged: AtomicBool,
+    /// Set while the stream thread must be woken for new output.
+    are_streams_idle: AtomicBool,
     /// Wakes the stream thread.
     wake_streams: Waker,
 }
@@ -159,7 +163,7 @@ fn join(environment: WorkerEnvironment, namespaces: &Namespaces) -> Result<Optio
     (options.observer, options.cache_bytes) = (true, CACHE_BYTES);
     // The program occupies the cores, and a thread that sleeps gets one sooner than one that
     // yields.
-    options.spin = Duration::ZERO;
+    (options.spin, options.service_period) = (Duration::ZERO, IDLE_PERIOD);
     options.credentials = environment.credentials;
     // A full log must not cost the work since the checkpoint.
     options.log_full_timeout = Duration::MAX;
@@ -230,12 +234,13 @@ fn run_program(
     let connect = |home: &Home| peers::connect(&shared, &main, home.offer(), workers);
     let links = home.as_ref().map_or_else(|| Ok(channel().1), connect)?;
     let bundle = &mut startup.host.bundle;
-    let (launch, _other_ends) = launch::prepare(&shared, bundle, program, saved, home.is_some())?;
+    let (mut launch, _other_ends) =
+        launch::prepare(&shared, bundle, program, saved, home.is_some())?;
     let connected = match home.is_some() && startup.state.starts == 0 {
         true => peers::wait_for_all(&shared, &links, workers)?,
         false => Vec::new(),
     };
-    let (mut process, loader) = startup.start_program(namespaces, &launch)?;
+    let (mut process, loader) = startup.start_program(namespaces, &mut launch)?;
     on_started();
     home.into_iter().for_each(|it| process.set_home(it));
     connected.into_iter().for_each(|it| process.attach(it));
@@ -291,8 +296,10 @@ fn follow(
 /// Moves output, input and signals between the program and the heap.
 fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<()> {
     let (mut fetched, mut busy_until) = (0, Instant::now());
+    let (mut input_end, mut input_at) = (0, Instant::now());
     loop {
         shared.wake_streams.reset();
+        let has_output = !lock(&shared.output).is_published();
         shared.publish()?;
         let full_pipe = lock(&shared.input)
             .as_mut()
@@ -322,7 +329,17 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
         if std::mem::replace(&mut fetched, progress) != progress {
             busy_until = Instant::now() + STREAM_PERIOD;
         }
-        let period = STREAM_PERIOD / if Instant::now() < busy_until { 10 } else { 1 };
+        if std::mem::replace(&mut input_end, state.input.end) != input_end {
+            input_at = Instant::now();
+        }
+        let period = if Instant::now() < busy_until {
+            STREAM_PERIOD / 10
+        } else if has_output || is_backlogged || input_at.elapsed() < INPUT_IDLE_AFTER {
+            STREAM_PERIOD
+        } else {
+            IDLE_PERIOD
+        };
+        (shared.are_streams_idle).store(period == IDLE_PERIOD, Ordering::Relaxed);
         let timeout = Timespec::try_from(until_tick(period)).expect("the period is short");
         if full_pipe.is_some() {
             std::thread::sleep(PIPE_DELAY);

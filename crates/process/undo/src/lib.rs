@@ -70,7 +70,7 @@ pub use grants::directory::layout as directory_grant;
 pub use grants::{GrantTable, slot};
 pub use host::Host;
 use inventory::{Catalog, Marker, Role};
-pub use inventory::{History, InodeNumbers, Inventory, SharedInventory};
+pub use inventory::{History, InodeNumbers, Inventory, SharedInventory, is_on_file_server};
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
 pub use mapped::Survey;
 pub use operation::{Operation, Outcome, Request};

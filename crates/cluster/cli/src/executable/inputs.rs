@@ -32,29 +32,39 @@ const INTERPRETERS: &str = "sh ash bash dash ksh mksh zsh csh tcsh perl python R
 
 const VARIABLE: &str = "the environment variable";
 const EXECUTABLE: &str = "the executable";
+const STDIN: &str = "standard input";
 
 /// Checksums of a job's inputs, each under a description for error messages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Inputs {
     values: BTreeMap<String, String>,
-    /// File checksums, keyed by the path as it appears in the argument.
+    /// File checksums, keyed by the path as it appears in the argument, or by [`STDIN`].
     files: BTreeMap<String, String>,
-    /// The files' modification times when the checksums were taken.
+    /// The key and the path of each file, and its modification time when the checksum was taken.
     #[serde(skip)]
-    modified: Vec<(PathBuf, SystemTime)>,
+    modified: Vec<(String, PathBuf, SystemTime)>,
 }
 
 impl Inputs {
     /// Collects the inputs. Files are skipped unless the job `is_resumable`, because reading them
-    /// takes time.
-    pub(crate) fn collect(submission: &Submission, executable: &[u8], is_resumable: bool) -> Self {
+    /// takes time. `input_file` is the path and the offset of a file on standard input.
+    pub(crate) fn collect(
+        submission: &Submission,
+        executable: &[u8],
+        input_file: Option<&(PathBuf, u64)>,
+        is_resumable: bool,
+    ) -> Self {
+        let input = input_file.map_or_else(
+            || digest([&submission.input[..]]),
+            |(_, offset)| format!("a file from byte {offset}"),
+        );
         let executable = if is_resumable { executable } else { &[] };
         let options = format!("{} {:?}", submission.workers, submission.model);
         let arguments = submission.arguments.iter().map(|text| text.as_bytes());
         let mut values = BTreeMap::from([
             (EXECUTABLE.to_owned(), digest([executable])),
             ("the arguments".to_owned(), digest(arguments)),
-            ("standard input".to_owned(), digest([&submission.input[..]])),
+            (STDIN.to_owned(), input),
             (OPTIONS.to_owned(), options),
         ]);
         for (name, value) in &submission.environment {
@@ -67,16 +77,22 @@ impl Inputs {
             }
         }
         let (mut files, mut modified) = (BTreeMap::new(), Vec::new());
-        for argument in submission.arguments.iter().filter(|_| is_resumable) {
+        let mut add = |name: String, path: &Path| {
+            if is_resumable && let Ok((checksum, time)) = file_checksum(path) {
+                files.insert(name.clone(), checksum);
+                modified.push((name, path.to_owned(), time));
+            }
+        };
+        input_file
+            .iter()
+            .for_each(|it| add(STDIN.to_owned(), &it.0));
+        for argument in &submission.arguments {
             // An argument can name a file as `FILE`, `--option=FILE` or `-oFILE`.
             let bytes = argument.as_bytes();
             let attached = bytes.strip_prefix(b"-").and_then(|option| option.get(1..));
             for path in bytes.splitn(2, |byte| *byte == b'=').chain(attached) {
                 let path = Path::new(OsStr::from_bytes(path));
-                if let Ok((checksum, time)) = file_checksum(path) {
-                    files.insert(path.display().to_string(), checksum);
-                    modified.push((path.to_owned(), time));
-                }
+                add(path.display().to_string(), path);
             }
         }
         Self {
@@ -134,9 +150,12 @@ impl Inputs {
     pub(crate) fn difference(&self, original: &Self, ended: Option<SystemTime>) -> Option<String> {
         let mut names = self.values.keys().chain(original.values.keys());
         let value = names.find(|name| self.values.get(*name) != original.values.get(*name));
-        let file = self.modified.iter().find_map(|(path, modified)| {
-            let name = path.display().to_string();
-            let has_changed = original.files.get(&name)? != self.files.get(&name)?;
+        let file = self.modified.iter().find_map(|(name, _, modified)| {
+            let has_changed = original.files.get(name)? != self.files.get(name)?;
+            // The path is not compared, so an older file may be an unrelated one.
+            if name == STDIN {
+                return has_changed.then(|| name.clone());
+            }
             (has_changed && ended.is_none_or(|ended| *modified > ended))
                 .then(|| format!("the file {name}"))
         });
@@ -147,11 +166,11 @@ impl Inputs {
     /// are the job's outputs. Returns whether any file was removed.
     pub(crate) fn forget_outputs(&mut self, stored: &mut Self) -> bool {
         let count = stored.files.len();
-        self.modified.retain(|(path, modified)| {
+        self.modified.retain(|(name, path, modified)| {
             let now = fs::metadata(path).and_then(|metadata| metadata.modified());
             let is_unchanged = now.is_ok_and(|now| now == *modified);
             if !is_unchanged {
-                stored.files.remove(&path.display().to_string());
+                stored.files.remove(name);
             }
             is_unchanged
         });

@@ -93,7 +93,8 @@ impl JobApp {
         let (submission, native) =
             start.submission(&options.command, stations, checkpoints, is_attached)?;
         let bytes = std::fs::read(&submission.path).unwrap_or_default();
-        let inputs = Inputs::collect(&submission, &bytes, !start.is_temporary);
+        let input_file = native.as_ref().and_then(Native::input_file);
+        let inputs = Inputs::collect(&submission, &bytes, input_file, !start.is_temporary);
         Ok(Self {
             stored: inputs.clone(),
             inputs,

@@ -1,6 +1,6 @@
 //! The client of a job that runs an unmodified executable. It forwards standard input and signals.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -56,7 +56,8 @@ impl Native {
         check_mpi_rank(start.require_checkpoints)?;
         // The streams pass through buffers that would otherwise be mapped and unmapped each time.
         plurix::retain_freed_memory();
-        let (input, stored) = Input::open().map_err(AppError::file("standard input"))?;
+        let (input, stored) =
+            Input::open(start.is_local).map_err(AppError::file("standard input"))?;
         let options = BundleOptions {
             is_attached,
             holds_output: start.hold_output,
@@ -90,6 +91,11 @@ impl Native {
             end_delay: END_DELAY * u32::from(!start.is_temporary),
             signals,
         })
+    }
+
+    /// Returns the path of the file on standard input, if it has one, and the offset to start at.
+    pub(super) fn input_file(&self) -> Option<&(PathBuf, u64)> {
+        self.input.file()
     }
 
     /// Call this in the transaction that creates job `number`.
@@ -128,7 +134,7 @@ impl Native {
             if self.input.take_outdated() {
                 output::eprint_line(
                     "warning: the file on standard input has changed, but the program has read a \
-                     copy from the start of the job; to read the changes, open the file in the job",
+                     copy from the start of the job; to read the changes, put it on a shared file system",
                 );
             }
             // The program may have ended while the end of its input was held back.

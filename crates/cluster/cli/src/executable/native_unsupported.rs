@@ -1,6 +1,6 @@
 //! Replaces `native.rs` on architectures that cannot run unmodified executables.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use plurix::{Station, Transaction};
 use plurix_jobs::Submission;
@@ -21,6 +21,10 @@ impl Native {
         _: &StartOptions,
     ) -> Result<Self, AppError> {
         Err(AppError::Input(UNSUPPORTED.to_owned()))
+    }
+
+    pub(super) fn input_file(&self) -> Option<&(PathBuf, u64)> {
+        match *self {}
     }
 
     pub(crate) fn on_create(&self, _: &mut Transaction<'_>, _: u64) -> plurix::Result<()> {

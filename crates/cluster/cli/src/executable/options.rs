@@ -67,6 +67,9 @@ pub(crate) struct StartOptions {
     /// Whether the heap is deleted after the run, so that the job cannot be resumed.
     #[arg(skip)]
     pub(crate) is_temporary: bool,
+    /// Whether the job runs only on this host.
+    #[arg(skip)]
+    pub(crate) is_local: bool,
     /// Whether the heap may already hold the job.
     #[arg(skip)]
     pub(crate) may_resume: bool,

@@ -75,6 +75,7 @@ pub(super) fn resolve(
         program.start.stations = options.forwarded.has_stations.then_some(team_size);
         let dir = options.dir.as_deref();
         program.start.is_temporary = dir.is_none();
+        program.start.is_local = hosts.is_none();
         program.start.may_resume = dir.is_some_and(|it| hosts.is_some() || it.exists());
         // Validate the job's own size rather than the default station count. That default is one
         // station per host, which may be more than a job can use.

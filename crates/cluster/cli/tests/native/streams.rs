@@ -12,8 +12,9 @@ fn a_change_to_the_stored_input_and_a_late_kill_are_reported() {
     let Some(sandbox) = Sandbox::with_program("streams.c", "") else {
         return;
     };
-    for (script, is_changed) in [("cat", false), ("echo 2 >>in; cat", true)] {
-        let command = format!("echo 1 >in; $PLURIX run --kill 1@1h sh -c '{script}' <in");
+    for (script, is_changed) in [("cat", false), ("echo 2 >>other; cat", true)] {
+        let unnamed = "echo 1 >in; exec <in; ln -f in other; rm in";
+        let command = format!("{unnamed}; $PLURIX run --kill 1@1h sh -c '{script}'");
         let log = sandbox.start(&command).finish().log;
         assert_eq!(
             log.contains("standard input has changed"),
@@ -22,6 +23,22 @@ fn a_change_to_the_stored_input_and_a_late_kill_are_reported() {
         );
         assert!(log.contains("ended before these kills"), "{log}");
     }
+}
+
+#[test]
+fn a_job_that_changes_the_file_on_its_input_reads_the_change_and_resumes() {
+    let sandbox = Sandbox::new();
+    let script = "read a; echo 3 >>in; echo ready >&2; until [ -e ../1 ]; do sleep 0.05; done; cat";
+    let command = format!("exec {RUN} sh -c '{script}' <in");
+    let mut run = sandbox.start(&format!("seq 2 >in; {command}"));
+    run.wait_for_log("ready");
+    run.wait_for_checkpoint();
+    run.signal(Signal::TERM);
+    assert_eq!(run.finish().code, Some(85));
+    sandbox.release(1);
+    let outcome = sandbox.start(&command).finish();
+    assert_contains(&outcome.log, super::RESTORED);
+    assert_eq!(outcome.text(), "2\n3\n", "{}", outcome.log);
 }
 
 #[test]

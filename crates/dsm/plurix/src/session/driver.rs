@@ -304,7 +304,7 @@ impl Driver {
         can_wait && tolerated.is_some_and(|(_, tolerated)| silence < tolerated)
     }
 
-    fn failure_timeout(&self) -> Duration {
+    pub(crate) fn failure_timeout(&self) -> Duration {
         Duration::from_nanos(self.machine.failure_timeout().0)
     }
 

@@ -30,6 +30,10 @@ pub struct Options {
     /// If the station has not polled its connection for this long, it polls before starting a
     /// transaction, which limits the staleness of the snapshot. Default: 100 µs.
     pub freshness: Duration,
+    /// Interval at which a background thread sends heartbeats and receives updates while the
+    /// program computes. It is shortened if the cluster's failure timeout requires that.
+    /// Default: 20 ms.
+    pub service_period: Duration,
     /// Maximum time for which [`Station::join`](crate::Station::join) retries while no page server
     /// is listening. It never exceeds `connect_timeout`. Default: 10 s. Zero makes a single
     /// attempt.
@@ -73,6 +77,7 @@ impl Default for Options {
             credentials: Credentials::default(),
             spin: Duration::from_micros(400),
             freshness: Duration::from_micros(100),
+            service_period: crate::platform::SERVICE_PERIOD,
             join_timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(60),
             log_full_timeout: Duration::from_secs(30),

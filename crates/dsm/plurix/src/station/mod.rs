@@ -21,7 +21,7 @@ use plurix_wire::{ClusterId, CommitNumber, Generation, Incarnation, Snooping, Wr
 use tracing::warn;
 
 use crate::error::{ErrorKind, Result};
-use crate::platform::{Platform, Service, ServiceTarget};
+use crate::platform::{Platform, SERVICE_PERIOD, Service, ServiceTarget};
 use crate::session::{Driver, Interrupt, LeaveHandle, Options, OsPlatform, SessionWatch, Shared};
 pub use pipeline::Commit;
 use pipeline::Pipeline;
@@ -122,7 +122,7 @@ impl Station {
     /// Joins a cluster through a custom `platform`. This is meant for simulators; applications use
     /// [`join`](Self::join).
     pub fn join_on(platform: Box<dyn Platform>, options: Options) -> Result<Self> {
-        let emulated = options.emulated_memory;
+        let (emulated, period) = (options.emulated_memory, options.service_period);
         let mut driver = Driver::open(platform, options)?;
         driver.wait(None, |machine| machine.heap_bytes().is_some())?;
         let needed = driver.machine.heap_bytes().expect("waited for above");
@@ -135,9 +135,11 @@ impl Station {
         let memory = memory.ok().filter(|memory| memory.len() >= needed);
         let memory = memory.ok_or(ErrorKind::Reservation { available, needed })?;
         let random_state = driver.machine.incarnation().unwrap_or_default().0 | 1;
+        let period = period.min(SERVICE_PERIOD.max(driver.failure_timeout() / 16));
         let shared = Arc::new(Shared::new(driver));
         let session: Weak<dyn ServiceTarget> = Arc::<Shared>::downgrade(&shared);
-        let service = shared.driver().platform.start_service(Service(session));
+        let service = Service { session, period };
+        let service = shared.driver().platform.start_service(service);
         let mut station = Self {
             pages: memory,
             service: service.map_err(ErrorKind::system)?,

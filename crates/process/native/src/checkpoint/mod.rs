@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use plurix::Ptr;
 use plurix::checkpoint::{CheckpointPolicy, CheckpointStore};
-use plurix::platform::until_tick;
+use plurix::platform::{IDLE_PERIOD, until_tick};
 use plurix_jobs::native::{NativeState, tag};
 use plurix_process::{
     Error, Files, Image, Loader, MappingFlags, PAGE_BYTES, PageIndex, RangeSet, Result, Tracker,
@@ -28,8 +28,10 @@ use crate::page_map::{PageMap, STATE, Source, TABLE, encode};
 use crate::worker::{MainThread, Shared};
 use crate::{host_error, lock};
 
-/// Interval between two checks whether a checkpoint is due.
+/// Interval between two checks whether a checkpoint is due, if one can become due quickly.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// Growth of the journals between two checks from which on they may fill quickly.
+const BUSY_JOURNAL_BYTES: u64 = 1 << 20;
 /// Time after which the user is first told that a due checkpoint is not possible.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 /// Number of bytes that are read and sent together.
@@ -177,9 +179,11 @@ impl Checkpointer {
         self.retain_fallback()?;
         let mut obstacle = None::<Obstacle>;
         let (mut resident, mut measure_at) = (0, Instant::now());
+        let is_frequent = self.policy.schedule.interval(Duration::ZERO) < 10 * IDLE_PERIOD;
+        let (mut period, mut polled_bytes) = (POLL_PERIOD, 0);
         loop {
             self.store
-                .idle(until_tick(POLL_PERIOD), &[])
+                .idle(until_tick(period), &[])
                 .map_err(host_error)?;
             if is_enabled {
                 self.obstacles.poll(&self.main, &self.shared.heap)?;
@@ -214,6 +218,12 @@ impl Checkpointer {
             let is_full = journal_bytes > self.journal_bytes + base + resident * PAGE_BYTES / 10;
             let is_urgent = is_enabled && (is_full || self.shared.has_much_held_output());
             let is_retry = obstacle.as_ref().is_some_and(|it| it.is_retried);
+            let growth =
+                journal_bytes.abs_diff(std::mem::replace(&mut polled_bytes, journal_bytes));
+            period = match is_frequent || growth >= BUSY_JOURNAL_BYTES {
+                true => POLL_PERIOD,
+                false => IDLE_PERIOD,
+            };
             if !self.store.is_due(expected.min(resident), is_overdue) && !is_retry && !is_urgent {
                 continue;
             }
@@ -238,6 +248,7 @@ impl Checkpointer {
                 }
                 Err(error) => self.on_obstacle(&mut obstacle, &error)?,
             }
+            period = POLL_PERIOD;
         }
     }
 

@@ -121,11 +121,12 @@ impl Host for JobHost {
         let mut output = lock(&self.shared.output);
         let before = output.queued();
         output.write(stream, bytes, is_alone)?;
-        if (before..output.queued()).contains(&(ENTRY_BYTES as u64)) && !output.is_held() {
-            self.shared.wake_streams.wake();
-        }
+        let is_full = (before..output.queued()).contains(&(ENTRY_BYTES as u64));
         let is_held = output.is_held();
         drop(output);
+        if !is_held && (is_full || self.shared.are_streams_idle.swap(false, Ordering::Relaxed)) {
+            self.shared.wake_streams.wake();
+        }
         // A single call can write gigabytes, which must not accumulate in memory.
         while !is_held
             && before >= BACKLOG_BYTES

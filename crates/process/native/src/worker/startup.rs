@@ -21,7 +21,7 @@ use crate::obstacles::Obstacles;
 use crate::output::Output;
 use crate::page_map::{PageMap, Source};
 use crate::watchdog::Watchdog;
-use crate::{fallback, host_error, peers};
+use crate::{fallback, host_error, launch, peers};
 
 /// A job as a new worker has found it.
 pub(super) struct Startup {
@@ -62,6 +62,7 @@ impl Startup {
             watchdog: Watchdog::default(),
             publisher: Mutex::default(),
             is_backlogged: AtomicBool::new(false),
+            are_streams_idle: AtomicBool::new(false),
             wake_streams: Waker::new()?,
         });
         Ok(Self {
@@ -77,7 +78,7 @@ impl Startup {
     pub(super) fn start_program(
         &mut self,
         namespaces: Namespaces,
-        launch: &Launch,
+        launch: &mut Launch,
     ) -> Result<(Process, Option<Loader>)> {
         let (map, saved) = match &mut self.latest {
             Some((map, state)) => (map, Some(&*state)),
@@ -99,7 +100,10 @@ impl Startup {
         let checkpoint = saved.map(|it| (&it.image, &mut *source as _));
         let files = roll_back_files(root, &mut self.host, checkpoint, &launch.environment)?;
         let started = match saved {
-            None => (Process::start(namespaces, launch, files)?, None),
+            None => {
+                launch::open_input(launch, &self.host.bundle.manifest.input, files.root())?;
+                (Process::start(namespaces, launch, files)?, None)
+            }
             Some(it) => it
                 .image
                 .restore(namespaces, launch, files, &it.index, source)?,

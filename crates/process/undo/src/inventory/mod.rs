@@ -38,6 +38,7 @@ pub use marker::History;
 pub(super) use marker::Marker;
 pub use numbers::InodeNumbers;
 pub(super) use places::Places;
+pub use places::is_on_file_server;
 pub(super) use recreate::{Relocation, remove_mounted_directories};
 pub(super) use staged::Names;
 use stored::Stored;

@@ -33,6 +33,12 @@ fn has_type(path: &Path, types: &[i64]) -> bool {
     rustix::fs::statfs(path).is_ok_and(|it| types.contains(&it.f_type))
 }
 
+/// Returns whether `path` is on a file system that hosts share.
+#[must_use]
+pub fn is_on_file_server(path: &Path) -> bool {
+    has_type(path, &NETWORK_TYPES)
+}
+
 /// The *scratch space* of a job: the directories whose files move between hosts with the job.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Places {
@@ -48,7 +54,7 @@ impl Places {
         let here = root.resolve(&Location::default());
         let locate = |path: &OsStr| {
             let path = fs::canonicalize(here.join(path)).ok();
-            path.filter(|it| it.is_dir() && !has_type(it, &NETWORK_TYPES))
+            path.filter(|it| it.is_dir() && !is_on_file_server(it))
                 .map(|it| root.locate(&it))
         };
         let values = environment.iter().filter_map(|variable| {
@@ -69,7 +75,7 @@ impl Places {
                 .map(OsStr::new)
                 .filter_map(locate)
                 .collect(),
-            is_root_remote: has_type(&here, &NETWORK_TYPES),
+            is_root_remote: is_on_file_server(&here),
         }
     }
 
