@@ -18,6 +18,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use object::read::elf::{ElfFile64, ProgramHeader as _};
 use plurix::envelope::Format;
@@ -30,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use crate::{WorkerError, host_error, script};
 
 /// Raise the version when any type in a [`Manifest`] changes.
-const FORMAT: Format = Format::new("bundle manifest", 2);
+const FORMAT: Format = Format::new("bundle manifest", 3);
 /// The index that the dynamic loader uses to find libraries.
 const LOADER_CACHE: &str = "/etc/ld.so.cache";
 /// The name of the in-memory copy of the dynamic loader.
@@ -75,12 +76,32 @@ pub(crate) enum InputKind {
     Empty,
     /// A file that the job's host may not see, and whose contents are stored with the job.
     Stored,
-    /// A file that the job opens, with the offset to start at. The path may be relative to the
-    /// job's directory.
-    Path(OsString, u64),
+    /// A file that the job opens.
+    File(InputFile),
     /// A pipe or a socket.
     Stream,
     Terminal,
+}
+
+/// The file on standard input, as the client has found it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InputFile {
+    /// The path, which may be relative to the job's directory.
+    pub(crate) path: OsString,
+    /// The flags of `open(2)`, and the offset to start at.
+    pub(crate) flags: u32,
+    pub(crate) offset: u64,
+    pub(crate) inode: u64,
+    pub(crate) version: FileVersion,
+    /// Whether the contents are also stored with the job, in case the file is replaced.
+    pub(crate) has_copy: bool,
+}
+
+/// The size and the modification time of a file.
+pub(crate) type FileVersion = (u64, Option<SystemTime>);
+
+pub(crate) fn file_version(metadata: &fs::Metadata) -> FileVersion {
+    (metadata.len(), metadata.modified().ok())
 }
 
 /// A script, whose interpreter is the executable of the bundle.

@@ -12,10 +12,11 @@ use plurix_jobs::native::NativeState;
 use plurix_process::{Files, History, Root};
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_getfl};
 
-use crate::bundle::InputKind;
+use crate::bundle::{InputFile, InputKind, file_version};
 
-/// Maximum size of a file on standard input that is stored in the heap for other hosts.
+/// Maximum size of a file on standard input that is stored in the heap, if it has a name.
 const STORED_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of bytes of a stream that are uploaded before the worker has fetched them.
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
@@ -71,7 +72,7 @@ pub struct Input {
 
 impl Input {
     /// Inspects standard input for a job that `is_local` if it runs only on this host. Also returns
-    /// the contents of a file that the job may be unable to open.
+    /// the contents of a file, in case the job cannot open it.
     pub fn open(is_local: bool) -> io::Result<(Self, Vec<u8>)> {
         let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
         let (metadata, mut stored) = (file.metadata()?, Vec::new());
@@ -80,23 +81,31 @@ impl Input {
         let has_name = metadata.is_file()
             && (File::open(&path).and_then(|it| it.metadata())).is_ok_and(is_same);
         let offset = file.stream_position().unwrap_or(0);
+        // The job has its own `/proc`.
+        let can_open = has_name && !path.starts_with("/proc");
+        let has_copy = metadata.is_file() && (metadata.len() <= STORED_BYTES_MAX || !can_open);
+        if has_copy {
+            stored = read_from(&file, offset, metadata.len().max(STORED_BYTES_MAX))?;
+        }
+        let is_null = metadata.file_type().is_char_device() && path == Path::new("/dev/null");
+        let directory = std::env::current_dir()?;
+        let path = path.strip_prefix(directory).unwrap_or(&path).to_owned();
         let kind = if file.is_terminal() {
             InputKind::Terminal
-        } else if metadata.file_type().is_char_device() && path == Path::new("/dev/null") {
+        } else if is_null {
             InputKind::Empty
         } else if !metadata.is_file() {
             InputKind::Stream
-        } else if has_name
-            && (is_local
-                || plurix_undo::is_on_file_server(&path)
-                || metadata.len() > STORED_BYTES_MAX)
-        {
-            let relative = path.strip_prefix(std::env::current_dir()?);
-            InputKind::Path(relative.unwrap_or(&path).into(), offset)
+        } else if can_open && (is_local || !has_copy || plurix_undo::is_on_file_server(&path)) {
+            InputKind::File(InputFile {
+                path: path.clone().into(),
+                flags: (fcntl_getfl(&file)? & (OFlags::RWMODE | OFlags::APPEND)).bits(),
+                offset,
+                inode: metadata.ino(),
+                version: file_version(&metadata),
+                has_copy,
+            })
         } else {
-            // Leave the offset unchanged, in case the file is also the input of a shell loop.
-            stored = vec![0; metadata.len().saturating_sub(offset) as usize];
-            file.read_exact_at(&mut stored, offset)?;
             InputKind::Stored
         };
         let input = Self {
@@ -120,10 +129,10 @@ impl Input {
 
     /// Returns whether the job has read an outdated copy of a file. Later calls return `false`.
     pub fn take_outdated(&mut self) -> bool {
-        let version = |it: fs::Metadata| (it.len(), it.modified().ok());
         let stored = self.stored.take();
         stored.is_some_and(|old| {
-            fs::metadata("/proc/self/fd/0").is_ok_and(|new| version(new) != version(old))
+            fs::metadata("/proc/self/fd/0")
+                .is_ok_and(|new| file_version(&new) != file_version(&old))
         })
     }
 
@@ -292,6 +301,19 @@ impl Input {
         }
         Ok(())
     }
+}
+
+/// Reads `file` from `offset` to its end, or to about `end`. The file's offset does not move,
+/// because a shell loop may share it.
+fn read_from(file: &File, offset: u64, end: u64) -> io::Result<Vec<u8>> {
+    let (mut bytes, mut part) = (Vec::new(), vec![0; ENTRY_BYTES]);
+    while let position = offset + bytes.len() as u64
+        && position < end
+        && let count @ 1.. = file.read_at(&mut part, position)?
+    {
+        bytes.extend_from_slice(&part[..count]);
+    }
+    Ok(bytes)
 }
 
 fn complete_input(tx: &mut plurix::Transaction<'_>, number: u64) -> plurix::Result<()> {

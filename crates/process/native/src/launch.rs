@@ -3,12 +3,14 @@
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 
 use plurix_jobs::native::Program;
 use plurix_process::{Error, Launch, Result, Root};
+use rustix::fs::OFlags;
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::bundle::{Bundle, InputKind, Manifest, memory_file};
+use crate::bundle::{Bundle, InputFile, InputKind, Manifest, file_version, memory_file};
 use crate::checkpoint::State;
 use crate::input::Feeder;
 use crate::worker::Shared;
@@ -46,7 +48,9 @@ pub(crate) fn prepare(
                 stream
             })
         }
-        InputKind::Stored if saved.is_none() => {
+        InputKind::Stored | InputKind::File(InputFile { has_copy: true, .. })
+            if saved.is_none() =>
+        {
             let file = memory_file(&mut shared.heap.station(), "stdin".as_ref(), program.input)?;
             File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).map(Into::into)
         }
@@ -70,22 +74,60 @@ pub(crate) fn prepare(
     Ok((launch, [stdout.0, stderr.0]))
 }
 
-/// Opens the file on standard input for a new program, if there is one. Call this after the
-/// rollback, because an earlier execution may have replaced the file.
-pub(crate) fn open_input(launch: &mut Launch, input: &InputKind, root: &Root) -> Result<()> {
-    let InputKind::Path(path, offset) = input else {
-        return Ok(());
+/// Gives a new program the file on standard input in place of its copy. Call this after the
+/// rollback, because an earlier execution may have changed the file. Returns a warning if the
+/// program must read the copy.
+pub(crate) fn open_input(
+    launch: &mut Launch,
+    input: &InputKind,
+    root: &Root,
+    is_restart: bool,
+) -> Result<Option<String>> {
+    let InputKind::File(input) = input else {
+        return Ok(None);
     };
-    let file = File::open(plurix_process::path_of(&root.duplicate()?).join(path))
-        .and_then(|mut it| it.seek(SeekFrom::Start(*offset)).map(|_| it));
-    launch.streams[0] = OwnedFd::from(file.map_err(|error| {
-        Error::Incompatible(format!(
-            "cannot open the job's standard input {}: {error}; put it on a file system that all \
-             hosts share, or pass it through a pipe",
-            path.display()
-        ))
-    })?);
-    Ok(())
+    let directory = root.duplicate()?;
+    let path = plurix_process::path_of(&directory).join(&input.path);
+    let open = || {
+        // Opening the file first could block, because the name may now belong to a FIFO.
+        let found = path.metadata()?;
+        let is_unchanged = file_version(&found) == input.version;
+        let is_input = match found.ino() == input.inode {
+            // The client keeps the inode open during the first start, so its number is not reused.
+            true => is_unchanged || !is_restart,
+            // The user may have copied the job's directory.
+            false => is_unchanged && !input.has_copy,
+        };
+        if !is_input {
+            return Err(io::Error::other("it has changed since the job started"));
+        }
+        let flags = OFlags::from_bits_retain(input.flags) | OFlags::CLOEXEC;
+        let mut file = File::from(rustix::fs::open(&path, flags, 0.into())?);
+        let is_same = file.metadata()?.ino() == found.ino();
+        file.seek(SeekFrom::Start(input.offset))?;
+        let replaced = || io::Error::other("it has been replaced");
+        is_same.then_some(file).ok_or_else(replaced)
+    };
+    let cause = |error| {
+        format!(
+            "cannot open standard input {}: {error}",
+            input.path.display()
+        )
+    };
+    match open().map_err(cause) {
+        Ok(file) => launch.streams[0] = file.into(),
+        Err(cause) if input.has_copy => {
+            return Ok(Some(format!(
+                "{cause}; the program reads a copy from the start of the job"
+            )));
+        }
+        Err(cause) => {
+            return Err(Error::Incompatible(format!(
+                "{cause}; keep the file unchanged where all hosts see it, or pass it through a pipe"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Creates a terminal of the given size, or else a pipe. Returns the program's end last.

@@ -40,6 +40,9 @@ pub(crate) struct Inputs {
     values: BTreeMap<String, String>,
     /// File checksums, keyed by the path as it appears in the argument, or by [`STDIN`].
     files: BTreeMap<String, String>,
+    /// The path of the file on standard input, if that has changed while the job was running.
+    #[serde(default)]
+    changed_stdin: Option<String>,
     /// The key and the path of each file, and its modification time when the checksum was taken.
     #[serde(skip)]
     modified: Vec<(String, PathBuf, SystemTime)>,
@@ -98,6 +101,7 @@ impl Inputs {
         Self {
             values,
             files,
+            changed_stdin: None,
             modified,
         }
     }
@@ -150,31 +154,35 @@ impl Inputs {
     pub(crate) fn difference(&self, original: &Self, ended: Option<SystemTime>) -> Option<String> {
         let mut names = self.values.keys().chain(original.values.keys());
         let value = names.find(|name| self.values.get(*name) != original.values.get(*name));
-        let file = self.modified.iter().find_map(|(name, _, modified)| {
+        let file = self.modified.iter().find_map(|(name, path, modified)| {
             let has_changed = original.files.get(name)? != self.files.get(name)?;
-            // The path is not compared, so an older file may be an unrelated one.
+            let is_later = ended.map(|ended| *modified > ended);
             if name == STDIN {
-                return has_changed.then(|| name.clone());
+                let is_output = original.changed_stdin == Some(path.display().to_string());
+                return (has_changed && (!is_output || is_later == Some(true)))
+                    .then(|| name.clone());
             }
-            (has_changed && ended.is_none_or(|ended| *modified > ended))
-                .then(|| format!("the file {name}"))
+            (has_changed && is_later != Some(false)).then(|| format!("the file {name}"))
         });
         value.cloned().or(file)
     }
 
     /// Removes from `stored` the files that have changed since `self` was collected, because they
-    /// are the job's outputs. Returns whether any file was removed.
+    /// are the job's outputs. Returns whether `stored` has changed.
     pub(crate) fn forget_outputs(&mut self, stored: &mut Self) -> bool {
-        let count = stored.files.len();
+        let before = (stored.files.len(), stored.changed_stdin.is_some());
         self.modified.retain(|(name, path, modified)| {
             let now = fs::metadata(path).and_then(|metadata| metadata.modified());
             let is_unchanged = now.is_ok_and(|now| now == *modified);
-            if !is_unchanged {
+            if !is_unchanged && name == STDIN {
+                // The command does not name this file, so its checksum still identifies it.
+                (stored.changed_stdin).get_or_insert_with(|| path.display().to_string());
+            } else if !is_unchanged {
                 stored.files.remove(name);
             }
             is_unchanged
         });
-        stored.files.len() < count
+        (stored.files.len(), stored.changed_stdin.is_some()) != before
     }
 }
 

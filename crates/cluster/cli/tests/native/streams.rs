@@ -39,6 +39,34 @@ fn a_job_that_changes_the_file_on_its_input_reads_the_change_and_resumes() {
     let outcome = sandbox.start(&command).finish();
     assert_contains(&outcome.log, super::RESTORED);
     assert_eq!(outcome.text(), "2\n3\n", "{}", outcome.log);
+    for change in ["cp in other; exec <other", "sleep 0.1; seq 9 >in; exec <in"] {
+        let run = sandbox.start(&format!("{change}; {RUN} sh -c '{script}'"));
+        run.finish().assert_fails(1, "standard input");
+    }
+}
+
+#[test]
+fn a_restarted_program_reads_its_original_input_although_the_file_was_replaced() {
+    concurrently(["mv in old; : >in", "rm in", "seq 9 >in"], |change| {
+        let sandbox = Sandbox::new();
+        let script = "echo ready >&2; until [ -e ../1 ]; do sleep 0.05; done; cat";
+        let command =
+            format!("seq 2 >in; $PLURIX run --checkpoint-interval 1h sh -c '{script}' <in");
+        let mut run = sandbox.start(&command);
+        run.wait_for_log("ready");
+        assert!(sandbox.shell("job", change).status().unwrap().success());
+        assert!(run.kill_program());
+        run.wait_for_log("reads a copy");
+        sandbox.release(1);
+        assert_eq!(run.finish().text(), "1\n2\n");
+    });
+}
+
+#[test]
+fn input_can_be_writable_or_generated_by_the_kernel() {
+    let script = "echo ab >in; $PLURIX run sh -c 'printf c >&0' <>in; cat in
+        $PLURIX run grep -c ^Name: </proc/self/status";
+    assert_eq!(Sandbox::new().native(script).text(), "cb\n1\n");
 }
 
 #[test]

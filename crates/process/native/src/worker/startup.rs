@@ -101,7 +101,9 @@ impl Startup {
         let files = roll_back_files(root, &mut self.host, checkpoint, &launch.environment)?;
         let started = match saved {
             None => {
-                launch::open_input(launch, &self.host.bundle.manifest.input, files.root())?;
+                let (input, is_restart) = (&self.host.bundle.manifest.input, self.state.starts > 0);
+                let warning = launch::open_input(launch, input, files.root(), is_restart)?;
+                warning.into_iter().for_each(|it| self.host.warn(it));
                 (Process::start(namespaces, launch, files)?, None)
             }
             Some(it) => it
