@@ -325,7 +325,8 @@ fn slow_run_with_three_page_servers_survives_leader_kills() {
 #[test]
 fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
     let dir = Scratch::new();
-    let mut servers = Servers::start(&dir);
+    // Recovery does not read the records that a checkpoint covers.
+    let mut servers = Servers::new(&dir, "--checkpoint-interval 1h");
     let address = servers.addresses();
     let _station = Member::station(&address);
     let mut bank = Workload::bank(&address, None);

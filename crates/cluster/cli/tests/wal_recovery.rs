@@ -13,6 +13,8 @@ use crate::common::{
 /// Offset of the first record in a segment; see `docs/file-format.md`.
 const FIRST_RECORD_OFFSET: usize = 128;
 const RECORD_HEADER_BYTES: usize = 40;
+/// Recovery does not read the records that a checkpoint covers.
+const NO_CHECKPOINT: &str = "--checkpoint-interval 1h";
 
 /// The heap of a killed page server, and the number of commits that the server acknowledged.
 struct CrashedHeap {
@@ -25,7 +27,8 @@ impl CrashedHeap {
     fn new(durability: &'static str) -> Self {
         let dir = Scratch::new();
         let heap = dir.join("heap");
-        let (server, address) = Member::server(&heap, &format!("--durability {durability}"));
+        let (server, address) =
+            Member::server(&heap, &format!("--durability {durability} {NO_CHECKPOINT}"));
         let mut station = join(&address);
         let created = station.transaction(|tx| {
             let counter = tx.alloc(0u64)?;
@@ -148,7 +151,7 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
     let heap = crashed.heap();
     let address = socket_address(&heap);
     // Keep a station running across the simulated power failure, as if it were on another host.
-    let (server, _) = Member::server(&heap, "");
+    let (server, _) = Member::server(&heap, NO_CHECKPOINT);
     let (station, ready) = Member::start_ready(&format!("station --join {address}"));
     let old = ready["incarnation"].as_u64().unwrap();
     server.stop_with(Signal::KILL);
@@ -197,7 +200,7 @@ fn missing_synced_commit_is_corruption_after_power_loss() {
 fn corrupt_wal_is_reported_and_not_loaded() {
     let dir = Scratch::new();
     let heap = dir.join("heap");
-    let (server, address) = Member::server(&heap, "");
+    let (server, address) = Member::server(&heap, NO_CHECKPOINT);
     let _station = Member::station(&address);
     server.stop_with(Signal::TERM);
     let segment = files_in(&heap.join("log")).remove(0);
