@@ -215,7 +215,7 @@ fn small_paced_checkpoint_sleeps_until_its_next_page_is_due() {
         changed_bytes: u64::MAX,
     });
     let mut server = Server::with_member(settings);
-    (0..2).for_each(|page| _ = server.commit(0, page, 0, &[1]));
+    (0..2).for_each(|page| server.commit(0, page, 0, &[1]));
     server.now = server.leader.next_checkpoint();
     server.handle(Event::Tick);
     let started = server.now;

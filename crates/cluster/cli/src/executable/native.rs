@@ -134,7 +134,8 @@ impl Native {
             if self.input.take_outdated() {
                 output::eprint_line(
                     "warning: the file on standard input has changed, but the program has read a \
-                     copy from the start of the job; to read the changes, put it on a shared file system",
+                     copy from the start of the job; to read the changes, put it on a shared file \
+                     system",
                 );
             }
             // The program may have ended while the end of its input was held back.
