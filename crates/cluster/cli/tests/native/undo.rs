@@ -175,7 +175,7 @@ fn torn_append_is_removed() {
     let Some(sandbox) = Sandbox::with_program("undo.c", "") else {
         return;
     };
-    let mut run = sandbox.start(&format!("{RUN} ../undo writes"));
+    let mut run = sandbox.start(&format!("{RUN} ../undo settled"));
     run.advance();
     // An NFS client that fails may have written back any subset of its pages.
     modify_file(&sandbox.0.join("job/log0"), |it| {
@@ -183,7 +183,7 @@ fn torn_append_is_removed() {
         it[403..452].fill(0);
     });
     run.kill_and_finish()
-        .assert_equals(&sandbox.native("../undo writes"));
+        .assert_equals(&sandbox.native("../undo settled"));
 }
 
 #[test]
