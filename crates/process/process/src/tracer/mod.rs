@@ -393,7 +393,7 @@ impl Process {
             .take_if(|it| it.is_over(&call));
         if call.has_returned() {
             let task = self.tasks.get(tid);
-            if let Some(transfer) = task.transfer.take() {
+            if let Some(transfer) = task.transfer.take_if(|it| it.is_result(&call)) {
                 transfer.end(tracee, Some(call.number))?;
             }
             if call.number == -ptrace::ERESTART_RESTARTBLOCK {

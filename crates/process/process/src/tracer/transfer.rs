@@ -12,7 +12,7 @@ use rustix::net::{SocketType, sockopt};
 
 use super::Tracee;
 use crate::error::{Context as _, Result};
-use crate::sys::ptrace::{self, ERESTARTNOHAND, Registers};
+use crate::sys::ptrace::{self, ERESTARTNOHAND, Registers, Syscall};
 
 const ACTION: &str = "continue an interrupted transfer";
 
@@ -29,6 +29,12 @@ impl Transfer {
         };
         ptrace::set_registers(tracee.tid, next).context(ACTION)?;
         Ok(Some(Self(original)))
+    }
+
+    /// Returns whether `exit` reports a result. A call that the companion makes the thread repeat
+    /// also has an exit, at its own instruction, and with its number in place of the result.
+    pub(super) fn is_result(&self, exit: &Syscall) -> bool {
+        exit.instruction == self.0.rip
     }
 
     /// Gives the thread its registers back. `result` is that of the other call, if it was made.
