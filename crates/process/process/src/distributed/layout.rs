@@ -5,13 +5,13 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Context as _, Error, Result};
-use crate::image::is_system_file;
+use crate::image::{STACK_GAP, is_system_file};
 use crate::sys::{self, Pid};
 use crate::tracer::RESERVED;
 use crate::{PAGE_BYTES, procfs};
 
-/// The distance that the kernel keeps between a growing stack and the mapping below it.
-const STACK_GAP: u64 = 1 << 20;
+/// The size of a stack without a limit. The rest of the gap below it is left to the heap.
+const STACK_BYTES_MAX: u64 = 1 << 40;
 
 /// An address range with its `PROT_*` flags, or with `None` if it is not mapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ impl Layout {
             if vma.is_named("[stack]") {
                 let limit = sys::prlimit(pid, libc::RLIMIT_STACK, None);
                 let size = limit.context("read the stack limit")?.soft & !(PAGE_BYTES - 1);
-                let lowest = vma.range.end.saturating_sub(size);
+                let lowest = vma.range.end.saturating_sub(size.min(STACK_BYTES_MAX));
                 vma.range.start = vma.range.start.min(lowest.max(previous_end + STACK_GAP));
             }
             previous_end = vma.range.end;

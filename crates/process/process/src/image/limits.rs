@@ -2,7 +2,7 @@
 
 use libc::*;
 
-use super::{Image, ProcessImage};
+use super::{ADDRESS_END, Image, ProcessImage, STACK_GAP};
 use crate::error::{Context as _, Result, unsupported};
 use crate::sys::{self, Limit};
 
@@ -61,17 +61,28 @@ impl ProcessImage {
 }
 
 impl Image {
-    /// Returns limits that do not hinder the restore. The stack limit determines where the kernel
-    /// places new mappings, so it is the largest of the `initial` one and the current ones.
-    pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Vec<Limit> {
+    /// Returns limits that do not hinder the restore, and whether to turn randomization off for it.
+    ///
+    /// The kernel derives the address of new mappings from the stack limit at `execve`, and all
+    /// restored processes inherit that address. It must leave room for every stack. If possible, it
+    /// is the original one of the largest process, whose repeated work then gets the same pointers.
+    pub(super) fn limits_while_restoring(&self, initial: &[Limit]) -> Result<(Vec<Limit>, bool)> {
+        const STACK: usize = RLIMIT_STACK as usize;
+        let all = || self.processes.iter();
+        let randomized = all().fold(initial[STACK].soft, |max, it| {
+            max.max(it.limits[STACK].soft)
+        });
+        let depth = |it: &ProcessImage| ADDRESS_END - it.executable.stack_end;
+        let needed = randomized.saturating_add(all().map(depth).max().unwrap_or(0));
+        let largest = all().max_by_key(|it| it.mappings.iter().map(|it| it.span()[1]).sum::<u64>());
+        let base = largest.and_then(|it| it.executable.mmap_base);
+        let fixed = base
+            .map_or(0, |it| (ADDRESS_END - it).saturating_sub(STACK_GAP))
+            .max(needed);
+        // Randomization leaves enough room by itself.
+        let is_fixed = fixed <= sys::prlimit(0, RLIMIT_STACK, None).context(ACTION)?.hard;
         let mut limits = vec![Limit { soft: !0, hard: !0 }; initial.len()];
-        let all = self
-            .processes
-            .iter()
-            .map(|it| &it.limits[..])
-            .chain([initial]);
-        let stack = RLIMIT_STACK as usize;
-        limits[stack].soft = all.map(|it| it[stack].soft).max().unwrap_or(0);
-        limits
+        limits[STACK].soft = if is_fixed { fixed } else { randomized };
+        Ok((limits, is_fixed))
     }
 }

@@ -24,6 +24,8 @@ use crate::tracer::{Batch, OVERFLOW, RESERVED, Target, VDSO};
 
 /// The end of the address space that a process uses unless it asks for more.
 pub(crate) const ADDRESS_END: u64 = 0x7fff_ffff_f000;
+/// The distance that the kernel keeps between a growing stack and the mapping below it.
+pub(crate) const STACK_GAP: u64 = 1 << 20;
 const SHARED_BYTES_MAX: u64 = 4 << 30;
 const SHARED_MEMORY_NAMES: [&str; 4] = ["/dev/zero", "/memfd:", "/anon_hugepage", "[anon_shmem:"];
 const ACTION: &str = "restore the program's memory mappings";

@@ -53,7 +53,9 @@ use channel::Channel;
 pub(crate) use clocks::{CpuTime, TICK, add_cpu_time, monotonic_clocks};
 pub(crate) use context::Context;
 use descriptors::Descriptors;
-pub(crate) use mappings::{ADDRESS_END, Contents, Mapping, clear_address_space, is_system_file};
+pub(crate) use mappings::{
+    ADDRESS_END, Contents, Mapping, STACK_GAP, clear_address_space, is_system_file,
+};
 pub(crate) use open_files::SocketNotes;
 use open_files::{Collector, OpenFiles, Opener};
 use resource::{Resource, Resources};
@@ -319,12 +321,14 @@ impl Image {
     ) -> Result<(Process, Arc<UnixDatagram>)> {
         let (socket, peer) = UnixDatagram::pair().context("create a socket")?;
         let directory = File::open("/").context("open /")?;
+        let (limits, has_fixed_layout) = self.limits_while_restoring(&launch.limits)?;
         let skeleton = Skeleton {
             pid: self.tree.root,
             descriptors: vec![(0, peer.as_fd())],
             directory: directory.as_fd(),
             umask: 0,
-            limits: &self.limits_while_restoring(&launch.limits),
+            limits: &limits,
+            has_fixed_layout,
             clock_shifts: Some(self.clock_shifts()),
         };
         let mut job = Process::spawn(namespaces, launch, files, &skeleton)?;
@@ -333,6 +337,8 @@ impl Image {
         job.programs.last_space += families.max().unwrap_or(0);
         let mut process = job.target(skeleton.pid);
         let mut batch = clear_address_space(process.pid, &mut process.program.executable.vdso)?;
+        // The programs that the job executes from now on get a randomized layout again.
+        batch.try_call(libc::SYS_personality, &[0]);
         process.program.kernel_code = process.program.executable.vdso.range.clone();
         process.run(&mut batch)?;
         Ok((job, socket.into()))

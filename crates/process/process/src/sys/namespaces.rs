@@ -274,6 +274,8 @@ pub(crate) struct Spawn<'a> {
     pub(crate) grants_capability: bool,
     /// Whether the process gets its own session.
     pub(crate) starts_session: bool,
+    /// Whether address space randomization is off.
+    pub(crate) has_fixed_layout: bool,
 }
 
 impl Spawn<'_> {
@@ -332,9 +334,9 @@ impl Spawn<'_> {
             unsafe { libc::signal(signal, libc::SIG_DFL) };
         }
         set_signal_mask(0)?;
-        // With a random layout, a restored process could map new memory in the way of its stack.
+        let personality = u64::from(self.has_fixed_layout) * libc::ADDR_NO_RANDOMIZE as u64;
         // SAFETY: the call takes no pointers.
-        check(unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as u64) })?;
+        check(unsafe { libc::personality(personality) })?;
         if self.grants_capability {
             let mut sets = thread::capabilities(None)?;
             sets.inheritable = CapabilitySet::CHECKPOINT_RESTORE;

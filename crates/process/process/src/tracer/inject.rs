@@ -24,9 +24,9 @@ use crate::memory::PAGE_BYTES;
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid, handler, stub};
 
-/// Far from the places where the kernel maps memory by default, and within the range that the
-/// sanitizers leave to the application.
-pub(crate) const RESERVED: Range<u64> = 0x7ec0_0000_0000..0x7ec0_0100_0000;
+/// Below the lowest address of a position-independent executable. No randomized layout has mappings
+/// there, and the sanitizers leave the range to the application.
+pub(crate) const RESERVED: Range<u64> = 0x5540_0000_0000..0x5540_0100_0000;
 pub(crate) const DATA: u64 = RESERVED.start + PAGE_BYTES;
 pub(crate) const VDSO: u64 = RESERVED.end - (1 << 20);
 /// The code and the shared memory of the [`fast_path`].

@@ -59,6 +59,8 @@ pub(crate) struct Skeleton<'a> {
     pub(crate) directory: BorrowedFd<'a>,
     pub(crate) umask: u32,
     pub(crate) limits: &'a [Limit],
+    /// Whether the stack limit alone determines the address of new mappings.
+    pub(crate) has_fixed_layout: bool,
     /// For a restored process, the shifts of its monotonic clock and boot clock in nanoseconds.
     pub(crate) clock_shifts: Option<[i64; 2]>,
 }
@@ -81,6 +83,7 @@ impl Process {
             directory: directory.as_fd(),
             umask: launch.umask,
             limits: &launch.limits,
+            has_fixed_layout: false,
             clock_shifts: None,
         };
         let mut process = Self::spawn(namespaces, launch, files, &skeleton)?;
@@ -257,6 +260,7 @@ impl Events {
             umask: 0,
             grants_capability: false,
             starts_session: false,
+            has_fixed_layout: true,
         };
         drop(start_traced(&spawn, clock_shifts)?);
         while self.next(true)?.ok_or(Error::Gone)? != (pid, Stop::Executed) {
@@ -301,6 +305,7 @@ fn create(
         directory: skeleton.directory,
         umask: skeleton.umask,
         starts_session: true,
+        has_fixed_layout: skeleton.has_fixed_layout,
         grants_capability: namespaces.is_unprivileged && skeleton.clock_shifts.is_some(),
     };
     start_traced(&spawn, skeleton.clock_shifts.unwrap_or_default())

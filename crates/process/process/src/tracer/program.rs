@@ -12,11 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, Events, Observed, RESERVED, Tasks, Tracee};
 use crate::error::{Context as _, Result};
 use crate::files::{FileCalls, FileId, Files, Outcome};
-use crate::image::{CpuTime, MappingFlags, Vdso};
+use crate::image::{ADDRESS_END, CpuTime, MappingFlags, Vdso};
 use crate::memory::CodeFiles;
 use crate::sys::ptrace::{self, Syscall};
 use crate::sys::{Pid, stub};
 use crate::{CpuFeatures, procfs, xsave};
+
+/// Separates the randomized addresses of executables from those of other mappings.
+const MMAP_BASE_MIN: u64 = 0x6800_0000_0000;
 
 /// The program that one process executes.
 #[derive(Debug, Default)]
@@ -59,6 +62,10 @@ pub(crate) struct Executable {
     pub(crate) path: OsString,
     /// The code of the dynamic loader, if its files come from the [`Host`](crate::Host).
     pub(crate) loader: Range<u64>,
+    /// The address that follows the main thread's stack.
+    pub(crate) stack_end: u64,
+    /// The address below which the kernel places new mappings, if the initial mappings reveal it.
+    pub(crate) mmap_base: Option<u64>,
     pub(crate) vdso: Vdso,
     pub(crate) cpu: CpuFeatures,
     /// The distinct XSAVE layouts of the hosts that the process has been on.
@@ -114,7 +121,12 @@ impl Program {
             .filter(|it| *it != *format!("/memfd:{name} (deleted)"));
         let vdso = Vdso::find(main, &maps)?;
         self.kernel_code = vdso.range.clone();
+        let stack = maps.iter().find(|it| it.is_named("[stack]"));
+        let stack_end = stack.map_or(ADDRESS_END, |it| it.range.end);
+        let mut ends = maps.iter().map(|it| it.range.end);
         self.executable = Executable {
+            stack_end,
+            mmap_base: ends.rfind(|it| (MMAP_BASE_MIN..stack_end).contains(it)),
             family: space,
             path: path.map_or(former, Into::into),
             vdso,

@@ -5,6 +5,7 @@
 //! call numbers, has one action for all rules, and kills a process that makes a 32-bit call.
 
 use std::mem::offset_of;
+use std::ops::Range;
 
 use libc::*;
 
@@ -130,16 +131,12 @@ impl Program {
     /// Permits the calls of the fast path. The kernel cannot cache the result for a call to which
     /// such a rule applies, so each rule names a call that would otherwise stop.
     fn allow_handler(&mut self, files: &files::Files) {
-        let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
-        let (start, end) = (
-            bound(HANDLER, true),
-            bound(HANDLER + handler::BYTES as u64, false),
-        );
-        let upper_half = (INSTRUCTION + 4, BPF_JEQ, (HANDLER >> 32) as u32, true);
         let statx = (files.checks_paths() || !files.numbers.is_empty()).then_some(SYS_statx);
         let calls = statx.into_iter().chain([SYS_fcntl]).chain(fast_path::CALLS);
         for call in calls.filter(|it| *it != SYS_readlink || !files.checks_paths()) {
-            self.rule(&[is_call(call), upper_half, start, end], SECCOMP_RET_ALLOW);
+            for code in called_from(HANDLER..HANDLER + handler::BYTES as u64) {
+                self.rule(&[&[is_call(call)], &code[..]].concat(), SECCOMP_RET_ALLOW);
+            }
         }
     }
 
@@ -170,6 +167,22 @@ fn is_call(call: c_long) -> Condition {
     (NUMBER, BPF_JEQ, call as u32, true)
 }
 
+/// Returns the alternatives that match an instruction in `code`. BPF compares only 32 bits, so each
+/// covers an aligned part of 4 GiB.
+fn called_from(code: Range<u64>) -> impl Iterator<Item = [Condition; 3]> {
+    (code.start >> 32..code.end.div_ceil(1 << 32)).map(move |part| {
+        let (first, last) = (
+            code.start.max(part << 32),
+            code.end.min((part + 1) << 32) - 1,
+        );
+        [
+            (INSTRUCTION + 4, BPF_JEQ, part as u32, true),
+            (INSTRUCTION, BPF_JGE, first as u32, true),
+            (INSTRUCTION, BPF_JGT, last as u32, false),
+        ]
+    })
+}
+
 fn has(index: u32, bits: c_int) -> Condition {
     (argument(index), BPF_JSET, bits as u32, true)
 }
@@ -186,7 +199,6 @@ pub(super) fn filter(
     launch: &Launch,
 ) -> Vec<BpfInstruction> {
     let (executable, files) = (&process.program.executable, &*process.files);
-    let loader = &executable.loader;
     let mut program = Program::default();
     let is_foreign = (ARCHITECTURE, BPF_JEQ, AUDIT_ARCH_X86_64, false);
     program.rule(&[is_foreign], SECCOMP_RET_TRACE);
@@ -196,13 +208,13 @@ pub(super) fn filter(
             .iter()
             .for_each(|call| program.trace(*call, &[]));
     }
-    let bound = |address: u64, outcome| (INSTRUCTION, BPF_JGE, address as u32, outcome);
-    let (start, end) = (bound(loader.start, true), bound(loader.end, false));
-    for call in [SYS_open, SYS_openat, SYS_stat] {
-        program.trace(call, &[start, end]);
+    for code in called_from(executable.loader.clone()) {
+        for call in [SYS_open, SYS_openat, SYS_stat] {
+            program.trace(call, &code);
+        }
+        let has_path = (argument(3), BPF_JSET, AT_EMPTY_PATH as u32, false);
+        program.trace(SYS_newfstatat, &[&code[..], &[has_path]].concat());
     }
-    let has_path = (argument(3), BPF_JSET, AT_EMPTY_PATH as u32, false);
-    program.trace(SYS_newfstatat, &[start, end, has_path]);
     program.trace(SYS_open, &[has(1, O_CREAT | O_TRUNC | O_ACCMODE)]);
     program.trace(SYS_openat, &[has(2, O_CREAT | O_TRUNC | O_ACCMODE)]);
     let overwrites = (argument(2), BPF_JSET, O_APPEND as u32, false);
