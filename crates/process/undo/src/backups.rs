@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
+use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::thread;
+use std::sync::{Arc, PoisonError};
 use std::time::SystemTime;
 
-use rustix::fs::{OFlags, fstatfs};
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::access::{Inode, create_private, open_as_owner, with_owner_access};
@@ -18,12 +18,10 @@ use super::location::has_name_prefix;
 use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, nfs, space};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
-use crate::{PAGE_BYTES, RangeSet, data_pages, procfs, sys};
+use crate::{PAGE_BYTES, RangeSet, data_pages, procfs};
 
 /// Old contents of at least this size are saved in a backup instead of the log.
-const CHUNK_BYTES: u64 = 1 << 20;
-/// Maximum size of a copy that is made in front of a sequential overwrite.
-const AHEAD_BYTES_MAX: u64 = 32 << 20;
+pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 /// Maximum size of old contents that the log takes if their disk has no space for a backup.
 const LOGGED_BYTES_MAX: u64 = 1 << 30;
 
@@ -88,16 +86,16 @@ impl Extract {
     }
 
     /// Returns the pages of `file` that differ from `backup`, given that some are `unchanged`.
-    /// Returns `None` after an error, or if a new backup is cheaper than their patches.
+    /// Returns `None` after an error, or if they exceed `bytes_max`.
     pub(super) fn changed_pages(
         &self,
         backup: &File,
         file: &File,
         unchanged: Option<&RangeSet>,
+        bytes_max: u64,
     ) -> Option<RangeSet> {
         const STEP_BYTES: usize = 128 << 10;
         let (start, length) = (self.stored.start, self.stored.end - self.stored.start);
-        let room = (length + length / 2).checked_sub(backup.metadata().ok()?.len())?;
         let candidates = match unchanged {
             Some(it) => RangeSet::from(self.range.clone()).difference(it),
             None => {
@@ -112,7 +110,8 @@ impl Extract {
             }
         };
         let (mut changed, mut total) = (RangeSet::default(), 0);
-        let [mut old, mut new] = [(); 2].map(|()| vec![0; STEP_BYTES]);
+        let [mut old, mut new] =
+            [(); 2].map(|()| vec![0; STEP_BYTES.min(candidates.len() as usize)]);
         for range in candidates.within(self.range.clone()) {
             for offset in range.clone().step_by(STEP_BYTES) {
                 let count = STEP_BYTES.min((range.end - offset) as usize);
@@ -125,7 +124,7 @@ impl Extract {
                         total += PAGE_BYTES;
                     }
                 }
-                (total <= room).then_some(())?;
+                (total <= bytes_max).then_some(())?;
             }
         }
         Some(changed)
@@ -229,6 +228,9 @@ impl Backup {
     }
 }
 
+/// Copies old contents from a file to a new backup.
+type Fill = Box<dyn FnOnce(&File) -> io::Result<Extract> + Send>;
+
 impl Files {
     /// Saves the current bytes in `range`.
     pub(super) fn save(
@@ -248,7 +250,7 @@ impl Files {
                 .flatten()
             {
                 Some(reused) => Ok(reused),
-                None => self.copy(host, file, &source, range.clone())?,
+                None => self.copy(host, file, &source, range.clone(), purpose)?,
             };
             match copied {
                 Ok((mut backup, extract)) => {
@@ -288,42 +290,6 @@ impl Files {
         Ok(())
     }
 
-    /// Returns a copy of the unsaved bytes from `offset` on, for a [grant](crate::grants) to a
-    /// program that overwrites them in steps of `length` bytes.
-    pub(super) fn save_ahead(
-        &mut self,
-        host: &mut dyn Host,
-        target: &Target<'_>,
-        offset: u64,
-        length: u64,
-    ) -> Result<Option<Extract>> {
-        let source = open_as_owner(&target.link, OFlags::RDONLY).ok();
-        let Some((source, changed)) = source.zip(self.changed.get_mut(&target.id)) else {
-            return Ok(None);
-        };
-        let span =
-            (2 * changed.overwritten_per_grant.max(length)).clamp(CHUNK_BYTES, AHEAD_BYTES_MAX);
-        let unsaved = changed.unsaved(offset..offset + span, target.metadata.len());
-        let fits = |it: &Range<u64>| it.start <= offset && offset + length <= it.end;
-        let Some(range) = unsaved.iter().next().filter(fits) else {
-            return Ok(None);
-        };
-        if let Some(mut rest) = changed.ahead.clone().filter(|it| fits(&it.stored)) {
-            rest.range = offset..range.end.min(rest.stored.end);
-            let backup = rest.open(&self.root);
-            if backup.is_ok_and(|it| rest.differences(&it, &source).next().is_none()) {
-                return Ok(Some(rest));
-            }
-        }
-        let file = changed.location.clone();
-        let Ok((backup, extract)) = self.copy(host, &file, &source, range)? else {
-            return Ok(None);
-        };
-        self.backups.push(backup);
-        (self.changed.entry(target.id)).and_modify(|it| it.ahead = Some(extract.clone()));
-        Ok(Some(extract))
-    }
-
     /// Takes the latest backup of `range` of a mapped file, after adding the modified pages to it.
     fn reuse(
         &mut self,
@@ -343,7 +309,15 @@ impl Files {
             })?;
         let (_, mut extract) = self.backups[index].mapped.clone()?;
         let backup = extract.open(&self.root).ok()?;
-        let changed = extract.changed_pages(&backup, file, self.unchanged.get(&extract.backup))?;
+        // A new backup is cheaper than more patches than this.
+        let room =
+            ((range.end - range.start) * 3 / 2).checked_sub(backup.metadata().ok()?.len())?;
+        let changed = extract.changed_pages(
+            &backup,
+            file,
+            self.surveys.unchanged.get(&extract.backup),
+            room,
+        )?;
         if !changed.is_empty() {
             let backup = open_as_owner(&procfs::path_of(&backup), OFlags::WRONLY).ok()?;
             extract.patch(&backup, file, &changed).ok()?;
@@ -357,45 +331,60 @@ impl Files {
     }
 
     /// Copies `range` of `source` to a new backup next to `file`. The inner error is the copy's.
-    fn copy(
+    pub(super) fn copy(
         &mut self,
         host: &mut dyn Host,
         file: &Location,
         source: &File,
         range: Range<u64>,
+        purpose: Purpose,
     ) -> Result<io::Result<(Backup, Extract)>> {
+        let begun = self.begin_copy(host, file, source, range, purpose)?;
+        Ok(begun.and_then(|(backup, fill)| {
+            let path = self.root.resolve(&backup.location);
+            Ok((backup, fill(source).inspect_err(|_| delete(&path))?))
+        }))
+    }
+
+    /// Creates the empty backup for [`copy`](Self::copy). Returns it with the function that fills it.
+    pub(super) fn begin_copy(
+        &mut self,
+        host: &mut dyn Host,
+        file: &Location,
+        source: &File,
+        range: Range<u64>,
+        purpose: Purpose,
+    ) -> Result<io::Result<(Backup, Fill)>> {
         if !self.space.admits_copy(source, range.end - range.start) {
             return Ok(Err(ErrorKind::StorageFull.into()));
         }
-        let backup = Self::backup_name(file);
-        let position = self.log(host, &backup, None, Change::Copying)?;
+        let name = Self::backup_name(file);
+        let position = self.log(host, &name, None, Change::Copying)?;
         self.flush(host)?;
-        let path = self.root.resolve(&backup);
         let needs_sync = needs_sync(host, source);
-        let copied = create_private(&path).and_then(|copy| {
-            for data in data_pages(source, range.clone()).within(range.clone()) {
-                copy_range(source, data.clone(), &copy, data.start - range.start)?;
-            }
-            copy.set_len(source.metadata()?.len().clamp(range.start, range.end) - range.start)?;
-            needs_sync.then(|| copy.sync_all()).transpose()?;
-            copy.metadata()
-        });
-        match copied {
-            Ok(_) if needs_sync => self.sync_directory_of(file)?,
-            Ok(_) => {}
-            Err(_) => drop(fs::remove_file(&path)),
-        }
-        Ok(copied.map(|it| {
-            let extract = Extract {
-                backup: backup.clone(),
-                range: range.start..range.start + it.len(),
-                stored: range.start..range.start + it.len(),
-                patches: BTreeMap::new(),
-                inode: it.ino(),
-                created: it.created().ok(),
-                owner: it.uid(),
-            };
-            (Backup::new(position, backup, Some(&it)), extract)
+        let directory = needs_sync.then(|| self.root.resolve(&file.sibling("")));
+        let mut directory = super::Unsynced::new(directory.into_iter());
+        Ok(create_private(&self.root.resolve(&name)).and_then(|copy| {
+            let metadata = copy.metadata()?;
+            let copier = Arc::clone(self.copiers.entry(metadata.dev()).or_default());
+            let mut backup = Backup::new(position, name.clone(), Some(&metadata));
+            backup.bytes = data_pages(source, range.clone()).len();
+            let fill: Fill = Box::new(move |source| {
+                let mut copier = copier.lock().unwrap_or_else(PoisonError::into_inner);
+                copier.copy(source, range.clone(), &copy, purpose, needs_sync)?;
+                directory.sync().map_err(io::Error::other)?;
+                let stored = range.start..range.start + copy.metadata()?.len();
+                Ok(Extract {
+                    backup: name,
+                    range: stored.clone(),
+                    stored,
+                    patches: BTreeMap::new(),
+                    inode: metadata.ino(),
+                    created: metadata.created().ok(),
+                    owner: metadata.uid(),
+                })
+            });
+            Ok((backup, fill))
         }))
     }
 
@@ -414,41 +403,6 @@ impl Files {
         let directories = std::collections::BTreeSet::from_iter(directories);
         let _ = super::Unsynced::new(directories.into_iter().map(Path::to_owned)).sync();
     }
-}
-
-/// Copies `range` of `source` to `offset` in `target`, which has no data after `offset`.
-///
-/// The program waits meanwhile. ext4 cannot share blocks between files and serializes the writes to
-/// one file, so a second thread copies half of each large part through a mapping.
-fn copy_range(source: &File, range: Range<u64>, target: &File, offset: u64) -> io::Result<()> {
-    let translate = |at| offset + (at - range.start);
-    let copy = |part: Range<u64>| {
-        let (mut source, mut target) = (source, target);
-        source.seek(SeekFrom::Start(part.start))?;
-        target.seek(SeekFrom::Start(translate(part.start)))?;
-        io::copy(&mut source.take(part.end - part.start), &mut target).map(drop)
-    };
-    let length = range.end - range.start;
-    if length < 4 * CHUNK_BYTES
-        || fstatfs(target)?.f_type != libc::EXT4_SUPER_MAGIC
-        || target.set_len(offset + length).is_err()
-    {
-        return copy(range.clone());
-    }
-    for start in range.clone().step_by(AHEAD_BYTES_MAX as usize) {
-        let end = range.end.min(start + AHEAD_BYTES_MAX);
-        let middle = start.midpoint(end);
-        let second_half = || sys::copy_by_mapping(source, middle..end, target, translate(middle));
-        thread::scope(|scope| {
-            let helper = thread::Builder::new().spawn_scoped(scope, second_half);
-            copy(start..middle)?;
-            match helper.map(|it| it.join()) {
-                Ok(Ok(Ok(()))) => Ok(()),
-                _ => copy(middle..end),
-            }
-        })?;
-    }
-    Ok(())
 }
 
 /// Returns whether the backups of `file` must be synced. A temporary job cannot continue after its
@@ -473,19 +427,5 @@ pub(super) fn delete(path: &Path) {
         && let Some(directory) = path.parent()
     {
         let _ = with_owner_access(directory, remove);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_unaligned_range_of_several_parts_is_copied() {
-        let [source, target] = [(); 2].map(|()| tempfile::tempfile().unwrap());
-        let bytes = Vec::from_iter(1..=251).repeat(140_000);
-        source.write_all_at(&bytes, 0).unwrap();
-        copy_range(&source, 7..bytes.len() as u64, &target, 100).unwrap();
-        assert!(has_bytes(&target, 100, &bytes[7..]) && has_bytes(&target, 0, &[0; 100]));
     }
 }

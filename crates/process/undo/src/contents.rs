@@ -331,7 +331,7 @@ impl Files {
         range: Range<u64>,
     ) -> Result<Option<&mut Changed>> {
         let (id, size) = (target.id, target.metadata.len());
-        self.surveyed.remove(&id);
+        self.surveys.valid.remove(&id);
         if let Some((_, written)) = self.unnamed.get_mut(&id) {
             // A write beyond the end also changes the bytes in between.
             written.insert(range.start.min(size)..range.end);
@@ -466,6 +466,7 @@ impl Files {
             // The program's next writes extend the file again, and are undone before this record.
             if let Some(changed) = self.changed.get_mut(&id) {
                 (changed.floor, changed.claimed) = (new_size, new_size);
+                changed.ahead = Default::default();
             }
         }
         self.flush(host)
@@ -479,8 +480,7 @@ impl Changed {
             is_new,
             floor: size,
             claimed: size,
-            ahead: None,
-            overwritten_per_grant: 0,
+            ahead: Default::default(),
             saved: RangeSet::default(),
             reserved: RangeSet::default(),
             overwrites: BTreeMap::new(),

@@ -24,6 +24,7 @@ mod access;
 mod backups;
 mod batch;
 mod contents;
+mod copier;
 mod durability;
 mod error;
 mod former_paths;
@@ -44,6 +45,7 @@ mod replay;
 mod rollback;
 mod scratch;
 mod space;
+mod survey;
 mod sync;
 #[allow(unsafe_code)]
 mod sys;
@@ -58,6 +60,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -72,7 +75,6 @@ pub use host::Host;
 use inventory::{Catalog, Marker, Role};
 pub use inventory::{History, InodeNumbers, Inventory, SharedInventory, is_on_file_server};
 pub use location::{BACKUP_PREFIX, FileId, Location, NamedFile, Root, is_unlinked};
-pub use mapped::Survey;
 pub use operation::{Operation, Outcome, Request};
 pub use pages::{LoadPages, NAMED_FILES, PAGE_BYTES, data_pages, whole_pages};
 pub use procfs::strip_deleted;
@@ -80,6 +82,7 @@ pub use ranges::RangeSet;
 use record::{Change, Record};
 pub use replay::{Diverged, Replay};
 pub use rollback::Checkpoint;
+pub use survey::Survey;
 pub use sync::Unsynced;
 pub use sys::SharedWords;
 
@@ -93,10 +96,7 @@ struct Changed {
     floor: u64,
     /// The size up to which the log attributes the file's growth to the program.
     claimed: u64,
-    /// The latest copy that was made in front of a sequential overwrite.
-    ahead: Option<backups::Extract>,
-    /// Number of old bytes that the latest grant has overwritten.
-    overwritten_per_grant: u64,
+    ahead: grants::Ahead,
     /// The bytes whose old contents are in the log.
     saved: RangeSet,
     /// The bytes that have a [reserve](durability) copy.
@@ -144,6 +144,8 @@ pub struct Files {
     log_position: u64,
     /// The position at which this execution of the program has started.
     first_position: u64,
+    /// The position at which the latest checkpoint of this execution was captured.
+    epoch_position: u64,
     /// Whether the log has records that must be durable before the next change.
     needs_flush: bool,
     /// The durations of the last two syncs of the log.
@@ -161,6 +163,7 @@ pub struct Files {
     pub has_protected_mapping: bool,
     /// Caches [`nfs::is_remote`] for each device.
     remote_devices: BTreeMap<u64, bool>,
+    copiers: BTreeMap<u64, Arc<Mutex<copier::Copier>>>,
     space: space::Space,
     changed: BTreeMap<FileId, Changed>,
     /// Files and directories to sync for the next checkpoint, in addition to those in `changed`.
@@ -190,10 +193,7 @@ pub struct Files {
     unnamed: BTreeMap<FileId, (usize, RangeSet)>,
     /// The inodes that the program has mapped shared from a writable descriptor.
     mapped: BTreeSet<u64>,
-    /// The files of the current [`Survey`] that no request has changed.
-    surveyed: BTreeSet<FileId>,
-    /// During a checkpoint, the bytes of each backup that are known to equal those of its file.
-    unchanged: BTreeMap<Location, RangeSet>,
+    surveys: survey::Surveys,
 }
 
 impl Files {
@@ -211,6 +211,7 @@ impl Files {
             root,
             log_position: 0,
             first_position: 0,
+            epoch_position: 0,
             needs_flush: false,
             sync_times: Default::default(),
             window: None,
@@ -219,6 +220,7 @@ impl Files {
             hidden: BTreeMap::new(),
             has_protected_mapping: false,
             remote_devices: BTreeMap::new(),
+            copiers: BTreeMap::new(),
             space: space::Space::default(),
             changed: BTreeMap::new(),
             unsynced: BTreeSet::new(),
@@ -235,8 +237,7 @@ impl Files {
             marked_at: None,
             unnamed: BTreeMap::new(),
             mapped: BTreeSet::new(),
-            surveyed: BTreeSet::new(),
-            unchanged: BTreeMap::new(),
+            surveys: Default::default(),
         }
     }
 
@@ -410,6 +411,8 @@ impl Files {
         self.quarantine
             .review(&self.root, &Location::default(), false);
         self.end_epoch();
+        self.epoch_position = self.log_position;
+        let unchanged = self.end_survey(survey);
         let paths = self.former_paths.iter().cloned().chain(self.root.path());
         let snapshot = Snapshot {
             paths: paths.map(Into::into).collect(),
@@ -426,13 +429,9 @@ impl Files {
         self.renew_quarantine(host)?;
         self.window = None;
         self.space.on_checkpoint();
-        self.unchanged.extend(
-            survey
-                .into_iter()
-                .flat_map(|it| it.into_results(&self.surveyed)),
-        );
+        self.surveys.unchanged = unchanged;
         let saved = self.save_mapped(host, mapped);
-        self.unchanged.clear();
+        self.surveys.unchanged.clear();
         saved?;
         self.publish_root(host)?;
         Ok((snapshot, self.take_unsynced(host)))

@@ -15,7 +15,7 @@ const F_SETSIG: c_int = 10;
 #[derive(Debug)]
 pub struct SharedWords(*mut AtomicU64, usize);
 
-// SAFETY: the value owns its mapping, which is accessed only atomically.
+// SAFETY: the value owns its mapping, which shared references access only atomically.
 unsafe impl Send for SharedWords {}
 // SAFETY: see above.
 unsafe impl Sync for SharedWords {}
@@ -30,6 +30,18 @@ impl SharedWords {
         // SAFETY: the kernel chooses an unused address.
         let start = unsafe { mmap(any, count * 8, access, MapFlags::SHARED, file, 0) }?;
         Ok(Self(start.cast(), count))
+    }
+
+    /// Fills `buffer` with the bytes at `offset`. They are unspecified if another process is
+    /// writing them.
+    ///
+    /// # Panics
+    /// If the range is not mapped.
+    pub fn read(&mut self, offset: usize, buffer: &mut [u8]) {
+        assert!(offset.saturating_add(buffer.len()) <= self.1 * 8);
+        let source = self.0.cast::<u8>().wrapping_add(offset);
+        // SAFETY: the range is mapped, no other thread has access to it, and any byte is valid.
+        unsafe { source.copy_to_nonoverlapping(buffer.as_mut_ptr(), buffer.len()) };
     }
 }
 
@@ -49,42 +61,25 @@ impl Drop for SharedWords {
     }
 }
 
-/// Copies `range` of `source` to `offset` in `target`, which must be long enough.
-pub(crate) fn copy_by_mapping(
+/// Writes the page-aligned `range` of `source` to `offset` in `target`, from a mapping. With
+/// `O_DIRECT`, the disk then reads the cached pages of `source`, and the CPU copies nothing.
+pub(crate) fn write_from_mapping(
     source: &File,
     range: Range<u64>,
     target: &File,
     offset: u64,
 ) -> io::Result<()> {
-    let (skipped, count) = (
-        offset % crate::PAGE_BYTES,
-        (range.end - range.start) as usize,
-    );
-    let (any, length) = (std::ptr::null_mut(), skipped as usize + count);
-    let access = ProtFlags::READ | ProtFlags::WRITE;
+    let (any, length) = (std::ptr::null_mut(), (range.end - range.start) as usize);
+    let flags = MapFlags::SHARED | MapFlags::POPULATE;
     // SAFETY: the kernel chooses an unused address.
-    let start = unsafe {
-        mmap(
-            any,
-            length,
-            access,
-            MapFlags::SHARED,
-            target,
-            offset - skipped,
-        )
-    }?;
-    for advice in [libc::MADV_HUGEPAGE, libc::MADV_POPULATE_WRITE] {
-        // SAFETY: these hints, which save page faults, do not change any contents.
-        unsafe { libc::madvise(start, length, advice) };
-    }
-    let buffer = start.wrapping_byte_add(skipped as usize);
-    // SAFETY: the buffer is inside the mapping. The kernel reports a failed access as an error.
-    let read = unsafe { libc::pread(source.as_raw_fd(), buffer, count, range.start as i64) };
+    let start = unsafe { mmap(any, length, ProtFlags::READ, flags, source, range.start) }?;
+    // SAFETY: the buffer is the mapping. The kernel reports a failed access as an error.
+    let written = unsafe { libc::pwrite(target.as_raw_fd(), start, length, offset as i64) };
     // SAFETY: there is no reference to the mapping.
     unsafe { munmap(start, length) }?;
-    (read == count as isize)
+    (written == length as isize)
         .then_some(())
-        .ok_or(io::ErrorKind::UnexpectedEof.into())
+        .ok_or(io::ErrorKind::WriteZero.into())
 }
 
 /// Returns the CPU's time-stamp counter.

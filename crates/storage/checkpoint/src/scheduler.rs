@@ -9,6 +9,8 @@ use crate::policy::{CheckpointPolicy, MIN_INTERVAL, Schedule};
 
 /// Maximum expected cost of an [early first checkpoint](Scheduler::start_early).
 const EARLY_COST_MAX: Duration = Duration::from_millis(500);
+/// Maximum [added](Scheduler::add_cost) part of that cost. Unlike an upload, it stalls the program.
+const EARLY_STALL_MAX: Duration = Duration::from_millis(100);
 
 /// The checkpoint schedule of one station. Methods take the expected size of the next checkpoint
 /// in `pages`, because the interval depends on its cost.
@@ -69,9 +71,11 @@ impl Scheduler {
 
     /// Returns the current interval, or `None` without a policy.
     pub fn interval(&self, pages: u64) -> Option<Duration> {
+        let is_cheap =
+            self.costs.cost(pages) <= EARLY_COST_MAX && self.costs.deferred <= EARLY_STALL_MAX;
         Some(match self.policy?.schedule {
             Schedule::Every(interval) => interval,
-            _ if self.starts_early && self.costs.cost(pages) <= EARLY_COST_MAX => MIN_INTERVAL,
+            _ if self.starts_early && is_cheap => MIN_INTERVAL,
             schedule => self.costs.interval(schedule, pages),
         })
     }

@@ -174,7 +174,7 @@ impl Image {
         let mappings = job.for_each(|process| mappings::capture(process, &[]))?;
         let tracker = tracker.get_or_insert_with(|| Tracker::new(job));
         tracker.update(job, &mappings)?;
-        tracker.begin_survey(job, &mappings);
+        tracker.begin_survey(job, &mappings, false);
         Ok(())
     }
 
@@ -241,6 +241,7 @@ impl Image {
             .context("inspect an unnamed file")?;
         let (files, unsynced) = job.files.checkpoint(host, image.writable_files(), survey)?;
         image.files = files;
+        tracker.begin_survey(job, &mappings, true);
         Ok((image, unsynced))
     }
 

@@ -18,6 +18,8 @@ use crate::tracer::Process;
 #[derive(Debug, PartialEq, Eq)]
 struct View {
     pid: Pid,
+    /// The process's address space, and the number of copies that `fork` has made of it.
+    version: [u64; 2],
     addresses: Range<u64>,
     file: Location,
     offset: u64,
@@ -27,16 +29,17 @@ struct View {
 pub(super) struct Stores {
     survey: Survey,
     views: Vec<View>,
-    last_space: u64,
 }
 
-fn views(mappings: &BTreeMap<Pid, Vec<Mapping>>) -> Vec<View> {
+fn views(job: &Process, mappings: &BTreeMap<Pid, Vec<Mapping>>) -> Vec<View> {
     let all = mappings
         .iter()
         .flat_map(|(pid, all)| all.iter().map(move |it| (*pid, it)));
     let view = |(pid, it): (Pid, &Mapping)| {
+        let program = &job.programs.by_id[&pid];
         Some(View {
             pid,
+            version: [program.space, program.forks],
             addresses: it.range.clone(),
             file: it.writable_file()?.clone(),
             offset: it.offsets().start,
@@ -51,19 +54,26 @@ impl Stores {
         job: &mut Process,
         spaces: &BTreeMap<u64, Space>,
         mappings: &BTreeMap<Pid, Vec<Mapping>>,
+        is_new_epoch: bool,
     ) -> Option<Self> {
-        let views = views(mappings);
-        let survey = job.files.begin_survey(views.iter().map(|it| &it.file));
+        let views = views(job, mappings);
+        let survey = job
+            .files
+            .begin_survey(views.iter().map(|it| &it.file), is_new_epoch);
         for view in views.iter().filter(|it| survey.covers(&it.file)) {
             let space = spaces.values().find(|it| it.pid == view.pid)?;
             space.protect_shared(&view.addresses).ok()?;
         }
-        let last_space = job.programs.last_space;
-        Some(Self {
-            survey,
-            views,
-            last_space,
-        })
+        Some(Self { survey, views })
+    }
+
+    /// Returns whether the survey can continue, given the `mappings` of the paused `job`.
+    pub(super) fn is_valid(
+        &self,
+        job: &mut Process,
+        mappings: &BTreeMap<Pid, Vec<Mapping>>,
+    ) -> bool {
+        self.views == views(job, mappings) && job.files.is_valid(&self.survey)
     }
 
     /// Compares the files with their backups while the job runs.
@@ -78,7 +88,7 @@ impl Stores {
         spaces: &BTreeMap<u64, Space>,
         mappings: &BTreeMap<Pid, Vec<Mapping>>,
     ) -> Option<Survey> {
-        if self.last_space != job.programs.last_space || self.views != views(mappings) {
+        if self.views != views(job, mappings) {
             return None;
         }
         self.views.retain(|it| self.survey.covers(&it.file));

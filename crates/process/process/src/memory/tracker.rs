@@ -153,13 +153,21 @@ impl Tracker {
         Ok(())
     }
 
-    /// Prepares [`survey_files`](Self::survey_files) while the job is paused.
+    /// Prepares [`survey_files`](Self::survey_files) while the job is paused, unless the survey
+    /// from the start of the epoch is still valid.
     pub(crate) fn begin_survey(
         &mut self,
         job: &mut Process,
         mappings: &BTreeMap<Pid, Vec<Mapping>>,
+        is_new_epoch: bool,
     ) {
-        self.stores = Stores::begin(job, &self.spaces, mappings);
+        if !self
+            .stores
+            .as_ref()
+            .is_some_and(|it| it.is_valid(job, mappings))
+        {
+            self.stores = Stores::begin(job, &self.spaces, mappings, is_new_epoch);
+        }
     }
 
     /// Examines the files of the running job, in order to shorten the next pause.

@@ -33,6 +33,8 @@ pub(crate) struct Program {
     pub(crate) mapping_flags: Option<MappingFlags>,
     /// Identifies the address space. Each `fork` and each `execve` creates a new one.
     pub(crate) space: u64,
+    /// Changes whenever another process may have received a copy of the address space.
+    pub(crate) forks: u64,
     /// Why the address space has no stub, phrased to follow "the program".
     pub(super) obstacle: Option<String>,
     /// Set while the process uses the address space of its parent, as after `vfork`.

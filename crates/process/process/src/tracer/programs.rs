@@ -48,6 +48,18 @@ impl Programs {
         child.may_share_files = shares(abi::KCMP_FILES) || shares(abi::KCMP_FS);
         self.last_space += 1;
         (child.pid, child.parent, child.space) = (pid, parent, self.last_space);
+        let (family, is_copy) = (
+            child.executable.family,
+            child.borrows_memory_since.is_none(),
+        );
+        // With `CLONE_PARENT`, the child's first event has led to the wrong creator.
+        if is_copy && self.by_id.get(&pid).is_none_or(|it| it.parent != parent) {
+            let relatives = self
+                .by_id
+                .values_mut()
+                .filter(|it| it.executable.family == family);
+            relatives.for_each(|it| it.forks += 1);
+        }
         self.by_id.entry(pid).or_insert(child);
     }
 

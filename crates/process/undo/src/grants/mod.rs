@@ -12,6 +12,7 @@
 //! counts as fully used. A change after its deadline is then preserved as that of another process,
 //! and an earlier one is [quarantined](crate::quarantine).
 
+mod ahead;
 pub(crate) mod directory;
 mod table;
 
@@ -33,6 +34,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::record::{FORMAT, decode};
 use crate::sys::cycles;
 use crate::{Change, FileId, Files, Host, Location, RangeSet, Root, Write, batch, nfs, space};
+pub(crate) use ahead::Ahead;
 use table::Slot;
 pub use table::{GrantTable, slot};
 
@@ -464,7 +466,8 @@ impl Files {
             (Change::Extended { to, .. }, Some(it)) => it.claimed = it.claimed.max(*to),
             (Change::Copied { extract, .. }, Some(it)) => {
                 it.saved.insert(extract.range.clone());
-                it.overwritten_per_grant = extract.range.end - extract.range.start;
+                it.ahead
+                    .on_overwritten(extract.range.end - extract.range.start);
             }
             _ => {}
         }

@@ -24,6 +24,8 @@ pub(crate) struct Changes {
     /// The bytes that may have changed.
     dirty: BTreeMap<FileId, RangeSet>,
     written: BTreeMap<FileId, Written>,
+    /// The mapped files for which a [survey](crate::survey) will report the modified pages.
+    tracked: BTreeSet<FileId>,
 }
 
 impl Changes {
@@ -38,6 +40,11 @@ impl Changes {
     pub(crate) fn on_dirty(&mut self, id: FileId, bytes: Range<u64>) {
         let pages = crate::pages::whole_pages(bytes);
         self.dirty.entry(id).or_default().insert(pages);
+    }
+
+    /// Drops the assumption that stores change all of a mapped file in the new epoch.
+    pub(crate) fn on_tracked(&mut self, id: FileId) {
+        self.dirty.remove(&id);
     }
 
     pub(crate) fn on_written(&mut self, id: FileId, bytes: Range<u64>) {
@@ -70,7 +77,8 @@ impl Files {
         let mut used: Vec<_> = open.chain(mapped).collect();
         used.extend(writable.map(|it| (it.clone(), Usage::MappedForWriting, libc::S_IRWXU)));
         let directories = directories.filter_map(|it| locate(&it)).collect();
-        let changes = std::mem::take(&mut self.changes);
+        let mut changes = std::mem::take(&mut self.changes);
+        changes.tracked = self.surveys.tracked.clone();
         self.inventory.lock().apply(changes, used, directories);
     }
 }
@@ -101,7 +109,9 @@ impl Inventory {
             entry.access = 0;
             let was_mapped = std::mem::take(&mut entry.usage) == Usage::MappedForWriting;
             let dirty = changes.dirty.get(&entry.status.id);
-            if let Some(bytes) = was_mapped.then_some(&everything).or(dirty) {
+            entry.is_touched |= was_mapped;
+            let is_unknown = was_mapped && !changes.tracked.contains(&entry.status.id);
+            if let Some(bytes) = is_unknown.then_some(&everything).or(dirty) {
                 entry.invalidate(bytes);
                 entry.is_touched = true;
             }
@@ -123,6 +133,16 @@ impl Inventory {
             let all = self.written.entry(id).or_default();
             (all.bytes, all.is_log) = (all.bytes.union(&new.bytes), all.is_log || new.is_log);
         }
+    }
+
+    /// Notes that `bytes` of file `id` may have changed.
+    pub(crate) fn invalidate(&mut self, id: FileId, bytes: &RangeSet) {
+        let names = self
+            .catalog
+            .entries
+            .values_mut()
+            .filter(|it| it.status.id == id);
+        names.for_each(|it| it.invalidate(bytes));
     }
 
     fn touch(&mut self, file: Location, role: Role) {
