@@ -5,6 +5,7 @@
 //!
 //! **Invariant**: the bytes of an entry are at least as durable as the entry.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -71,15 +72,29 @@ pub struct Staged<'a> {
 }
 
 impl Spool {
-    /// Spools an entry if it is large. The heap takes it if that fails.
-    pub fn stage<'a>(&mut self, bytes: &'a [u8]) -> Staged<'a> {
-        let offset = self.used.end;
-        let is_spooled = bytes.len() >= SPOOLED_BYTES_MIN && self.write(bytes).is_ok();
-        Staged {
-            bytes,
-            crc: crc32fast::hash(bytes),
-            offset: is_spooled.then_some(offset),
+    /// Returns whether [`stage`](Self::stage) waits for the disk.
+    #[must_use]
+    pub fn is_synced(&self) -> bool {
+        self.is_durable && self.directory.is_some()
+    }
+
+    /// Spools the large `entries`. The heap takes those for which that fails.
+    pub fn stage<'a>(&mut self, entries: impl IntoIterator<Item = &'a [u8]>) -> Vec<Staged<'a>> {
+        let mut segments = BTreeMap::new();
+        let mut all = Vec::from_iter(entries.into_iter().map(|bytes| {
+            let offset = self.used.end;
+            let is_spooled =
+                bytes.len() >= SPOOLED_BYTES_MIN && self.write(bytes, &mut segments).is_ok();
+            Staged {
+                bytes,
+                crc: crc32fast::hash(bytes),
+                offset: is_spooled.then_some(offset),
+            }
+        }));
+        if self.is_durable && segments.values().try_for_each(File::sync_data).is_err() {
+            all.iter_mut().for_each(|it| it.offset = None);
         }
+        all
     }
 
     fn segment(&self, offset: u64) -> PathBuf {
@@ -87,7 +102,8 @@ impl Spool {
         directory.join((offset / SEGMENT_BYTES).to_string())
     }
 
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Appends `bytes` to a segment, and adds that to the `unsynced` ones.
+    fn write(&mut self, bytes: &[u8], unsynced: &mut BTreeMap<PathBuf, File>) -> io::Result<()> {
         let directory = self.directory.as_ref().ok_or(io::ErrorKind::NotFound)?;
         private::create_dir(directory)?;
         let path = self.segment(self.used.end);
@@ -96,7 +112,7 @@ impl Spool {
             (directory.ancestors().take(2)).try_for_each(|it| File::open(it)?.sync_all())?;
         }
         file.write_all_at(bytes, self.used.end % SEGMENT_BYTES)?;
-        self.is_durable.then(|| file.sync_data()).transpose()?;
+        unsynced.entry(path).or_insert(file);
         self.used.end += bytes.len() as u64;
         Ok(())
     }

@@ -376,15 +376,18 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
 
 /// Appends the output of job `number` from position `next` on to `entries`, and advances `next`.
 /// Does nothing for other kinds of job.
+/// Stops after about `bytes_max`, and returns whether it has reached the end.
 pub(crate) fn read_output(
     station: &mut Station,
     number: u64,
     next: &mut u64,
     has_recoveries: bool,
+    bytes_max: u64,
     entries: &mut Vec<Entry>,
-) -> Result<()> {
+) -> Result<bool> {
     let end = find(station, number)?.map_or(0, |it| it.output.end);
-    while *next < end {
+    let limit = end.min(next.saturating_add(bytes_max));
+    while *next < limit {
         let sequence = *next;
         let mut bytes = station.transaction(|tx| {
             let found = NativeState::get(tx, number)?
@@ -405,5 +408,5 @@ pub(crate) fn read_output(
             });
         }
     }
-    Ok(())
+    Ok(*next >= end)
 }

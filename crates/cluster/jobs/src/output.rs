@@ -118,27 +118,44 @@ impl OutputReader {
     /// Returns the entries that have become final since the last call, in sequence order. After an
     /// error nothing is consumed, so the call can be repeated, also with another station.
     pub fn read(&mut self, station: &mut Station) -> Result<Vec<Entry>> {
+        Ok(self.read_some(station, u64::MAX)?.0)
+    }
+
+    /// Like [`read`](Self::read), but stops after about `bytes_max` of a native job's output. Also
+    /// returns whether those are all of the new entries.
+    pub fn read_some(
+        &mut self,
+        station: &mut Station,
+        bytes_max: u64,
+    ) -> Result<(Vec<Entry>, bool)> {
         let (number, mut entries) = (self.number, Vec::new());
         let find = |tx: &mut plurix::Transaction<'_>| {
             record(tx, number)?.map(|at| Ok(*tx.get(at)?)).transpose()
         };
         let Some(job) = station.transaction(find)?.filter(|_| !self.is_finished) else {
-            return Ok(entries);
+            return Ok((entries, true));
         };
         let (mut next, has_recoveries) = (self.chunks, !self.omits_recoveries);
         crate::rust_job::read_output(station, number, &mut next, &mut entries)?;
-        crate::native::read_output(station, number, &mut next, has_recoveries, &mut entries)?;
-        if !job.output_tail.is_null() {
+        let is_all = crate::native::read_output(
+            station,
+            number,
+            &mut next,
+            has_recoveries,
+            bytes_max,
+            &mut entries,
+        )?;
+        if is_all && !job.output_tail.is_null() {
             let tail: Result<Vec<_>> = station.read_chunks(job.output_tail).collect();
             Entry::decode_all(&tail?.concat(), &mut entries);
             entries.retain(|it| it.sequence >= self.chunks);
         }
         // If the job has expired meanwhile, the collector may have freed the output that was read.
         if station.transaction(find)?.is_none() {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), true));
         }
         self.chunks = next;
-        self.is_finished = !job.is_running();
-        Ok(entries)
+        self.is_finished = is_all && !job.is_running();
+        Ok((entries, is_all))
     }
 }

@@ -277,7 +277,7 @@ impl Input {
             }
             let is_durable = state.is_resumable != 0;
             let spool = station.transaction(|tx| state.input.spool(tx, is_durable));
-            let staged = spool?.stage(&self.unsent);
+            let staged = spool?.stage([&self.unsent[..]]).remove(0);
             let (mut crc, length) = (self.crc.clone(), self.unsent.len() as u64);
             crc.combine(&crc32fast::Hasher::new_with_initial_len(staged.crc, length));
             station.transaction(|tx| {

@@ -16,6 +16,10 @@ use crate::{WorkerError, host_error, lock};
 
 /// Maximum size of an entry in the heap.
 pub(crate) const ENTRY_BYTES: usize = 1 << 20;
+/// The approximate space that an entry takes in a commit, in addition to its bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+/// Maximum number of bytes that share a sync of the spool.
+const BATCH_BYTES: usize = 8 << 20;
 /// A write of a multiple of this size is assumed to flush a full stdio buffer.
 const BUFFER_BYTES: usize = 1024;
 pub(crate) const REMEDY: &str = "use --hold-output for a program whose output is not reproducible";
@@ -206,8 +210,8 @@ impl Output {
         }
     }
 
-    /// Returns the next entries that may be published.
-    fn peek(&mut self) -> Vec<Bytes> {
+    /// Returns the next entries that may be published, up to about `bytes_max`.
+    fn peek(&mut self, bytes_max: usize) -> Vec<Bytes> {
         let released = self.released.unwrap_or([u64::MAX; 2]);
         let mut allowed = [0, 1].map(|it| released[it].saturating_sub(self.streams[it].dequeued));
         let (mut batch, mut size) = (Vec::new(), 0);
@@ -228,8 +232,8 @@ impl Output {
             if length > 0 {
                 batch.push(entry.slice(..=length as usize));
             }
-            size += entry.len() + 64;
-            if length + 1 < entry.len() as u64 || size > ENTRY_BYTES + 64 {
+            size += entry.len() + ENTRY_OVERHEAD_BYTES;
+            if length + 1 < entry.len() as u64 || size > bytes_max {
                 break;
             }
         }
@@ -261,28 +265,41 @@ fn skip(entry: &[u8], count: usize) -> Bytes {
 /// Moves the next released entries of `output` to the heap. Returns whether it should be called
 /// again without a delay. Only one thread may call this at a time.
 pub(crate) fn publish(output: &std::sync::Mutex<Output>, heap: &Heap) -> Result<bool> {
+    let mut spool = heap.transaction(|tx, it| it.output.spool(tx, it.is_resumable != 0))?;
     let (batch, is_concurrent) = {
         let mut output = lock(output);
         (
-            output.peek(),
+            output.peek(if spool.is_synced() {
+                BATCH_BYTES
+            } else {
+                ENTRY_BYTES
+            }),
             output.streams.each_ref().map(|it| it.is_concurrent.into()),
         )
     };
     if batch.is_empty() {
         return Ok(false);
     }
-    let mut spool = heap.transaction(|tx, it| it.output.spool(tx, it.is_resumable != 0))?;
-    let staged = Vec::from_iter(batch.iter().map(|it| spool.stage(it)));
-    heap.update(|tx, state| {
-        state.is_concurrent = is_concurrent;
-        for (entry, staged) in batch.iter().zip(&staged) {
-            state.output.push_staged(tx, staged)?;
-            if let Some(bytes) = state.output_bytes.get_mut(usize::from(entry[0])) {
-                *bytes += entry.len() as u64 - 1;
+    let staged = spool.stage(batch.iter().map(|it| &it[..]));
+    // The size of a commit is limited, and the heap may have to take the bytes.
+    let mut done = 0;
+    while done < batch.len() {
+        done += heap.update(|tx, state| {
+            state.is_concurrent = is_concurrent;
+            let (mut count, mut size) = (0, 0);
+            for (entry, staged) in batch.iter().zip(&staged).skip(done) {
+                state.output.push_staged(tx, staged)?;
+                if let Some(bytes) = state.output_bytes.get_mut(usize::from(entry[0])) {
+                    *bytes += entry.len() as u64 - 1;
+                }
+                (count, size) = (count + 1, size + entry.len() + ENTRY_OVERHEAD_BYTES);
+                if size > ENTRY_BYTES {
+                    break;
+                }
             }
-        }
-        Ok(())
-    })?;
+            Ok(count)
+        })?;
+    }
     let mut output = lock(output);
     output.consume(&batch);
     // Let small writes accumulate until the next call.
@@ -300,6 +317,6 @@ mod tests {
         for line in ["2 1\n", "2 2\n", "1 1\n", "1 2\n"] {
             output.write(0, line.as_bytes(), false).unwrap();
         }
-        assert_eq!(output.peek().last().unwrap(), "\x002 1\n2 2\n");
+        assert_eq!(output.peek(ENTRY_BYTES).last().unwrap(), "\x002 1\n2 2\n");
     }
 }

@@ -28,6 +28,8 @@ const ROOT: &str = "program/delivered";
 const FORMAT: Format = Format::new("delivery record", 2);
 /// Time after which writing yields, so that a slow reader cannot delay a shutdown.
 const WRITE_SLICE: Duration = Duration::from_millis(100);
+/// Output is written after this many bytes have been read, while they are in the CPU's cache.
+const READ_BYTES: u64 = 512 << 10;
 /// Files are synced after this time or this many bytes. The latter is below the backlog at which
 /// the program's writes wait.
 const SYNC_PERIOD: Duration = Duration::from_secs(10);
@@ -174,17 +176,24 @@ impl Delivery {
     /// Writes some of the new output, and returns whether that was all. After an error, a later run
     /// writes the rest.
     pub(super) fn print(&mut self, station: &mut Station) -> Result<bool, AppError> {
-        let is_current = self.queue.is_empty();
-        if is_current {
-            self.queue = self.reader.read(station)?.into();
+        let deadline = Instant::now() + WRITE_SLICE;
+        loop {
+            let mut is_all = false;
+            if self.queue.is_empty() {
+                let (entries, is_at_end) = self.reader.read_some(station, READ_BYTES)?;
+                (self.queue, is_all) = (entries.into(), is_at_end);
+            }
+            let mut written = self.write_queue(deadline);
+            let has_much = |it: &Destination| it.history.unsynced() >= SYNC_BYTES;
+            if self.synced_at.elapsed() >= SYNC_PERIOD || self.destinations.iter().any(has_much) {
+                written = written.and_then(|()| self.sync());
+            }
+            self.store(station, self.reader.number(), Stage::Printing)?;
+            written?;
+            if is_all || !self.queue.is_empty() || Instant::now() >= deadline {
+                return Ok(is_all && self.queue.is_empty());
+            }
         }
-        let mut written = self.write_queue();
-        let has_much = |it: &Destination| it.history.unsynced() >= SYNC_BYTES;
-        if self.synced_at.elapsed() >= SYNC_PERIOD || self.destinations.iter().any(has_much) {
-            written = written.and_then(|()| self.sync());
-        }
-        self.store(station, self.reader.number(), Stage::Printing)?;
-        written.map(|()| is_current && self.queue.is_empty())
     }
 
     /// Records that this run writes nothing more.
@@ -209,8 +218,7 @@ impl Delivery {
         Err(AppError::Input(text))
     }
 
-    fn write_queue(&mut self) -> Result<(), AppError> {
-        let deadline = Instant::now() + WRITE_SLICE;
+    fn write_queue(&mut self, deadline: Instant) -> Result<(), AppError> {
         while let Some(entry) = self.queue.front() {
             let index = (entry.stream as usize).min(self.destinations.len() - 1);
             if self.captured.is_none() || entry.stream == Stream::Stderr {

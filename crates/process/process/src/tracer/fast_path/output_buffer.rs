@@ -6,12 +6,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use plurix_undo::SharedWords;
 use rustix::fs::{MemfdFlags, memfd_create};
+use zerocopy::IntoBytes as _;
 
 use crate::error::{Context as _, Result};
 use crate::files::FileId;
@@ -37,9 +37,10 @@ const BULK_PERIOD: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(in crate::tracer) struct OutputBuffer {
     pub(super) file: File,
-    header: SharedWords,
+    words: SharedWords,
     /// The offset of the first record that the host does not have.
     drained: u64,
+    /// The bytes of one record.
     copy: Vec<u8>,
     closes_at: Option<Instant>,
 }
@@ -48,13 +49,13 @@ impl OutputBuffer {
     pub(super) fn new(streams: &[Option<FileId>]) -> io::Result<Self> {
         let file = File::from(memfd_create("plurix-output", MemfdFlags::CLOEXEC)?);
         file.set_len(BYTES)?;
-        let header = SharedWords::map(&file, START as usize / 8)?;
+        let words = SharedWords::map(&file, BYTES as usize / 8)?;
         let keys = streams.iter().flat_map(|it| it.unwrap_or_default().key());
-        (header[STREAMS..].iter().zip(keys)).for_each(|(word, key)| word.store(key, Relaxed));
-        header[END].store(START, Relaxed);
+        (words[STREAMS..].iter().zip(keys)).for_each(|(word, key)| word.store(key, Relaxed));
+        words[END].store(START, Relaxed);
         Ok(Self {
             file,
-            header,
+            words,
             drained: START,
             copy: vec![0; BYTES as usize],
             closes_at: None,
@@ -63,13 +64,12 @@ impl OutputBuffer {
 
     /// Releases the lock if its value belongs to a thread that will not continue its call.
     pub(super) fn release(&self, is_abandoned: impl Fn(u64) -> bool) {
-        let _ =
-            self.header[LOCK].fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
+        let _ = self.words[LOCK].fetch_update(Release, Relaxed, |it| is_abandoned(it).then_some(0));
     }
 
     pub(in crate::tracer) fn open(&mut self) {
         self.closes_at = Some(Instant::now() + PERIOD);
-        self.header[LIMIT].store(BYTES, Relaxed);
+        self.words[LIMIT].store(BYTES, Relaxed);
     }
 
     /// Returns the time until [`drain`](Self::drain) is due.
@@ -81,60 +81,57 @@ impl OutputBuffer {
     /// is due and the output has slowed down, or if the host is congested.
     fn drain(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
         let is_due = self.delay() == Some(Duration::ZERO);
-        if !is_due && self.header[END].load(Acquire) == START {
+        if !is_due && self.words[END].load(Acquire) == START {
             return Ok(());
         }
-        let is_bulk = self.header[END].load(Acquire) >= self.drained + BULK_BYTES;
-        if is_bulk {
-            // The program can add records meanwhile.
-            let length = self.fetch()?;
-            self.deliver(host, length, is_alone)?;
+        let is_bulk = self.end() >= self.drained + BULK_BYTES;
+        // The program can add records meanwhile, until the buffer is full.
+        while self.end() >= self.drained + BULK_BYTES {
+            self.deliver(host, is_alone)?;
         }
         let is_congested = host.is_congested();
-        let is_locked = self.header[LOCK]
+        let is_locked = self.words[LOCK]
             .compare_exchange(0, !0, Acquire, Relaxed)
             .is_ok();
-        let length = self.fetch()?;
+        let delivered = self.deliver(host, is_alone);
         if is_congested || (is_due && !is_bulk) {
-            self.header[LIMIT].store(0, Relaxed);
+            self.words[LIMIT].store(0, Relaxed);
             self.closes_at = (!is_locked).then(|| Instant::now() + PERIOD);
         } else if is_bulk {
             self.closes_at = Some(Instant::now() + BULK_PERIOD);
         }
         if is_locked {
             self.drained = START;
-            self.header[END].store(START, Relaxed);
-            self.header[LOCK].store(0, Release);
+            self.words[END].store(START, Relaxed);
+            self.words[LOCK].store(0, Release);
         }
-        self.deliver(host, length, is_alone)
+        delivered
     }
 
-    /// Copies the new records, and returns their length.
-    fn fetch(&mut self) -> Result<usize> {
-        let end = self.header[END].load(Acquire).clamp(self.drained, BYTES);
-        let start = std::mem::replace(&mut self.drained, end);
-        let copy = &mut self.copy[..(end - start) as usize];
-        self.file
-            .read_exact_at(copy, start)
-            .context("read the program's output")?;
-        Ok(copy.len())
+    fn end(&self) -> u64 {
+        self.words[END].load(Acquire).min(BYTES)
     }
 
-    /// Passes the records in the first `length` bytes of the copy to `host`.
-    fn deliver(&self, host: &mut dyn Host, length: usize, is_alone: bool) -> Result<()> {
-        let mut rest = &self.copy[..length];
-        while let Some(words) = rest.as_chunks().0.first_chunk()
-            && let [stream @ (0 | 1), length] = words.map(i32::from_ne_bytes)
-            && let Some((bytes, next)) = rest[8..].split_at_checked(length as usize)
+    /// Passes the new records to `host`.
+    fn deliver(&mut self, host: &mut dyn Host, is_alone: bool) -> Result<()> {
+        let end = self.end() as usize;
+        while let start = self.drained as usize + 8
+            && start - 8 < end
         {
-            host.write_output(stream as usize, bytes, is_alone)?;
-            rest = next;
+            let mut fields = [u32::MAX; 2];
+            if start <= end {
+                self.words.read(start - 8, fields.as_mut_bytes());
+            }
+            let [stream, length] = fields.map(|it| it as usize);
+            if stream > 1 || start + length > end {
+                return Err(io::Error::other("it has overwritten the buffer"))
+                    .context("read the program's output");
+            }
+            self.words.read(start, &mut self.copy[..length]);
+            self.drained = (start + length) as u64;
+            host.write_output(stream, &self.copy[..length], is_alone)?;
         }
-        match rest.is_empty() {
-            true => Ok(()),
-            false => Err(io::Error::other("it has overwritten the buffer"))
-                .context("read the program's output"),
-        }
+        Ok(())
     }
 }
 
