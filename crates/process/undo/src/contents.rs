@@ -151,10 +151,18 @@ impl Files {
         let changed = self.changed.get(&id).filter(|_| !is_append);
         let overwritten =
             changed.and_then(|it| it.unsaved(offset..end, metadata.len()).iter().last());
-        let earns_grant =
-            slot.is_none() && self.grants.on_write(id, overwritten.clone(), self.waited);
+        let extends_new_file = overwritten.is_none() && changed.is_some_and(|it| it.is_new);
+        let mut earns_grant = false;
         if slot.is_none() {
             self.begin_write_batch(request.host, &target.link)?;
+            // In an unscoped batch, a grant costs no more than the record of one write.
+            let is_free = self
+                .batches
+                .open
+                .as_ref()
+                .is_some_and(|it| it.scope.is_none());
+            earns_grant = self.grants.on_write(id, overwritten.clone(), self.waited)
+                || (is_free && extends_new_file);
         }
         if slot.is_none() && !is_logged_append {
             self.before_write(request.host, &target, offset..end)?;

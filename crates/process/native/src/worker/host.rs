@@ -19,6 +19,8 @@ use crate::output::ENTRY_BYTES;
 pub(super) struct JobHost {
     pub(super) shared: Arc<Shared>,
     pub(super) bundle: Bundle,
+    /// Set once the job is known to end with its host.
+    pub(super) ends_with_host: bool,
 }
 
 impl undo::Host for JobHost {
@@ -62,7 +64,8 @@ impl undo::Host for JobHost {
                 .state()
                 .is_ok_and(|it| it.output.is_spooling())
         };
-        !(self.bundle.manifest.options.is_temporary && is_local())
+        self.ends_with_host = self.ends_with_host || (self.bundle.manifest.options.is_temporary && is_local());
+        !self.ends_with_host
     }
 
     fn on_saved(&mut self, time: std::time::Duration) {

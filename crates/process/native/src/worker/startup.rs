@@ -68,7 +68,7 @@ impl Startup {
         Ok(Self {
             job,
             state,
-            host: JobHost { shared, bundle },
+            host: JobHost { ends_with_host: false, shared, bundle },
             store,
             latest,
         })

@@ -7,14 +7,16 @@
 //! The second entry point, [`CALL`], makes the one system call that the registers describe.
 
 /// Size of the stub's code in bytes.
-pub(crate) const BYTES: usize = 144;
+pub(crate) const BYTES: usize = 176;
 /// Offset at which a thread stops after the last call. If it continues there, it sleeps forever.
-pub(crate) const END: u64 = 112;
+pub(crate) const END: u64 = 144;
 /// Offset of a `syscall` instruction. The thread then moves the result to `rbx`, and makes another
 /// call, which the seccomp filter selects.
-pub(crate) const CALL: u64 = 128;
+pub(crate) const CALL: u64 = 160;
 /// Offset of the instruction after that second call.
 pub(crate) const CALL_END: u64 = CALL + 12;
+/// As the first or fifth argument of a call, this stands for the result of the latest `open`.
+pub(crate) const OPENED: u64 = i32::MIN as u64;
 
 std::arch::global_asm!(
     ".pushsection .rodata",
@@ -30,8 +32,14 @@ std::arch::global_asm!(
     "    mov r10, [rbx + 32]",
     "    mov r8, [rbx + 40]",
     "    mov r9, [rbx + 48]",
+    "    cmp rdi, {opened}",
+    "    cmove rdi, r12",
+    "    cmp r8, {opened}",
+    "    cmove r8, r12",
     "    syscall",
     "    mov [rbx + 56], rax",
+    "    cmp qword ptr [rbx], {open}",
+    "    cmove r12, rax",
     "    add rbx, 64",
     "    dec rbp",
     "    jmp 2b",
@@ -54,6 +62,8 @@ std::arch::global_asm!(
     "    jmp 4b",
     "    .org plurix_process_stub + {bytes}, 0xcc",
     ".popsection",
+    opened = const OPENED as i64,
+    open = const libc::SYS_open,
     gettid = const libc::SYS_gettid,
     tkill = const libc::SYS_tkill,
     pause = const libc::SYS_pause,

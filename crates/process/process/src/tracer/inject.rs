@@ -210,11 +210,13 @@ impl Events {
         batch.map(ACTION, RESERVED.start..DATA, libc::PROT_EXEC);
         batch.map(ACTION, DATA..OVERFLOW.start, libc::PROT_WRITE);
         // Borrow the page of the entry point for the code, and unused stack for the table.
-        self.complete_syscall(tracee.tid)?;
-        let registers = ptrace::registers(tracee.tid).context(ACTION)?;
+        let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
         if !registers.is_64_bit() {
             return unsupported("runs 32-bit code");
         }
+        // `execve` returns into the stub, which saves a stop. The program gets its result afterwards.
+        registers.rax = 0;
+        ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
         let (code, table) = (
             registers.rip & !(PAGE_BYTES - 1),
             registers.rsp - PAGE_BYTES,

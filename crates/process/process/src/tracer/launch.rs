@@ -120,6 +120,7 @@ impl Process {
         let mut process = Self {
             pid,
             programs: Programs::default(),
+            hot_sites: Default::default(),
             start_times: StartTimes::new(skeleton.clock_shifts.unwrap_or_default()[1]),
             paused: Vec::new(),
             was_refused: false,

@@ -20,7 +20,8 @@ mod tracee;
 mod transfer;
 mod vdso_exit;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -115,6 +116,9 @@ pub struct Process {
     /// The first process, whose exit status is that of the job.
     pid: Pid,
     pub(crate) programs: Programs,
+    /// The call sites that have stopped often in some process: the executable, the number of the
+    /// call, and the offset of the site in its page.
+    hot_sites: BTreeSet<(OsString, i64, u64)>,
     pub(crate) start_times: StartTimes,
     /// The processes at the latest pause.
     paused: Vec<Pid>,

@@ -8,13 +8,14 @@ use std::mem::offset_of;
 use std::ops::Range;
 
 use libc::*;
+use rustix::process;
 
 use super::stop_signals::{SEND_CALLS, signal_argument};
-use super::{Allocations, HANDLER, Launch, Target, fast_path, observed};
+use super::{Allocations, HANDLER, Launch, RESERVED, Target, fast_path, observed};
 use crate::files::{self, splice, stat};
 use crate::sys::abi::BpfInstruction;
-use crate::sys::handler;
 use crate::sys::ptrace::AUDIT_ARCH_X86_64;
+use crate::sys::{handler, stub};
 
 /// Calls that always stop.
 const TRACED: &[c_long] = &[
@@ -131,10 +132,20 @@ impl Program {
     /// Permits the calls of the fast path. The kernel cannot cache the result for a call to which
     /// such a rule applies, so each rule names a call that would otherwise stop.
     fn allow_handler(&mut self, files: &files::Files) {
+        // The stub maps the shared memory.
+        self.allow(
+            [SYS_open, SYS_mmap],
+            RESERVED.start..RESERVED.start + stub::END,
+        );
         let statx = (files.checks_paths() || !files.numbers.is_empty()).then_some(SYS_statx);
         let calls = statx.into_iter().chain([SYS_fcntl]).chain(fast_path::CALLS);
-        for call in calls.filter(|it| *it != SYS_readlink || !files.checks_paths()) {
-            for code in called_from(HANDLER..HANDLER + handler::BYTES as u64) {
+        let calls = calls.filter(|it| *it != SYS_readlink || !files.checks_paths());
+        self.allow(calls, HANDLER..HANDLER + handler::BYTES as u64);
+    }
+
+    fn allow(&mut self, calls: impl IntoIterator<Item = c_long>, code: Range<u64>) {
+        for call in calls {
+            for code in called_from(code.clone()) {
                 self.rule(&[&[is_call(call)], &code[..]].concat(), SECCOMP_RET_ALLOW);
             }
         }
@@ -142,6 +153,10 @@ impl Program {
 
     /// Selects the calls whose effects are [`observed`].
     fn trace_observed(&mut self) {
+        // `posix_spawn` can reset the effective ids of each child to those of the job.
+        for (call, id) in [(SYS_setresuid, process::geteuid().as_raw()), (SYS_setresgid, process::getegid().as_raw())] {
+            self.rule(&[is_call(call), equals(0, -1), equals(1, id as c_int), equals(2, -1)], SECCOMP_RET_ALLOW);
+        }
         observed::CALLS
             .iter()
             .for_each(|call| self.trace(*call, &[]));

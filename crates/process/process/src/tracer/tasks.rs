@@ -28,7 +28,7 @@ impl Tasks {
     /// Returns the state of thread `tid`, which may be new.
     pub(crate) fn get(&mut self, tid: Pid) -> &mut Task {
         self.by_id.entry(tid).or_insert_with(|| {
-            let (pid, parent) = procfs::status(tid).map_or((tid, 0), |it| (it.tgid, it.ppid));
+            let (pid, parent) = procfs::process_and_parent(tid).unwrap_or((tid, 0));
             if let Some(&inherited) = self.stat_files.get(&parent).filter(|_| pid == tid) {
                 self.stat_files.insert(pid, inherited);
             }
@@ -112,7 +112,8 @@ impl Tasks {
         let obstacle = self.get(caller).obstacle.take();
         self.by_id
             .retain(|tid, it| it.id.pid != pid && *tid != caller);
-        self.get(pid).obstacle = obstacle;
+        let id = Tracee::main(pid);
+        self.by_id.insert(pid, Task { id, obstacle, ..Task::default() });
     }
 
     pub(super) fn check_loaded(&self) -> Result<()> {

@@ -5,6 +5,7 @@
 //! 2 GiB. Both are ordinary memory of the program, which forks and checkpoints copy.
 
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,15 +17,18 @@ use super::{CALLS, FastPath};
 use crate::error::{Context as _, Error, Result};
 use crate::memory::PAGE_BYTES;
 use crate::procfs::{self, Vma};
-use crate::sys::handler;
 use crate::sys::ptrace::{self, Registers, Syscall};
+use crate::sys::{handler, stub};
 use crate::tracer::syscalls::{SYSCALL_BYTES, repeat_syscall};
 use crate::tracer::{Batch, GRANTS, HANDLER, OUTPUT, Process, RESERVED, Tracee};
 
 /// Number of stops after which a site is patched. They have cost about as much as patching does.
 const STOPS_MIN: u64 = 32;
-/// The same for `readlink`, for which the process need not map the shared memory.
-const READLINK_STOPS_MIN: u64 = 4;
+/// Number of stops after which later processes with the same executable patch a site immediately.
+/// Short-lived processes, such as compilers, would otherwise exit before they gain anything.
+const LEARNED_STOPS: u64 = 6;
+/// Maximum number of learned sites.
+const LEARNED_MAX: usize = 4096;
 /// Maximum time to wait for the other threads of the process to stop.
 const STOP_TIMEOUT: Duration = Duration::from_millis(20);
 /// Maximum distance between a site and its trampoline.
@@ -73,6 +77,13 @@ fn site_of(tracee: Tracee, address: u64) -> Option<u64> {
     let site = u64::from_le_bytes(*code[7..].first_chunk()?);
     code.starts_with(&trampoline(&code[..5], site))
         .then_some(site)
+}
+
+/// Returns whether the `code` around `site` jumps to its trampoline. See [`replaceable`].
+fn is_patched(tracee: Tracee, site: u64, code: [u8; 14]) -> bool {
+    let [_, opcode, a, b, c, d, ..] = code;
+    let target = site.wrapping_add_signed(i32::from_le_bytes([a, b, c, d]).into());
+    opcode == 0xe9 && site_of(tracee, target) == Some(site)
 }
 
 /// Moves a thread that has stopped in a trampoline to its call site.
@@ -138,18 +149,27 @@ impl Process {
             self.programs.get(tracee.pid),
             call.instruction - SYSCALL_BYTES,
         );
-        let stops = program.stops.entry(site).or_default();
+        let (stops, learned) = (program.stops.entry(site).or_default(), &mut self.hot_sites);
+        // Randomization preserves the offset within a page.
+        let key = || {
+            (
+                program.executable.path.clone(),
+                call.number,
+                site % PAGE_BYTES,
+            )
+        };
         *stops += 1;
-        if *stops >= STOPS_MIN && !is_borrowed && program.obstacle.is_none() {
+        if *stops == 1 && learned.contains(&key()) {
+            *stops = STOPS_MIN;
+        } else if *stops == LEARNED_STOPS && learned.len() < LEARNED_MAX {
+            learned.insert(key());
+        }
+        // `readlink` needs neither the shared memory nor its locks.
+        let is_readlink = call.number == SYS_readlink;
+        if *stops >= STOPS_MIN && !is_readlink && !is_borrowed && program.obstacle.is_none() {
             set_pid(tracee, tracee.pid);
         }
-        let is_readlink = call.number == SYS_readlink;
-        let stops_min = if is_readlink {
-            READLINK_STOPS_MIN
-        } else {
-            STOPS_MIN
-        };
-        if *stops < stops_min
+        if *stops < STOPS_MIN
             || !stops.is_power_of_two()
             || program.obstacle.is_some()
             || program.borrows_memory_since.is_some()
@@ -165,23 +185,23 @@ impl Process {
         let code: [u8; 14] = tracee.read(site - JUMP_BYTES - 1).unwrap_or_default();
         let must_attach = state == DETACHED && !is_readlink;
         // A restored process is patched, but not attached.
-        let has_work = replaceable(code).is_some() || (must_attach && code[1] == 0xe9);
+        let has_work = replaceable(code).is_some() || (must_attach && is_patched(tracee, site, code));
         if !has_work || state == DISABLED || !self.stop_siblings(tracee)? {
             return Ok(false);
         }
         repeat_syscall(tracee, call.number)?;
-        let attached = if must_attach {
-            self.attach_handler(tracee)
-        } else {
-            Ok(())
-        };
-        match attached
-            .and_then(|()| replaceable(code).map_or(Ok(()), |it| self.patch(tracee, site, it)))
-        {
+        match self.patch(tracee, site, replaceable(code), must_attach) {
             // A process that has reached one of its limits keeps the slow path.
-            Ok(()) | Err(Error::System { .. }) => Ok(true),
-            Err(error) => Err(error),
+            Err(Error::System { .. }) => return Ok(true),
+            result => result?,
         }
+        // Repeating the call in the handler saves a stop, unless the thread stops at every call.
+        if !self.tasks.get(tracee.tid).is_watched() {
+            let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
+            (registers.rip, registers.rcx) = (HANDLER, site);
+            ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
+        }
+        Ok(true)
     }
 
     /// Stops the other threads of a process until their events are handled, unless that takes long.
@@ -204,8 +224,8 @@ impl Process {
         Ok(true)
     }
 
-    /// Maps the shared memory into a process, and turns its handler on.
-    fn attach_handler(&mut self, tracee: Tracee) -> Result<()> {
+    /// Adds the calls that map the shared memory into a process.
+    fn attach_handler(&mut self, batch: &mut Batch) -> Result<()> {
         let shared = match &mut self.events.fast_path {
             Some(shared) => shared,
             none => none.insert(FastPath {
@@ -229,50 +249,60 @@ impl Process {
                 output_buffer::BYTES,
             ),
         ] {
-            let (mut open, mut map) = (Batch::default(), Batch::default());
-            let path = open.put(format!("{}\0", path.display()).as_bytes());
-            let call = open.call(ACTION, SYS_open, &[path, O_RDWR as u64]);
-            self.events.run(tracee, &mut open)?;
-            let file = open.result(call).context(ACTION)?;
-            map.call(ACTION, SYS_mmap, &[address, length, access, flags, file]);
-            map.call(ACTION, SYS_close, &[file]);
-            self.events.run(tracee, &mut map)?;
+            let path = batch.put(format!("{}\0", path.display()).as_bytes());
+            batch.call(ACTION, SYS_open, &[path, O_RDWR as u64]);
+            batch.call(
+                ACTION,
+                SYS_mmap,
+                &[address, length, access, flags, stub::OPENED],
+            );
+            batch.call(ACTION, SYS_close, &[stub::OPENED]);
         }
-        tracee
-            .write(HANDLER + handler::STATE, &ATTACHED)
-            .context(ACTION)
+        Ok(())
     }
 
-    fn patch(&mut self, tracee: Tracee, site: u64, instruction: [u8; 5]) -> Result<()> {
-        let maps = procfs::maps(tracee.pid)?;
-        let code = || {
-            maps.iter()
-                .filter(|it| it.protection == PROT_READ | PROT_EXEC && !it.is_shared)
-        };
-        let pages = code()
-            .map(|it| it.range.start)
-            .filter(|it| it.abs_diff(site) < REACH);
-        let unused = pages
-            .filter(|it| site_of(tracee, *it).is_some())
-            .flat_map(|it| (it..it + PAGE_BYTES).step_by(TRAMPOLINE_BYTES))
-            .find(|it| site_of(tracee, *it).is_none());
-        let is_code = code().any(|it| it.range.contains(&site));
-        let Some(address) = unused.or(free_page(&maps, site)).filter(|_| is_code) else {
-            return Ok(());
-        };
-        if unused.is_none() {
-            let mut batch = Batch::default();
-            batch.map(ACTION, address..address + PAGE_BYTES, PROT_EXEC);
-            self.events.run(tracee, &mut batch)?;
+    /// Replaces the `instruction` at `site`, if there is one, and turns the handler on.
+    fn patch(
+        &mut self,
+        tracee: Tracee,
+        site: u64,
+        instruction: Option<[u8; 5]>,
+        must_attach: bool,
+    ) -> Result<()> {
+        let (maps, mut batch) = (procfs::maps(tracee.pid)?, Batch::default());
+        let target = instruction
+            .and_then(|it| Some((it, allocate_trampoline(tracee, &maps, site, &mut batch)?)));
+        if must_attach {
+            self.attach_handler(&mut batch)?;
         }
-        let jump = [
-            &[0xe9][..],
-            &(address.wrapping_sub(site) as u32).to_le_bytes(),
-        ]
-        .concat();
-        tracee
-            .write(address, &trampoline(&instruction, site)[..])
-            .context(ACTION)?;
-        tracee.write(site - JUMP_BYTES, &jump[..]).context(ACTION)
+        self.events.run(tracee, &mut batch)?;
+        let memory = tracee.open_memory().context(ACTION)?;
+        let write = |address, bytes: &[u8]| memory.write_all_at(bytes, address).context(ACTION);
+        if must_attach {
+            write(HANDLER + handler::STATE, &[ATTACHED])?;
+        }
+        if let Some((instruction, address)) = target {
+            let distance = (address.wrapping_sub(site) as u32).to_le_bytes();
+            write(address, &trampoline(&instruction, site))?;
+            write(site - JUMP_BYTES, &[&[0xe9][..], &distance].concat())?;
+        }
+        Ok(())
     }
+}
+
+/// Returns an unused address for the trampoline of `site`. If necessary, `batch` maps its page.
+fn allocate_trampoline(tracee: Tracee, maps: &[Vma], site: u64, batch: &mut Batch) -> Option<u64> {
+    let code = || {
+        maps.iter()
+            .filter(|it| it.protection == PROT_READ | PROT_EXEC && !it.is_shared)
+    };
+    code().find(|it| it.range.contains(&site))?;
+    let pages = code().filter(|it| it.inode == 0).map(|it| it.range.start);
+    let unused = pages
+        .filter(|it| it.abs_diff(site) < REACH && site_of(tracee, *it).is_some())
+        .flat_map(|it| (it..it + PAGE_BYTES).step_by(TRAMPOLINE_BYTES))
+        .find(|it| site_of(tracee, *it).is_none());
+    unused.or_else(|| {
+        free_page(maps, site).inspect(|it| batch.map(ACTION, *it..it + PAGE_BYTES, PROT_EXEC))
+    })
 }
