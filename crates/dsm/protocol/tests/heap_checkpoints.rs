@@ -206,7 +206,7 @@ fn size_triggered_checkpoint_is_paced_by_write_rate() {
 }
 
 #[test]
-fn small_paced_checkpoint_sleeps_until_its_next_page_is_due() {
+fn small_paced_checkpoint_sleeps_until_a_batch_is_due() {
     let mut settings = settings(CheckpointStrategy::NonBlocking);
     settings.resident_pages_max = usize::MAX;
     settings.checkpoint = Some(CheckpointSettings {
@@ -221,5 +221,5 @@ fn small_paced_checkpoint_sleeps_until_its_next_page_is_due() {
     let started = server.now;
     server.collect(1000);
     let delay = server.leader.next_checkpoint().since(started);
-    assert_eq!(delay, Span::from_millis(100));
+    assert_eq!(delay, Span::from_millis(200));
 }

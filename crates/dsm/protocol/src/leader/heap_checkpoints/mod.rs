@@ -258,8 +258,10 @@ impl HeapCheckpoints {
         if now < *self.next_collect && pace < COLLECT_BATCH_PAGES && due < collection.pages {
             return None;
         }
-        // A small checkpoint must not wake the server while none of its pages is due.
-        *self.next_collect = collection.time_of(due + 1).max(now + COLLECT_INTERVAL);
+        // A small checkpoint must not wake the server for every few pages.
+        *self.next_collect = collection
+            .time_of(due + COLLECT_BATCH_PAGES / 4)
+            .max(now + COLLECT_INTERVAL);
         let (pages, is_last) = table.collect(pace.min(limit as u64) as usize);
         if is_last {
             let position = collection.position;
