@@ -1,4 +1,6 @@
 //! Standard tools that write much, or often. Whole commands are compared in alternating runs.
+//!
+//! Each is also measured with `--dir`. Its files and streams are then synced, unlike the native ones.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +9,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use crate::measurement::{Measurement, Target};
+use crate::measurement::{Measurement, Target, format_median};
 use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
 
@@ -19,9 +21,9 @@ type Workload = (&'static str, &'static str, u32, f64, &'static str);
 const WORKLOADS: [Workload; 8] = [
     ("stdout", "`seq` prints $N lines to a file", 150_000_000, 1.05, "$RUN seq $N >out"),
     ("stdin", "$N MB are piped into `md5sum`", 2400, 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
-    ("file", "`awk` writes $N lines to a new file", 20_000_000, 1.03,
+    ("file", "`awk` writes $N lines to a new file", 50_000_000, 1.03,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
-    ("append", "Python appends and flushes $N lines", 3_000_000, 1.1,
+    ("append", "Python appends and flushes $N lines", 6_000_000, 1.1,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
     ("overwrite", "$N MiB are overwritten six times", 1024, 1.2,
      r#"$RUN python3 -c "import os; f = os.open('old', os.O_RDWR); b = os.urandom(1 << 16)
@@ -29,8 +31,8 @@ for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
     ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", 24_576, 1.2,
      r#"$RUN python3 -c "import os; f = os.open('out', os.O_RDWR | os.O_CREAT); b = os.urandom(1 << 16)
 for i in range(16 * $N): os.pwrite(f, b, i % 4096 << 16)""#),
-    ("tar", "`tar` extracts $N small files", 44_000, 1.3, "$RUN tar xf old"),
-    ("sqlite", "$N SQLite transactions without syncs", 30_000, 1.3,
+    ("tar", "`tar` extracts $N small files", 132_000, 1.3, "$RUN tar xf old"),
+    ("sqlite", "$N SQLite transactions without syncs", 120_000, 1.3,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
 run('pragma synchronous=off'); run('create table t(x)')
 for i in range($N): run('insert into t values (?)', [i])""#),
@@ -39,8 +41,8 @@ for i in range($N): run('insert into t values (?)', [i])""#),
 /// Process trees that occupy two cores for about a minute.
 #[rustfmt::skip]
 const JOBS: [Workload; 2] = [
-    ("make", "`make -j2` compiles $N C files", 400, 1.03, "$RUN make -j2 CFLAGS=-O2"),
-    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 600_000, 1.03,
+    ("make", "`make -j2` compiles $N C files", 800, 1.03, "$RUN make -j2 CFLAGS=-O2"),
+    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 1_000_000, 1.03,
      "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
 ];
 
@@ -94,14 +96,20 @@ fn compare(plan: &Plan, group: &str, workloads: &[Workload]) -> Result<Vec<Measu
             let directory = tempfile::tempdir()?;
             std::os::unix::fs::symlink(&plurix, directory.path().join("plurix"))?;
             shell(directory.path(), SETUP, "")?;
+            // The run must not pay for writing its input to disk.
+            rustix::fs::syncfs(fs::File::open(&directory)?)?;
             shell(directory.path(), script, prefix)
         };
-        let rounds =
-            (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
-        let rounds = rounds.collect::<Result<Vec<_>>>()?;
+        let (mut rounds, mut resumable) = (Vec::new(), Vec::new());
+        for _ in 0..plan.scale.choose(1, 3, 5) {
+            let (default, native) = (time("./plurix run")?, time("")?);
+            rounds.push((default, native));
+            resumable.push(time("./plurix run --dir job")? / native);
+        }
+        let note = format!("with `--dir`: {} × native", format_median(resumable));
         let (name, description) = (format!("{group}-{name}"), description.replace("$N", &size));
         let result = Measurement::with_baseline(name, description, "s", "native", &rounds);
-        Ok(result.target(Target::RatioAtMost(target)))
+        Ok(result.target(Target::RatioAtMost(target)).note(note))
     };
     workloads.iter().copied().map(measure).collect()
 }
