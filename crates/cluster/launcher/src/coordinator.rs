@@ -21,7 +21,7 @@ use crate::threads::{Sink, spawn};
 /// Maximum interval between two polls of the program's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long without a commit, the coordinator waits for one instead of polling.
-const IDLE_AFTER: Duration = Duration::from_millis(10);
+const IDLE_AFTER: Duration = Duration::from_millis(50);
 /// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
 const MAX_SESSIONS: u32 = 100;
 

@@ -51,7 +51,10 @@ pub(crate) fn status(tid: Pid) -> Result<Status> {
 /// Returns the ids of a thread's process and of its parent, several times faster than [`status`].
 pub(crate) fn process_and_parent(tid: Pid) -> Option<(Pid, Pid)> {
     let text = read_text(tid, "status").ok()?;
-    Some((field(&text, "Tgid", 10)? as Pid, field(&text, "PPid", 10)? as Pid))
+    Some((
+        field(&text, "Tgid", 10)? as Pid,
+        field(&text, "PPid", 10)? as Pid,
+    ))
 }
 
 pub(crate) fn stat(tid: Pid) -> Result<Stat> {

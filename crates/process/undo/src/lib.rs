@@ -441,8 +441,12 @@ impl Files {
         self.just_linked.clear();
         self.anchors.retain(|_, it| !it.is_backup());
         let changed = std::mem::take(&mut self.changed).into_values();
-        self.unsynced
-            .extend(changed.map(|it| it.location).filter(|it| !it.is_backup()));
+        // Merging sorted sets is several times faster than inserting each file.
+        let mut locations = changed
+            .map(|it| it.location)
+            .filter(|it| !it.is_backup())
+            .collect();
+        self.unsynced.append(&mut locations);
     }
 
     fn take_unsynced(&mut self, host: &dyn Host) -> Unsynced {

@@ -166,8 +166,10 @@ fn stores_to_a_large_mapped_file_are_rolled_back() {
     let Some(sandbox) = Sandbox::with_program("stores.c", "") else {
         return;
     };
-    let outcome = sandbox.start(&format!("{RUN} ../stores")).roll_back();
-    outcome.assert_equals(&sandbox.native("../stores"));
+    let mut run = sandbox.start(&format!("{RUN} ../stores"));
+    // Only later checkpoints rely on write tracking.
+    (0..2).for_each(|_| run.wait_for_checkpoint());
+    run.roll_back().assert_equals(&sandbox.native("../stores"));
 }
 
 #[test]

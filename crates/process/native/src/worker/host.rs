@@ -64,7 +64,8 @@ impl undo::Host for JobHost {
                 .state()
                 .is_ok_and(|it| it.output.is_spooling())
         };
-        self.ends_with_host = self.ends_with_host || (self.bundle.manifest.options.is_temporary && is_local());
+        self.ends_with_host =
+            self.ends_with_host || (self.bundle.manifest.options.is_temporary && is_local());
         !self.ends_with_host
     }
 

@@ -68,7 +68,11 @@ impl Startup {
         Ok(Self {
             job,
             state,
-            host: JobHost { ends_with_host: false, shared, bundle },
+            host: JobHost {
+                ends_with_host: false,
+                shared,
+                bundle,
+            },
             store,
             latest,
         })

@@ -154,8 +154,19 @@ impl Program {
     /// Selects the calls whose effects are [`observed`].
     fn trace_observed(&mut self) {
         // `posix_spawn` can reset the effective ids of each child to those of the job.
-        for (call, id) in [(SYS_setresuid, process::geteuid().as_raw()), (SYS_setresgid, process::getegid().as_raw())] {
-            self.rule(&[is_call(call), equals(0, -1), equals(1, id as c_int), equals(2, -1)], SECCOMP_RET_ALLOW);
+        for (call, id) in [
+            (SYS_setresuid, process::geteuid().as_raw()),
+            (SYS_setresgid, process::getegid().as_raw()),
+        ] {
+            self.rule(
+                &[
+                    is_call(call),
+                    equals(0, -1),
+                    equals(1, id as c_int),
+                    equals(2, -1),
+                ],
+                SECCOMP_RET_ALLOW,
+            );
         }
         observed::CALLS
             .iter()

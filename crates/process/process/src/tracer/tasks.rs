@@ -113,7 +113,14 @@ impl Tasks {
         self.by_id
             .retain(|tid, it| it.id.pid != pid && *tid != caller);
         let id = Tracee::main(pid);
-        self.by_id.insert(pid, Task { id, obstacle, ..Task::default() });
+        self.by_id.insert(
+            pid,
+            Task {
+                id,
+                obstacle,
+                ..Task::default()
+            },
+        );
     }
 
     pub(super) fn check_loaded(&self) -> Result<()> {

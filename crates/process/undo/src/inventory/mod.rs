@@ -287,7 +287,8 @@ impl Inventory {
         let linked = BTreeSet::from_iter(linked.map(|it| it.status.id.inode));
         self.catalog.backed_up.retain(|it| linked.contains(it));
         self.add_parents();
-        self.forget_oldest();
+        let is_recent = self.recency_test();
+        self.catalog.entries.retain(|_, it| is_recent(it));
         self.update_checksums(PAUSE_BYTES_MAX);
         self.written.clear();
         self.update_pages(true);
@@ -317,18 +318,19 @@ impl Inventory {
         }
     }
 
-    fn forget_oldest(&mut self) {
+    /// Returns a predicate that rejects the oldest closed files beyond [`CLOSED_FILES_MAX`].
+    fn recency_test(&self) -> impl Fn(&Entry) -> bool + use<> {
         let age =
             |it: &Entry| (!it.is_scratch && it.usage == Usage::Closed).then_some(it.status.changed);
         let mut times: Vec<_> = self.catalog.entries.values().filter_map(age).collect();
-        if let Some(excess) = times.len().checked_sub(CLOSED_FILES_MAX) {
-            let oldest = *times.select_nth_unstable(excess).1;
-            (self.catalog.entries).retain(|_, it| age(it).is_none_or(|time| time >= oldest));
-        }
+        let excess = times.len().checked_sub(CLOSED_FILES_MAX);
+        let oldest = excess.and_then(|it| *times.select_nth_unstable(it).1);
+        move |it| age(it).is_none_or(|time| time >= oldest)
     }
 
     fn update_checksums(&mut self, mut budget: u64) {
-        let entries = self.catalog.entries.iter_mut();
+        let is_recent = self.recency_test();
+        let entries = self.catalog.entries.iter_mut().filter(|it| is_recent(it.1));
         let mut files: Vec<_> = entries
             .filter(|it| it.1.status.kind() == libc::S_IFREG && !it.1.is_only_staged())
             .collect();
@@ -346,15 +348,17 @@ impl Inventory {
 
     /// Reports where the scratch files of a program that has ended are, if they have moved.
     pub(super) fn report_remaining(&mut self, host: &mut dyn Host, changes: Changes) {
+        if !self.catalog.has_moved {
+            return;
+        }
         self.apply(changes, Vec::new(), Vec::new());
         let mut files = self
             .catalog
             .entries
             .keys()
             .filter(|it| !it.ancestors().any(|it| it.is_backup()));
-        if self.catalog.has_moved
-            && let Some(file) = files
-                .find(|it| self.catalog.places.is_scratch(it) && self.root.resolve(it).is_file())
+        if let Some(file) =
+            files.find(|it| self.catalog.places.is_scratch(it) && self.root.resolve(it).is_file())
         {
             let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
             let place = recreate::mounted_directories(&self.root).next();

@@ -2,6 +2,7 @@
 //! process or another build.
 
 mod calls;
+mod large;
 mod log;
 mod model;
 

@@ -3,6 +3,7 @@
 #include "steps.h"
 #include <pthread.h>
 #include <sys/mman.h>
+#include <sys/wait.h>
 
 enum { PAGE = 4096, PAGES = 10000 };
 static char *mapped, counters[PAGES];
@@ -10,7 +11,11 @@ static _Atomic int is_done;
 
 static void *store(void *unused) {
     for (int page = 0; !is_done; page = (page + 7919) % PAGES, usleep(200)) {
-        CHECK(mapped[page * PAGE + 9]++ == counters[page]++);
+        CHECK(mapped[page * PAGE + 9] == counters[page]++);
+        /* The stores of a child do not show in the page table of its parent. */
+        if (page % 600 != 7) mapped[page * PAGE + 9]++;
+        else if (fork() == 0) _exit(mapped[page * PAGE + 9]++);
+        else CHECK(wait(NULL) > 0);
         if (page % 5 == 0) CHECK(madvise(mapped + page * PAGE, PAGE, MADV_DONTNEED) == 0);
     }
     return unused;

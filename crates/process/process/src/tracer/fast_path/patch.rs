@@ -185,7 +185,8 @@ impl Process {
         let code: [u8; 14] = tracee.read(site - JUMP_BYTES - 1).unwrap_or_default();
         let must_attach = state == DETACHED && !is_readlink;
         // A restored process is patched, but not attached.
-        let has_work = replaceable(code).is_some() || (must_attach && is_patched(tracee, site, code));
+        let has_work =
+            replaceable(code).is_some() || (must_attach && is_patched(tracee, site, code));
         if !has_work || state == DISABLED || !self.stop_siblings(tracee)? {
             return Ok(false);
         }

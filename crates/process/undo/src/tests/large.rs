@@ -1,0 +1,72 @@
+//! Files whose old contents take several backups.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::{Call, Log, directory, perform, root};
+use crate::mapped::PART_BYTES;
+use crate::{Files, PAGE_BYTES, SharedWords};
+
+#[test]
+fn a_sequential_overwrite_is_undone_wherever_it_stops() {
+    const STEP: u64 = 256 << 10;
+    let (directory, old) = (directory(), Vec::from_iter(1..=251).repeat(560_000));
+    let path = directory.path();
+    fs::write(path.join("a"), &old).unwrap();
+    for steps in [300, 600] {
+        let (mut files, mut log, mut open) = (Files::new(root(path)), Log::default(), None);
+        let writes = (0..steps).map(|it| Call::Write(Some(it * STEP), STEP as _, 0));
+        for call in [Call::Open("a", 0)].into_iter().chain(writes) {
+            perform(&mut files, &mut log, path, &mut open, call).unwrap();
+        }
+        files.settle(&mut log).unwrap();
+        assert!(fs::read(path.join("a")).unwrap()[..9] != old[..9]);
+        Files::roll_back(root(path), &mut log, None, &[]).unwrap();
+        assert!(fs::read(path.join("a")).unwrap() == old);
+    }
+}
+
+#[test]
+fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
+    // The first epoch compares only the second part.
+    for (change, offset) in [
+        ("own store", 0),
+        ("write", 0),
+        ("unmapped store", 0),
+        ("store", PART_BYTES),
+    ] {
+        let (directory, mut log) = (directory(), Log::default());
+        let (mut files, path) = (
+            Files::new(root(directory.path())),
+            directory.path().join("a"),
+        );
+        let (name, open) = (files.root.locate(&path), || {
+            File::options().read(true).write(true).open(&path).unwrap()
+        });
+        let (file, map) = (open(), || {
+            SharedWords::map(&open(), PART_BYTES as usize / 4).unwrap()
+        });
+        file.set_len(2 * PART_BYTES).unwrap();
+        let (mapping, mapped) = (map(), || [&name].into_iter());
+        drop(files.checkpoint(&mut log, mapped(), None).unwrap());
+        let mut survey = files.begin_survey(mapped(), true);
+        match change {
+            "write" => file.write_all_at(&7_u64.to_ne_bytes(), 0).unwrap(),
+            "unmapped store" => map()[0].store(7, Relaxed),
+            _ => [0, offset]
+                .iter()
+                .for_each(|it| mapping[*it as usize / 8].store(7, Relaxed)),
+        }
+        survey.run();
+        if change == "own store" {
+            survey.exclude(&name, &(0..PAGE_BYTES).into());
+        }
+        let (snapshot, _) = files.checkpoint(&mut log, mapped(), Some(survey)).unwrap();
+        mapping[0].store(8, Relaxed);
+        Files::new(root(directory.path()))
+            .undo_all(&mut log, &snapshot)
+            .unwrap();
+        assert_eq!(mapping[0].load(Relaxed), 7, "{change}");
+    }
+}
