@@ -44,6 +44,8 @@ const NATIVE_STAGGER: Duration = Duration::from_millis(30);
 const NATIVE_RANK_MAX: u32 = 32;
 /// How long the other stations wait if station 1 is preferred. Less than [`EXCLUDED_DELAY`].
 const PREFERENCE_DELAY: Duration = Duration::from_secs(3);
+/// Maximum time to wait for killed workers.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between calls of [`Launcher::poll`] while a deadline is pending.
 const BUSY_PERIOD: Duration = Duration::from_millis(10);
 const IDLE_PERIOD: Duration = Duration::from_millis(100);
@@ -468,6 +470,9 @@ impl Drop for Launcher {
         self.running
             .values()
             .for_each(|supervisor| supervisor.stop());
+        // If the page server stopped first, a resumed job would wait for these sessions to time out.
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        self.running.values().for_each(|it| it.await_exit(deadline));
     }
 }
 

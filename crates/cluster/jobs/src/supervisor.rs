@@ -116,6 +116,15 @@ impl Supervisor {
         self.stopped.notify_all();
     }
 
+    /// Waits until the process has exited after [`stop`](Self::stop), or until `deadline`.
+    pub(crate) fn await_exit(&self, deadline: Instant) {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        drop(
+            self.stopped
+                .wait_timeout_while(self.state(), timeout, |it| it.process.is_some()),
+        );
+    }
+
     /// Takes the job's progress counter and the slot's latest session, and kills a process that the
     /// cluster has declared failed. Returns what the slot is waiting for, if anything.
     pub(crate) fn check(&self, progress: u64, session: Session) -> Option<String> {
@@ -249,6 +258,7 @@ impl Supervisor {
         }
         let status = child.wait();
         let mut process = self.state().process.take();
+        self.stopped.notify_all();
         if let (Channel::Files(capture), Some(process)) = (&channel, &mut process) {
             process.messages = capture.reason()?;
             process.output_tail = process
