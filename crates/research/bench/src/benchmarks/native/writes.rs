@@ -100,13 +100,12 @@ fn compare(plan: &Plan, group: &str, workloads: &[Workload]) -> Result<Vec<Measu
             rustix::fs::syncfs(fs::File::open(&directory)?)?;
             shell(directory.path(), script, prefix)
         };
-        let (mut rounds, mut resumable) = (Vec::new(), Vec::new());
-        for _ in 0..plan.scale.choose(1, 3, 5) {
-            let (default, native) = (time("./plurix run")?, time("")?);
-            rounds.push((default, native));
-            resumable.push(time("./plurix run --dir job")? / native);
-        }
-        let note = format!("with `--dir`: {} × native", format_median(resumable));
+        let rounds =
+            (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
+        let rounds = rounds.collect::<Result<Vec<_>>>()?;
+        let resumable = time("./plurix run --dir job")?;
+        let ratio = format_median(Vec::from_iter(rounds.iter().map(|it| resumable / it.1)));
+        let note = format!("one run with `--dir`: {ratio} × native");
         let (name, description) = (format!("{group}-{name}"), description.replace("$N", &size));
         let result = Measurement::with_baseline(name, description, "s", "native", &rounds);
         Ok(result.target(Target::RatioAtMost(target)).note(note))
