@@ -244,6 +244,17 @@ impl Files {
         let source = open_as_owner(&target.link, OFlags::RDONLY).context(&action)?;
         let (id, length) = (target.id, range.end - range.start);
         let is_mapping = purpose == Purpose::Mapping;
+        if purpose == Purpose::Write && length < CHUNK_BYTES {
+            let saved = match self.find_in_reserve(target, &source, range.clone()) {
+                None => self.save_in_shadow(host, (target, file), &source, range.clone())?,
+                found => found,
+            };
+            if let Some(extract) = saved {
+                return self
+                    .log(host, file, Some(id), Change::Copied { extract, purpose })
+                    .map(drop);
+            }
+        }
         if length >= CHUNK_BYTES {
             let copied = match is_mapping
                 .then(|| self.reuse(host, id, &source, &range))
@@ -254,6 +265,9 @@ impl Files {
             };
             match copied {
                 Ok((mut backup, extract)) => {
+                    if let (Purpose::Reserve, Some(it)) = (purpose, self.changed.get_mut(&id)) {
+                        it.reserves.insert(range.start, extract.clone());
+                    }
                     backup.mapped = is_mapping.then(|| (id, extract.clone()));
                     backup.position =
                         self.log(host, file, Some(id), Change::Copied { extract, purpose })?;
@@ -407,7 +421,7 @@ impl Files {
 
 /// Returns whether the backups of `file` must be synced. A temporary job cannot continue after its
 /// own disk has lost power.
-fn needs_sync(host: &dyn Host, file: &File) -> bool {
+pub(super) fn needs_sync(host: &dyn Host, file: &File) -> bool {
     host.log_generation().is_some() || !nfs::is_local(&procfs::path_of(file))
 }
 

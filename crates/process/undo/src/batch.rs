@@ -244,7 +244,8 @@ impl Files {
         (record, bytes): (&Record, &[u8]),
     ) -> Result<Option<u64>> {
         use Change::{
-            Appended, Created, Creating, Deleted, Extended, Granted, Mode, Modified, Overwritten,
+            Appended, Copied, Created, Creating, Deleted, Extended, Granted, Mode, Modified,
+            Overwritten,
         };
         let Some(batch) = &mut self.batches.open else {
             return Ok(None);
@@ -264,6 +265,7 @@ impl Files {
                 | Extended { .. }
                 | Appended { .. }
                 | Overwritten { .. }
+                | Copied { .. }
                 | Deleted,
                 None,
             ) => batch.scope.is_none(),

@@ -15,6 +15,7 @@ use super::{
     Change, Changed, FileId, Files, Location, Outcome, Purpose, Request, is_unlinked, nfs, space,
 };
 use crate::Host;
+use crate::backups::CHUNK_BYTES;
 use crate::error::{Context as _, Result};
 use crate::{RangeSet, procfs};
 
@@ -26,6 +27,8 @@ const EMULATED_BYTES_MAX: u64 = 64 << 10;
 /// syncs have cost about as much as the copy.
 const RESERVE_BYTES: u64 = 4 << 20;
 const RESERVE_AFTER: u32 = 16;
+/// Logging this many bytes counts as one more overwrite.
+const BYTES_PER_SYNC: u64 = 16 << 10;
 /// Maximum number of bytes that other processes may have appended between a record and its write.
 pub(super) const SEARCH_BYTES: u64 = 1 << 20;
 /// A shared log gets grants again after this many appends without one of another process.
@@ -411,7 +414,7 @@ impl Files {
         let unsaved = changed.unsaved(range.clone(), size);
         let is_synced = !unsaved.is_empty() && host.log_generation().is_some();
         let reserve = is_synced
-            .then(|| changed.count_overwrite(range.start, size))
+            .then(|| changed.count_overwrite(&range, size))
             .flatten();
         let (location, from) = (changed.location.clone(), changed.floor);
         if range.end > changed.claimed {
@@ -489,8 +492,10 @@ impl Changed {
             floor: size,
             claimed: size,
             ahead: Default::default(),
+            shadow: None,
             saved: RangeSet::default(),
             reserved: RangeSet::default(),
+            reserves: BTreeMap::new(),
             overwrites: BTreeMap::new(),
         }
     }
@@ -501,18 +506,26 @@ impl Changed {
         old.difference(&self.saved.within(range).collect())
     }
 
-    /// Counts an overwrite at `offset` of a file with `size` bytes. Returns the block to reserve.
-    fn count_overwrite(&mut self, offset: u64, size: u64) -> Option<Range<u64>> {
-        let start = offset - offset % RESERVE_BYTES;
+    pub(super) fn is_reserved(&self, range: Range<u64>) -> bool {
+        self.reserved.within(range.clone()).eq([range])
+    }
+
+    /// Counts an overwrite of `range` in a file with `size` bytes. Returns the block to reserve.
+    fn count_overwrite(&mut self, range: &Range<u64>, size: u64) -> Option<Range<u64>> {
+        let start = range.start - range.start % RESERVE_BYTES;
         let count = self.overwrites.entry(start).or_default();
-        *count += 1;
+        let logged = Some(range.end - range.start)
+            .filter(|it| *it < CHUNK_BYTES)
+            .unwrap_or(0);
+        let before = std::mem::replace(count, *count + 1 + (logged / BYTES_PER_SYNC) as u32);
         let block = start..(start + RESERVE_BYTES).min(self.floor).min(size);
-        let saved: u64 = (*count == RESERVE_AFTER && !self.is_new).then(|| {
-            self.saved
-                .within(block.clone())
-                .map(|it| it.end - it.start)
-                .sum()
-        })?;
+        let saved: u64 =
+            ((before + 1..=*count).contains(&RESERVE_AFTER) && !self.is_new).then(|| {
+                self.saved
+                    .within(block.clone())
+                    .map(|it| it.end - it.start)
+                    .sum()
+            })?;
         // A few more large writes would complete the block.
         (saved < RESERVE_BYTES / 2).then_some(block)
     }

@@ -70,15 +70,16 @@ fn copy_directly(source: &File, range: Range<u64>, target: &File, offset: u64) -
     Ok(is_copied)
 }
 
-fn copy_in_kernel(
+/// Returns the number of bytes, which is smaller if `source` ends early.
+pub(crate) fn copy_in_kernel(
     mut source: &File,
     range: Range<u64>,
     mut target: &File,
     offset: u64,
-) -> io::Result<()> {
+) -> io::Result<u64> {
     source.seek(SeekFrom::Start(range.start))?;
     target.seek(SeekFrom::Start(offset))?;
-    io::copy(&mut source.take(range.end - range.start), &mut target).map(drop)
+    io::copy(&mut source.take(range.end - range.start), &mut target)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! | lazy record | durable record |
 //! |---|---|
 //! | `Appended`, `Extended`, `Granted` | the file's size at its first change in the epoch |
-//! | `Overwritten`, in a block with many writes | a *reserve* copy of the whole block |
+//! | `Overwritten`, `Copied`, in a block with many writes | a *reserve* copy of the whole block |
 //!
 //! After a power failure, the last [`Window`] decides whether unrecorded changes are the program's.
 //! A file that another process is known to extend has no lazy records.

@@ -44,6 +44,7 @@ mod record;
 mod replay;
 mod rollback;
 mod scratch;
+mod shadow;
 mod space;
 mod survey;
 mod sync;
@@ -97,11 +98,14 @@ struct Changed {
     /// The size up to which the log attributes the file's growth to the program.
     claimed: u64,
     ahead: grants::Ahead,
+    shadow: Option<shadow::Shadow>,
     /// The bytes whose old contents are in the log.
     saved: RangeSet,
     /// The bytes that have a [reserve](durability) copy.
     reserved: RangeSet,
-    /// Number of overwrites in each block that has no reserve copy.
+    /// Those of the copies that are in backups, by their offsets.
+    reserves: BTreeMap<u64, backups::Extract>,
+    /// The weighted number of overwrites in each block that has no reserve copy.
     overwrites: BTreeMap<u64, u32>,
 }
 
@@ -269,8 +273,12 @@ impl Files {
             Change::Mode(_) => changed.is_some_and(|it| it.is_new),
             Change::Overwritten { offset, bytes, .. } => changed.is_some_and(|it| {
                 let range = *offset..offset + bytes.len() as u64;
-                it.is_new || it.reserved.within(range.clone()).eq([range])
+                it.is_new || it.is_reserved(range)
             }),
+            Change::Copied {
+                extract,
+                purpose: Purpose::Write,
+            } => changed.is_some_and(|it| it.is_reserved(extract.range.clone())),
             _ => false,
         };
         let is_copied_up =

@@ -9,18 +9,26 @@ use crate::mapped::PART_BYTES;
 use crate::{Files, PAGE_BYTES, SharedWords};
 
 #[test]
-fn a_sequential_overwrite_is_undone_wherever_it_stops() {
+fn sequential_and_scattered_overwrites_are_undone() {
     const STEP: u64 = 256 << 10;
     let (directory, old) = (directory(), Vec::from_iter(1..=251).repeat(560_000));
     let path = directory.path();
     fs::write(path.join("a"), &old).unwrap();
-    for steps in [300, 600] {
+    for (steps, stride, is_temporary) in [
+        (300, 1, false),
+        (600, 1, true),
+        (200, 77, false),
+        (100, 77, true),
+    ] {
         let (mut files, mut log, mut open) = (Files::new(root(path)), Log::default(), None);
-        let writes = (0..steps).map(|it| Call::Write(Some(it * STEP), STEP as _, 0));
+        log.is_temporary = is_temporary;
+        let writes = (0..steps).map(|it| Call::Write(Some(it * stride % 600 * STEP), STEP as _, 0));
         for call in [Call::Open("a", 0)].into_iter().chain(writes) {
             perform(&mut files, &mut log, path, &mut open, call).unwrap();
         }
         files.settle(&mut log).unwrap();
+        let logged: usize = log.records.values().map(Vec::len).sum();
+        assert!(logged < 1 << 20, "old contents are in the log");
         assert!(fs::read(path.join("a")).unwrap()[..9] != old[..9]);
         Files::roll_back(root(path), &mut log, None, &[]).unwrap();
         assert!(fs::read(path.join("a")).unwrap() == old);
