@@ -5,13 +5,17 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
 use crate::measurement::{Measurement, Target, format_median};
 use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
+
+/// Pause before each run. A virtual machine may return freed memory to its host after 2 s, and
+/// reusing it is then several times slower. Without the pause, only the longer runs pay for that.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// The name, the description, `$N`, the target ratio and the script of a workload. `$RUN` is empty
 /// or starts Plurix.
@@ -31,7 +35,7 @@ for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
     ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", 24_576, 1.2,
      r#"$RUN python3 -c "import os; f = os.open('out', os.O_RDWR | os.O_CREAT); b = os.urandom(1 << 16)
 for i in range(16 * $N): os.pwrite(f, b, i % 4096 << 16)""#),
-    ("tar", "`tar` extracts $N small files", 132_000, 1.3, "$RUN tar xf old"),
+    ("tar", "`tar` extracts $N small files", 88_000, 1.3, "$RUN tar xf old"),
     ("sqlite", "$N SQLite transactions without syncs", 120_000, 1.3,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
 run('pragma synchronous=off'); run('create table t(x)')
@@ -42,7 +46,7 @@ for i in range($N): run('insert into t values (?)', [i])""#),
 #[rustfmt::skip]
 const JOBS: [Workload; 2] = [
     ("make", "`make -j2` compiles $N C files", 800, 1.03, "$RUN make -j2 CFLAGS=-O2"),
-    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 1_000_000, 1.03,
+    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 950_000, 1.03,
      "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
 ];
 
@@ -98,6 +102,7 @@ fn compare(plan: &Plan, group: &str, workloads: &[Workload]) -> Result<Vec<Measu
             shell(directory.path(), SETUP, "")?;
             // The run must not pay for writing its input to disk.
             rustix::fs::syncfs(fs::File::open(&directory)?)?;
+            std::thread::sleep(plan.scale.choose(Duration::ZERO, SETTLE_TIME, SETTLE_TIME));
             shell(directory.path(), script, prefix)
         };
         let rounds =
@@ -105,10 +110,10 @@ fn compare(plan: &Plan, group: &str, workloads: &[Workload]) -> Result<Vec<Measu
         let rounds = rounds.collect::<Result<Vec<_>>>()?;
         let resumable = time("./plurix run --dir job")?;
         let ratio = format_median(Vec::from_iter(rounds.iter().map(|it| resumable / it.1)));
-        let note = format!("one run with `--dir`: {ratio} × native");
+        let description = format!("{description}; ratio of one run with `--dir`: {ratio}");
         let (name, description) = (format!("{group}-{name}"), description.replace("$N", &size));
         let result = Measurement::with_baseline(name, description, "s", "native", &rounds);
-        Ok(result.target(Target::RatioAtMost(target)).note(note))
+        Ok(result.target(Target::RatioAtMost(target)))
     };
     workloads.iter().copied().map(measure).collect()
 }
