@@ -470,7 +470,8 @@ impl Drop for Launcher {
         self.running
             .values()
             .for_each(|supervisor| supervisor.stop());
-        // If the page server stopped first, a resumed job would wait for these sessions to time out.
+        // If the page server stopped first, a resumed job would wait for these sessions to time
+        // out.
         let deadline = Instant::now() + EXIT_TIMEOUT;
         self.running.values().for_each(|it| it.await_exit(deadline));
     }

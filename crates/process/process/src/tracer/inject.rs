@@ -214,7 +214,8 @@ impl Events {
         if !registers.is_64_bit() {
             return unsupported("runs 32-bit code");
         }
-        // `execve` returns into the stub, which saves a stop. The program gets its result afterwards.
+        // `execve` returns into the stub, which saves a stop. The program gets its result
+        // afterwards.
         registers.rax = 0;
         ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
         let (code, table) = (

@@ -1,6 +1,7 @@
 //! Standard tools that write much, or often. Whole commands are compared in alternating runs.
 //!
-//! Each is also measured with `--dir`. Its files and streams are then synced, unlike the native ones.
+//! Each is also measured with `--dir`. Its files and streams are then synced, unlike the native
+//! ones.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +15,7 @@ use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
 
 /// Pause before each run. A virtual machine may return freed memory to its host after 2 s, and
-/// reusing it is then several times slower. Without the pause, only the longer runs pay for that.
+/// reusing it is then several times slower. The pause does not remove that variation entirely.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// The name, the description, `$N`, the target ratio and the script of a workload. `$RUN` is empty
