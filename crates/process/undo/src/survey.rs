@@ -7,8 +7,9 @@
 //! **Invariant**: the result for a file is used only if no system call has changed it meanwhile.
 //! Requests reveal those of the program, and inotify those of other processes.
 //!
-//! Another process's stores cause an event only when it unmaps the file. Each checkpoint therefore
-//! compares one part, and a file with an unexplained change is never tracked again.
+//! Another process's stores cause an event only when it has closed and unmapped the file. A tracked
+//! file must therefore also be *exclusive* when the survey ends: the kernel grants a write lease on
+//! the program's open file description, which proves that no other one exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -16,10 +17,12 @@ use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::fs::{OFlags, fstatfs};
 
+use crate::access::open_as_owner;
 use crate::backups::Extract;
 use crate::mapped::PART_BYTES;
-use crate::{FileId, Files, Location, RangeSet, Root, nfs, procfs};
+use crate::{FileId, Files, Location, RangeSet, Root, nfs, procfs, sys};
 
 /// The bytes of large mapped files that equal their backups. The caller must
 /// [`exclude`](Self::exclude) the pages that the program has modified since the survey began.
@@ -28,16 +31,16 @@ pub struct Survey {
     root: Root,
     /// A file can be mapped under several names.
     names: BTreeMap<Location, FileId>,
+    /// Each file has an `O_PATH` descriptor, which does not count as open for a lease.
     files: BTreeMap<FileId, (File, Vec<Part>)>,
+    /// The files that need no comparison if they are exclusive.
+    tracked: BTreeSet<FileId>,
 }
 
 #[derive(Debug)]
 struct Part {
     extract: Extract,
-    needs_comparison: bool,
     unchanged: RangeSet,
-    /// The pages in which the comparison has found a change that the program has not made since.
-    unexplained: RangeSet,
 }
 
 /// The undo log's side of the current [`Survey`].
@@ -47,17 +50,16 @@ pub(crate) struct Surveys {
     pub(crate) valid: BTreeSet<FileId>,
     /// The files whose modified pages the inventory learns only when the survey ends.
     pub(crate) tracked: BTreeSet<FileId>,
-    /// The files that other processes have changed through a mapping.
-    shared: BTreeSet<FileId>,
     inotify: Option<OwnedFd>,
     watches: BTreeMap<i32, FileId>,
-    /// Number of epochs, which selects the part to compare.
-    epochs: usize,
     /// During a checkpoint, the bytes of each backup that are known to equal those of its file.
     pub(crate) unchanged: BTreeMap<Location, RangeSet>,
 }
 
 impl Survey {
+    /// Only a file with more bytes than this is surveyed.
+    pub const FILE_BYTES_MIN: u64 = PART_BYTES;
+
     /// Returns whether the survey includes `file`.
     #[must_use]
     pub fn covers(&self, file: &Location) -> bool {
@@ -66,14 +68,16 @@ impl Survey {
 
     /// Makes the comparisons while the program runs. The checkpoint repeats one that fails.
     pub fn run(&mut self) {
-        for (file, parts) in self.files.values_mut() {
-            for part in parts.iter_mut().filter(|it| it.needs_comparison) {
-                if let Ok(backup) = part.extract.open(&self.root)
-                    && let Some(changed) = part.extract.changed_pages(&backup, file, None, u64::MAX)
+        let untracked = (self.files.iter_mut()).filter(|it| !self.tracked.contains(it.0));
+        for (_, (handle, parts)) in untracked {
+            let Ok(file) = File::open(procfs::path_of(handle)) else {
+                continue;
+            };
+            for Part { extract, unchanged } in parts {
+                if let Ok(backup) = extract.open(&self.root)
+                    && let Some(changed) = extract.changed_pages(&backup, &file, None, u64::MAX)
                 {
-                    part.unchanged =
-                        RangeSet::from(part.extract.range.clone()).difference(&changed);
-                    part.unexplained = changed;
+                    *unchanged = RangeSet::from(extract.range.clone()).difference(&changed);
                 }
             }
         }
@@ -84,8 +88,7 @@ impl Survey {
         let found = self.names.get(file).and_then(|it| self.files.get_mut(it));
         for part in found.into_iter().flat_map(|it| &mut it.1) {
             for range in bytes.within(part.extract.range.clone()) {
-                part.unchanged.remove(range.clone());
-                part.unexplained.remove(range);
+                part.unchanged.remove(range);
             }
         }
     }
@@ -95,7 +98,7 @@ impl Surveys {
     /// Starts to observe the system calls of other processes. Returns `None` if that is impossible.
     fn watch(&mut self, id: FileId, file: &File) -> Option<()> {
         let path = procfs::path_of(file);
-        (nfs::is_local(&path) && !self.shared.contains(&id)).then_some(())?;
+        nfs::is_local(&path).then_some(())?;
         if self.inotify.is_none() {
             self.inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         }
@@ -131,12 +134,11 @@ impl Files {
         if !is_new_epoch {
             self.end_survey(None);
         }
-        self.surveys.epochs += usize::from(is_new_epoch);
         let (mut names, mut files) = (BTreeMap::new(), BTreeMap::new());
         for location in BTreeSet::from_iter(mapped) {
-            if let Ok(file) = File::open(self.root.resolve(location))
+            if let Ok(file) = open_as_owner(&self.root.resolve(location), OFlags::PATH)
                 && let Ok(metadata) = file.metadata()
-                && metadata.len() > PART_BYTES
+                && metadata.len() > Survey::FILE_BYTES_MIN
             {
                 let id = FileId::of(&metadata);
                 let is_tracked = self.surveys.watch(id, &file).is_some() && is_new_epoch;
@@ -149,8 +151,12 @@ impl Files {
             }
         }
         self.surveys.valid = files.keys().copied().collect();
-        let root = self.root.clone();
-        Survey { root, names, files }
+        Survey {
+            root: self.root.clone(),
+            names,
+            files,
+            tracked: self.surveys.tracked.clone(),
+        }
     }
 
     /// Returns the latest backup of each part of the mapped file `id`.
@@ -163,21 +169,30 @@ impl Files {
         let current =
             backups.filter(|(position, it)| it.0 == id && *position >= self.epoch_position);
         let latest = BTreeMap::from_iter(current.map(|(_, it)| (it.1.range.start, &it.1)));
-        let sample = self.surveys.epochs % latest.len().max(1);
-        let part = |(index, extract): (usize, &Extract)| Part {
+        let part = |extract: &Extract| Part {
             extract: extract.clone(),
-            needs_comparison: !is_tracked || index == sample,
-            unchanged: is_tracked
-                .then(|| extract.range.clone())
-                .into_iter()
-                .collect(),
-            unexplained: RangeSet::default(),
+            unchanged: RangeSet::from_iter(is_tracked.then(|| extract.range.clone())),
         };
-        latest.into_values().enumerate().map(part).collect()
+        latest.into_values().map(part).collect()
     }
 
-    /// Returns whether no system call has changed a file of the current `survey`.
-    pub fn is_valid(&mut self, survey: &Survey) -> bool {
+    /// Returns whether the result of `survey` can be used for all its files. Call this while the
+    /// program is paused, also before [`checkpoint`](Self::checkpoint). `descriptions` are the open
+    /// file descriptions behind its mappings, as far as they are known.
+    pub fn validate<'a>(
+        &mut self,
+        survey: &Survey,
+        descriptions: impl Iterator<Item = &'a File>,
+    ) -> bool {
+        let mut unproven = survey.tracked.clone();
+        for file in descriptions {
+            let id = file.metadata().map(|it| FileId::of(&it));
+            let id = id.ok().filter(|it| unproven.contains(it));
+            id.filter(|_| is_exclusive(file))
+                .map(|it| unproven.remove(&it));
+        }
+        self.surveys.valid.retain(|it| !unproven.contains(it));
+        // A process that has closed the file before the lease has left an event.
         self.surveys.read_events();
         survey.files.keys().eq(&self.surveys.valid)
     }
@@ -191,13 +206,6 @@ impl Files {
         surveys.read_events();
         files.retain(|id, _| surveys.valid.contains(id));
         for id in std::mem::take(&mut surveys.tracked) {
-            if files
-                .get(&id)
-                .is_some_and(|it| it.1.iter().any(|it| !it.unexplained.is_empty()))
-            {
-                surveys.shared.insert(id);
-                files.remove(&id);
-            }
             let parts = files.get(&id).into_iter().flat_map(|it| &it.1);
             let unchanged = parts.flat_map(|it| it.unchanged.iter()).collect();
             let changed = RangeSet::from(0..u64::MAX).difference(&unchanged);
@@ -206,4 +214,11 @@ impl Files {
         let parts = files.into_values().flat_map(|it| it.1);
         parts.map(|it| (it.extract.backup, it.unchanged)).collect()
     }
+}
+
+/// Returns whether `file` is the only open file description of its inode.
+fn is_exclusive(file: &File) -> bool {
+    // A mapping on an overlay keeps only the underlying file open.
+    let is_direct = fstatfs(file).is_ok_and(|it| it.f_type != libc::OVERLAYFS_SUPER_MAGIC);
+    is_direct && sys::probe_write_lease(file).is_ok()
 }

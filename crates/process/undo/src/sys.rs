@@ -10,6 +10,7 @@ use libc::c_int;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 const F_SETSIG: c_int = 10;
+const F_GETSIG: c_int = 11;
 
 /// The start of a file as atomic words, which other processes may map as well.
 #[derive(Debug)]
@@ -94,14 +95,24 @@ pub(crate) fn lease(file: &File, is_exclusive: bool) -> io::Result<()> {
     // A process that opens the file triggers a signal. Choose one that is ignored by default.
     fcntl(file, F_SETSIG, libc::SIGURG)?;
     let kind = [libc::F_RDLCK, libc::F_WRLCK][usize::from(is_exclusive)];
-    fcntl(file, libc::F_SETLEASE, kind)
+    fcntl(file, libc::F_SETLEASE, kind).map(drop)
 }
 
-fn fcntl(file: &File, command: c_int, argument: c_int) -> io::Result<()> {
+/// Takes an exclusive [`lease`] and releases it. Fails if `file` has a lease already.
+pub(crate) fn probe_write_lease(file: &File) -> io::Result<()> {
+    if fcntl(file, libc::F_GETLEASE, 0)? != libc::F_UNLCK {
+        return Err(io::ErrorKind::AlreadyExists.into());
+    }
+    let signal = fcntl(file, F_GETSIG, 0)?;
+    let probed = lease(file, true).and_then(|()| fcntl(file, libc::F_SETLEASE, libc::F_UNLCK));
+    fcntl(file, F_SETSIG, signal).and(probed).map(drop)
+}
+
+fn fcntl(file: &File, command: c_int, argument: c_int) -> io::Result<c_int> {
     // SAFETY: the commands that this module uses take an integer.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } {
         -1 => Err(io::Error::last_os_error()),
-        _ => Ok(()),
+        result => Ok(result),
     }
 }
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::{Outcome, RESTORED, RUN, Sandbox};
-use crate::common::{assert_succeeds, modify_file, wait_until};
+use crate::common::{KillOnDrop, assert_succeeds, modify_file, wait_until};
 
 /// A file system on a subdirectory of the sandbox.
 struct Mount(PathBuf);
@@ -170,6 +170,23 @@ fn stores_to_a_large_mapped_file_are_rolled_back() {
     // Only later checkpoints rely on write tracking.
     (0..2).for_each(|_| run.wait_for_checkpoint());
     run.roll_back().assert_equals(&sandbox.native("../stores"));
+}
+
+#[test]
+fn a_checkpoint_has_the_earlier_stores_of_another_process() {
+    let Some(sandbox) = Sandbox::with_program("neighbor.c", "") else {
+        return;
+    };
+    let mut run = sandbox.start(&format!("{RUN} ../neighbor"));
+    run.wait_for_log("point 1");
+    run.wait_for_checkpoint();
+    let neighbor = sandbox.shell("other", "exec ../neighbor store").spawn();
+    let _neighbor = KillOnDrop(neighbor.unwrap());
+    wait_until("the store", || sandbox.0.join("stored").exists());
+    let Outcome {
+        code, output, log, ..
+    } = run.roll_back();
+    assert_eq!((code, &output[..]), (Some(0), &b"7\n"[..]), "{log}");
 }
 
 #[test]

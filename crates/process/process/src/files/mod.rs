@@ -2,6 +2,7 @@
 //! which it could notice that its files were rolled back or re-created.
 
 mod decode;
+mod descriptions;
 mod groups;
 mod listings;
 mod lookups;
@@ -28,6 +29,7 @@ use crate::sys::{Pid, namespaces};
 use crate::tracer::Tracee;
 use crate::{Host, Image, PageSource, Result, memory};
 pub(crate) use decode::{decode, translate};
+pub(crate) use descriptions::MappedDescriptions;
 pub(crate) use listings::SavedListing;
 pub(crate) use lookups::{check_paths, path_calls};
 

@@ -167,7 +167,7 @@ impl<'a> Builder<'a> {
                 if self.in_pool(image, it).is_none() {
                     let file = match it.object().filter(|_| it.segment().is_none()) {
                         Some(id) => Some(self.open_object(id, process)?),
-                        None => it.open(process.files, self.unnamed)?.map(Arc::new),
+                        None => it.open(process, self.unnamed)?.map(Arc::new),
                     };
                     let number = file.map(|it| channel.pass(process, &mut batch, it.as_fd()));
                     it.map(&mut batch, number.transpose()?);

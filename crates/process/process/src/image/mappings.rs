@@ -16,7 +16,7 @@ use super::Vdso;
 use super::attributes::{Attributes, MAPPINGS_PER_BATCH};
 use super::open_files::unnamed::is_write_sealed;
 use crate::error::{Context as _, Result, device_remedy, unsupported};
-use crate::files::{Files, Location, NamedFile, is_unlinked};
+use crate::files::{Location, NamedFile, is_unlinked};
 use crate::memory::ObjectId;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
@@ -360,7 +360,7 @@ impl Mapping {
     /// Opens the named or unnamed file behind the mapping, if it has one.
     pub(super) fn open(
         &self,
-        files: &mut Files,
+        process: &mut Target<'_>,
         unnamed: &[(usize, File)],
     ) -> Result<Option<File>> {
         Ok(Some(match &self.backing {
@@ -370,9 +370,14 @@ impl Mapping {
                 } else {
                     libc::O_RDONLY
                 };
-                let file = file.open(files.root(), flags)?;
+                let mut file = file.open(process.files.root(), flags)?;
                 if *is_writable {
-                    files.on_mapped_for_writing(file.metadata().context("inspect a file")?.ino());
+                    let inode = file.metadata().context("inspect a file")?.ino();
+                    process.files.on_mapped_for_writing(inode);
+                    // Stores are tracked only while the file has a single description.
+                    let mapped = &mut process.events.mapped;
+                    file = mapped.find(&file).map_or(file, |it| it.1);
+                    mapped.on_mapped(process.pid, &file, self.span()[1]);
                 }
                 file
             }

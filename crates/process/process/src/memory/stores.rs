@@ -57,6 +57,9 @@ impl Stores {
         is_new_epoch: bool,
     ) -> Option<Self> {
         let views = views(job, mappings);
+        for pid in mappings.keys() {
+            job.events.mapped.release_unmapped(*pid, 0..0);
+        }
         let survey = job
             .files
             .begin_survey(views.iter().map(|it| &it.file), is_new_epoch);
@@ -73,7 +76,11 @@ impl Stores {
         job: &mut Process,
         mappings: &BTreeMap<Pid, Vec<Mapping>>,
     ) -> bool {
-        self.views == views(job, mappings) && job.files.is_valid(&self.survey)
+        self.views == views(job, mappings) && self.validate(job)
+    }
+
+    fn validate(&self, job: &mut Process) -> bool {
+        job.files.validate(&self.survey, job.events.mapped.iter())
     }
 
     /// Compares the files with their backups while the job runs.
@@ -84,13 +91,15 @@ impl Stores {
     /// Returns the survey without the pages that the paused `job` has modified meanwhile.
     pub(super) fn end(
         mut self,
-        job: &Process,
+        job: &mut Process,
         spaces: &BTreeMap<u64, Space>,
         mappings: &BTreeMap<Pid, Vec<Mapping>>,
     ) -> Option<Survey> {
         if self.views != views(job, mappings) {
             return None;
         }
+        // The undo log ignores the files that fail this check.
+        self.validate(job);
         self.views.retain(|it| self.survey.covers(&it.file));
         for view in self.views {
             let space = spaces

@@ -179,7 +179,7 @@ impl Tracker {
     /// Returns what is known about the mapped files of the paused job.
     pub(crate) fn end_survey(
         &mut self,
-        job: &Process,
+        job: &mut Process,
         mappings: &BTreeMap<Pid, Vec<Mapping>>,
     ) -> Option<plurix_undo::Survey> {
         self.stores.take()?.end(job, &self.spaces, mappings)

@@ -4,7 +4,7 @@ use std::io;
 
 use libc::{c_long, c_uint};
 use serde::{Deserialize, Serialize};
-use zerocopy::{FromBytes, Immutable, IntoBytes};
+use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes};
 
 use super::abi::{Rseq, SignalInfo};
 use super::{Pid, check};
@@ -127,10 +127,35 @@ pub(crate) enum Stop {
 
 /// Returns the next event of any child or tracee of this thread, or `None` if there is none yet.
 pub(crate) fn wait(should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
-    let flags = libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG };
+    wait_for(-1, should_block)
+}
+
+/// Like [`wait`], but reports an exit to `before_exit` before the thread's parent can learn of it.
+pub(crate) fn wait_with(
+    should_block: bool,
+    before_exit: impl FnOnce(Pid),
+) -> io::Result<Option<(Pid, Stop)>> {
+    let flags = wait_flags(should_block) | libc::WEXITED | libc::WNOWAIT;
+    let mut info = SignalInfo::new_zeroed();
+    // SAFETY: `info` has the size of `siginfo_t`.
+    check(unsafe { libc::waitid(libc::P_ALL, 0, (&raw mut info).cast(), flags) })?;
+    match (info.sender, info.code) {
+        (0, _) => return Ok(None),
+        (tid, libc::CLD_EXITED | libc::CLD_KILLED | libc::CLD_DUMPED) => before_exit(tid),
+        _ => {}
+    }
+    wait_for(info.sender, false)
+}
+
+fn wait_flags(should_block: bool) -> libc::c_int {
+    libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG }
+}
+
+fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
-    let tid = check(unsafe { libc::waitpid(-1, &raw mut status, flags) })? as Pid;
+    let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(should_block)) };
+    let tid = check(tid)? as Pid;
     let stop = match (status >> 16, libc::WSTOPSIG(status)) {
         _ if libc::WIFEXITED(status) => Stop::Exited(libc::WEXITSTATUS(status)),
         _ if libc::WIFSIGNALED(status) => Stop::Killed(libc::WTERMSIG(status)),

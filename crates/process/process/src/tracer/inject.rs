@@ -20,6 +20,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use super::fast_path::{self, FastPath};
 use super::{SPIN, Tracee};
 use crate::error::{Context as _, Error, Result, unsupported};
+use crate::files::MappedDescriptions;
 use crate::memory::PAGE_BYTES;
 use crate::sys::ptrace::{self, Stop};
 use crate::sys::{self, Pid, handler, stub};
@@ -120,13 +121,21 @@ pub(crate) struct Events {
     /// Events that arrived while the companion waited for another thread.
     deferred: VecDeque<(Pid, Stop)>,
     pub(super) fast_path: Option<FastPath>,
+    pub(crate) mapped: MappedDescriptions,
     /// Whether events are frequent, and a core is free to poll for them.
     pub(super) is_polling: bool,
 }
 
 impl Events {
-    fn receive(&self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
-        let event = ptrace::wait(should_block).context("wait for the program")?;
+    fn receive(&mut self, should_block: bool) -> Result<Option<(Pid, Stop)>> {
+        let event = match self.mapped.is_empty() {
+            true => ptrace::wait(should_block),
+            false => ptrace::wait_with(should_block, |pid| self.mapped.release_all(pid)),
+        };
+        let event = event.context("wait for the program")?;
+        if let Some((pid, Stop::Executed | Stop::Exited(_) | Stop::Killed(_))) = event {
+            self.mapped.release_all(pid);
+        }
         Ok(event.map(|(tid, stop)| match stop {
             // This is left to the code that reads the call, which saves reading the registers.
             Stop::Seccomp => (tid, stop),
@@ -177,7 +186,10 @@ impl Events {
                 Some(_) => checked += 1,
                 // Waiting only for `tid` could deadlock, because the exit of a main thread is
                 // reported after all other threads have been reaped.
-                None => self.deferred.extend(self.receive(true)?),
+                None => {
+                    let event = self.receive(true)?;
+                    self.deferred.extend(event);
+                }
             }
         }
     }

@@ -246,6 +246,9 @@ pub(super) fn filter(
     let overwrites = (argument(2), BPF_JSET, O_APPEND as u32, false);
     program.trace(SYS_fcntl, &[equals(1, F_SETFL), overwrites]);
     program.trace(SYS_mmap, &[has(3, MAP_SHARED)]);
+    let large = files::MappedDescriptions::BYTES_MIN as u32;
+    program.trace(SYS_munmap, &[(argument(1), BPF_JGT, large, true)]);
+    program.trace(SYS_munmap, &[(argument(1) + 4, BPF_JGT, 0, true)]);
     program.trace(SYS_mprotect, &[has(2, PROT_WRITE)]);
     program.trace(SYS_pkey_mprotect, &[has(2, PROT_WRITE)]);
     for request in UNSUPPORTED_REQUESTS {

@@ -9,6 +9,7 @@ use super::{Allocations, Host, Library, Process, Tracee, fast_path, observed};
 use crate::error::{Context as _, Result};
 use crate::files::splice::{self, Splice};
 use crate::files::{self, FileId, Operation, Outcome, Request, stat};
+use crate::memory::PAGE_BYTES;
 use crate::sys::ptrace::{self, Syscall};
 use crate::{image, procfs, xsave};
 
@@ -138,6 +139,13 @@ impl Process {
                     start..start.saturating_add(length),
                 )?
             }
+            libc::SYS_munmap => {
+                let [start, length, ..] = call.arguments;
+                let end = start.saturating_add(length).saturating_add(PAGE_BYTES - 1);
+                let range = start..end - end % PAGE_BYTES;
+                self.events.mapped.release_unmapped(tracee.pid, range);
+                Outcome::Proceed
+            }
             libc::SYS_mmap if call.arguments[3] as i32 & libc::MAP_SHARED != 0 => {
                 self.change_file(host, tracee, call)?
             }
@@ -196,6 +204,9 @@ impl Process {
             result: None,
         };
         let outcome = self.files.on_request(&mut request, &operation)?;
+        if let (Operation::Map { file, length, .. }, Some(0..)) = (&operation, request.result) {
+            self.events.mapped.on_mapped(tracee.pid, file, *length);
+        }
         if let Operation::Write(write) = &operation {
             self.events.name_appender(
                 &self.tasks,

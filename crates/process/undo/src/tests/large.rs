@@ -37,13 +37,7 @@ fn sequential_and_scattered_overwrites_are_undone() {
 
 #[test]
 fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
-    // The first epoch compares only the second part.
-    for (change, offset) in [
-        ("own store", 0),
-        ("write", 0),
-        ("unmapped store", 0),
-        ("store", PART_BYTES),
-    ] {
+    for change in ["own store", "write", "unmapped store", "mapped store"] {
         let (directory, mut log) = (directory(), Log::default());
         let (mut files, path) = (
             Files::new(root(directory.path())),
@@ -52,21 +46,22 @@ fn a_checkpoint_has_all_earlier_changes_to_a_tracked_file() {
         let (name, open) = (files.root.locate(&path), || {
             File::options().read(true).write(true).open(&path).unwrap()
         });
-        let (file, map) = (open(), || {
-            SharedWords::map(&open(), PART_BYTES as usize / 4).unwrap()
+        let (file, map) = (open(), |file: &File| {
+            SharedWords::map(file, PART_BYTES as usize / 4).unwrap()
         });
         file.set_len(2 * PART_BYTES).unwrap();
-        let (mapping, mapped) = (map(), || [&name].into_iter());
+        let (mapping, mapped) = (map(&file), || [&name].into_iter());
+        let foreign = (change == "mapped store").then(|| map(&open()));
         drop(files.checkpoint(&mut log, mapped(), None).unwrap());
         let mut survey = files.begin_survey(mapped(), true);
         match change {
             "write" => file.write_all_at(&7_u64.to_ne_bytes(), 0).unwrap(),
-            "unmapped store" => map()[0].store(7, Relaxed),
-            _ => [0, offset]
-                .iter()
-                .for_each(|it| mapping[*it as usize / 8].store(7, Relaxed)),
+            "unmapped store" => map(&open())[0].store(7, Relaxed),
+            _ => foreign.as_ref().unwrap_or(&mapping)[0].store(7, Relaxed),
         }
         survey.run();
+        let is_valid = files.validate(&survey, [&file].into_iter());
+        assert_eq!(is_valid, change == "own store", "{change}");
         if change == "own store" {
             survey.exclude(&name, &(0..PAGE_BYTES).into());
         }

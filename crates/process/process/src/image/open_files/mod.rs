@@ -28,7 +28,7 @@ mod timerfd;
 pub(super) mod unnamed;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::fd::OwnedFd;
@@ -276,6 +276,8 @@ pub(super) struct Opener<'a> {
     masters: Masters,
     /// The [original descriptions](Creation::originals) that have no holder yet.
     originals: BTreeMap<usize, File>,
+    /// The files for which a descriptor has received the description of their mappings.
+    mapped: BTreeSet<FileId>,
     streams: &'a [OwnedFd; 3],
     unnamed: &'a [(usize, File)],
     descriptions: BTreeMap<usize, Holder>,
@@ -293,6 +295,7 @@ impl<'a> Opener<'a> {
         Self {
             masters,
             originals: BTreeMap::new(),
+            mapped: BTreeSet::new(),
             files,
             streams,
             unnamed,
@@ -342,6 +345,11 @@ impl<'a> Opener<'a> {
             file = original;
         } else if object.is_inode() {
             file = object.reopen(&file, flags).context(RESTORE)?;
+        } else if flags == OFlags::RDWR
+            && let Some((id, mapped)) = process.events.mapped.find(&file)
+            && self.mapped.insert(id)
+        {
+            file = mapped;
         }
         if it.offset != 0 && !matches!(object, Object::Proc(_)) {
             file.seek(SeekFrom::Start(it.offset)).context(RESTORE)?;

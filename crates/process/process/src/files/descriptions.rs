@@ -1,0 +1,71 @@
+//! Retains the open file descriptions behind large shared mappings.
+//!
+//! A [`Survey`] needs them to prove that no other process can store to a file. The program may
+//! close its descriptor after `mmap`, and a mapping does not give access to its description.
+//!
+//! A description holds the program's `flock` locks, and keeps a file from being executed. It is
+//! therefore dropped with its mapping: at a large `munmap`, at `execve`, and before the parent
+//! learns of the exit. The next checkpoint notices any other way in which a mapping can end.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::ops::Range;
+
+use plurix_undo::Survey;
+
+use super::FileId;
+use crate::procfs::{self, Vma};
+use crate::sys::Pid;
+
+/// The descriptions through which each process has mapped files.
+#[derive(Debug, Default)]
+pub(crate) struct MappedDescriptions(BTreeMap<(Pid, FileId), File>);
+
+fn id_of(file: &File) -> Option<FileId> {
+    file.metadata().ok().as_ref().map(FileId::of)
+}
+
+impl MappedDescriptions {
+    /// Only a mapping of more bytes than this has its description retained.
+    pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &File> {
+        self.0.values()
+    }
+
+    /// Notes that process `pid` has mapped `length` bytes of the writable `file`.
+    pub(crate) fn on_mapped(&mut self, pid: Pid, file: &File, length: u64) {
+        if length > Self::BYTES_MIN
+            && let Some((id, copy)) = id_of(file).zip(file.try_clone().ok())
+        {
+            self.0.insert((pid, id), copy);
+        }
+    }
+
+    /// Returns a retained description of the same file as `file`.
+    pub(crate) fn find(&self, file: &File) -> Option<(FileId, File)> {
+        let id = (!self.is_empty()).then(|| id_of(file))??;
+        let (_, found) = self.0.iter().find(|it| it.0.1 == id)?;
+        Some((id, found.try_clone().ok()?))
+    }
+
+    /// Drops the descriptions of files that process `pid` maps nowhere but within `unmapped`.
+    pub(crate) fn release_unmapped(&mut self, pid: Pid, unmapped: Range<u64>) {
+        if self.0.keys().any(|it| it.0 == pid) {
+            let remains = |it: &Vma| it.range.start < unmapped.start || it.range.end > unmapped.end;
+            let mut maps = procfs::maps(pid).unwrap_or_default();
+            maps.retain(|it| it.is_shared && remains(it));
+            (self.0)
+                .retain(|key, _| key.0 != pid || maps.iter().any(|it| it.inode == key.1.key()[0]));
+        }
+    }
+
+    /// Drops the descriptions of process `pid`, whose address space has ended.
+    pub(crate) fn release_all(&mut self, pid: Pid) {
+        self.0.retain(|key, _| key.0 != pid);
+    }
+}
