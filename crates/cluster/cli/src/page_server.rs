@@ -85,6 +85,9 @@ pub(crate) struct Options {
     /// only they stored are lost. They must never be restarted with their old data.
     #[arg(long, conflicts_with = "peers")]
     force_new_cluster: bool,
+    /// Do not sync --dir, which no page server will open after a power failure.
+    #[arg(long, hide = true)]
+    temporary: bool,
     #[command(flatten)]
     restore: RestoreArgs,
     /// On exit, write a timeline of events to this file: .html, .svg, or .json for ui.perfetto.dev.
@@ -120,6 +123,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
         (given, _) => given.to_vec(),
     };
     config.restore = options.restore.point;
+    config.is_temporary = options.temporary;
     config.force_standalone = options.force_new_cluster;
     config.address.clone_from(&options.advertised);
     options.settings.resolve(&mut config, matches)?;

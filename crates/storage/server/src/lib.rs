@@ -530,8 +530,8 @@ fn open_store(
         store_options.durability = options.durability;
         store_options.is_replicated = !options.servers.is_empty();
         let synced = Arc::clone(synced);
-        let disk = RealDisk::new(&options.dir).on_done(move || wake(&synced));
-        Store::create_or_open(disk, store_options)
+        let disk = RealDisk::new(&options.dir).temporary(options.is_temporary);
+        Store::create_or_open(disk.on_done(move || wake(&synced)), store_options)
     };
     if let Some(bytes) = options.heap_bytes {
         return Ok((open(bytes)?, bytes, false));

@@ -99,6 +99,9 @@ pub struct ServerOptions {
     pub spin: Duration,
     /// Size of a WAL segment, in bytes. Default: 64 MiB.
     pub segment_bytes: u64,
+    /// Whether the directory is discarded if the host fails, so that its files need no syncs. A
+    /// sync can stall other writers of the same disk. Default: `false`.
+    pub is_temporary: bool,
     /// Checkpoint to roll back to at startup. All later commits are discarded, and stations of the
     /// previous generation fail with `RolledBack`.
     pub restore: Option<RestorePoint>,
@@ -145,6 +148,7 @@ impl ServerOptions {
             stream_delay: Duration::from_micros(300),
             spin: Duration::from_micros(50),
             segment_bytes: 64 << 20,
+            is_temporary: false,
             restore: None,
             checkpoint: None,
             keep_checkpoints: 4,

@@ -45,6 +45,10 @@ pub(super) fn resolve(
         (options.forwarded.settings).push("--segment-bytes=17MiB".into());
     }
     let hosts = super::hosts::resolve(options)?;
+    // Such a job ends with its host, and syncs would only delay the program's own writes.
+    if is_native && !has_dir && hosts.is_none() && !is_given("durability") {
+        options.forwarded.settings.push("--temporary".into());
+    }
     check_kill_targets(options)?;
     let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
     if let Some(time) = options.chaos.duration() {

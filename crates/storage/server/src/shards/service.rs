@@ -74,7 +74,8 @@ impl ShardService {
         snooped: Arc<Mutex<SnoopCache>>,
     ) -> Result<Self, ServerError> {
         // Leave room for the WAL's next segments, because a full WAL would stop all commits.
-        let (disk, reserved_bytes) = (RealShardDisk::new(&options.dir), 2 * options.segment_bytes);
+        let reserved_bytes = 2 * options.segment_bytes;
+        let disk = RealShardDisk::new(&options.dir).temporary(options.is_temporary);
         let store = ShardStore::open(disk, options.compression, reserved_bytes);
         // The workers of a job may have another working directory than this process.
         let parsed = address.parse::<Address>();

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::worker::Worker;
-use super::{RealDirectory, make_directory, rename, temp_path};
+use super::{RealDirectory, make_directory, temp_path};
 use crate::disk::{Directory, Files};
 
 /// Size of one write.
@@ -211,8 +211,7 @@ impl Files for RealFiles {
         let pending = require_pending(&mut self.pending)?;
         // Release the preallocated blocks that were not used.
         pending.file.set_len(pending.offset)?;
-        pending.file.sync_all()?;
-        rename(&temp_path(&pending.path), &pending.path)?;
+        self.directory.publish(&pending.file, &pending.path)?;
         self.pending = None;
         Ok(())
     }

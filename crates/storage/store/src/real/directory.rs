@@ -32,6 +32,8 @@ pub(crate) struct RealDirectory {
     open: Mutex<BTreeMap<String, Arc<OpenFile>>>,
     /// Whether the directory is used for shards. See [`for_shards`](Self::for_shards).
     is_for_shards: bool,
+    /// Whether the contents need not survive a power failure.
+    pub(super) is_temporary: bool,
 }
 
 struct OpenFile {
@@ -46,6 +48,7 @@ impl RealDirectory {
             path: path.into(),
             open: Mutex::default(),
             is_for_shards: false,
+            is_temporary: false,
         }
     }
 
@@ -64,6 +67,18 @@ impl RealDirectory {
         let found = rustix::fs::statvfs(&self.path).ok()?;
         // A file system without a size limit reports zero blocks.
         (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
+    }
+
+    /// Calls `sync`, unless the directory is temporary.
+    pub(super) fn sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        if self.is_temporary { Ok(()) } else { sync() }
+    }
+
+    /// Durably moves the complete `file` from its [temporary path](temp_path) to `path`.
+    pub(super) fn publish(&self, file: &File, path: &Path) -> io::Result<()> {
+        self.sync(|| file.sync_all())?;
+        fs::rename(temp_path(path), path)?;
+        self.sync(|| sync_parent(path))
     }
 
     fn file(&self, name: &str) -> io::Result<Arc<OpenFile>> {
@@ -123,7 +138,12 @@ impl Directory for RealDirectory {
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), FileError> {
-        replace(&self.path(name), bytes).map_err(|error| self.file_error("write", name, error))
+        let path = self.path(name);
+        let replaced = private::create(&temp_path(&path)).and_then(|mut file| {
+            file.write_all(bytes)?;
+            self.publish(&file, &path)
+        });
+        replaced.map_err(|error| self.file_error("write", name, error))
     }
 
     fn remove(&self, name: &str) -> Result<(), FileError> {
@@ -135,7 +155,7 @@ impl Directory for RealDirectory {
         let removed = fs::remove_file(&path).and_then(|()| match self.is_for_shards {
             // A shard that reappears after a power failure is reported and deleted again.
             true => Ok(()),
-            false => sync_parent(&path),
+            false => self.sync(|| sync_parent(&path)),
         });
         removed.map_err(|error| self.file_error("remove", name, error))
     }
@@ -223,15 +243,6 @@ pub(crate) fn temp_path(path: &Path) -> PathBuf {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(TEMP_SUFFIX);
     temp_path.into()
-}
-
-/// Atomically creates or replaces the file at `path`.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = temp_path(path);
-    let mut file = private::create(&temp_path)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    rename(&temp_path, path)
 }
 
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {

@@ -82,6 +82,16 @@ impl RealDisk {
         }
     }
 
+    /// Omits the periodic syncs if `is_temporary` is set. The store then survives the crash of its
+    /// process, but must not be opened after a power failure.
+    #[must_use]
+    pub fn temporary(mut self, is_temporary: bool) -> Self {
+        let mut directory = RealDirectory::new(self.directory.path(""));
+        directory.is_temporary = is_temporary;
+        self.directory = Arc::new(directory);
+        self
+    }
+
     /// Registers `wake`, which a background thread calls when [`poll_sync`](Disk::poll_sync) may
     /// have a result or a [`Job`] has finished. This avoids busy polling.
     #[must_use]
@@ -138,6 +148,7 @@ impl Disk for RealDisk {
         // Temporary-file cleaners skip locked directories (tmpfiles.d(5)). This is best effort.
         let _ = rustix::fs::flock(&opened, FlockOperation::NonBlockingLockShared);
         self.lock = Some([file, opened].map(LockedFile));
+        let directory = Arc::clone(&self.directory);
         let create = move |segment| create(&directory, &segment);
         let (synced, done) = (Arc::clone(&self.on_done), Arc::clone(&self.on_done));
         let mut files = RealFiles::new(Arc::clone(&self.directory))?;
@@ -182,7 +193,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&mut self, segment: NewSegment) -> io::Result<MappedSegment> {
-        create(&self.directory.path(""), &segment)
+        create(&self.directory, &segment)
     }
 
     fn start_create(&mut self, segment: NewSegment) {
@@ -245,6 +256,14 @@ impl RealShardDisk {
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(Arc::new(RealDirectory::for_shards(path)))
     }
+
+    /// Like [`RealDisk::temporary`].
+    #[must_use]
+    pub fn temporary(self, is_temporary: bool) -> Self {
+        let mut directory = RealDirectory::for_shards(self.0.path(""));
+        directory.is_temporary = is_temporary;
+        Self(Arc::new(directory))
+    }
 }
 
 impl ShardDisk for RealShardDisk {
@@ -279,12 +298,12 @@ impl SegmentFile for MappedSegment {
 }
 
 /// Creates a segment under a temporary name and renames it after it has been synced.
-fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
-    let path = directory.join(&segment.name);
+fn create(directory: &RealDirectory, segment: &NewSegment) -> io::Result<MappedSegment> {
+    let path = directory.path(&segment.name);
     let temp_path = temp_path(&path);
-    make_directory(&directory.join(segment::DIRECTORY))?;
+    make_directory(&directory.path(segment::DIRECTORY))?;
     let created = initialize(&temp_path, segment).and_then(|file| {
-        rename(&temp_path, &path)?;
+        directory.publish(&file, &path)?;
         map(file, segment.bytes)
     });
     if created.is_err() {
@@ -301,7 +320,6 @@ fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
         write_zeros(&file, segment.bytes)?;
     }
     file.write_all_at(&segment.header, 0)?;
-    file.sync_all()?;
     Ok(file)
 }
 

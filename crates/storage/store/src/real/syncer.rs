@@ -103,12 +103,12 @@ impl Syncer {
 
 fn work(directory: &RealDirectory, job: Job) -> Outcome {
     match job {
-        Job::Retire(mut file) => Outcome::Retired(file.sync()),
+        Job::Retire(mut file) => Outcome::Retired(directory.sync(|| file.sync())),
         Job::Sync { earlier, file } => {
             let mut earlier = earlier.iter();
             let synced = earlier
                 .try_for_each(|range| rewrite(directory, range))
-                .and_then(|()| file.sync_data());
+                .and_then(|()| directory.sync(|| file.sync_data()));
             Outcome::Synced(synced)
         }
     }
