@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustix::fs::OFlags;
@@ -384,7 +384,6 @@ impl Files {
             let mut backup = Backup::new(position, name.clone(), Some(&metadata));
             backup.bytes = data_pages(source, range.clone()).len();
             let fill: Fill = Box::new(move |source| {
-                let mut copier = copier.lock().unwrap_or_else(PoisonError::into_inner);
                 copier.copy(source, range.clone(), &copy, purpose, needs_sync)?;
                 directory.sync().map_err(io::Error::other)?;
                 let stored = range.start..range.start + copy.metadata()?.len();

@@ -61,7 +61,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -167,7 +167,7 @@ pub struct Files {
     pub has_protected_mapping: bool,
     /// Caches [`nfs::is_remote`] for each device.
     remote_devices: BTreeMap<u64, bool>,
-    copiers: BTreeMap<u64, Arc<Mutex<copier::Copier>>>,
+    copiers: BTreeMap<u64, Arc<copier::Copier>>,
     space: space::Space,
     changed: BTreeMap<FileId, Changed>,
     /// Files and directories to sync for the next checkpoint, in addition to those in `changed`.

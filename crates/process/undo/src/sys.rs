@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
 
 use libc::c_int;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
@@ -64,22 +65,24 @@ impl Drop for SharedWords {
 
 /// Writes the page-aligned `range` of `source` to `offset` in `target`, from a mapping. With
 /// `O_DIRECT`, the disk then reads the cached pages of `source`, and the CPU copies nothing.
+/// Returns the time for mapping those pages, which includes reading any that are not cached.
 pub(crate) fn write_from_mapping(
     source: &File,
     range: Range<u64>,
     target: &File,
     offset: u64,
-) -> io::Result<()> {
+) -> io::Result<Duration> {
     let (any, length) = (std::ptr::null_mut(), (range.end - range.start) as usize);
-    let flags = MapFlags::SHARED | MapFlags::POPULATE;
+    let (flags, began) = (MapFlags::SHARED | MapFlags::POPULATE, Instant::now());
     // SAFETY: the kernel chooses an unused address.
     let start = unsafe { mmap(any, length, ProtFlags::READ, flags, source, range.start) }?;
+    let reading = began.elapsed();
     // SAFETY: the buffer is the mapping. The kernel reports a failed access as an error.
     let written = unsafe { libc::pwrite(target.as_raw_fd(), start, length, offset as i64) };
     // SAFETY: there is no reference to the mapping.
     unsafe { munmap(start, length) }?;
     (written == length as isize)
-        .then_some(())
+        .then_some(reading)
         .ok_or(io::ErrorKind::WriteZero.into())
 }
 
