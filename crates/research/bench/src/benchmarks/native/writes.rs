@@ -4,9 +4,8 @@
 //! ones.
 
 use std::fs;
-use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
@@ -14,9 +13,7 @@ use crate::measurement::{Measurement, Target, format_median};
 use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
 
-/// Pause before each run. A virtual machine may return freed memory to its host after 2 s, and
-/// reusing it is then several times slower. The pause does not remove that variation entirely.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+const JOB_SECONDS: f64 = 65.0;
 
 /// The name, the description, `$N`, the target ratio and the script of a workload. `$RUN` is empty
 /// or starts Plurix.
@@ -43,11 +40,11 @@ run('pragma synchronous=off'); run('create table t(x)')
 for i in range($N): run('insert into t values (?)', [i])""#),
 ];
 
-/// Process trees that occupy two cores for about a minute.
+/// Process trees that occupy two cores. `$N` is scaled so that they take [`JOB_SECONDS`].
 #[rustfmt::skip]
 const JOBS: [Workload; 2] = [
-    ("make", "`make -j2` compiles $N C files", 800, 1.03, "$RUN make -j2 CFLAGS=-O2"),
-    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 950_000, 1.03,
+    ("make", "`make -j2` compiles $N C files", 40, 1.03, "$RUN make -j2 CFLAGS=-O2"),
+    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 60_000, 1.03,
      "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
 ];
 
@@ -67,54 +64,56 @@ for i in range($N): at = random.randrange(999000); print(f'>{i}\n' + g[at:at + 2
 esac"#;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    compare(plan, "native-writes", &WORKLOADS)
+    let measure = |it: Workload| {
+        let size = it.2 / plan.scale.choose(600, 1, 1);
+        compare(plan, "native-writes", it, size)
+    };
+    WORKLOADS.into_iter().map(measure).collect()
 }
 
 /// Omits the jobs whose programs are not installed.
 pub(crate) fn run_jobs(plan: &Plan) -> Result<Vec<Measurement>> {
     let exists = |name| Command::new(name).arg("--version").output().is_ok();
     let is_installed = |it: &Workload| exists(it.0) && (it.0 != "bwa" || exists("samtools"));
-    compare(
-        plan,
-        "native-jobs",
-        &Vec::from_iter(JOBS.into_iter().filter(is_installed)),
-    )
+    let measure = |it: Workload| {
+        let sample = it.2 / plan.scale.choose(40, 1, 1);
+        let factor = JOB_SECONDS / time(it, sample, "")?;
+        let size = f64::from(sample) * plan.scale.choose(1.0, factor, factor);
+        compare(plan, "native-jobs", it, size as u32)
+    };
+    JOBS.into_iter().filter(is_installed).map(measure).collect()
 }
 
-fn compare(plan: &Plan, group: &str, workloads: &[Workload]) -> Result<Vec<Measurement>> {
-    let plurix = fs::canonicalize(find_executable()?)?;
-    let measure = |(name, description, size, target, script): Workload| {
-        let size = (size / plan.scale.choose(600, 1, 1)).to_string();
-        let shell = |directory: &Path, script, prefix| {
-            let (start, mut command) = (Instant::now(), Command::new("sh"));
-            command.args(["-ec", script]).current_dir(directory);
-            command.envs([("NAME", name), ("N", &size), ("RUN", prefix)]);
-            let output = command.stdin(Stdio::null()).output()?;
-            ensure!(
-                output.status.success(),
-                "{name}: {}",
-                String::from_utf8_lossy(&output.stderr)
-            );
-            Ok(start.elapsed().as_secs_f64())
-        };
-        let time = |prefix| {
-            let directory = tempfile::tempdir()?;
-            std::os::unix::fs::symlink(&plurix, directory.path().join("plurix"))?;
-            shell(directory.path(), SETUP, "")?;
-            // The run must not pay for writing its input to disk.
-            rustix::fs::syncfs(fs::File::open(&directory)?)?;
-            std::thread::sleep(plan.scale.choose(Duration::ZERO, SETTLE_TIME, SETTLE_TIME));
-            shell(directory.path(), script, prefix)
-        };
-        let rounds =
-            (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
-        let rounds = rounds.collect::<Result<Vec<_>>>()?;
-        let resumable = time("./plurix run --dir job")?;
-        let ratio = format_median(Vec::from_iter(rounds.iter().map(|it| resumable / it.1)));
-        let description = format!("{description}; ratio of one run with `--dir`: {ratio}");
-        let (name, description) = (format!("{group}-{name}"), description.replace("$N", &size));
-        let result = Measurement::with_baseline(name, description, "s", "native", &rounds);
-        Ok(result.target(Target::RatioAtMost(target)))
+/// Returns the seconds that one run takes in a new directory, with `prefix` as `$RUN`.
+fn time((name, .., script): Workload, size: u32, prefix: &str) -> Result<f64> {
+    let (directory, size) = (tempfile::tempdir()?, size.to_string());
+    let shell = |script| {
+        let (start, mut command) = (Instant::now(), Command::new("sh"));
+        command.args(["-ec", script]).current_dir(&directory);
+        command.envs([("NAME", name), ("N", &size), ("RUN", prefix)]);
+        let output = command.stdin(Stdio::null()).output()?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{name}: {errors}");
+        Ok(start.elapsed().as_secs_f64())
     };
-    workloads.iter().copied().map(measure).collect()
+    let plurix = fs::canonicalize(find_executable()?)?;
+    std::os::unix::fs::symlink(plurix, directory.path().join("plurix"))?;
+    shell(SETUP)?;
+    // The run must not pay for writing its input to disk.
+    rustix::fs::syncfs(fs::File::open(&directory)?)?;
+    shell(script)
+}
+
+fn compare(plan: &Plan, group: &str, workload: Workload, size: u32) -> Result<Measurement> {
+    let (name, description, _, target, _) = workload;
+    let time = |prefix| time(workload, size, prefix);
+    let rounds = (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
+    let rounds = rounds.collect::<Result<Vec<_>>>()?;
+    let resumable = time("./plurix run --dir job")?;
+    let ratio = format_median(Vec::from_iter(rounds.iter().map(|it| resumable / it.1)));
+    let description = description.replace("$N", &size.to_string());
+    let description = format!("{description}; ratio of one run with `--dir`: {ratio}");
+    let name = format!("{group}-{name}");
+    let result = Measurement::with_baseline(name, description, "s", "native", &rounds);
+    Ok(result.target(Target::RatioAtMost(target)))
 }
