@@ -215,12 +215,10 @@ pub fn bundle(
     let manifest = FORMAT
         .encode(&manifest)
         .map_err(|it| unsupported(it.to_string()))?;
-    Ok([
-        &(manifest.len() as u64).to_le_bytes()[..],
-        &manifest,
-        &files,
-    ]
-    .concat())
+    // Inserting needs no second buffer, whose page faults would delay the start of the job.
+    let header = (manifest.len() as u64).to_le_bytes();
+    files.splice(..0, header.into_iter().chain(manifest));
+    Ok(files)
 }
 
 fn terminal_size(stream: BorrowedFd<'_>) -> Option<(u16, u16)> {

@@ -42,6 +42,8 @@ const INPUT_IDLE_AFTER: Duration = Duration::from_millis(500);
 const PREDECESSOR_GRACE: Duration = Duration::from_secs(30);
 /// The program's writes wait while this many bytes are not published, or not printed.
 const BACKLOG_BYTES: u64 = 16 << 20;
+/// The limit for unprinted bytes that are in files. It covers several time slices of bulk output.
+const SPOOLED_BACKLOG_BYTES: u64 = 48 << 20;
 /// Size of the worker's cache of heap pages.
 const CACHE_BYTES: u64 = 4 << 20;
 /// Added to an exit code in [`NativeState::exit`].
@@ -306,7 +308,8 @@ fn run_streams(shared: &Shared, main: &MainThread, is_attached: bool) -> Result<
             .map_or(Ok(None), |it| it.feed(&shared.heap))?;
         let state = shared.heap.state()?;
         let unprinted = state.output.end - state.output_printed;
-        let is_backlogged = is_attached && unprinted >= BACKLOG_BYTES;
+        let limit = [BACKLOG_BYTES, SPOOLED_BACKLOG_BYTES][usize::from(state.output.is_spooling())];
+        let is_backlogged = is_attached && unprinted >= limit;
         shared.is_backlogged.store(is_backlogged, Ordering::Relaxed);
         if !is_attached && unprinted > RETAINED_BYTES {
             return Err(host_error(WorkerError::TooMuchOutput));

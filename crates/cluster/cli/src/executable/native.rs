@@ -54,8 +54,6 @@ impl Native {
             )));
         }
         check_mpi_rank(start.require_checkpoints)?;
-        // The streams pass through buffers that would otherwise be mapped and unmapped each time.
-        plurix::retain_freed_memory();
         let (input, stored) =
             Input::open(start.is_local).map_err(AppError::file("standard input"))?;
         let options = BundleOptions {
