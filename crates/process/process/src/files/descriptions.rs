@@ -19,7 +19,12 @@ use crate::sys::Pid;
 
 /// The descriptions through which each process has mapped files.
 #[derive(Debug, Default)]
-pub(crate) struct MappedDescriptions(BTreeMap<(Pid, FileId), File>);
+pub(crate) struct MappedDescriptions {
+    files: BTreeMap<(Pid, FileId), File>,
+    /// Set once the job has bound or connected a Unix socket, through which it could share a
+    /// description with an outside process.
+    pub(crate) may_be_shared: bool,
+}
 
 fn id_of(file: &File) -> Option<FileId> {
     file.metadata().ok().as_ref().map(FileId::of)
@@ -30,11 +35,12 @@ impl MappedDescriptions {
     pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.files.is_empty()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &File> {
-        self.0.values()
+    /// Iterates over the descriptions that only the job has.
+    pub(crate) fn private(&self) -> impl Iterator<Item = &File> {
+        self.files.values().filter(|_| !self.may_be_shared)
     }
 
     /// Notes that process `pid` has mapped `length` bytes of the writable `file`.
@@ -42,30 +48,30 @@ impl MappedDescriptions {
         if length > Self::BYTES_MIN
             && let Some((id, copy)) = id_of(file).zip(file.try_clone().ok())
         {
-            self.0.insert((pid, id), copy);
+            self.files.insert((pid, id), copy);
         }
     }
 
     /// Returns a retained description of the same file as `file`.
     pub(crate) fn find(&self, file: &File) -> Option<(FileId, File)> {
         let id = (!self.is_empty()).then(|| id_of(file))??;
-        let (_, found) = self.0.iter().find(|it| it.0.1 == id)?;
+        let (_, found) = self.files.iter().find(|it| it.0.1 == id)?;
         Some((id, found.try_clone().ok()?))
     }
 
     /// Drops the descriptions of files that process `pid` maps nowhere but within `unmapped`.
     pub(crate) fn release_unmapped(&mut self, pid: Pid, unmapped: Range<u64>) {
-        if self.0.keys().any(|it| it.0 == pid) {
+        if self.files.keys().any(|it| it.0 == pid) {
             let remains = |it: &Vma| it.range.start < unmapped.start || it.range.end > unmapped.end;
             let mut maps = procfs::maps(pid).unwrap_or_default();
             maps.retain(|it| it.is_shared && remains(it));
-            (self.0)
+            self.files
                 .retain(|key, _| key.0 != pid || maps.iter().any(|it| it.inode == key.1.key()[0]));
         }
     }
 
     /// Drops the descriptions of process `pid`, whose address space has ended.
     pub(crate) fn release_all(&mut self, pid: Pid) {
-        self.0.retain(|key, _| key.0 != pid);
+        self.files.retain(|key, _| key.0 != pid);
     }
 }

@@ -80,7 +80,8 @@ impl Stores {
     }
 
     fn validate(&self, job: &mut Process) -> bool {
-        job.files.validate(&self.survey, job.events.mapped.iter())
+        job.files
+            .validate(&self.survey, job.events.mapped.private())
     }
 
     /// Compares the files with their backups while the job runs.

@@ -60,6 +60,7 @@ const TRACED: &[c_long] = &[
     SYS_signalfd,
     SYS_signalfd4,
     SYS_bind,
+    SYS_connect,
     SYS_exit,
 ];
 /// Calls that would change files without the companion's knowledge. They fail with `ENOSYS`, as on

@@ -139,6 +139,15 @@ impl Process {
                     start..start.saturating_add(length),
                 )?
             }
+            libc::SYS_connect => {
+                let is_relevant = has_unix_address(tracee, &call);
+                self.tasks.get(tracee.tid).pending = is_relevant.then_some(call);
+                Outcome::Proceed
+            }
+            libc::SYS_bind => {
+                self.events.mapped.may_be_shared |= has_unix_address(tracee, &call);
+                self.change_file(host, tracee, call)?
+            }
             libc::SYS_munmap => {
                 let [start, length, ..] = call.arguments;
                 let end = start.saturating_add(length).saturating_add(PAGE_BYTES - 1);
@@ -312,6 +321,10 @@ impl Process {
             number if stat::CALLS.contains(&number) => {
                 return stat::adjust(&self.files.numbers, tracee, &call).context(ACTION);
             }
+            libc::SYS_connect => {
+                self.events.mapped.may_be_shared = true;
+                return Ok(());
+            }
             libc::SYS_rt_sigpending => return after_sigpending(tracee, &call),
             libc::SYS_signalfd | libc::SYS_signalfd4 => {
                 return self
@@ -335,6 +348,12 @@ impl Process {
         }
         image::add_cpu_time(&self.target(tracee.pid), tracee, &call, result).context(ACTION)
     }
+}
+
+/// Returns whether a `call` of `bind(2)` or `connect(2)` names a Unix socket.
+fn has_unix_address(tracee: Tracee, call: &Syscall) -> bool {
+    let family = tracee.read::<u16>(call.arguments[1]);
+    family.is_ok_and(|it| i32::from(it) == libc::AF_UNIX)
 }
 
 /// Makes a thread execute its current system call instruction again.
