@@ -378,7 +378,9 @@ pub fn clean_up(station: &mut Station, number: u64) -> Result<Option<String>, Cl
             .transaction(|tx| NativeState::get(tx, number)?.undo.last(tx, 0..end))
             .map_err(|it| crate::host_error(it).into())
     };
-    Ok(Files::clean_up(root, &mut previous).map_err(plurix_process::Error::from)?)
+    // Only a run on one host spools its streams. Without `--dir`, it ends with that host.
+    let needs_sync = state.is_resumable != 0 || !state.output.is_spooling();
+    Ok(Files::clean_up(root, &mut previous, needs_sync).map_err(plurix_process::Error::from)?)
 }
 
 pub(crate) fn history(job: &plurix_jobs::Job, state: &NativeState) -> History {

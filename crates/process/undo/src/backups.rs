@@ -18,7 +18,7 @@ use super::location::has_name_prefix;
 use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, nfs, space};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
-use crate::{PAGE_BYTES, RangeSet, data_pages, procfs};
+use crate::{PAGE_BYTES, RangeSet, data_pages, procfs, sys};
 
 /// Old contents of at least this size are saved in a backup instead of the log.
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
@@ -407,6 +407,25 @@ impl Files {
         self.new_names.retain(|_, it| it.0 > position);
         let old = self.backups.extract_if(.., |it| it.position < position);
         old.map(|it| self.root.resolve(&it.location)).collect()
+    }
+
+    /// Deletes the backups of a job that has ended. The kernel frees the blocks of large ones in
+    /// the background, because that has taken up to 2.4 s per GiB with online discard.
+    pub(crate) fn delete_final_backups(paths: Vec<PathBuf>, needs_sync: bool) {
+        let is_large = |it: &Inode| it.metadata.blocks() * 512 >= 8 * CHUNK_BYTES;
+        let inodes = paths.iter().filter_map(|it| Inode::at(it).ok()?);
+        let handles = inodes.filter(is_large).map(|it| it.handle).filter(|it| {
+            // The next command may need the space, and NFS would only rename an open file.
+            let link = procfs::path_of(it);
+            space::has_room(&link) && nfs::is_local(&link)
+        });
+        let handles = Vec::from_iter(handles.take(sys::BACKGROUND_CLOSES_MAX));
+        let closer = sys::close_in_background(handles);
+        match needs_sync {
+            true => Self::delete_backups(paths),
+            false => paths.iter().for_each(|it| delete(it)),
+        }
+        drop(closer);
     }
 
     /// Deletes backups durably. Failures are ignored, because they only waste space.

@@ -4,6 +4,7 @@
 //! it fills the page cache with bytes that only a rollback reads. Direct I/O avoids that, but waits
 //! for the disk. Either can be several times faster, so both are timed.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
@@ -19,33 +20,45 @@ use crate::{PAGE_BYTES, RangeSet, data_pages, sys};
 const PART_BYTES: u64 = 32 << 20;
 /// A smaller copy goes through the page cache, because its time says little about the bandwidth.
 const TIMED_BYTES_MIN: u64 = 8 << 20;
-/// Each copy reduces the estimate of the unused method by this factor, so that it is tried again.
+/// Each copy reduces the estimate of the slower method by this factor, until it is tried again.
 const DECAY: f64 = 0.95;
+/// Number of copies whose best time is the estimate. One stall of the disk delays all concurrent
+/// copies, and must not change the method.
+const SAMPLES: usize = 4;
 
-/// Chooses how to copy the files on one device. Several threads can copy concurrently.
+/// The speed of the two methods on one device.
 #[derive(Debug, Default)]
-pub(crate) struct Copier {
-    /// The two latest times per byte in seconds, without and with direct I/O.
-    costs: Mutex<[[f64; 2]; 2]>,
+struct Costs {
+    /// The latest times per byte in seconds, without and with direct I/O.
+    samples: [VecDeque<f64>; 2],
+    /// Number of copies since the slower method was chosen.
+    streak: i32,
 }
 
+impl Costs {
+    /// Returns whether the next copy uses direct I/O. A method without samples counts as free.
+    fn choose(&mut self) -> bool {
+        let best = |it: &VecDeque<f64>| it.iter().copied().reduce(f64::min).unwrap_or(0.0);
+        let [cached, direct] = self.samples.each_ref().map(best);
+        let is_trial = cached.max(direct) * DECAY.powi(self.streak) < cached.min(direct);
+        self.streak = if is_trial { 0 } else { self.streak + 1 };
+        (direct < cached) != is_trial
+    }
+
+    fn record(&mut self, is_direct: bool, seconds_per_byte: f64) {
+        let samples = &mut self.samples[usize::from(is_direct)];
+        samples.truncate(SAMPLES - 1);
+        samples.push_front(seconds_per_byte);
+    }
+}
+
+/// Copies the files on one device. Several threads can use it concurrently.
+#[derive(Debug, Default)]
+pub(crate) struct Copier(Mutex<Costs>);
+
 impl Copier {
-    fn costs(&self) -> MutexGuard<'_, [[f64; 2]; 2]> {
-        self.costs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Compares the better of each method's samples, so that one stall of the disk is ignored.
-    fn prefers_direct(&self) -> bool {
-        let [cached, direct] = self.costs().map(|[latest, earlier]| latest.min(earlier));
-        direct < cached
-    }
-
-    fn record(&self, is_direct: bool, seconds_per_byte: f64) {
-        let mut costs = self.costs();
-        let used = &mut costs[usize::from(is_direct)];
-        let earlier = Some(used[0]).filter(|it| *it > 0.0);
-        *used = [seconds_per_byte, earlier.unwrap_or(seconds_per_byte)];
-        costs[usize::from(!is_direct)] = costs[usize::from(!is_direct)].map(|it| it * DECAY);
+    fn costs(&self) -> MutexGuard<'_, Costs> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Copies `range` of `source`, except for its holes, to the empty file `target`.
@@ -62,7 +75,7 @@ impl Copier {
         let is_timed = purpose != Purpose::Mapping
             && data.len() >= TIMED_BYTES_MIN
             && range.start.is_multiple_of(PAGE_BYTES);
-        let (mut start, is_direct) = (Instant::now(), is_timed && self.prefers_direct());
+        let (mut start, is_direct) = (Instant::now(), is_timed && self.costs().choose());
         for parts in data.chunks(PART_BYTES) {
             for part in parts.iter() {
                 let offset = part.start - range.start;
@@ -77,7 +90,8 @@ impl Copier {
         target.set_len(source.metadata()?.len().clamp(range.start, range.end) - range.start)?;
         needs_sync.then(|| target.sync_all()).transpose()?;
         if is_timed {
-            self.record(is_direct, start.elapsed().as_secs_f64() / data.len() as f64);
+            let cost = start.elapsed().as_secs_f64() / data.len() as f64;
+            self.costs().record(is_direct, cost);
         }
         Ok(())
     }
@@ -117,14 +131,21 @@ mod tests {
     use crate::backups::has_bytes;
 
     #[test]
-    fn one_slow_copy_does_not_change_the_method_but_two_do() {
-        let copier = Copier::default();
-        let samples = [(false, 4.0), (true, 1.0), (true, 9.0), (true, 9.0)];
-        let choices = samples.map(|(is_direct, cost)| {
-            copier.record(is_direct, cost);
-            copier.prefers_direct()
-        });
-        assert_eq!(choices, [true, true, true, false]);
+    fn only_a_lasting_slowdown_changes_the_method() {
+        let mut costs = Costs::default();
+        let mut count_direct = |count, direct| {
+            let copy = |_: &u32| {
+                let is_direct = costs.choose();
+                costs.record(is_direct, if is_direct { direct } else { 4.0 });
+                is_direct
+            };
+            (0..count).filter(copy).count()
+        };
+        assert_eq!(count_direct(10, 1.0), 9);
+        assert_eq!(count_direct(2, 99.0), 2);
+        assert_eq!(count_direct(10, 1.0), 10);
+        assert_eq!(count_direct(20, 99.0), SAMPLES);
+        assert!(count_direct(100, 1.0) > 40);
     }
 
     #[test]
@@ -136,8 +157,8 @@ mod tests {
         source.write_all_at(&bytes, 0).unwrap();
         for (start, costs) in [(4096, [0.0, 1.0]), (4096, [1.0, 0.0]), (7, [1.0, 0.0])] {
             let (target, end) = (tempfile::tempfile().unwrap(), bytes.len() as u64);
-            let costs = costs.map(|it| [it; 2]).into();
-            Copier { costs }
+            let (samples, streak) = (costs.map(|it| [it].into()), 0);
+            Copier(Costs { samples, streak }.into())
                 .copy(&source, start..end, &target, Purpose::Write, false)
                 .unwrap();
             assert_eq!(target.metadata().unwrap().len(), end - start);

@@ -399,7 +399,7 @@ mod tests {
             let mut files = Files::roll_back(root.clone(), &mut log, checkpoint, &[]).unwrap();
             drop(files.finish(&mut log).unwrap());
             let _ = fs::remove_dir(&path);
-            Files::clean_up(root.clone(), &mut |end| log.last_record(0..end)).unwrap();
+            Files::clean_up(root.clone(), &mut |end| log.last_record(0..end), true).unwrap();
             assert!(conflict_copies(&root) == [vec![7; (3 << 20) - 2], b"rst".to_vec()]);
         }
     }
@@ -415,7 +415,7 @@ mod tests {
             for name in ["a", "b"] {
                 fs::write(directory.path().join(name), "").unwrap();
             }
-            Files::clean_up(root.clone(), &mut |end| log.last_record(0..end)).unwrap();
+            Files::clean_up(root.clone(), &mut |end| log.last_record(0..end), true).unwrap();
             let large = conflict_copies(&root).into_iter().find(|it| it[0] == 7);
             assert!(large.map_or(!is_complete, |it| it == vec![7; (3 << 20) - 2]));
             if is_complete {

@@ -120,13 +120,19 @@ impl Files {
 
     /// Deletes all backups of a job that has ended. `previous` returns the last undo record before
     /// a position. Returns a warning if conflict copies remain.
-    pub fn clean_up(root: Root, previous: &mut Previous<'_>) -> Result<Option<String>> {
+    ///
+    /// The deletions are durable if `needs_sync` is set.
+    pub fn clean_up(
+        root: Root,
+        previous: &mut Previous<'_>,
+        needs_sync: bool,
+    ) -> Result<Option<String>> {
         let mut files = Self::new(root);
         files.find_backups(previous, u64::MAX)?;
         let warning = files.quarantine.finish(&files.root)?;
         Marker::remove(&files.root);
         GrantTable::remove(&files.root);
-        Self::delete_backups(files.take_backups(u64::MAX));
+        Self::delete_final_backups(files.take_backups(u64::MAX), needs_sync);
         remove_mounted_directories(&files.root);
         Ok(warning)
     }

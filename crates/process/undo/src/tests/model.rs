@@ -262,7 +262,7 @@ fn check(size: u64, [is_temporary, is_local]: [bool; 2], executions: &[Execution
     {
         let _ = fs::remove_file(crate::quarantine::Quarantine::path(&job.root()));
     }
-    Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end)).unwrap();
+    Files::clean_up(job.root(), &mut |end| job.log.last_record(0..end), true).unwrap();
     job.assert_matches_model(true);
     assert_eq!(job.log.warnings, [""; 0]);
 }
