@@ -13,45 +13,45 @@ use crate::measurement::{Measurement, Target, format_median};
 use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
 
-const JOB_SECONDS: f64 = 65.0;
-
-/// The name, the description, `$N`, the target ratio and the script of a workload. `$RUN` is empty
-/// or starts Plurix.
-type Workload = (&'static str, &'static str, u32, f64, &'static str);
+/// The name, the description, the size, the target ratio and the script of a workload. `$RUN` is
+/// empty or starts Plurix. The size is a sample value of `$N`, and the native seconds to scale it to.
+type Workload = (&'static str, &'static str, (u32, f64), f64, &'static str);
 
 #[rustfmt::skip]
 const WORKLOADS: [Workload; 8] = [
-    ("stdout", "`seq` prints $N lines to a file", 150_000_000, 1.05, "$RUN seq $N >out"),
-    ("stdin", "$N MB are piped into `md5sum`", 2400, 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
-    ("file", "`awk` writes $N lines to a new file", 50_000_000, 1.03,
+    ("stdout", "`seq` prints $N lines to a file", (50_000_000, 4.0), 1.05, "$RUN seq $N >out"),
+    ("stdin", "$N MB are piped into `md5sum`", (500, 5.0), 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
+    ("file", "`awk` writes $N lines to a new file", (3_000_000, 12.0), 1.03,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
-    ("append", "Python appends and flushes $N lines", 6_000_000, 1.1,
+    ("append", "Python appends and flushes $N lines", (500_000, 6.0), 1.1,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
-    ("overwrite", "$N MiB are overwritten six times", 1024, 1.2,
+    ("overwrite", "$N MiB are overwritten six times", (512, 3.0), 1.2,
      r#"$RUN python3 -c "import os; f = os.open('old', os.O_RDWR); b = os.urandom(1 << 16)
 for i in range(96 * $N): os.pwrite(f, b, i % (16 * $N) << 16)""#),
-    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", 24_576, 1.2,
+    ("scratch", "a new file of 256 MiB receives $N MiB, across several checkpoints", (4096, 5.0), 1.2,
      r#"$RUN python3 -c "import os; f = os.open('out', os.O_RDWR | os.O_CREAT); b = os.urandom(1 << 16)
 for i in range(16 * $N): os.pwrite(f, b, i % 4096 << 16)""#),
-    ("tar", "`tar` extracts $N small files", 88_000, 1.3, "$RUN tar xf old"),
-    ("sqlite", "$N SQLite transactions without syncs", 120_000, 1.3,
+    ("tar", "`tar` extracts $N small files, 100 per directory", (20_000, 3.0), 1.3, "$RUN tar xf old"),
+    ("sqlite", "$N SQLite transactions without syncs", (20_000, 5.0), 1.3,
      r#"$RUN python3 -c "import sqlite3; run = sqlite3.connect('db', isolation_level=None).execute
 run('pragma synchronous=off'); run('create table t(x)')
 for i in range($N): run('insert into t values (?)', [i])""#),
 ];
 
-/// Process trees that occupy two cores. `$N` is scaled so that they take [`JOB_SECONDS`].
+/// Process trees that occupy two cores.
 #[rustfmt::skip]
 const JOBS: [Workload; 2] = [
-    ("make", "`make -j2` compiles $N C files", 40, 1.03, "$RUN make -j2 CFLAGS=-O2"),
-    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", 60_000, 1.03,
+    ("make", "`make -j2` compiles $N C files", (40, 65.0), 1.03, "$RUN make -j2 CFLAGS=-O2"),
+    ("bwa", "`bwa mem` pipes $N reads into `samtools sort`", (60_000, 65.0), 1.03,
      "$RUN sh -c 'bwa mem -t2 genome reads | samtools sort -o out'"),
 ];
 
 /// Creates the input of workload `$NAME`.
 const SETUP: &str = r#"case $NAME in
-    overwrite) head -c ${N}M /dev/urandom >old;;
-    tar) mkdir d; seq ${N}00 | split -a5 -l100 - d/; tar cf old d; rm -r d;;
+    overwrite) yes old | head -c ${N}M >old;;
+    tar) python3 -c "import io, tarfile; old = tarfile.open('old', 'w', format=tarfile.GNU_FORMAT)
+for i in range($N): it = tarfile.TarInfo(f'd/{i // 100}/{i}'); it.size = 800; old.addfile(it, io.BytesIO(b'x' * 800))
+old.close()";;
     make) for i in $(seq $N); do
             printf '#include <%s.h>\n' math pthread stdio stdlib string unistd >$i.c
             seq 40 | sed "s/.*/int f${i}_&(int n, int s) { while (n--) s += rand() % &; return s; }/" >>$i.c
@@ -64,10 +64,7 @@ for i in range($N): at = random.randrange(999000); print(f'>{i}\n' + g[at:at + 2
 esac"#;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let measure = |it: Workload| {
-        let size = it.2 / plan.scale.choose(600, 1, 1);
-        compare(plan, "native-writes", it, size)
-    };
+    let measure = |it| compare(plan, "native-writes", it);
     WORKLOADS.into_iter().map(measure).collect()
 }
 
@@ -75,12 +72,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 pub(crate) fn run_jobs(plan: &Plan) -> Result<Vec<Measurement>> {
     let exists = |name| Command::new(name).arg("--version").output().is_ok();
     let is_installed = |it: &Workload| exists(it.0) && (it.0 != "bwa" || exists("samtools"));
-    let measure = |it: Workload| {
-        let sample = it.2 / plan.scale.choose(40, 1, 1);
-        let factor = JOB_SECONDS / time(it, sample, "")?;
-        let size = f64::from(sample) * plan.scale.choose(1.0, factor, factor);
-        compare(plan, "native-jobs", it, size as u32)
-    };
+    let measure = |it| compare(plan, "native-jobs", it);
     JOBS.into_iter().filter(is_installed).map(measure).collect()
 }
 
@@ -104,8 +96,12 @@ fn time((name, .., script): Workload, size: u32, prefix: &str) -> Result<f64> {
     shell(script)
 }
 
-fn compare(plan: &Plan, group: &str, workload: Workload, size: u32) -> Result<Measurement> {
-    let (name, description, _, target, _) = workload;
+fn compare(plan: &Plan, group: &str, workload: Workload) -> Result<Measurement> {
+    let (name, description, (sample, seconds), target, _) = workload;
+    let size = match plan.scale.choose(true, false, false) {
+        true => sample / 40,
+        false => (f64::from(sample) * seconds / time(workload, sample, "")?) as u32,
+    };
     let time = |prefix| time(workload, size, prefix);
     let rounds = (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
     let rounds = rounds.collect::<Result<Vec<_>>>()?;
