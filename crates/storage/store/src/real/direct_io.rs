@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::worker::Worker;
-use super::{RealDirectory, make_directory, temp_path};
+use super::{RealDirectory, temp_path};
 use crate::disk::{Directory, Files};
 
 /// Size of one write.
@@ -94,7 +94,8 @@ impl RealFiles {
             offset: pending.offset,
             bytes,
             blocks: mem::replace(&mut self.buffer, free),
-            preallocate: pending.reserve_blocks(bytes as u64),
+            preallocate: (pending.reserve_blocks(bytes as u64))
+                .filter(|_| self.directory.writes_directly()),
         });
         pending.offset += bytes as u64;
         self.in_flight += 1;
@@ -175,11 +176,14 @@ impl Files for RealFiles {
         self.abort();
         let path = self.directory.path(name);
         if let Some(parent) = path.parent() {
-            make_directory(parent)?;
+            self.directory.make_directory(parent)?;
         }
         let temp = temp_path(&path);
-        let file =
-            private::create_with(&temp, OFlags::DIRECT).or_else(|_| private::create(&temp))?;
+        let direct = (self.directory.writes_directly())
+            .then(|| private::create_with(&temp, OFlags::DIRECT).ok());
+        let file = direct
+            .flatten()
+            .map_or_else(|| private::create(&temp), Ok)?;
         self.pending = Some(PendingFile {
             path,
             file: Arc::new(file),

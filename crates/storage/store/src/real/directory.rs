@@ -74,6 +74,20 @@ impl RealDirectory {
         if self.is_temporary { Ok(()) } else { sync() }
     }
 
+    /// Returns whether new files are preallocated and bypass the page cache. The checkpoint files
+    /// of a temporary heap are usually deleted before the kernel would write them.
+    pub(super) fn writes_directly(&self) -> bool {
+        self.is_for_shards || !self.is_temporary
+    }
+
+    /// Like [`make_directory`], for a subdirectory.
+    pub(super) fn make_directory(&self, path: &Path) -> io::Result<()> {
+        match self.is_temporary {
+            true => private::create_dir(path),
+            false => make_directory(path),
+        }
+    }
+
     /// Durably moves the complete `file` from its [temporary path](temp_path) to `path`.
     pub(super) fn publish(&self, file: &File, path: &Path) -> io::Result<()> {
         self.sync(|| file.sync_all())?;

@@ -82,7 +82,7 @@ impl RealDisk {
         }
     }
 
-    /// Omits the periodic syncs if `is_temporary` is set. The store then survives the crash of its
+    /// Omits the syncs if `is_temporary` is set. The store then survives the crash of its
     /// process, but must not be opened after a power failure.
     #[must_use]
     pub fn temporary(mut self, is_temporary: bool) -> Self {
@@ -177,7 +177,7 @@ impl Disk for RealDisk {
             fadvise(&file, 0, None, Advice::DontNeed)?;
         }
         let prefault_file = cold.then(|| file.try_clone()).transpose()?;
-        let segment = map(file, bytes)?;
+        let segment = MappedSegment(map(file, bytes)?, Arc::clone(&self.directory));
         if let Some(file) = prefault_file {
             prefault(file, offset..bytes)?;
         }
@@ -281,7 +281,7 @@ impl ShardDisk for RealShardDisk {
 }
 
 /// A memory-mapped WAL segment.
-pub struct MappedSegment(MappedFile);
+pub struct MappedSegment(MappedFile, Arc<RealDirectory>);
 
 impl SegmentFile for MappedSegment {
     fn write(&mut self, offset: u64, bytes: &[u8]) {
@@ -293,18 +293,19 @@ impl SegmentFile for MappedSegment {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.0.file().sync_data()
+        self.1.sync(|| self.0.file().sync_data())
     }
 }
 
 /// Creates a segment under a temporary name and renames it after it has been synced.
-fn create(directory: &RealDirectory, segment: &NewSegment) -> io::Result<MappedSegment> {
+fn create(directory: &Arc<RealDirectory>, segment: &NewSegment) -> io::Result<MappedSegment> {
     let path = directory.path(&segment.name);
     let temp_path = temp_path(&path);
-    make_directory(&directory.path(segment::DIRECTORY))?;
+    directory.make_directory(&directory.path(segment::DIRECTORY))?;
     let created = initialize(&temp_path, segment).and_then(|file| {
         directory.publish(&file, &path)?;
-        map(file, segment.bytes)
+        let mapped = map(file, segment.bytes)?;
+        Ok(MappedSegment(mapped, Arc::clone(directory)))
     });
     if created.is_err() {
         // If removal fails, the file is removed when the store is next opened.
@@ -381,16 +382,15 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
 fn prefault(file: File, range: Range<u64>) -> io::Result<()> {
     let segment = map(file, range.end)?;
     let touch = move || {
-        let touch = |offset| segment.0.read(offset, &mut [0]);
+        let touch = |offset| segment.read(offset, &mut [0]);
         range.step_by(BLOCK_BYTES).for_each(touch);
     };
     let thread = thread::Builder::new().name("plurix-warm".into());
     thread.spawn(touch).map(drop)
 }
 
-fn map(file: File, bytes: u64) -> io::Result<MappedSegment> {
-    let mapped = MappedFile::new(file, bytes).map_err(io::Error::other)?;
-    Ok(MappedSegment(mapped))
+fn map(file: File, bytes: u64) -> io::Result<MappedFile> {
+    MappedFile::new(file, bytes).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ impl Syncer {
 
 fn work(directory: &RealDirectory, job: Job) -> Outcome {
     match job {
-        Job::Retire(mut file) => Outcome::Retired(directory.sync(|| file.sync())),
+        Job::Retire(mut file) => Outcome::Retired(file.sync()),
         Job::Sync { earlier, file } => {
             let mut earlier = earlier.iter();
             let synced = earlier
