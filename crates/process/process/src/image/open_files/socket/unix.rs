@@ -166,6 +166,7 @@ impl<'a> Restorer<'a> {
             Some(file) => file.bind(socket, &it.name, job)?,
             None => bind_deleted(socket, &it.name)?,
         };
+        job.events.mapped.may_be_shared = true;
         self.routes.insert(inode, route);
         Ok(())
     }
