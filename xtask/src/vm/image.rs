@@ -89,6 +89,7 @@ fn build_programs(root: &Path, dir: &Path, plurix: &Path) -> Result<PathBuf> {
         (GUEST_FILES, "journal"),
         (TEST_PROGRAMS, "files"),
         (TEST_PROGRAMS, "process"),
+        (TEST_PROGRAMS, "rewriter"),
         ("examples/openmp", "nbody"),
     ] {
         let mut compile = command("cc", root);

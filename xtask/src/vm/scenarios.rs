@@ -59,7 +59,26 @@ fn kernel(cluster: &Cluster, machine: Machine) -> Result<()> {
     for model in ["weak", "sequential"] {
         jacobi(&guest, &format!("--stations 2 --model {model}"))?;
     }
-    nbody(&guest, "--stations 2")
+    nbody(&guest, "--stations 2")?;
+    incremental(&guest)
+}
+
+/// A checkpoint stores at most 1.2 times the changed pages. The 4 MiB can span three huge pages.
+fn incremental(guest: &Guest) -> Result<()> {
+    let options = "--checkpoint-interval 1s --log plurix::jobs=debug";
+    let job = Job::start_with(guest, HOME, options, "rewriter 32 4")?;
+    job.wait_for(guest, "grep 'point 1' log")?;
+    job.wait_for_checkpoint(guest)?;
+    let size = job.run(
+        guest,
+        "grep -oP 'uploaded=\\K\\d+' log | tail -n 1; touch 1",
+    )?;
+    println!("bytes per checkpoint for 4 of 32 MiB: {size}");
+    ensure!(
+        size.parse::<u64>()? <= (6 << 20) * 12 / 10,
+        "a checkpoint has {size} bytes"
+    );
+    job.wait_for(guest, "grep intact output")
 }
 
 /// The power fails during two jobs, which resume after a boot with another kernel and a newer CPU.
