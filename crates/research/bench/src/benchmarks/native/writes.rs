@@ -21,7 +21,7 @@ type Workload = (&'static str, &'static str, (u32, f64), f64, &'static str);
 const WORKLOADS: [Workload; 8] = [
     ("stdout", "`seq` prints $N lines to a file", (50_000_000, 4.0), 1.05, "$RUN seq $N >out"),
     ("stdin", "$N MB are piped into `md5sum`", (500, 5.0), 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
-    ("file", "`awk` writes $N lines to a new file", (3_000_000, 12.0), 1.03,
+    ("file", "`awk` writes $N lines to a new file", (3_000_000, 20.0), 1.03,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
     ("append", "Python appends and flushes $N lines", (500_000, 6.0), 1.1,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
