@@ -14,7 +14,8 @@ use crate::plurix_cli::find_executable;
 use crate::timing::Plan;
 
 /// The name, the description, the size, the target ratio and the script of a workload. `$RUN` is
-/// empty or starts Plurix. The size is a sample value of `$N`, and the native seconds to scale it to.
+/// empty or starts Plurix. The size is a sample value of `$N`, and the seconds that a native run
+/// should take after scaling it.
 type Workload = (&'static str, &'static str, (u32, f64), f64, &'static str);
 
 #[rustfmt::skip]
