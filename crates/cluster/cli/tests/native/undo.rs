@@ -174,19 +174,26 @@ fn stores_to_a_large_mapped_file_are_rolled_back() {
 
 #[test]
 fn a_checkpoint_has_the_earlier_stores_of_another_process() {
-    let Some(sandbox) = Sandbox::with_program("neighbor.c", "") else {
-        return;
-    };
-    let mut run = sandbox.start(&format!("{RUN} ../neighbor"));
-    run.wait_for_log("point 1");
-    run.wait_for_checkpoint();
-    let neighbor = sandbox.shell("other", "exec ../neighbor store").spawn();
-    let _neighbor = KillOnDrop(neighbor.unwrap());
-    wait_until("the store", || sandbox.0.join("stored").exists());
-    let Outcome {
-        code, output, log, ..
-    } = run.roll_back();
-    assert_eq!((code, &output[..]), (Some(0), &b"7\n"[..]), "{log}");
+    for role in ["store", "receive"] {
+        let Some(sandbox) = Sandbox::with_program("neighbor.c", "") else {
+            return;
+        };
+        let command = format!("exec ../neighbor {role}");
+        let start = || KillOnDrop(sandbox.shell("other", &command).spawn().unwrap());
+        let receiver = (role == "receive").then(start);
+        let is_ready = || receiver.is_none() || sandbox.0.join("socket").exists();
+        wait_until("the socket", is_ready);
+        let mut run = sandbox.start(&format!("{RUN} ../neighbor"));
+        run.wait_for_log("point 1");
+        run.wait_for_checkpoint();
+        let _neighbor = receiver.unwrap_or_else(start);
+        std::fs::write(sandbox.0.join("go"), "").unwrap();
+        wait_until("the store", || sandbox.0.join("stored").exists());
+        let Outcome {
+            code, output, log, ..
+        } = run.roll_back();
+        assert_eq!((code, &output[..]), (Some(0), &b"7\n"[..]), "{role}: {log}");
+    }
 }
 
 #[test]

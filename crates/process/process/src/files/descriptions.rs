@@ -10,19 +10,33 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
+use std::path::Path;
 
 use plurix_undo::Survey;
 
 use super::FileId;
+use crate::PAGE_BYTES;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
+use crate::sys::ptrace::Syscall;
+use crate::tracer::Tracee;
+
+/// The sockets through which the C library looks up users and hosts. Their protocols do not share
+/// writable files. `/var/run` is an alias of `/run`.
+const NAME_SERVICES: [&str; 5] = [
+    "/run/nscd/socket",
+    "/run/nslcd/socket",
+    "/run/samba/winbindd/pipe",
+    "/run/systemd/userdb",
+    "/lib/sss/pipes/nss",
+];
 
 /// The descriptions through which each process has mapped files.
 #[derive(Debug, Default)]
 pub(crate) struct MappedDescriptions {
     files: BTreeMap<(Pid, FileId), File>,
-    /// Set once the job has bound or connected a Unix socket, through which it could share a
-    /// description with an outside process.
+    /// Set once the job has a Unix socket through which it could share a description with an
+    /// outside process: one that is bound or connected, or that sends datagrams to any address.
     pub(crate) may_be_shared: bool,
 }
 
@@ -33,6 +47,38 @@ fn id_of(file: &File) -> Option<FileId> {
 impl MappedDescriptions {
     /// Only a mapping of more bytes than this has its description retained.
     pub(crate) const BYTES_MIN: u64 = Survey::FILE_BYTES_MIN;
+
+    /// The calls to pass to [`on_entry`](Self::on_entry).
+    pub(crate) const CALLS: [i64; 5] = [
+        libc::SYS_munmap,
+        libc::SYS_socket,
+        libc::SYS_socketpair,
+        libc::SYS_bind,
+        libc::SYS_connect,
+    ];
+
+    /// Notes a call that is about to run. Returns `true` if the caller must set
+    /// [`may_be_shared`](Self::may_be_shared) when it succeeds.
+    pub(crate) fn on_entry(&mut self, tracee: Tracee, call: &Syscall) -> bool {
+        let [first, second, ..] = call.arguments;
+        let is_unix = || matches!(tracee.read::<[u8; 2]>(second), Ok([1, 0]));
+        match call.number {
+            libc::SYS_munmap => {
+                let end = first.saturating_add(second).saturating_add(PAGE_BYTES - 1);
+                self.release_unmapped(tracee.pid, first..end - end % PAGE_BYTES);
+            }
+            libc::SYS_connect if is_unix() => {
+                let path = tracee.read_path(second + 2).unwrap_or_default();
+                let path = Path::new("/").join(path.strip_prefix("/var").unwrap_or(&path));
+                return !NAME_SERVICES.iter().any(|it| path.starts_with(it));
+            }
+            libc::SYS_connect => {}
+            libc::SYS_bind => self.may_be_shared |= is_unix(),
+            // The filter selects only Unix datagram sockets.
+            _ => self.may_be_shared = true,
+        }
+        false
+    }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.files.is_empty()

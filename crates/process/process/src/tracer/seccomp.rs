@@ -250,6 +250,9 @@ pub(super) fn filter(
     let large = files::MappedDescriptions::BYTES_MIN as u32;
     program.trace(SYS_munmap, &[(argument(1), BPF_JGT, large, true)]);
     program.trace(SYS_munmap, &[(argument(1) + 4, BPF_JGT, 0, true)]);
+    for call in [SYS_socket, SYS_socketpair] {
+        program.trace(call, &[equals(0, AF_UNIX), has(1, SOCK_DGRAM)]);
+    }
     program.trace(SYS_mprotect, &[has(2, PROT_WRITE)]);
     program.trace(SYS_pkey_mprotect, &[has(2, PROT_WRITE)]);
     for request in UNSUPPORTED_REQUESTS {

@@ -8,8 +8,7 @@ use super::stop_signals::{SEND_CALLS, after_sigpending, after_sigtimedwait, befo
 use super::{Allocations, Host, Library, Process, Tracee, fast_path, observed};
 use crate::error::{Context as _, Result};
 use crate::files::splice::{self, Splice};
-use crate::files::{self, FileId, Operation, Outcome, Request, stat};
-use crate::memory::PAGE_BYTES;
+use crate::files::{self, FileId, MappedDescriptions, Operation, Outcome, Request, stat};
 use crate::sys::ptrace::{self, Syscall};
 use crate::{image, procfs, xsave};
 
@@ -139,21 +138,10 @@ impl Process {
                     start..start.saturating_add(length),
                 )?
             }
-            libc::SYS_connect => {
-                let is_relevant = has_unix_address(tracee, &call);
-                self.tasks.get(tracee.tid).pending = is_relevant.then_some(call);
-                Outcome::Proceed
-            }
-            libc::SYS_bind => {
-                self.events.mapped.may_be_shared |= has_unix_address(tracee, &call);
+            number if MappedDescriptions::CALLS.contains(&number) => {
+                let needs_result = self.events.mapped.on_entry(tracee, &call);
+                self.tasks.get(tracee.tid).pending = needs_result.then_some(call);
                 self.change_file(host, tracee, call)?
-            }
-            libc::SYS_munmap => {
-                let [start, length, ..] = call.arguments;
-                let end = start.saturating_add(length).saturating_add(PAGE_BYTES - 1);
-                let range = start..end - end % PAGE_BYTES;
-                self.events.mapped.release_unmapped(tracee.pid, range);
-                Outcome::Proceed
             }
             libc::SYS_mmap if call.arguments[3] as i32 & libc::MAP_SHARED != 0 => {
                 self.change_file(host, tracee, call)?
@@ -348,12 +336,6 @@ impl Process {
         }
         image::add_cpu_time(&self.target(tracee.pid), tracee, &call, result).context(ACTION)
     }
-}
-
-/// Returns whether a `call` of `bind(2)` or `connect(2)` names a Unix socket.
-fn has_unix_address(tracee: Tracee, call: &Syscall) -> bool {
-    let family = tracee.read::<u16>(call.arguments[1]);
-    family.is_ok_and(|it| i32::from(it) == libc::AF_UNIX)
 }
 
 /// Makes a thread execute its current system call instruction again.

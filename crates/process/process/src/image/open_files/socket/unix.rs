@@ -161,6 +161,7 @@ impl<'a> Restorer<'a> {
 
     fn bind_unix(&mut self, inode: Inode, it: &Endpoint, job: &mut Target<'_>) -> io::Result<()> {
         let socket = &self.handles[&inode];
+        job.events.mapped.may_be_shared |= it.class.kind == SOCK_DGRAM;
         let route = match &it.file {
             _ if Address::of(socket)?[0] == it.name => return Ok(()),
             Some(file) => file.bind(socket, &it.name, job)?,
