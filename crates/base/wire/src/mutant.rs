@@ -277,20 +277,22 @@ mutants! {
         CopyBeforeProtect = "copy-before-protect", one in 1;
         /// A cache installs granted pages without first evicting the outdated ones.
         KeepOutdated = "keep-outdated", one in 1;
-        /// The directory grants a page although the page is pinned.
+        /// A cache gives up a page although the page is pinned.
         IgnorePin = "ignore-pin", one in 1;
-        /// The directory does not recall a read-only copy for a write.
-        SkipRecall = "skip-recall", one in 20;
-        /// A cache does not request a declined optional page for which a thread waits.
-        ForgetDeclined = "forget-declined", one in 1;
+        /// An owner forgets a copy instead of invalidating it.
+        SkipInvalidation = "skip-invalidation", one in 20;
         /// The home ignores that a node has woken a futex waiter that it has woken itself.
         LoseCrossedWake = "lose-crossed-wake", one in 1;
-        /// A node sends a futex waiter after later messages of its cache.
+        /// A node gives up the page of a futex before the home has the waiter.
         LateWaiter = "late-waiter", one in 1;
-        /// A write-back skips modified pages that are no longer writable.
-        SkipSharedWriteBack = "skip-write-back", one in 1;
-        /// A time slice defers the requests of nodes whose slices are older.
-        DeferOlderSlice = "defer-older-slice", one in 1;
+        /// A cache passes ownership on while a checkpoint is finding the owners.
+        ServeWhileFrozen = "serve-while-frozen", one in 1;
+        /// A page of a snapshot is written or moved before it has been copied.
+        WriteBeforeSave = "write-before-save", one in 1;
+        /// A time slice defers requests although its node has long been waiting itself.
+        DeferWhileStalled = "defer-while-stalled", one in 1;
+        /// A node passes its arrival at a barrier on without waiting for its other neighbors.
+        ArriveForChildren = "arrive-for-children", one in 1;
     }
 }
 

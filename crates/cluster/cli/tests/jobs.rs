@@ -4,11 +4,12 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::common::cgroup::Cgroup;
 use crate::common::job::program;
 use crate::common::{
     Member, Scratch, TestPath, after_shell_setup, assert_contains, assert_fails, concurrently,
@@ -284,41 +285,6 @@ fn socket_path_may_be_long_and_non_utf8() {
     let mut list = plurix("checkpoint list --json --dir");
     list.arg(heap.join("heap"));
     json_of(list);
-}
-
-/// A memory cgroup below this process's, which is removed when this is dropped.
-struct Cgroup(PathBuf);
-
-impl Cgroup {
-    fn create(name: &str, bytes: u64) -> std::io::Result<Self> {
-        let own = fs::read_to_string("/proc/self/cgroup")?;
-        let v1 = own.lines().find_map(|line| line.split_once(":memory:"));
-        let name = format!("plurix-{name}-{}", std::process::id());
-        let (path, limit, swap) = match v1 {
-            Some((_, own)) => (
-                format!("memory{own}/{name}"),
-                "limit_in_bytes",
-                "swappiness",
-            ),
-            // With cgroup v2, create the cgroup under the root, because a cgroup that contains
-            // processes cannot delegate the memory controller.
-            None => (name, "max", "swap.max"),
-        };
-        let cgroup = Self(Path::new("/sys/fs/cgroup").join(path));
-        fs::create_dir(&cgroup.0)?;
-        fs::write(cgroup.0.join(format!("memory.{limit}")), bytes.to_string())?;
-        // The kernel may have been built without swap.
-        let _ = fs::write(cgroup.0.join(format!("memory.{swap}")), "0");
-        Ok(cgroup)
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        if self.0.exists() && !std::thread::panicking() {
-            wait_until("an empty cgroup", || fs::remove_dir(&self.0).is_ok());
-        }
-    }
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! The wait queues of `futex(2)` for the threads of all nodes.
 //!
 //! A node compares the futex word in its own cache, and then adds the waiter both to its own queue
-//! and to that of the directory's host, the *home*. A wake-up goes to the waiters of the same node
+//! and to that of the process's host, the *home*. A wake-up goes to the waiters of the same node
 //! first, without waiting for the home (after Dice, Marathe and Shavit, "Lock cohorting", PPoPP
 //! 2012).
 //!
 //! **Invariant.** No wake-up is lost, although a thread may wake spuriously.
-//! - A thread on another node can change the word only after this node has released its copy, and
-//!   that message follows the waiter on the same connection.
+//! - A thread on another node can change the word only after this node has given up its copy,
+//!   which it [pins](crate::Cache::pin) until the home has confirmed the waiter.
 //! - If a node and the home wake the same waiter concurrently, the node ignores the home's message,
 //!   and the home wakes the remaining waiters instead.
 

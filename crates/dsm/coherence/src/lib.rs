@@ -1,42 +1,51 @@
 //! Page coherence for the threads of one process that run on several hosts.
 //!
-//! This is a directory-based invalidation protocol with a single writer per page (Li and Hudak,
-//! "Memory coherence in shared virtual memory systems", TOCS 1989). The process's own address space
-//! plays the role of main memory, and each *node* that runs threads has a [`Cache`].
+//! This is an invalidation protocol with a single writer per page and a dynamic distributed manager
+//! (Li and Hudak, "Memory coherence in shared virtual memory systems", TOCS 1989). Each *node* that
+//! runs threads has a [`Cache`]. So has the process's own address space, [`MEMORY`], which owns all
+//! pages initially and takes back those that a system call accesses.
 //!
 //! ```text
-//!   node 1: Cache ◄── Recall, Grant ───┐              ┌─── Recall, Grant ──► node 2: Cache
-//!              └─── Request, Released ─► Directory ◄──┴── Request, Released ───┘
-//!                                            │ Load, Store
-//!                                        main memory ◄── system calls, checkpoints
+//!   requester ── Request ──► probable owner ── … ──► owner ── Invalidate ──► other holders
+//!       ▲                                             │  ▲                        │
+//!       └────────── Supply: a copy, or ownership ─────┘  └────── Invalidated ─────┘
 //! ```
+//!
+//! Only the owner of a page creates and invalidates its copies, and it passes ownership on only
+//! when no third cache has a copy. A request is therefore merely a hint. It can be repeated, sent
+//! ahead of a [`Barrier`], or made up by the owner, without affecting safety.
 //!
 //! Atomic instructions, fences and spin loops need no special treatment, because a page is always
 //! written on one machine, whose processor then provides its usual guarantees.
 //!
-//! The state machines use no I/O, clocks or threads. Messages between a cache and the directory
-//! must arrive in order. A lost node is not tolerated: the whole process rolls back.
+//! The state machines use no I/O, clocks or threads. Messages between two caches must arrive in
+//! order. A lost node is not tolerated: the whole process rolls back.
 //!
 //! **Invariants**
-//! 1. *Single writer.* While a node can write a page, no other node can access it.
-//! 2. *Data value.* Every accessible copy of a page contains the latest write.
-//! 3. *Pinning.* While a page is [pinned](Directory::pin), main memory has its latest contents and
-//!    no node can write it. If it is pinned for writing, no node can read it either.
-//! 4. *Progress.* Every request is granted, provided that contended pins are released.
+//! 1. *Ownership.* A page has one owner, or its ownership is in transit in one message. Each other
+//!    cache knows a *probable owner*, which has owned the page more recently than that cache.
+//! 2. *Single writer.* Only the owner can write a page, and only while no other cache has a copy.
+//! 3. *Data value.* Every valid copy of a page contains the latest write.
+//! 4. *Pinning.* A cache retains the access that it has [pinned](Cache::pin).
+//! 5. *Snapshot.* The pages of a [snapshot](Cache::begin_snapshot) are returned with the contents
+//!    that they had when it began.
+//! 6. *Progress.* Every fault is resolved, provided that contended pins are released.
 
+mod barrier;
 mod cache;
-mod directory;
 mod futex;
 mod message;
 mod pages;
 
-pub use cache::{Cache, Fault, Frames, Invalidation, NodeState};
-pub use directory::{Claim, Command, Directory, PinId};
+pub use barrier::Barrier;
+pub use cache::{Cache, Fault, Frames, Invalidation, NodeState, Ownership, PinId};
 pub use futex::{Futexes, NodeFutexes, Waiter, Wake};
-pub use message::{Access, Grant, NodeId, Recall, ToCache, ToDirectory};
+pub use message::{Access, Claim, MEMORY, Message, NodeId, Request, Supply};
 pub use pages::{BLOCK_BYTES, Contents, PAGE_BYTES, Pages};
 
 /// A point in time or a duration, in microseconds.
 pub type Micros = u64;
 /// The id of one of the program's threads.
 pub type ThreadId = i32;
+/// The number of barriers that the program has passed. It is zero if they cannot be observed.
+pub type Phase = u64;

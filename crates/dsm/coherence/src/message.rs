@@ -1,11 +1,14 @@
-//! The messages between a cache and the directory.
+//! The messages between two caches.
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Contents, Pages};
+use crate::{Contents, Pages, Phase};
 
-/// The index of a node, starting at zero.
-pub type NodeId = usize;
+/// The index of a node, starting at zero, or [`MEMORY`].
+pub type NodeId = u16;
+
+/// The id of the process's own address space.
+pub const MEMORY: NodeId = NodeId::MAX;
 
 /// A kind of memory access, or the permission for it. Writing includes reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -16,63 +19,71 @@ pub enum Access {
     Write,
 }
 
-/// A message from a cache.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ToDirectory {
-    /// Asks for access to pages. A cache has at most one outstanding request for each page.
-    Request {
-        /// The pages that the cache needs.
-        pages: Pages,
-        /// The permission that it needs.
-        access: Access,
-        /// The mask of further pages, which it wants only if no other node would lose them.
-        optional: u64,
-    },
-    /// Asks the directory to defer later requests for the cache's pages, because the node is
-    /// thrashing. The requests of nodes whose slices have begun earlier are not deferred.
-    BeginSlice,
-    /// Ends the time slice.
-    EndSlice,
-    /// Confirms a [`Recall`].
-    Released {
-        /// The value of [`Recall::transfer`].
-        transfer: u64,
-        /// The pages in [`Recall::supply`].
-        contents: Contents,
-    },
+/// What a cache needs of some pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Claim {
+    /// A copy.
+    Read,
+    /// The only copy.
+    Write,
+    /// Ownership without the contents, because it has new ones, as after `mmap`.
+    Discard,
 }
 
-/// A message from the directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ToCache {
-    /// Takes permissions away, or asks for a copy of pages.
-    Recall(Recall),
-    /// Answers a request.
-    Grant(Grant),
+impl From<Access> for Claim {
+    fn from(access: Access) -> Self {
+        [Self::Read, Self::Write][access as usize]
+    }
 }
 
-/// The answer to a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
-    /// The pages that the cache may now access.
-    pub pages: Pages,
-    /// The permission.
-    pub access: Access,
-    /// The mask of the optional pages that are not granted.
-    pub declined: u64,
-    /// The contents of those pages that the cache lacks.
-    pub contents: Vec<Contents>,
+impl From<Claim> for Access {
+    fn from(claim: Claim) -> Self {
+        [Self::Write, Self::Read][usize::from(claim == Claim::Read)]
+    }
 }
 
-/// The part that one cache has in serving a request of another.
+/// A message from one cache to another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Message {
+    /// Travels along the probable owners. There is no reply if it has become unnecessary.
+    Request(Request),
+    /// Gives the receiver copies or ownership.
+    Supply(Supply),
+    /// Takes away the receiver's copies of [`Request::pages`], in order to serve that request.
+    Invalidate(Request),
+    /// Confirms an [`Invalidate`](Self::Invalidate).
+    Invalidated(Pages),
+    /// Asks the owner to invalidate the sender's copies, which frees their memory.
+    Evict(Pages),
+}
+
+/// A cache's need for pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recall {
-    /// Identifies the request.
-    pub transfer: u64,
-    /// The pages to give up.
+pub struct Request {
+    /// The cache that needs the pages.
+    pub requester: NodeId,
+    /// The pages.
     pub pages: Pages,
-    /// The access that the requester wants. For a read, the cache keeps a read-only copy.
+    /// The mask of further pages, which are supplied only if that is cheap.
+    pub optional: u64,
+    /// What the cache needs.
+    pub claim: Claim,
+    /// The phase in which it needs them. The request waits at the owner until that phase begins.
+    pub phase: Phase,
+    /// A logical time. A node's time slice defers only the requests that are younger than itself.
+    pub age: u64,
+}
+
+/// Pages that their owner sends to another cache.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Supply {
+    /// The pages.
+    pub pages: Pages,
+    /// The access that the receiver needs.
     pub access: Access,
-    /// The mask of the pages whose contents the requester needs from this cache.
-    pub supply: u64,
+    /// Set if the receiver becomes the owner, to the mask of the pages that may have changed since
+    /// the latest snapshot.
+    pub ownership: Option<u64>,
+    /// The contents of those pages that the receiver lacks.
+    pub contents: Contents,
 }

@@ -125,17 +125,46 @@ impl Contents {
         Self { pages, zero, bytes }
     }
 
+    /// Like [`new`](Self::new), but `bytes` omits the pages in the mask `zero`.
+    #[must_use]
+    pub fn with_zeros(pages: Pages, zero: u64, bytes: Vec<u8>) -> Self {
+        let rest = Self::new(pages.with(pages.mask & !zero), bytes);
+        let zero = rest.zero | pages.mask & zero;
+        Self {
+            pages,
+            zero,
+            ..rest
+        }
+    }
+
     /// Iterates over address ranges with their bytes, in no particular order.
     pub fn runs(&self) -> impl Iterator<Item = (Range<u64>, &[u8])> {
+        self.runs_within(!0)
+    }
+
+    /// Like [`runs`](Self::runs), for the pages in `mask`.
+    pub fn runs_within(&self, mask: u64) -> impl Iterator<Item = (Range<u64>, &[u8])> {
         let length = |range: &Range<u64>| (range.end - range.start) as usize;
-        let mut rest = &self.bytes[..];
-        let stored = self.stored().ranges().map(move |range| {
-            let (bytes, after) = rest.split_at(length(&range));
-            rest = after;
-            (range, bytes)
+        let all = self.stored();
+        let stored = all.with(all.mask & mask).ranges().map(move |range| {
+            let before = all.with(all.mask & (Pages::at(range.start).mask - 1));
+            (
+                range.clone(),
+                &self.bytes[before.bytes()..][..length(&range)],
+            )
         });
-        let zero = self.pages.with(self.pages.mask & self.zero).ranges();
+        let zero = self.pages.with(self.pages.mask & self.zero & mask).ranges();
         stored.chain(zero.map(move |range| (range.clone(), &ZEROS[..length(&range)])))
+    }
+
+    /// Like [`runs`](Self::runs), with bytes that share this value's buffer.
+    pub fn shared_runs(&self) -> impl Iterator<Item = (Range<u64>, Bytes)> {
+        self.runs().map(
+            |(range, bytes)| match self.zero & Pages::at(range.start).mask {
+                0 => (range, self.bytes.slice_ref(bytes)),
+                _ => (range, Bytes::from_static(&ZEROS[..bytes.len()])),
+            },
+        )
     }
 
     fn stored(&self) -> Pages {

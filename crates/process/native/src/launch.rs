@@ -6,6 +6,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
 use plurix_jobs::native::Program;
+use plurix_process::distributed::Home;
 use plurix_process::{Error, Launch, Result, Root};
 use rustix::fs::OFlags;
 use rustix::termios::{Winsize, tcsetwinsize};
@@ -23,7 +24,7 @@ pub(crate) fn prepare(
     bundle: &mut Bundle,
     mut program: Program,
     saved: Option<&State>,
-    is_distributed: bool,
+    home: Option<&Home>,
 ) -> Result<(Launch, [OwnedFd; 2])> {
     if saved.is_some() {
         bundle.skip_startup();
@@ -68,8 +69,9 @@ pub(crate) fn prepare(
         limits: limits.clone(),
         umask: *umask,
         streams: [input.map_err(host_error)?, stdout.1, stderr.1],
-        is_distributed,
-        is_profiling: is_distributed && bundle.manifest.options.is_profiling,
+        is_distributed: home.is_some(),
+        room: home.map_or(u64::MAX, Home::room),
+        is_profiling: home.is_some() && bundle.manifest.options.is_profiling,
     };
     Ok((launch, [stdout.0, stderr.0]))
 }

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -81,6 +82,7 @@ pub(crate) fn run_threads(
         }
     };
     let endpoint = open(&mut station, number, slot, Some(&home))?;
+    let failure_timeout = station.failure_timeout();
     let mut is_alive = move || {
         station
             .transaction(|tx| Ok(tx.is_alive(home.incarnation)))
@@ -91,7 +93,6 @@ pub(crate) fn run_threads(
         .connect(None, never, &mut is_alive)
         .map_err(host_error)?;
     let connection = connection.ok_or_else(|| Error::NodeLost(home.name.clone()))?;
-    drop(endpoint);
     let socket = connection
         .as_fd()
         .try_clone_to_owned()
@@ -100,7 +101,20 @@ pub(crate) fn run_threads(
         watch(&socket, is_alive);
         Ok(())
     })?;
-    serve(namespaces, connection)
+    let connect = |address: Option<&str>| {
+        let lost = |error: &dyn Display| Error::NodeLost(error.to_string());
+        let address = address
+            .map(str::parse)
+            .transpose()
+            .map_err(|it| lost(&it))?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        let connection = endpoint.connect(address.as_ref(), deadline, || true);
+        let connection = connection.map_err(|it| lost(&it))?;
+        let connection = connection.ok_or_else(|| lost(&"it does not answer"))?;
+        (connection.detect_host_failure(failure_timeout)).map_err(host_error)?;
+        Ok(connection)
+    };
+    serve(namespaces, connection, &connect)
 }
 
 /// Connects worker 0 to the other workers.
@@ -203,7 +217,8 @@ impl Connector {
                         .try_clone_to_owned()
                         .map_err(host_error)?;
                     // A worker that refuses reports the reason itself.
-                    self.report(Link::open(connection, &self.offer, contact.name.clone()).ok());
+                    let names = [contact.name.clone(), contact.address.to_string()];
+                    self.report(Link::open(connection, &self.offer, names).ok());
                     watch(&socket, is_alive);
                     return Ok(());
                 }

@@ -19,7 +19,7 @@ use plurix::team::job::{EXIT_RETRY, WorkerEnvironment};
 use plurix::{Options, Station};
 use plurix_jobs::native::{NativeState, Program};
 use plurix_jobs::{JobExit, RETAINED_BYTES};
-use plurix_process::distributed::{Home, Link};
+use plurix_process::distributed::{Home, Link, preload_library};
 use plurix_process::{Error, Exit, Host, Namespaces, Process, Result};
 use plurix_undo::Host as _;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
@@ -237,15 +237,26 @@ fn run_program(
     let links = home.as_ref().map_or_else(|| Ok(channel().1), connect)?;
     let bundle = &mut startup.host.bundle;
     let (mut launch, _other_ends) =
-        launch::prepare(&shared, bundle, program, saved, home.is_some())?;
-    let connected = match home.is_some() && startup.state.starts == 0 {
+        launch::prepare(&shared, bundle, program, saved, home.as_ref())?;
+    let mut connected = match home.is_some() && saved.is_none() {
         true => peers::wait_for_all(&shared, &links, workers)?,
         false => Vec::new(),
     };
+    if home.is_some() {
+        let environment = &mut launch.environment;
+        preload_library(environment)?;
+        if !(environment.iter()).any(|it| it.as_encoded_bytes().starts_with(b"OMP_NUM_THREADS=")) {
+            environment.push(format!("OMP_NUM_THREADS={}", Link::total_cpus(&connected)).into());
+        }
+    }
     let (mut process, loader) = startup.start_program(namespaces, &mut launch)?;
-    on_started();
+    if process.has_unloaded_pages() {
+        connected = peers::wait_for_all(&shared, &links, workers)?;
+    }
     home.into_iter().for_each(|it| process.set_home(it));
     connected.into_iter().for_each(|it| process.attach(it));
+    startup.load_on_nodes(&mut process)?;
+    on_started();
     startup.record_start()?;
     let restored = startup.latest.is_some().then(Instant::now);
     let mut host = startup.spawn_threads(&main, loader)?;

@@ -30,12 +30,17 @@ unsafe impl Sync for SharedWords {}
 impl SharedWords {
     /// Maps the first `count` words of `file`. Fails if the file is shorter.
     pub fn map(file: &File, count: usize) -> io::Result<Self> {
-        if file.metadata()?.len() / 8 < count as u64 {
+        Self::map_at(file, 0, count)
+    }
+
+    /// Like [`map`](Self::map), from a page-aligned `offset` in bytes on.
+    pub fn map_at(file: &File, offset: u64, count: usize) -> io::Result<Self> {
+        if file.metadata()?.len().saturating_sub(offset) / 8 < count as u64 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let (any, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
         // SAFETY: the kernel chooses an unused address.
-        let start = unsafe { mmap(any, count * 8, access, MapFlags::SHARED, file, 0) }?;
+        let start = unsafe { mmap(any, count * 8, access, MapFlags::SHARED, file, offset) }?;
         Ok(Self(start.cast(), count))
     }
 

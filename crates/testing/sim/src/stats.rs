@@ -277,12 +277,16 @@ pub enum CoveragePoint {
     THREADS {
         /// A cache requested several pages for one fault.
         PagesPrefetched = "pages prefetched",
-        /// The directory declined optional pages.
-        OptionalDeclined = "optional pages declined",
+        /// A cache requested pages for a later phase.
+        PushRequested = "push requested",
+        /// A cache forwarded the request of another one.
+        OwnerMissed = "probable owner missed",
+        /// A node gave up pages for lack of memory.
+        PagesEvicted = "pages evicted",
         /// A cache requested write access for a read fault.
         MigratoryPredicted = "migratory page predicted",
-        /// A thrashing node began a time slice.
-        SliceBegun = "time slice begun",
+        /// A node delayed other nodes with a time slice, or delayed an invalidation.
+        NodeDelaying = "node delaying",
         /// A thread read an old value from a page whose invalidation was delayed.
         OutdatedRead = "outdated page read",
         /// A pin was cancelled before its pages had arrived.

@@ -6,6 +6,7 @@
     reason = "a panic is the right way to fail a test"
 )]
 
+pub(crate) mod cgroup;
 pub(crate) mod http;
 pub(crate) mod job;
 pub(crate) mod ledger;

@@ -5,6 +5,7 @@ use std::fs;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{HOSTS, RESTORED, RUN, Run, Sandbox};
+use crate::common::cgroup::Cgroup;
 use crate::common::{
     all_processes, assert_contains, concurrently, proc_file, proc_status, wait_for,
 };
@@ -197,6 +198,78 @@ fn slow_atomics_have_no_forbidden_outcomes() {
         outcome.assert_equals(&native);
         assert!(!outcome.log.contains("one station"), "{}", outcome.log);
     }
+}
+
+#[test]
+fn openmp_constructs_work_with_the_replaced_synchronization() {
+    let Some(sandbox) = Sandbox::with_program("constructs.c", "-fopenmp") else {
+        return;
+    };
+    assert_eq!(sandbox.native("../constructs").text(), "replaced: 0\n");
+    for options in [format!("{ON} 3"), "--stations 2".to_owned()] {
+        let line = format!("$PLURIX run {options} --checkpoint-interval 500ms ../constructs");
+        let outcome = sandbox.native(&line);
+        assert_eq!(outcome.text(), "replaced: 1\n", "{}", outcome.log);
+    }
+}
+
+#[test]
+fn threads_of_a_job_script_are_distributed_and_roll_back() {
+    let Some(sandbox) = Sandbox::with_program("large_stencil.c", "-fopenmp") else {
+        return;
+    };
+    let script =
+        "sh -c '(unset STEPS_CONTROL; ../large_stencil 1); ../large_stencil 8 20; echo $?'";
+    let mut run = sandbox.start(&format!("OMP_NUM_THREADS=4 exec {RUN} {ON} 2 {script}"));
+    run.advance();
+    kill_process(run.shadows(2)[1], Signal::KILL).unwrap();
+    run.wait_for_log(RESTORED);
+    sandbox.release(2);
+    run.finish().assert_equals(&sandbox.native(script));
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_program_that_fits_on_no_host_survives_the_loss_of_one() {
+    let create = |host| Cgroup::create(&format!("host{host}"), 512 << 20);
+    let cgroups: Result<Vec<_>, _> = (0..4).map(create).collect();
+    let (Some(cgroups), Some(sandbox), Some(cluster)) = (
+        &plurix_skip::or_skip("cgroups", cgroups),
+        Sandbox::with_program("large_stencil.c", "-fopenmp"),
+        Cluster::start(None),
+    ) else {
+        return;
+    };
+    for (host, cgroup) in cluster.network.hosts().iter().zip(cgroups) {
+        for pid in host.processes() {
+            fs::write(
+                cgroup.0.join("cgroup.procs"),
+                pid.as_raw_nonzero().to_string(),
+            )
+            .unwrap();
+        }
+    }
+    let start = || {
+        let line = "--checkpoint-interval 1h --stations 4 ../large_stencil 600";
+        let mut command = sandbox.command_on(&cluster, "node0,node1,node2,node3", line);
+        command.env("OMP_NUM_THREADS", "8");
+        sandbox.spawn(command)
+    };
+    // The final checkpoint is certain to have all pages.
+    let mut run = start();
+    run.wait_for_log("point 1");
+    run.signal(Signal::TERM);
+    let stopped = run.finish();
+    assert_eq!(stopped.code, Some(85), "{}", stopped.log);
+    fs::write(sandbox.0.join("started"), "").unwrap();
+    sandbox.release(1);
+    let mut run = start();
+    run.wait_for_log("point 2");
+    run.crash_host_with_threads(&cluster, false);
+    sandbox.release(2);
+    let outcome = run.finish();
+    outcome.assert_equals(&sandbox.native("../large_stencil 600"));
+    assert_eq!(outcome.log.matches(RESTORED).count(), 2, "{}", outcome.log);
 }
 
 #[test]

@@ -187,7 +187,7 @@ fn a_checkpoint_has_the_earlier_stores_of_another_process() {
         run.wait_for_log("point 1");
         run.wait_for_checkpoint();
         let _neighbor = receiver.unwrap_or_else(start);
-        std::fs::write(sandbox.0.join("go"), "").unwrap();
+        fs::write(sandbox.0.join("go"), "").unwrap();
         wait_until("the store", || sandbox.0.join("stored").exists());
         let Outcome {
             code, output, log, ..

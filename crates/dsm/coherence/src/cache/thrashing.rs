@@ -2,7 +2,7 @@
 //!
 //! Nodes that share pages falsely, or share a busy lock, spend nearly all their time waiting for
 //! pages that they have just lost. They are faster if they alternate. A node that detects this
-//! begins a *time slice*, during which the directory defers the requests for its pages. This
+//! begins a *time slice*, during which it defers the requests for its pages. This
 //! extends the per-page window of Mirage (Fleisch and Popek, SOSP 1989) to a working set.
 //!
 //! A slice should be long enough to amortize the transfer of the working set, but no longer,
@@ -133,10 +133,10 @@ impl Thrashing {
         true
     }
 
-    /// Records a barrier, and returns whether it ends a slice.
-    pub(super) fn on_barrier(&mut self) -> bool {
+    /// Records a barrier, which ends a slice.
+    pub(super) fn on_barrier(&mut self) {
         (self.score, self.is_refault, self.phase_start) = (0, false, self.clock);
-        self.slice.take().is_some()
+        self.slice = None;
     }
 
     /// Returns the length of the current slice.
@@ -144,8 +144,8 @@ impl Thrashing {
         self.slice
     }
 
-    /// Ends the slice if it is over, and returns whether it has.
-    pub(super) fn try_to_end_slice(&mut self) -> bool {
+    /// Ends the slice if it is over.
+    pub(super) fn try_to_end_slice(&mut self) {
         let is_over = self
             .remaining()
             .is_some_and(|it| it == 0 || self.node_state == NodeState::Idle);
@@ -153,7 +153,6 @@ impl Thrashing {
             // If the thrashing continues, the next slice should begin soon.
             (self.slice, self.score) = (None, self.score.max(THRESHOLD / 2));
         }
-        is_over
     }
 
     fn remaining(&self) -> Option<Micros> {

@@ -41,9 +41,10 @@ impl Checkpointer {
     pub(super) fn upload(&mut self, is_distributed: bool) -> Uploaded {
         let (start, is_blocking) = (Instant::now(), self.policy.is_blocking());
         self.tracker.iter_mut().for_each(Tracker::survey_files);
-        // Distributed threads modify only their caches, so the process itself is a snapshot.
-        let makes_copies = !is_blocking && !is_distributed;
-        let precopied = if makes_copies { self.precopy()? } else { 0 };
+        let precopied = match is_blocking || is_distributed {
+            true => 0,
+            false => self.precopy()?,
+        };
         let ids = self.main.call(|process, _| Ok(process.ids()))?.into_iter();
         let flags = Vec::from_iter(ids.filter_map(|it| Some((it, MappingFlags::read(it).ok()?))));
         let budget = self.budget();
@@ -52,7 +53,7 @@ impl Checkpointer {
         } else {
             budget.bytes
         };
-        let limit = u64::from(makes_copies) * (room / 2 / PAGE_BYTES * PAGE_BYTES);
+        let limit = u64::from(!is_blocking) * (room / 2 / PAGE_BYTES * PAGE_BYTES);
         let expected = self.tracker.as_ref().map_or(0, Tracker::shared_bytes);
         let expected = expected.max(self.buffered_bytes) * 9 / 8;
         // The program is still running, and the memory is not watched yet.
@@ -60,11 +61,17 @@ impl Checkpointer {
 
         let paused = Instant::now();
         let (mut state, mut tracker) = self.capture(flags)?;
-        if !is_blocking {
-            self.main.call(|process, _| process.resume_on_nodes())?;
-        }
         let (index, dirty) = tracker.scan(false)?;
         tracker.mark_clean(&dirty);
+        let (remote, base) = tracker.remote(&dirty);
+        let dirty = dirty.difference(
+            &remote
+                .iter()
+                .map(|it| it.start + base..it.end + base)
+                .collect(),
+        );
+        let remote_bytes = remote.len();
+        (self.main).call(move |process, _| process.begin_remote_snapshot(&remote))?;
         let can_fork = !self.has_failed && limit > index.pages.len() / BYTES_PER_TABLE_BYTE;
         let (rest, snapshot, tracker) = self.main.call(move |process, _| {
             let snapshot = can_fork.then(|| tracker.snapshot(process, &dirty, FORK_BYTES_MIN));
@@ -76,19 +83,20 @@ impl Checkpointer {
         let pause = paused.elapsed();
 
         let sent = copied.and_then(|(sent, pages, buffer)| {
-            Ok(sent + self.send_copies(&pages, buffer, &snapshot, budget)?)
+            Ok(sent
+                + self.send_copies((&pages, buffer), &snapshot, (base, remote_bytes), budget)?)
         });
         let (copied, forked) = (rest.len(), snapshot.pages().len());
         self.main.call(move |process, _| {
             snapshot.discard(process);
-            Ok(())
+            process.end_remote_snapshot()
         })?;
         let uploaded = precopied + sent?;
         self.commit(state)?;
         let (number, elapsed) = (self.store.count(), start.elapsed());
         debug!(
             target: "plurix::jobs",
-            number, precopied, copied, forked, uploaded, ?pause, ?elapsed, "checkpoint"
+            number, precopied, copied, forked, remote_bytes, uploaded, ?pause, ?elapsed, "checkpoint"
         );
         Ok(uploaded)
     }
@@ -170,16 +178,19 @@ impl Checkpointer {
         Ok((sent, buffered, buffer))
     }
 
-    /// Uploads and frees the `buffered` pages, and then those of `snapshot`.
+    /// Uploads and frees the `remote` snapshot, the `buffered` pages, and those of `snapshot`.
     fn send_copies(
         &mut self,
-        buffered: &RangeSet,
-        buffer: Vec<u8>,
+        (buffered, buffer): (&RangeSet, Vec<u8>),
         snapshot: &Arc<Snapshot>,
+        remote: (u64, u64),
         budget: MemoryBudget,
     ) -> Uploaded {
         let (main, buffer) = (self.main.clone(), Mutex::new(buffer));
-        let mut send = || Ok(self.send_buffer(buffered, &buffer)? + self.send_snapshot(snapshot)?);
+        let mut send = || {
+            let sent = self.send_remote(remote)? + self.send_buffer(buffered, &buffer)?;
+            Ok(sent + self.send_snapshot(snapshot)?)
+        };
         if snapshot.pages().len() + buffered.len() < FORK_BYTES_MIN {
             return send();
         }
@@ -188,6 +199,24 @@ impl Checkpointer {
             *lock(&buffer) = Vec::new();
         };
         throttle::during(&main, discard, budget, send)?
+    }
+
+    /// Uploads the `remaining` bytes that other hosts have of the process at `base`.
+    fn send_remote(&mut self, (base, mut remaining): (u64, u64)) -> Uploaded {
+        let mut sent = 0;
+        while remaining > 0 {
+            let parts = (self.main).call(|process, host| process.read_remote_snapshot(host))?;
+            if parts.is_empty() {
+                return Err(Error::Gone.into());
+            }
+            for part in parts {
+                remaining -= part.pages.bytes() as u64;
+                for (range, bytes) in part.shared_runs() {
+                    sent += self.send(&(range.start + base..range.end + base).into(), bytes)?;
+                }
+            }
+        }
+        Ok(sent)
     }
 
     fn send_buffer(&mut self, buffered: &RangeSet, buffer: &Mutex<Vec<u8>>) -> Uploaded {

@@ -119,6 +119,13 @@ impl Startup {
         Ok(started)
     }
 
+    /// Completes the restore of a program that is larger than this host.
+    pub(super) fn load_on_nodes(&mut self, process: &mut Process) -> Result<()> {
+        let (store, host) = (&mut self.store, &mut self.host);
+        let mut source = self.latest.as_mut().map(|(map, _)| Source { store, map });
+        (source.as_mut()).map_or(Ok(()), |it| process.load_on_nodes(host, it))
+    }
+
     /// Counts the start, and tells the user if it is a recovery.
     pub(super) fn record_start(&mut self) -> Result<()> {
         let saved = self.latest.as_ref().map(|(_, state)| state);

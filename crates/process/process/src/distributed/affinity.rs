@@ -51,6 +51,12 @@ impl Cpus {
         nodes[0].numbers.len() as f64 / nodes.iter().filter(|it| **it == nodes[0]).count() as f64
     }
 
+    /// Returns the number of distinct CPUs of `nodes`.
+    pub(super) fn total<'a>(nodes: impl Iterator<Item = &'a Self>) -> usize {
+        let all = nodes.flat_map(|it| it.numbers.iter().map(|number| (&it.boot_id, number)));
+        std::collections::BTreeSet::from_iter(all).len()
+    }
+
     /// Returns the number of CPUs.
     pub(super) fn count(&self) -> usize {
         self.numbers.len()

@@ -8,7 +8,7 @@ use crate::error::{Context as _, Error, Result};
 use crate::image::{STACK_GAP, is_system_file};
 use crate::sys::{self, Pid};
 use crate::tracer::RESERVED;
-use crate::{PAGE_BYTES, procfs};
+use crate::{PAGE_BYTES, RangeSet, procfs};
 
 /// The size of a stack without a limit. The rest of the gap below it is left to the heap.
 const STACK_BYTES_MAX: u64 = 1 << 40;
@@ -22,7 +22,13 @@ pub(super) struct Region {
 
 /// The mapped regions in ascending order, without the vDSO and the companion's stub.
 #[derive(Debug, Default)]
-pub(super) struct Layout(Vec<Region>);
+pub(super) struct Layout {
+    regions: Vec<Region>,
+    /// The addresses that belong to no file, and the main thread's stack among them. Only
+    /// [`read`](Self::read) sets these.
+    pub(super) anonymous: RangeSet,
+    pub(super) stack: Range<u64>,
+}
 
 impl Layout {
     /// Reads the layout of a process. Its stack counts as fully grown.
@@ -30,7 +36,7 @@ impl Layout {
     /// # Errors
     /// [`Error::Unsupported`] if a mapping can change without a store by the program's threads.
     pub(super) fn read(pid: Pid, vdso: &Range<u64>) -> Result<Self> {
-        let (mut regions, mut previous_end) = (Vec::new(), 0);
+        let (mut layout, mut previous_end) = (Self::default(), 0);
         for mut vma in procfs::maps(pid)? {
             if vma.is_shared && (vma.protection != libc::PROT_READ || !is_system_file(&vma)) {
                 let name = match vma.is_named("/dev/zero") {
@@ -44,17 +50,19 @@ impl Layout {
                 let size = limit.context("read the stack limit")?.soft & !(PAGE_BYTES - 1);
                 let lowest = vma.range.end.saturating_sub(size.min(STACK_BYTES_MAX));
                 vma.range.start = vma.range.start.min(lowest.max(previous_end + STACK_GAP));
+                layout.stack = vma.range.clone();
             }
             previous_end = vma.range.end;
             let is_kernel = vma.is_named("[v") || vma.is_named("[uprobes]");
             if !is_kernel && !RESERVED.contains(&vma.range.start) {
                 let protection = Some(vma.protection);
                 let range = vma.range;
-                regions.push(Region { range, protection });
+                (layout.anonymous).extend((vma.inode == 0).then(|| range.clone()));
+                layout.regions.push(Region { range, protection });
             }
         }
         // A restored vDSO is anonymous memory, and may have merged with its neighbors.
-        let (mut layout, range) = (Self(regions), vdso.clone());
+        let range = vdso.clone();
         layout.apply(Region {
             range,
             protection: None,
@@ -64,13 +72,17 @@ impl Layout {
 
     /// Returns the region that contains `address`.
     pub(super) fn find(&self, address: u64) -> Option<&Region> {
-        let index = self.0.partition_point(|it| it.range.end <= address);
-        self.0.get(index).filter(|it| it.range.start <= address)
+        let index = self.regions.partition_point(|it| it.range.end <= address);
+        self.regions
+            .get(index)
+            .filter(|it| it.range.start <= address)
     }
 
     /// Iterates over the mapped parts of `range`.
     pub(super) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-        let rest = &self.0[self.0.partition_point(|it| it.range.end <= range.start)..];
+        let rest = &self.regions[self
+            .regions
+            .partition_point(|it| it.range.end <= range.start)..];
         let overlapping = rest.iter().take_while(move |it| it.range.start < range.end);
         overlapping.map(move |it| it.range.start.max(range.start)..it.range.end.min(range.end))
     }
@@ -78,8 +90,8 @@ impl Layout {
     /// Replaces whatever is mapped in the range of `region`.
     pub(super) fn apply(&mut self, region: Region) {
         let Range { start, end } = region.range;
-        let first = self.0.partition_point(|it| it.range.end <= start);
-        let last = self.0.partition_point(|it| it.range.start < end);
+        let first = self.regions.partition_point(|it| it.range.end <= start);
+        let last = self.regions.partition_point(|it| it.range.start < end);
         let remainder = |address: Option<u64>, clip: &dyn Fn(&Range<u64>) -> Range<u64>| {
             let old = self.find(address?)?;
             let (range, protection) = (clip(&old.range), old.protection);
@@ -89,12 +101,12 @@ impl Layout {
         let after = remainder(end.checked_sub(1), &|it| end..it.end);
         let parts = [before, Some(region), after].into_iter().flatten();
         let parts = parts.filter(|it| it.protection.is_some() && !it.range.is_empty());
-        self.0.splice(first..last.max(first), parts);
+        self.regions.splice(first..last.max(first), parts);
     }
 
     /// Returns the regions that turn this layout into `new`.
     pub(super) fn changes(&self, new: &Self) -> Vec<Region> {
-        let regions = self.0.iter().chain(&new.0);
+        let regions = self.regions.iter().chain(&new.regions);
         let mut bounds = Vec::from_iter(regions.flat_map(|it| [it.range.start, it.range.end]));
         bounds.sort();
         bounds.dedup();

@@ -1,15 +1,17 @@
-//! The connection between the home and a node on another host, and that node's event loop.
+//! The connections of a node on another host than the home, and that node's event loop.
 
 use std::time::{Duration, Instant};
 
+use plurix_coherence::{MEMORY, NodeId};
 use plurix_net::{Connection, NetError};
 use plurix_wire::frame::Message;
-use rustix::event::{PollFd, PollFlags};
+use rustix::event::PollFd;
 use serde::{Deserialize, Serialize};
 
 use super::affinity::Cpus;
+use super::message::{ToHome, ToNode};
 use super::node::{Node, Shadow};
-use super::{Invalidation, wait};
+use super::{Invalidation, credit, receive, wait};
 use crate::error::{Error, Result};
 use crate::image::monotonic_clocks;
 use crate::tracer::Events;
@@ -36,6 +38,8 @@ enum Handshake {
     GetClocks,
     Clocks([i64; 2]),
     Ready(Cpus),
+    /// Identifies a node that has connected to another one.
+    Hello(NodeId),
 }
 
 impl Message for Handshake {}
@@ -46,27 +50,43 @@ pub struct Link {
     pub(super) connection: Connection,
     /// Names the node in messages.
     pub(super) name: String,
+    /// Where other nodes can connect to the node.
+    pub(super) address: String,
     pub(super) cpus: Cpus,
 }
+
+/// Connects to the node at an address, or accepts a connection if there is none.
+pub type Connect<'a> = &'a dyn Fn(Option<&str>) -> Result<Connection>;
 
 impl Link {
     /// Makes an offer to the node that [serves](serve) `connection`, and waits until it is ready.
     ///
     /// # Errors
     /// [`Error::NodeLost`] if the node refuses the offer or does not answer.
-    pub fn open(mut connection: Connection, offer: &Offer, name: String) -> Result<Self> {
+    pub fn open(
+        mut connection: Connection,
+        offer: &Offer,
+        [name, address]: [String; 2],
+    ) -> Result<Self> {
         let mut message = Handshake::Offer(offer.clone());
         loop {
             if let Handshake::Ready(cpus) = exchange(&mut connection, Some(&message))? {
                 return Ok(Self {
                     connection,
                     name,
+                    address,
                     cpus,
                 });
             }
             let own = monotonic_clocks();
             message = Handshake::Clocks([0, 1].map(|it| own[it] + offer.clock_shifts[it]));
         }
+    }
+
+    /// Returns the number of CPUs that this host and the nodes of `links` have together.
+    #[must_use]
+    pub fn total_cpus(links: &[Self]) -> usize {
+        Cpus::total(links.iter().map(|it| &it.cpus).chain([&Cpus::current()]))
     }
 }
 
@@ -120,45 +140,131 @@ pub fn check_host(_: &Namespaces) -> Result<()> {
     Shadow::new(&mut Events::default(), [0; 2]).map(drop)
 }
 
-/// Runs threads for the home at the other end of `connection`, until either side fails.
+/// A node's connections to the other nodes, by their ids. The home is node 0.
+struct Mesh {
+    home: Connection,
+    nodes: Vec<Option<Connection>>,
+}
+
+impl Mesh {
+    /// Connects node `id` to the nodes before it, and accepts the connections of those after it.
+    fn connect(&mut self, connect: Connect<'_>, id: NodeId, addresses: &[String]) -> Result<()> {
+        self.nodes = addresses.iter().map(|_| None).collect();
+        for (node, address) in addresses.iter().enumerate().take(id.into()).skip(1) {
+            let mut connection = connect(Some(address))?;
+            connection.send(&Handshake::Hello(id)).map_err(lost)?;
+            self.nodes[node] = Some(connection);
+        }
+        for _ in usize::from(id) + 1..addresses.len() {
+            let mut connection = connect(None)?;
+            let Handshake::Hello(node) = exchange(&mut connection, None)? else {
+                return Err(Error::NodeLost("the handshake is invalid".to_owned()));
+            };
+            if let Some(entry) = self.nodes.get_mut(usize::from(node)) {
+                *entry = Some(connection);
+            }
+        }
+        Ok(())
+    }
+
+    fn connections(&self) -> impl Iterator<Item = &Connection> {
+        [&self.home].into_iter().chain(self.nodes.iter().flatten())
+    }
+
+    /// Applies `operation` to the connection to `node`. The home decides about a failure, because
+    /// that is harmless while the threads are gathered.
+    fn with_node<T: Default>(
+        &mut self,
+        node: usize,
+        operation: impl FnOnce(&mut Connection) -> Result<T, NetError>,
+    ) -> Result<T> {
+        let connection = self.nodes.get_mut(node).and_then(Option::as_mut);
+        let result = connection.map_or(Err(NetError::Closed), operation);
+        result.or_else(|error| {
+            self.nodes.get_mut(node).map(Option::take);
+            let message = ToHome::Unreachable(error.to_string());
+            self.home.queue(&message).map_err(lost)?;
+            Ok(T::default())
+        })
+    }
+
+    /// Sends the messages of `node`, with one write per connection.
+    fn send(&mut self, node: &mut Node) -> Result<()> {
+        while let Some(message) = node.poll() {
+            match message {
+                ToHome::Peer(it) if it.receiver != 0 && it.receiver != MEMORY => {
+                    self.with_node(it.receiver.into(), |link| link.queue(&ToNode::Peer(it)))?;
+                }
+                _ => self.home.queue(&message).map_err(lost)?,
+            }
+        }
+        for node in 0..self.nodes.len() {
+            if self.nodes[node]
+                .as_ref()
+                .is_some_and(Connection::is_sending)
+            {
+                self.with_node(node, Connection::flush)?;
+            }
+        }
+        self.home.flush().map(drop).map_err(lost)
+    }
+}
+
+/// Runs threads for the home at the other end of `home`, until either side fails.
 ///
 /// # Errors
 /// [`Error::Incompatible`] if this host cannot run the threads, and [`Error::NodeLost`] when the
 /// connection ends.
 pub fn serve(
     namespaces: &Namespaces,
-    mut connection: Connection,
+    mut home: Connection,
+    connect: Connect<'_>,
 ) -> Result<std::convert::Infallible> {
-    let offer = accept_offer(&mut connection)?;
+    let offer = accept_offer(&mut home)?;
     let events = &mut Events::default();
     let mut node = Node::new(events, &offer)?;
-    connection
-        .queue(&Handshake::Ready(Cpus::current()))
-        .map_err(lost)?;
+    (home.queue(&Handshake::Ready(Cpus::current()))).map_err(lost)?;
+    let nodes = Vec::new();
+    let mut mesh = Mesh { home, nodes };
     loop {
         while let Some((tid, stop)) = events.next_deferred() {
             node.on_event(tid, stop)?;
         }
-        let deadline = node.advance()?;
-        while let Some(message) = node.poll() {
-            connection.send(&message).map_err(lost)?;
-        }
-        connection.flush().map_err(lost)?;
-        let mut fds = [
-            PollFd::new(&connection, connection.interest()),
-            PollFd::new(&node, PollFlags::IN),
-            namespaces.poll_children(),
-        ];
+        let granted = credit(mesh.connections());
+        let deadline = node.advance(granted)?;
+        mesh.send(&mut node)?;
+        let deadline = (credit(mesh.connections()) > granted)
+            .then_some(0)
+            .or(deadline);
+        let mut fds = vec![node.poll_faults(), namespaces.poll_children()];
+        fds.extend(mesh.connections().map(|it| PollFd::new(it, it.interest())));
         let ready = wait(&mut fds, deadline, node.may_poll())?;
-        if ready[0] && connection.receive().map_err(lost)? {
+        let open = (0..mesh.nodes.len()).filter(|it| mesh.nodes[*it].is_some());
+        let mut messages = Vec::new();
+        if ready[2] {
+            messages = receive(&mut mesh.home).map_err(lost)?;
+        }
+        for (peer, _) in Vec::from_iter(open.zip(&ready[3..]).filter(|it| *it.1)) {
+            messages.extend(mesh.with_node(peer, receive)?);
+        }
+        for message in messages {
+            if let ToNode::Prepare(setup) = &message
+                && let Some(addresses) = &setup.addresses
+            {
+                mesh.connect(connect, setup.id, addresses)?;
+            }
+            node.receive(events, message)?;
+        }
+        // The handshake may have read more than its own message.
+        for connection in mesh.nodes.iter_mut().flatten() {
             while let Some(message) = connection.next().map_err(lost)? {
                 node.receive(events, message)?;
             }
         }
-        if ready[1] {
+        if ready[0] {
             node.on_faults()?;
         }
-        if ready[2] {
+        if ready[1] {
             namespaces.reset_children();
             while let Some((tid, stop)) = events.next(false)? {
                 node.on_event(tid, stop)?;

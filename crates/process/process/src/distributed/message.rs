@@ -1,7 +1,7 @@
-//! The messages between the home and a node. Threads are named by the ids of their deputies.
+//! The messages between the home and the nodes. Threads are named by the ids of their deputies.
 
 use bytes::Bytes;
-use plurix_coherence::{Contents, Grant, Micros, ToCache, ToDirectory, Waiter, Wake};
+use plurix_coherence::{Contents, Micros, NodeId, Ownership, Pages, Phase, Supply, Waiter, Wake};
 use plurix_wire::Error;
 use plurix_wire::frame::Message;
 use serde::{Deserialize, Serialize};
@@ -9,18 +9,51 @@ use serde::{Deserialize, Serialize};
 use super::affinity::Cpus;
 use super::layout::Region;
 use super::profile::{PageProfile, Usage};
+use super::team::Team;
 use crate::image::{Context, Vdso};
 use crate::sys::Pid;
 use crate::sys::ptrace::Registers;
 
+/// A message between two nodes, or between a node and the home's memory.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Envelope {
+    /// The sender's latest [round](ToNode::Round). The receiver may not have reached it yet.
+    pub(super) round: u64,
+    pub(super) sender: NodeId,
+    pub(super) receiver: NodeId,
+    pub(super) body: Body,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Body {
+    Pages(plurix_coherence::Message),
+    /// A parent adds the [description of the current region](super::team::REGION).
+    Barrier(Phase, Vec<u64>),
+}
+
+/// What a node needs before it runs the threads of a process.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Setup {
+    pub(super) id: NodeId,
+    /// The addresses of all nodes, unless they are the same as before.
+    pub(super) addresses: Option<Vec<String>>,
+    /// The CPUs to which the node is restricted.
+    pub(super) cpus: Cpus,
+    /// The program's vDSO, and its code.
+    pub(super) vdso: Vdso,
+    pub(super) code: Vec<u8>,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToNode {
-    Pages(ToCache),
-    /// Replaces the address space with one that has only the program's vDSO, with the given code.
-    /// The cache is empty.
-    Reset(Vdso, Vec<u8>),
-    /// Restricts the node to some of its CPUs. It has no threads.
-    Bind(Cpus),
+    Peer(Envelope),
+    /// Discards all threads, pages and mappings, and the messages of the rounds before this one.
+    /// The node answers with [`ToHome::Cleared`].
+    Clear(u64),
+    Prepare(Box<Setup>),
+    /// Begins a round, which lasts until the threads stop. It has its number, the OpenMP team, and
+    /// the node of each thread of that team. A frozen node thaws.
+    Round(u64, Team, Vec<NodeId>),
     /// Changes the permissions of address ranges. The node answers with [`ToHome::Mapped`].
     Map(Vec<Region>),
     /// Runs a thread. If its registers are [restarting](Registers::is_restarting) a system call,
@@ -28,19 +61,31 @@ pub(super) enum ToNode {
     Start(Pid, Box<Context>),
     /// Completes a thread's system call with a result.
     Return(Pid, i64),
+    /// Confirms the oldest unconfirmed [`ToHome::Wait`].
+    Registered,
     /// Completes a futex wait with a result, unless the node has already done so.
     Woken(Waiter, i64),
     /// Removes a thread that has exited.
     Exit(Pid),
     /// Removes all threads. The node answers with [`ToHome::Stopped`].
     Stop,
+    /// Freezes the cache. The node answers with [`ToHome::Owned`].
+    Freeze,
+    /// Begins the snapshot with this number.
+    Save(u64, Vec<Pages>),
+    /// Asks for one [`ToHome::Saved`].
+    SendSaved,
+    EndSnapshot,
+    /// The available memory of each node, in bytes.
+    Available(Vec<u64>),
     /// Asks for [`ToHome::Profile`].
     GetProfile,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToHome {
-    Pages(ToDirectory),
+    Peer(Envelope),
+    Cleared,
     Mapped,
     /// A thread waits for its deputy to execute a system call.
     Call(Pid, Box<Call>),
@@ -56,10 +101,27 @@ pub(super) enum ToHome {
     /// A thread can continue only at home. The text is phrased to follow "the program", and is
     /// absent if the thread has raised a signal.
     Gather(Option<String>),
-    Stopped(Vec<StoppedThread>),
-    /// The node's total usage, and the CPU time of threads since the last report, in nanoseconds.
-    Report(Usage, Vec<(Pid, u64)>),
+    /// A thread has changed the members of the OpenMP team, and waits for the next round.
+    TeamChanged,
+    Stopped(Vec<StoppedThread>, Team),
+    Owned(Ownership),
+    /// Some pages of the snapshot with this number, or its end.
+    Saved(u64, Option<Contents>),
+    Report(Box<Report>),
+    /// The connection to another node has failed.
+    Unreachable(String),
     Profile(Vec<PageProfile>),
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) usage: Usage,
+    /// The CPU time of threads since the last report, in nanoseconds.
+    pub(super) times: Vec<(Pid, u64)>,
+    /// The available memory of the node's host, and the size of its valid pages, in bytes.
+    pub(super) available: u64,
+    pub(super) resident: u64,
+    pub(super) modified_pages: u64,
 }
 
 /// A system call of a thread on a node.
@@ -80,32 +142,40 @@ pub(super) struct StoppedThread {
     pub(super) awaits_result: bool,
 }
 
-impl Message for ToNode {
-    fn attachments<'a>(&'a self, visit: impl FnMut(&'a [u8])) {
-        if let Self::Pages(ToCache::Grant(Grant { contents, .. })) = self {
-            contents.iter().map(Contents::attachment).for_each(visit);
-        }
-    }
+/// Implements [`Message`] for a type whose values have contents if they match a pattern.
+macro_rules! attach_contents {
+    ($type:ty, $contents:ident in $pattern:pat) => {
+        impl Message for $type {
+            fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
+                if let $pattern = self {
+                    visit($contents.attachment());
+                }
+            }
 
-    fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
-        let Self::Pages(ToCache::Grant(Grant { contents, .. })) = self else {
-            return Ok(());
-        };
-        contents.iter_mut().try_for_each(|it| it.attach(take()?))
-    }
+            fn attach(
+                &mut self,
+                mut take: impl FnMut() -> Result<Bytes, Error>,
+            ) -> Result<(), Error> {
+                match self {
+                    $pattern => $contents.attach(take()?),
+                    _ => Ok(()),
+                }
+            }
+        }
+    };
 }
 
-impl Message for ToHome {
-    fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
-        if let Self::Pages(ToDirectory::Released { contents, .. }) = self {
-            visit(contents.attachment());
+macro_rules! supply {
+    ($contents:ident) => {
+        Envelope {
+            body: Body::Pages(plurix_coherence::Message::Supply(Supply {
+                contents: $contents,
+                ..
+            })),
+            ..
         }
-    }
-
-    fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
-        match self {
-            Self::Pages(ToDirectory::Released { contents, .. }) => contents.attach(take()?),
-            _ => Ok(()),
-        }
-    }
+    };
 }
+
+attach_contents!(ToNode, it in Self::Peer(supply!(it)));
+attach_contents!(ToHome, it in Self::Peer(supply!(it)) | Self::Saved(_, Some(it)));

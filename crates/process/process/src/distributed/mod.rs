@@ -6,20 +6,20 @@
 //! La'adan, "The MOSIX multicomputer operating system", FGCS 1998). The home host is also node 0.
 //!
 //! ```text
-//!        home                                                          another host
+//!        home                                                          other hosts
 //!   ┌───────────────────────────────────────────────────────┐     ┌──────────────────┐
-//!   │ process: deputies, main memory     shadow: threads    │     │ shadow: threads  │
-//!   │       ▲ system calls, pages           ▲ faults, calls │     │   ▲              │
-//!   │       └───────► Home ◄──────────► Node ┘              │     │   └► Node        │
-//!   └───────────────────▲───────────────────────────────────┘     └────────▲─────────┘
-//!                       └──────────── pages, calls, registers ─────────────┘
+//!   │ process: deputies, unused pages    shadow: threads    │     │ shadow: threads  │┐
+//!   │       ▲ system calls                  ▲ faults, calls │     │   ▲              ││
+//!   │       └───────► Home ◄──────────► Node ◄── pages, barriers ──► Node ◄──► ...   ││
+//!   └───────────────────▲───────────────────────────────────┘     └┬───▲─────────────┘│
+//!                       └─────────────── calls, registers ─────────┴───┴──────────────┘
 //! ```
 //!
-//! [`plurix_coherence`] keeps the caches coherent and emulates futexes, so the program's own
-//! OpenMP and pthreads libraries work unchanged. For a checkpoint, the registers and the modified
-//! pages are copied home, where the process then is an ordinary one. Anything that a deputy cannot
-//! do, such as running a signal handler or `fork`, *gathers* the threads: they continue at home,
-//! and are distributed again later.
+//! [`plurix_coherence`] keeps the nodes' memories coherent and emulates futexes, so the program's
+//! own libraries work unchanged. Only the synchronization of an OpenMP [team] is replaced. For a
+//! checkpoint, the registers are copied home, and the nodes take a snapshot of their pages.
+//! Anything that a deputy cannot do, such as `fork`, *gathers* the threads: they continue at home
+//! with all pages, and are distributed again later.
 //!
 //! **Invariants**
 //! 1. A thread executes the program's code in one place: in a shadow while the threads are
@@ -34,22 +34,47 @@ mod link;
 mod message;
 mod node;
 mod profile;
+mod team;
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use plurix_coherence::Micros;
+use plurix_net::{Connection, NetError};
+use plurix_wire::frame::Message;
 use rustix::event::{PollFd, poll};
+use serde::de::DeserializeOwned;
 
 use crate::error::{Context as _, Result};
 pub use home::{Home, HomeOptions};
-pub use link::{Link, Offer, check_host, serve};
-pub use plurix_coherence::Invalidation;
+pub(crate) use home::{RemotePages, Unloaded};
+pub use link::{Connect, Link, Offer, check_host, serve};
+pub use plurix_coherence::{Contents, Invalidation};
 pub use profile::{NodeProfile, PageProfile, Profile, Usage};
+pub use team::preload_library;
 
 /// Maximum time to poll for a reply instead of sleeping. Waking a sleeping core takes about as long
 /// as a round trip in a fast network.
-const SPIN: Micros = 200;
+const SPIN: Micros = 1000;
+/// Number of bytes of pages that are supplied between two checks of the connections, unless that
+/// many are still queued.
+const CREDIT_BYTES: usize = 256 << 10;
+
+/// Returns how many bytes of pages may be queued on any of the `connections` now.
+fn credit<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usize {
+    CREDIT_BYTES * usize::from(connections.all(|it| it.queued_bytes() < CREDIT_BYTES))
+}
+
+/// Returns the messages that have arrived on `connection`. Reads until there is a whole one.
+fn receive<M: Message + DeserializeOwned>(connection: &mut Connection) -> Result<Vec<M>, NetError> {
+    let mut messages = Vec::new();
+    while messages.is_empty() && connection.receive()? {
+        while let Some(message) = connection.next()? {
+            messages.push(message);
+        }
+    }
+    Ok(messages)
+}
 
 /// Returns the time since the first call.
 fn now() -> Micros {

@@ -24,6 +24,8 @@ pub struct Usage {
     pub locking: Micros,
     /// Time in other futex calls, which implement barriers, condition variables and joins.
     pub synchronizing: Micros,
+    /// The part of that time which is due to the latency of an OpenMP team's barriers.
+    pub barrier_latency: Micros,
     /// Time in other system calls.
     pub calling: Micros,
     /// Number of times that a running thread has been sampled.

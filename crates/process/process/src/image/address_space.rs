@@ -18,6 +18,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::attributes::{self, MAPPINGS_PER_BATCH};
 use super::{ADDRESS_END, Channel, Image, Mapping, ProcessImage, Thread, mappings};
+use crate::distributed::Unloaded;
 use crate::error::{Context as _, Result};
 use crate::memory::{
     self, Loader, ObjectId, PageIndex, PageSource, Shifted, TABLE_BYTES, relative_to, shift,
@@ -44,6 +45,7 @@ pub(super) struct Builder<'a> {
     objects: BTreeMap<&'a ObjectId, (usize, Option<Arc<File>>)>,
     /// The addresses of the objects, by the ids of their in-memory files.
     created: BTreeMap<ObjectId, Range<u64>>,
+    unloaded: Option<Unloaded>,
 }
 
 impl<'a> Builder<'a> {
@@ -63,6 +65,7 @@ impl<'a> Builder<'a> {
             staged: BTreeMap::new(),
             objects: BTreeMap::new(),
             created: BTreeMap::new(),
+            unloaded: None,
         };
         for id in image.mappings().filter_map(Mapping::object) {
             builder.objects.entry(id).or_default().0 += 1;
@@ -75,12 +78,29 @@ impl<'a> Builder<'a> {
         Ok(builder)
     }
 
-    /// Returns the addresses of the restored job's pages.
-    pub(super) fn finish(self) -> PageIndex {
-        PageIndex {
+    /// Leaves out the large mappings of the largest process if the job has more than `room` bytes.
+    pub(super) fn leave_out(&mut self, room: u64) {
+        let images = (self.image.processes.iter()).filter(|_| self.index.pages.len() > room);
+        let candidates = images.map(|image| {
+            let (pid, base) = (image.pid(), self.index.spaces[&image.pid()].0);
+            let stored = relative_to(&self.index.pages, base).collect();
+            let large = RangeSet::from_iter(image.lazy_mappings(&stored));
+            let pages = large
+                .intersection(&stored)
+                .difference(&image.pinned_pages());
+            Unloaded { pid, base, pages }
+        });
+        let candidates = candidates.filter(|it| !it.pages.is_empty());
+        self.unloaded = candidates.max_by_key(|it| it.pages.len());
+    }
+
+    /// Returns the addresses of the restored job's pages, and those that have been left out.
+    pub(super) fn finish(self) -> (PageIndex, Option<Unloaded>) {
+        let index = PageIndex {
             objects: self.created,
             ..self.index.clone()
-        }
+        };
+        (index, self.unloaded)
     }
 
     /// Fills the System V segments that some process has attached.
@@ -251,7 +271,11 @@ impl<'a> Builder<'a> {
         process: &mut Target<'_>,
     ) -> Result<Option<Loader>> {
         let base = self.index.spaces[&process.pid].0;
-        let pages = &relative_to(&self.index.pages, base).collect();
+        let mut pages = RangeSet::from_iter(relative_to(&self.index.pages, base));
+        if let Some(unloaded) = self.unloaded.as_ref().filter(|it| it.base == base) {
+            pages = pages.difference(&unloaded.pages);
+        }
+        let pages = &pages;
         let source = &mut Shifted(self.source, base);
         let (lazy, mut loader) = (image.lazy_mappings(pages), None);
         // Processes that cooperate would wait for all pages in their first system calls anyway.

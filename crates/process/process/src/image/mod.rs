@@ -268,6 +268,7 @@ impl Image {
         self.system_v.restore()?;
         let masters = self.terminals.restore()?;
         let mut memory = Builder::new((self, pages), source, &unnamed, &mut job.target(job.id()))?;
+        memory.leave_out(launch.room);
         self.tree.restore(&mut job, &self.terminals)?;
         let (mut channels, mut loader) = (Vec::new(), None);
         for image in &self.processes {
@@ -281,7 +282,7 @@ impl Image {
             image.resources.threads.create(process)?;
             channels.push(channel);
         }
-        job.restored = memory.finish();
+        (job.restored, job.unloaded) = memory.finish();
         self.system_v.remove_marked()?;
         let mut opener = Opener::new(&self.open_files, &launch.streams, &unnamed, masters);
         opener.create_sockets(&mut job.target(self.processes[0].pid()))?;
@@ -308,7 +309,9 @@ impl Image {
             set_limits(image.pid(), &image.limits)?;
         }
         job.tasks.loading = loader.as_ref().map(|it| Arc::clone(&it.progress));
-        job.resume()?;
+        if job.unloaded.is_none() {
+            job.resume()?;
+        }
         Ok((job, loader))
     }
 

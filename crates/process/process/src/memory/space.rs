@@ -17,6 +17,7 @@ use plurix_sys::userfault::Userfault;
 use procfs_core::process::MemoryPageFlags as Page;
 
 use super::{PAGE_BYTES, SPACE_BYTES, TABLE_BYTES, read_pages};
+use crate::distributed::RemotePages;
 use crate::error::{Context as _, Result};
 use crate::image::{Contents, Mapping};
 use crate::sys::pagemap::{self, Query};
@@ -64,6 +65,10 @@ pub(super) struct Space {
     /// which is faster than `memory`, but gives the process its own copy of each shared page.
     pub(super) is_exclusive: bool,
     pub(super) can_precopy: bool,
+    /// The pages that are on other hosts. Those of the process itself are meaningless.
+    pub(super) remote: RangeSet,
+    /// The pages that have changed on other hosts, or have left those, since the last scan.
+    changed_remotely: RangeSet,
 }
 
 impl Events {
@@ -131,7 +136,18 @@ impl Space {
             needed: RangeSet::default(),
             pooled: RangeSet::default(),
             untracked: RangeSet::default(),
+            remote: RangeSet::default(),
+            changed_remotely: RangeSet::default(),
         })
+    }
+
+    /// Replaces the remote pages. Call this after [`register`](Self::register).
+    pub(super) fn set_remote(&mut self, pages: &RemotePages) {
+        let private = self.mappings.iter().filter(|it| it.1 != Contents::None);
+        let remote = (pages.all).intersection(&private.map(|it| it.0.clone()).collect());
+        let moved = (self.remote.difference(&remote)).union(&remote.difference(&self.remote));
+        self.changed_remotely = self.changed_remotely.union(&moved).union(&pages.modified);
+        self.remote = remote;
     }
 
     /// Registers the mappings that are new or were moved. The program must be paused, because a
@@ -257,8 +273,10 @@ impl Space {
         let discarded = self.private.difference(&private);
         let changed = written
             .union(&discarded)
-            .union(&std::mem::take(&mut self.replaced));
-        (self.needed, self.private) = (private.union(&complete), private);
+            .union(&std::mem::take(&mut self.replaced))
+            .difference(&self.remote)
+            .union(&std::mem::take(&mut self.changed_remotely));
+        (self.needed, self.private) = (private.union(&complete).union(&self.remote), private);
         self.pooled = self
             .pooled
             .difference(&changed)
@@ -288,7 +306,7 @@ impl Space {
         let mut shared = RangeSet::default();
         for range in mappings
             .intersection(&self.needed)
-            .difference(&self.pooled)
+            .difference(&self.pooled.union(&self.remote))
             .iter()
         {
             self.read_pagemap(&range, |page, flags| {

@@ -131,6 +131,7 @@ impl Tracker {
             // A device may still write to a page after it has been protected.
             space.can_precopy &= !job.file_calls.uses_direct_io;
             space.register(&mappings[&space.pid]).context(ACTION)?;
+            space.set_remote(&job.remote_pages(space.pid));
         }
         files::update_inventory(&mut job.files, mappings);
         let all = (self.spaces.values())
@@ -228,6 +229,18 @@ impl Tracker {
         Ok(match is_running {
             true => (index, dirty.difference(&untracked)),
             false => (index, dirty),
+        })
+    }
+
+    /// Returns those of `pages` that are on other hosts, as their process addresses them, and the
+    /// first address of that process. They must be read from a
+    /// [remote snapshot](Process::begin_remote_snapshot).
+    #[must_use]
+    pub fn remote(&self, pages: &RangeSet) -> (RangeSet, u64) {
+        let found = self.spaces.iter().find(|it| !it.1.remote.is_empty());
+        found.map_or_else(Default::default, |(&base, space)| {
+            let pages = RangeSet::from_iter(relative_to(pages, base));
+            (pages.intersection(&space.remote), base)
         })
     }
 

@@ -47,6 +47,8 @@ pub struct Launch {
     pub streams: [OwnedFd; 3],
     /// Whether the program's threads may be [distributed](crate::distributed) over several hosts.
     pub is_distributed: bool,
+    /// Maximum number of bytes that a restore [loads on this host](crate::distributed::Home::room).
+    pub room: u64,
     /// Whether to record the program's [allocations](super::Allocations).
     pub is_profiling: bool,
 }
@@ -135,6 +137,7 @@ impl Process {
             file_calls: Default::default(),
             streams: launch.streams.each_ref().map(id),
             home: None,
+            unloaded: None,
             stop_signals: StopSignals::new(pid),
             exit: None,
             report_orphans_at: None,

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
-use crate::distributed::Home;
+use crate::distributed::{Home, Unloaded};
 use crate::error::{Context as _, Error, Result, unsupported};
 use crate::files::{FileCalls, FileId, Files};
 use crate::image::MappingFlags;
@@ -139,6 +139,7 @@ pub struct Process {
     streams: [Option<FileId>; 3],
     /// Set if the threads may run on other hosts.
     pub(crate) home: Option<Box<Home>>,
+    pub(crate) unloaded: Option<Unloaded>,
     pub(crate) stop_signals: StopSignals,
     pub(crate) exit: Option<Exit>,
     /// When to warn that the job waits for processes which outlive the program.
@@ -210,7 +211,7 @@ impl Process {
     }
 
     /// The descendants die with the companion, so they get to finish after a normal exit.
-    fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.exit
             .is_some_and(|it| self.tasks.by_id.is_empty() || !matches!(it, Exit::Code(_)))
     }
@@ -261,16 +262,6 @@ impl Process {
     /// Returns the state of the first process, which must be running.
     pub(crate) fn first(&mut self) -> &mut Program {
         self.programs.get(self.pid)
-    }
-
-    /// Returns the program of the first process, unless that has exited.
-    pub(crate) fn executable(&self) -> Result<&Executable> {
-        Ok(&self
-            .programs
-            .by_id
-            .get(&self.pid)
-            .ok_or(Error::Gone)?
-            .executable)
     }
 
     /// Looks for a stop signal that causes no event, because the program blocks it. Call this
@@ -468,11 +459,6 @@ impl Process {
             _ => return,
         });
         self.report_orphans_at = Some(Instant::now() + ORPHAN_GRACE);
-    }
-
-    /// Returns the ids of the program's threads. The main thread is first.
-    pub(crate) fn threads(&self) -> Vec<Pid> {
-        self.tasks.threads(self.pid)
     }
 
     /// Handles a stop that the program must not notice.

@@ -42,15 +42,14 @@ impl Process {
     pub fn pause(&mut self, host: &mut dyn Host) -> Result<()> {
         self.tasks.check_loaded()?;
         self.check()?;
-        if !self.with_home(|home, process| home.pause(process, host))? {
-            self.pause_locally(host)?;
-        }
+        self.with_home(|home, process| home.pause(process, host))?;
+        self.pause_locally(host)?;
         self.paused = self.programs.ids();
         self.events.drain_output(host, &self.tasks)?;
         Ok(self.files.settle(host)?)
     }
 
-    /// Stops the threads while all of them run on this host.
+    /// Stops the threads that run on this host.
     pub(crate) fn pause_locally(&mut self, host: &mut dyn Host) -> Result<()> {
         let paused = self.stop_threads(host).and_then(|()| self.check_stopped());
         if paused.is_err() {
@@ -71,7 +70,12 @@ impl Process {
         if self.is_distributed() {
             return self.with_home(Home::resume);
         }
-        let paused = self.tasks.iter().filter(|it| it.is_paused);
+        self.resume_except(None)
+    }
+
+    /// Resumes the paused threads, except those of process `pid`.
+    pub(crate) fn resume_except(&mut self, pid: Option<Pid>) -> Result<()> {
+        let paused = (self.tasks.iter()).filter(|it| it.is_paused && Some(it.id.pid) != pid);
         for tid in Vec::from_iter(paused.map(|it| it.id.tid)) {
             self.tasks.get(tid).is_paused = false;
             ignore_gone(self.tasks.resume_interrupted(tid, 0))?;
@@ -183,15 +187,9 @@ impl Process {
         self.tasks.interrupt(&mut self.programs, tid)
     }
 
-    /// Fails unless the job is one running process, as [distribution](crate::distributed) requires.
-    pub(crate) fn check_alone(&self) -> Result<()> {
-        if let Some(other) = self.tasks.iter().find(|it| it.id.pid != self.pid) {
-            return unsupported(format!(
-                "has a child process ({})",
-                procfs::name(other.id.pid)
-            ));
-        }
-        match self.tasks.iter().any(|it| it.is_suspended) {
+    /// Fails if process `pid` is stopped, which prevents its [distribution](crate::distributed).
+    pub(crate) fn check_running(&self, pid: Pid) -> Result<()> {
+        match (self.tasks.iter()).any(|it| it.is_suspended && it.id.pid == pid) {
             true => unsupported("is stopped by a signal"),
             false => Ok(()),
         }

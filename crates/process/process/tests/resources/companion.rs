@@ -129,6 +129,7 @@ fn launch(input: OwnedFd) -> io::Result<Launch> {
         umask: 0o22,
         streams: [input, io::pipe()?.1.into(), io::pipe()?.1.into()],
         is_distributed: false,
+        room: u64::MAX,
         is_profiling: false,
     })
 }

@@ -1,11 +1,14 @@
-//! Drives the directory in the same way as `distributed/home` in `plurix-process`.
+//! Drives the cache of memory in the same way as `distributed/home` in `plurix-process`.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use plurix_coherence::{
-    Claim, Command, Directory, Futexes, Micros, NodeId, PAGE_BYTES, Pages, PinId,
+    Access, Cache, Claim, Contents, Frames, Futexes, Invalidation, MEMORY, Micros, NodeId,
+    NodeState, Ownership, PAGE_BYTES, Pages, PinId,
 };
 
+use super::history::History;
 use super::machine::{Page, decode, encode};
 use super::program::DATA;
 use super::{Message, World};
@@ -16,12 +19,10 @@ use crate::oracle::Violation;
 pub(super) enum Phase {
     #[default]
     Distributed,
-    /// Waits for this many nodes to stop. [`Claim::Write`] gathers the threads afterwards, and
-    /// [`Claim::Read`] takes a checkpoint.
-    Stopping(Claim, usize),
-    /// Waits until the directory is idle.
-    Paused(Claim),
-    WritingBack(Claim, PinId),
+    /// Waits for this many nodes to stop. The flag selects gathering instead of a checkpoint.
+    Stopping(bool, usize),
+    Freezing,
+    Gathering(PinId),
 }
 
 /// A system call in progress.
@@ -36,93 +37,204 @@ pub(super) struct Call {
     pub(super) due: Option<Micros>,
 }
 
+#[derive(Debug, Clone, Default)]
+pub(super) struct Checkpoint {
+    pub(super) memory: BTreeMap<u64, Page>,
+    pub(super) history: History,
+    /// The position and the phase of each thread.
+    pub(super) positions: Vec<(usize, plurix_coherence::Phase)>,
+}
+
+/// The process's own address space. It frees the pages that it gives away.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    pub(super) pages: BTreeMap<u64, Page>,
+    /// The pages that a call has replaced, and that are being discarded on the nodes.
+    replaced: Vec<Range<u64>>,
+}
+
+impl Frames for Memory {
+    type Error = Violation;
+
+    fn install(&mut self, range: Range<u64>, bytes: &[u8], _: Access) -> Result<(), Violation> {
+        self.pages.extend(decode((range, bytes)));
+        Ok(())
+    }
+
+    fn protect(&mut self, _: Pages, _: Access) -> Result<(), Violation> {
+        Ok(())
+    }
+
+    fn read(&mut self, pages: Pages) -> Result<Contents, Violation> {
+        encode(pages, |it| {
+            Ok(self.pages.get(&it).copied().unwrap_or_default())
+        })
+    }
+
+    fn evict(&mut self, pages: Pages) -> Result<(), Violation> {
+        let is_replaced = |address: &u64| self.replaced.iter().any(|it| it.contains(address));
+        let freed = Vec::from_iter(pages.addresses().filter(|it| !is_replaced(it)));
+        freed.iter().for_each(|it| _ = self.pages.remove(it));
+        Ok(())
+    }
+
+    fn mapping(&self, _: u64) -> Range<u64> {
+        0..0
+    }
+
+    /// Every fourth page stands for that of a file.
+    fn unneeded(&self, pages: Pages) -> u64 {
+        pages.mask & 0x7777_7777_7777_7777
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Home {
     pub(super) phase: Phase,
-    pub(super) memory: BTreeMap<u64, Page>,
+    pub(super) memory: Memory,
     pub(super) calls: BTreeMap<usize, Call>,
-    directory: Directory,
+    /// When the cache has more work.
+    pub(super) due: Option<Micros>,
+    cache: Cache,
     futexes: Futexes,
+    /// The first round of the caches, and the current one.
+    rounds: (u64, u64),
+    owners: Vec<Ownership>,
+    /// The checkpoint that is being saved, and the number of nodes that still send its pages.
+    saving: Option<(Checkpoint, usize)>,
+}
+
+impl Home {
+    /// Returns whether no checkpoint or gathering is in progress.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.phase == Phase::Distributed && self.saving.is_none()
+    }
+}
+
+impl Call {
+    fn range(self) -> Range<u64> {
+        self.address - DATA..self.address - DATA + self.pages * PAGE_BYTES
+    }
+
+    fn is_updating(&self) -> bool {
+        self.claim == Claim::Discard && self.pin.is_some()
+    }
+}
+
+/// Checks that `memory` has the latest version of a word.
+fn check(
+    oracle: &'static str,
+    (memory, history): (&BTreeMap<u64, Page>, &History),
+    address: u64,
+) -> Result<(), Violation> {
+    let page = memory.get(&(address & !DATA));
+    let index = page.map_or(0, |it| it[usize::from(address & DATA != 0)]);
+    if index == history.latest(address) {
+        return Ok(());
+    }
+    let what = format_args!("it has the old version {index} of {address:#x}");
+    Err(Violation::new(oracle, what))
 }
 
 impl World {
-    pub(super) fn receive_at_home(&mut self, node: NodeId, message: Message) {
+    /// Starts the stopped threads, with new caches if `is_new` is set.
+    pub(super) fn start_round(&mut self, is_new: bool) {
         let home = &mut self.home;
+        home.rounds.1 += 1;
+        if is_new {
+            (home.cache, home.rounds.0) =
+                (Cache::new(MEMORY, Invalidation::Immediate), home.rounds.1);
+        }
+        home.cache.thaw();
+        home.phase = Phase::Distributed;
+        let phase = self.machine.threads.iter().map(|it| it.phase).min();
+        self.broadcast(&Message::Start(
+            self.home.rounds.1,
+            phase.unwrap_or(0),
+            is_new,
+        ));
+    }
+
+    pub(super) fn receive_at_home(
+        &mut self,
+        node: NodeId,
+        message: Message,
+    ) -> Result<(), Violation> {
+        let (home, now) = (&mut self.home, self.machine.now);
         match (message, &mut home.phase) {
-            (Message::ToDirectory(message), _) => home.directory.receive(node, message),
-            (Message::Wait(waiter), _) => home.futexes.wait(waiter, None),
+            (Message::Pages(round, message), _) if round >= home.rounds.0 => {
+                home.cache.receive(&mut home.memory, (node, message), now)?;
+            }
+            (Message::Wait(waiter), _) => {
+                home.futexes.wait(waiter, None);
+                self.send(MEMORY, node, Message::Registered);
+            }
             (Message::Wake(id, wake), _) => {
                 for waiter in home.futexes.wake(&wake) {
                     self.machine.cover(CoveragePoint::WaiterWoken, true);
-                    let node = self.machine.threads[waiter.thread as usize].node;
-                    self.send(node, Message::Woken(waiter));
+                    self.reply(waiter.thread as usize, Message::Woken(waiter));
                 }
                 if wake.remaining > 0 {
-                    self.reply(id, 1);
+                    self.reply(id, Message::Return(id, 1));
                 }
             }
             (Message::Call(id, address, pages, claim), _) => {
-                let (pin, is_pinned, due) = (None, false, Some(self.machine.now));
-                home.calls.insert(
-                    id,
-                    Call {
-                        address,
-                        pages,
-                        claim,
-                        pin,
-                        is_pinned,
-                        due,
-                    },
-                );
+                let (pin, is_pinned, due) = (None, false, Some(now));
+                let call = Call {
+                    address,
+                    pages,
+                    claim,
+                    pin,
+                    is_pinned,
+                    due,
+                };
+                home.calls.insert(id, call);
             }
-            (_, Phase::Stopping(_, nodes)) => *nodes -= 1,
+            (Message::Stopped, Phase::Stopping(_, nodes)) => *nodes -= 1,
+            (Message::Owned(owned), _) => home.owners.push(owned),
+            (Message::Saved(pages), _) => return self.on_saved(node, pages),
             _ => {}
         }
+        Ok(())
     }
 
-    fn reply(&mut self, id: usize, operations: usize) {
-        self.send(
-            self.machine.threads[id].node,
-            Message::Return(id, operations),
-        );
+    fn reply(&mut self, id: usize, message: Message) {
+        self.send(MEMORY, self.machine.threads[id].node as NodeId, message);
     }
 
     /// Starts, cancels or completes the system call of a thread.
     pub(super) fn advance_call(&mut self, id: usize) -> Result<(), Violation> {
-        let mut call = self.home.calls[&id];
-        let (start, length) = (call.address - DATA, call.pages * PAGE_BYTES);
-        let (range, random) = (start..start + length, &mut self.machine.random);
+        let (mut call, random) = (self.home.calls[&id], &mut self.machine.random);
         let (later, may_cancel) = (
             self.machine.now + random.log_uniform(1..1000),
             random.chance(30),
         );
-        let directory = &mut self.home.directory;
+        let (cache, is_discard) = (&mut self.home.cache, call.claim == Claim::Discard);
         match call.pin {
-            None if call.claim == Claim::Discard => {
-                let pages = Vec::from_iter(directory.cached(range, call.claim));
-                (call.pin, call.due) = (Some(directory.pin(pages)), None);
+            None if is_discard && cache.is_requested(call.range()) => call.due = Some(later),
+            None if is_discard => {
+                let pages = Vec::from_iter(cache.shared(call.range()).map(|it| (it, call.claim)));
+                (call.pin, call.due) = (Some(cache.pin(pages)), None);
+                self.home.memory.replaced.push(call.range());
                 self.execute(call.address, call.pages, call.claim)?;
             }
             None => {
-                call.pin = Some(directory.pin(Pages::covering(range).map(|it| (it, call.claim))));
-                call.due = may_cancel.then_some(later);
+                let pages = Pages::covering(call.range()).map(|it| (it, call.claim));
+                (call.pin, call.due) = (Some(cache.pin(pages)), may_cancel.then_some(later));
             }
             Some(pin)
-                if !call.is_pinned
-                    || (call.claim != Claim::Discard
-                        && may_cancel
-                        && directory.is_contended(pin)) =>
+                if !call.is_pinned || (!is_discard && may_cancel && cache.is_awaited(pin)) =>
             {
-                directory.unpin(pin);
-                self.machine
-                    .cover(CoveragePoint::PinCancelled, !call.is_pinned);
+                cache.unpin(pin);
+                (self.machine).cover(CoveragePoint::PinCancelled, !call.is_pinned);
                 (call.pin, call.is_pinned, call.due) = (None, false, Some(later));
             }
             Some(pin) => {
-                directory.unpin(pin);
+                cache.unpin(pin);
                 self.home.calls.remove(&id);
-                self.reply(id, 1);
-                let claim = Some(call.claim).filter(|it| *it != Claim::Discard);
+                self.home.memory.replaced.retain(|it| *it != call.range());
+                self.reply(id, Message::Return(id, 1));
+                let claim = Some(call.claim).filter(|_| !is_discard);
                 return claim.map_or(Ok(()), |it| self.execute(call.address, call.pages, it));
             }
         }
@@ -130,15 +242,15 @@ impl World {
         Ok(())
     }
 
-    /// Accesses the word at `address` in consecutive pages of main memory.
+    /// Accesses the word at `address` in consecutive pages of memory.
     fn execute(&mut self, address: u64, pages: u64, claim: Claim) -> Result<(), Violation> {
         let time = self.machine.tick();
+        let (memory, history) = (&mut self.home.memory.pages, &mut self.machine.history);
         for address in (0..pages).map(|it| address + it * PAGE_BYTES) {
             if claim != Claim::Discard {
-                self.check_memory("pinning", address)?;
+                check("pinning", (memory, history), address)?;
             }
-            let (history, page) = (&mut self.machine.history, address - DATA);
-            let index = &mut self.home.memory.entry(page).or_default()[1];
+            let index = &mut memory.entry(address - DATA).or_default()[1];
             *index = history.latest(address);
             match claim {
                 Claim::Read => history.load(address, *index, time)?,
@@ -148,87 +260,95 @@ impl World {
         Ok(())
     }
 
-    /// Checks that main memory has the latest version of a word.
-    fn check_memory(&self, oracle: &'static str, address: u64) -> Result<(), Violation> {
-        let page = self.home.memory.get(&(address & !DATA));
-        let index = page.map_or(0, |it| it[usize::from(address & DATA != 0)]);
-        if index == self.machine.history.latest(address) {
-            return Ok(());
-        }
-        let what = format_args!("main memory has the old version {index} of {address:#x}");
-        Err(Violation::new(oracle, what))
-    }
-
     /// Does all work of the home that needs no waiting.
     pub(super) fn settle(&mut self) -> Result<(), Violation> {
-        loop {
-            while let Some(command) = self.home.directory.poll() {
-                self.perform(command)?;
+        let (home, now) = (&mut self.home, self.machine.now);
+        match home.phase {
+            Phase::Stopping(is_gathering, 0) if !home.calls.values().any(Call::is_updating) => {
+                let pins = std::mem::take(&mut home.calls).into_values();
+                (pins.filter_map(|it| it.pin)).for_each(|it| home.cache.unpin(it));
+                home.futexes = Futexes::default();
+                home.cache.freeze();
+                if is_gathering {
+                    let pages = home.cache.shared(0..u64::MAX).map(|it| (it, Claim::Write));
+                    home.phase = Phase::Gathering(home.cache.pin(Vec::from_iter(pages)));
+                } else {
+                    home.phase = Phase::Freezing;
+                    self.broadcast(&Message::Freeze);
+                }
             }
-            let Home {
-                phase,
-                calls,
-                directory,
-                ..
-            } = &mut self.home;
-            let is_updating = |it: &Call| it.claim == Claim::Discard && it.pin.is_some();
-            match *phase {
-                Phase::Stopping(claim, 0) if !calls.values().any(is_updating) => {
-                    let pins = std::mem::take(calls).into_values().filter_map(|it| it.pin);
-                    pins.for_each(|it| directory.unpin(it));
-                    (*phase, self.home.futexes) = (Phase::Paused(claim), Futexes::default());
-                }
-                Phase::Paused(claim) if directory.is_idle() => {
-                    let pages = Vec::from_iter(directory.cached(0..u64::MAX, claim));
-                    *phase = Phase::WritingBack(claim, directory.pin(pages));
-                }
-                _ => return Ok(()),
+            Phase::Freezing if home.owners.len() == self.nodes.len() => self.on_frozen(),
+            _ => {}
+        }
+        let home = &mut self.home;
+        home.due = (home.cache).advance(&mut home.memory, now, NodeState::Idle, usize::MAX)?;
+        while let Some((node, message)) = self.home.cache.poll() {
+            self.send(MEMORY, node, Message::Pages(self.home.rounds.1, message));
+        }
+        let home = &mut self.home;
+        for call in home.calls.values_mut().filter(|it| !it.is_pinned) {
+            if call.pin.is_some_and(|it| home.cache.is_pinned(it)) {
+                let due = now + self.machine.random.log_uniform(1..500);
+                (call.is_pinned, call.due) = (true, Some(due));
             }
         }
-    }
-
-    fn perform(&mut self, command: Command) -> Result<(), Violation> {
-        let home = &mut self.home;
-        match (command, home.phase) {
-            (Command::Send(node, message), _) => self.send(node, Message::ToCache(message)),
-            (Command::Load(id, pages), _) => {
-                let read = |it| Ok(home.memory.get(&it).copied().unwrap_or_default());
-                home.directory.on_loaded(id, encode(pages, read)?);
-            }
-            (Command::Store(contents), _) => home.memory.extend(decode(&contents)),
-            (Command::Pinned(pin), Phase::WritingBack(claim, id)) if pin == id => {
-                home.directory.unpin(pin);
-                self.on_written_back(claim)?;
-            }
-            (Command::Pinned(pin), _) => {
-                let due = self.machine.now + self.machine.random.log_uniform(1..500);
-                for call in home.calls.values_mut().filter(|it| it.pin == Some(pin)) {
-                    (call.is_pinned, call.due) = (true, Some(due));
-                }
-            }
+        if matches!(home.phase, Phase::Gathering(pin) if home.cache.is_pinned(pin)) {
+            let state = (&home.memory.pages, &self.machine.history);
+            (state.1.addresses()).try_for_each(|it| check("gathering", state, it))?;
+            self.machine.cover(CoveragePoint::ThreadsGathered, true);
+            self.execute(DATA, 200, Claim::Write)?;
+            self.start_round(true);
         }
         Ok(())
     }
 
-    /// Takes a checkpoint, or lets gathered threads write at home. Then resumes the threads.
-    fn on_written_back(&mut self, claim: Claim) -> Result<(), Violation> {
-        (self.machine.history.addresses())
-            .try_for_each(|it| self.check_memory("checkpoints", it))?;
-        if claim == Claim::Read {
-            self.machine.cover(CoveragePoint::CheckpointTaken, true);
-            let positions = self.machine.threads.iter().map(|it| it.position).collect();
-            self.checkpoint = (
-                self.home.memory.clone(),
-                self.machine.history.clone(),
-                positions,
-            );
-        } else {
-            self.machine.cover(CoveragePoint::ThreadsGathered, true);
-            self.home.directory = Directory::default();
-            self.execute(DATA, 200, Claim::Write)?;
+    /// Starts an incremental checkpoint, unless pages are still in transit.
+    fn on_frozen(&mut self) {
+        let (owners, own) = (
+            std::mem::take(&mut self.home.owners),
+            self.home.cache.freeze(),
+        );
+        if owners.iter().map(|it| it.in_transit).sum::<i64>() + own.in_transit != 0 {
+            return self.broadcast(&Message::Freeze);
         }
-        self.home.phase = Phase::Distributed;
-        self.broadcast(&Message::Start);
+        let remote = owners.iter().flat_map(|it| &it.pages);
+        let mut memory = self.home.memory.pages.clone();
+        for address in remote.clone().flat_map(|it| it.0.addresses()) {
+            let stored = self.checkpoint.memory.get(&address);
+            memory.insert(address, stored.copied().unwrap_or_default());
+        }
+        let positions = self
+            .machine
+            .threads
+            .iter()
+            .map(|it| (it.position, it.phase));
+        let checkpoint = Checkpoint {
+            memory,
+            history: self.machine.history.clone(),
+            positions: positions.collect(),
+        };
+        self.home.saving = Some((checkpoint, self.nodes.len()));
+        self.broadcast(&Message::Save(remote.map(|it| it.0.with(it.1)).collect()));
+        self.start_round(false);
+        self.broadcast(&Message::SendSaved);
+    }
+
+    fn on_saved(&mut self, node: NodeId, pages: Option<Contents>) -> Result<(), Violation> {
+        let Some((checkpoint, senders)) = &mut self.home.saving else {
+            return Ok(());
+        };
+        if let Some(pages) = pages {
+            checkpoint.memory.extend(pages.runs().flat_map(decode));
+            self.send(MEMORY, node, Message::SendSaved);
+            return Ok(());
+        }
+        *senders -= 1;
+        if let Some((checkpoint, _)) = self.home.saving.take_if(|it| it.1 == 0) {
+            let state = (&checkpoint.memory, &checkpoint.history);
+            (state.1.addresses()).try_for_each(|it| check("checkpoints", state, it))?;
+            self.machine.cover(CoveragePoint::CheckpointTaken, true);
+            self.checkpoint = checkpoint;
+        }
         Ok(())
     }
 }

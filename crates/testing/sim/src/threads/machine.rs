@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use plurix_coherence::{Access, Contents, Frames, Micros, NodeId, PAGE_BYTES, Pages};
+use plurix_coherence::{Access, Contents, Frames, Micros, PAGE_BYTES, Pages, Phase};
 
 use super::history::History;
 use super::program::{BARRIER, DATA, Operation};
@@ -27,15 +27,19 @@ pub(super) enum State {
     Fetching,
     /// Waits for the result of a system call.
     Calling,
+    /// Waits at the barrier among the nodes.
+    Synchronizing,
     Stopped,
 }
 
 #[derive(Debug)]
 pub(super) struct Thread {
-    pub(super) node: NodeId,
+    pub(super) node: usize,
     pub(super) state: State,
     pub(super) program: Vec<Operation>,
     pub(super) position: usize,
+    /// The phase at which it has arrived.
+    pub(super) phase: Phase,
     /// The address and the expected value of its latest futex wait.
     pub(super) futex: (u64, u64),
     /// Whether a sample has found the thread in a spin loop since its latest fault or call.
@@ -58,8 +62,10 @@ pub(super) struct Machine {
     pub(super) threads: Vec<Thread>,
     pub(super) hosts: Vec<Host>,
     /// The node to which calls to [`Frames`] apply.
-    pub(super) node: NodeId,
+    pub(super) node: usize,
     pub(super) logical_time: u64,
+    /// Set while the current node receives data that its threads have not been able to access yet.
+    pub(super) is_learning: bool,
     /// When a thread has last completed an operation.
     pub(super) progressed_at: Micros,
 }
@@ -77,6 +83,13 @@ impl Machine {
         self.logical_time
     }
 
+    /// Gives the current node a new logical time if it [is learning](Self::is_learning).
+    pub(super) fn learn(&mut self) {
+        if std::mem::take(&mut self.is_learning) {
+            self.hosts[self.node].logical_time = self.tick();
+        }
+    }
+
     /// Executes the next operation of a running thread.
     pub(super) fn step(&mut self, id: usize) -> Result<(), Violation> {
         let thread = &self.threads[id];
@@ -91,6 +104,10 @@ impl Machine {
             Some(Operation::Compute(time)) => return self.complete(id, 1, time),
             Some(Operation::Wake(..) | Operation::Call(..)) => {
                 return self.trap(id, State::Trapped);
+            }
+            Some(Operation::Synchronize(phase)) => {
+                self.threads[id].phase = phase;
+                return self.trap(id, State::Synchronizing);
             }
             None => return self.trap(id, State::Stopped),
         };
@@ -129,7 +146,7 @@ impl Machine {
     /// Loads a word from a node's frames, applies `change` atomically, and returns the old value.
     pub(super) fn access(
         &mut self,
-        node: NodeId,
+        node: usize,
         address: u64,
         change: Option<impl FnOnce(u64) -> u64>,
     ) -> Result<u64, Violation> {
@@ -184,9 +201,9 @@ impl Machine {
         Ok(&mut self.hosts[self.node].frames)
     }
 
-    /// Wakes the threads that wait for `pages`, which the current node has just received.
+    /// Wakes the threads of the current node that wait for `pages`.
     fn wake(&mut self, pages: Pages) {
-        self.hosts[self.node].logical_time = self.tick();
+        self.learn();
         for thread in self.threads.iter_mut().filter(|it| it.node == self.node) {
             if matches!(thread.state, State::Faulting(at, ..) if Pages::at(at).overlap(pages) != 0)
             {
@@ -199,13 +216,18 @@ impl Machine {
 impl Frames for Machine {
     type Error = Violation;
 
-    fn install(&mut self, contents: &Contents, access: Access) -> Result<(), Violation> {
+    fn install(
+        &mut self,
+        range: Range<u64>,
+        bytes: &[u8],
+        access: Access,
+    ) -> Result<(), Violation> {
         let frames = self.interleave()?;
-        for (address, page) in decode(contents) {
+        for (address, page) in decode((range.clone(), bytes)) {
             let old = frames.insert(address, (access, page));
             require!(old.is_none(), "page {address:#x} is installed twice");
         }
-        self.wake(contents.pages);
+        Pages::covering(range).for_each(|it| self.wake(it));
         Ok(())
     }
 
@@ -252,9 +274,8 @@ pub(super) fn encode(
     Ok(Contents::new(pages, bytes))
 }
 
-pub(super) fn decode(contents: &Contents) -> impl Iterator<Item = (u64, Page)> {
+pub(super) fn decode((range, bytes): (Range<u64>, &[u8])) -> impl Iterator<Item = (u64, Page)> {
     let words = |page: &[u8]| [0, 1].map(|it| usize::from_le_bytes(page.as_chunks().0[it]));
     let size = PAGE_BYTES as usize;
-    (contents.runs())
-        .flat_map(move |(range, bytes)| range.step_by(size).zip(bytes.chunks(size).map(words)))
+    range.step_by(size).zip(bytes.chunks(size).map(words))
 }

@@ -1,10 +1,11 @@
-//! Simulates the threads of an unmodified process on two to four nodes, with the real directory,
-//! caches and futex queues of `plurix-coherence`.
+//! Simulates the threads of an unmodified process on two to seven nodes, with the real caches,
+//! barrier and futex queues of `plurix-coherence`.
 //!
-//! The faults are checkpoints, gathering, and the loss of a node, which rolls all threads back.
-//! `history.rs` checks sequential consistency, `node.rs` that each page has a single writer, and
-//! `home.rs` that pinned and checkpointed memory is current. This file checks that every thread
-//! finishes, which also detects lost wake-ups. A [`Mask`] treats each thread as a station.
+//! The faults are checkpoints, gathering, evictions, and the loss of a node, which rolls all
+//! threads back. `history.rs` checks sequential consistency, `node.rs` that each page has a single
+//! writer and that no barrier opens early, and `home.rs` that pinned and checkpointed memory is
+//! current. This file checks that every thread finishes, which also detects lost wake-ups. A
+//! [`Mask`] treats each thread as a station.
 
 mod history;
 mod home;
@@ -15,62 +16,66 @@ mod program;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use plurix_coherence::{
-    Cache, Claim, Micros, NodeFutexes, NodeId, ToCache, ToDirectory, Waiter, Wake,
-};
+use plurix_coherence::{Claim, Contents, MEMORY, Micros, NodeId, Ownership, Pages, Waiter, Wake};
 use plurix_protocol::Time;
-use plurix_wire::mutant;
 
 use crate::oracle::{Violation, require};
 use crate::random::RandomStream;
 use crate::trace::{EntryKind, Lane, Trace, TraceOptions};
-use crate::{CoveragePoint, Mask, Mutant, Options, Random, Report, RunStats, panics};
+use crate::{CoveragePoint, Mask, Options, Random, Report, RunStats, panics};
 use history::History;
-use home::{Home, Phase};
-use machine::{Host, Machine, Page, State, Thread};
+use home::{Checkpoint, Home, Phase};
+use machine::{Host, Machine, State, Thread};
+use node::Node;
 
 const ORACLE: &str = "progress";
 /// Maximum time in which no thread completes an operation.
 const STALL_MAX: Micros = 1_000_000;
 
-/// A message between the home and a node. Threads are identified by their indices.
+/// A message between the home, which has the id [`MEMORY`], and the nodes. Threads are identified
+/// by their indices.
 #[derive(Debug, Clone)]
 enum Message {
-    ToCache(ToCache),
-    Start,
+    /// These two have the sender's round.
+    Pages(u64, plurix_coherence::Message),
+    Barrier(u64, plurix_coherence::Phase),
+    /// Starts a round with this number and phase. The flag is set if the caches are new.
+    Start(u64, plurix_coherence::Phase, bool),
     Stop,
     /// Lets a thread continue this many operations further on.
     Return(usize, usize),
+    Registered,
     Woken(Waiter),
-    ToDirectory(ToDirectory),
+    Freeze,
+    Save(Vec<Pages>),
+    SendSaved,
     Wait(Waiter),
     Wake(usize, Wake),
     Call(usize, u64, u64, Claim),
     Stopped,
-}
-
-impl Message {
-    fn is_for_node(&self) -> bool {
-        matches!(
-            self,
-            Self::ToCache(_) | Self::Start | Self::Stop | Self::Return(..) | Self::Woken(_)
-        )
-    }
+    Owned(Ownership),
+    Saved(Option<Contents>),
 }
 
 /// Omits the contents of pages.
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ToCache(ToCache::Grant(it)) => {
-                write!(f, "Grant{:x?}", (it.pages, it.access, it.declined))
+            Self::Pages(_, plurix_coherence::Message::Supply(it)) => {
+                write!(f, "Supply{:x?}", (it.pages, it.access, it.ownership))
             }
-            Self::ToDirectory(ToDirectory::Released { transfer, .. }) => {
-                write!(f, "Released({transfer:x})")
-            }
+            Self::Saved(Some(it)) => write!(f, "Saved({:x?})", it.pages),
             _ => write!(f, "{self:x?}"),
         }
     }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Checkpoint,
+    Gathering,
+    Eviction,
+    NodeLoss,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,24 +83,24 @@ enum Event {
     Step(usize),
     Deliver,
     Node(NodeId),
+    Home,
     Call(usize),
     Fault,
 }
 
 struct World {
     machine: Machine,
-    caches: Vec<Cache>,
-    futexes: Vec<NodeFutexes>,
+    nodes: Vec<Node>,
     home: Home,
-    /// The messages in flight, by their arrival time and the order in which they were sent.
-    messages: BTreeMap<(Micros, u64), (NodeId, Message)>,
-    /// The latest arrival time for each node and direction.
-    arrivals: BTreeMap<(NodeId, bool), Micros>,
+    /// The messages in flight with their senders and receivers, by their arrival time and the order
+    /// in which they were sent.
+    messages: BTreeMap<(Micros, u64), (NodeId, NodeId, Message)>,
+    /// The latest arrival time for each sender and receiver.
+    arrivals: BTreeMap<(NodeId, NodeId), Micros>,
     latency_max: Micros,
-    /// Main memory, the history and the threads' positions at the latest checkpoint.
-    checkpoint: (BTreeMap<u64, Page>, History, Vec<usize>),
-    /// The remaining faults, last first, each with its time and kind. `None` is the loss of a node.
-    faults: Vec<(Micros, Option<Claim>)>,
+    checkpoint: Checkpoint,
+    /// The remaining faults with their times, last first.
+    faults: Vec<(Micros, Fault)>,
     fault_count: u64,
     trace: Trace,
 }
@@ -120,8 +125,8 @@ impl World {
     fn new(seed: u64, mask: &Mask, recording: TraceOptions) -> Self {
         let stream = |number| Random::new(seed, RandomStream::Threads(number));
         let mut plan = stream(0);
-        let nodes = plan.within(2..5);
-        let count = plan.within(nodes..3 * nodes + 1);
+        let nodes = plan.pick(&[2, 2, 3, 3, 4, 7]);
+        let count = plan.within(nodes..(3 * nodes).min(12) + 1);
         let thread = |id: u64| {
             let is_active = mask.has_station(id as usize);
             Thread {
@@ -134,18 +139,22 @@ impl World {
                     is_active,
                 ),
                 position: 0,
+                phase: 0,
                 futex: (0, 0),
                 is_spinning: false,
             }
         };
         let kinds = [
-            Some(Claim::Read),
-            Some(Claim::Read),
-            Some(Claim::Write),
-            Some(Claim::Write),
-            None,
+            Fault::Checkpoint,
+            Fault::Checkpoint,
+            Fault::Checkpoint,
+            Fault::Gathering,
+            Fault::Eviction,
+            Fault::Eviction,
+            Fault::NodeLoss,
         ];
-        let faults = (0..plan.below(8)).map(|_| (plan.log_uniform(500..50_000), plan.pick(&kinds)));
+        let faults =
+            (0..plan.below(12)).map(|_| (plan.log_uniform(500..50_000), plan.pick(&kinds)));
         let mut faults = Vec::from_iter(faults);
         faults.sort_by_key(|it| !it.0);
         let mut world = Self {
@@ -158,15 +167,18 @@ impl World {
                 hosts: Vec::new(),
                 node: 0,
                 logical_time: 0,
+                is_learning: false,
                 progressed_at: 0,
             },
-            caches: Vec::new(),
-            futexes: Vec::new(),
+            nodes: Vec::new(),
             home: Home::default(),
             messages: BTreeMap::new(),
             arrivals: BTreeMap::new(),
             latency_max: plan.pick(&[10, 40, 40, 300]),
-            checkpoint: (BTreeMap::new(), History::default(), vec![0; count as usize]),
+            checkpoint: Checkpoint {
+                positions: vec![(0, 0); count as usize],
+                ..Checkpoint::default()
+            },
             faults,
             fault_count: 0,
             trace: Trace::new(recording),
@@ -177,16 +189,20 @@ impl World {
 
     /// Starts the threads from the latest checkpoint, on new `nodes`.
     fn restore(&mut self, nodes: usize) {
-        let (memory, history, positions) = self.checkpoint.clone();
+        let Checkpoint {
+            memory,
+            history,
+            positions,
+        } = self.checkpoint.clone();
         (self.home, self.messages) = Default::default();
-        (self.home.memory, self.machine.history) = (memory, history);
-        self.caches = Vec::from_iter((0..nodes).map(|_| Cache::default()));
-        self.futexes = Vec::from_iter((0..nodes).map(|_| NodeFutexes::default()));
+        (self.home.memory.pages, self.machine.history) = (memory, history);
+        self.nodes = Vec::from_iter((0..nodes).map(|_| Node::default()));
         self.machine.hosts = Vec::from_iter((0..nodes).map(|_| Host::default()));
         for (id, it) in self.machine.threads.iter_mut().enumerate() {
-            (it.node, it.state, it.position) = (id % nodes, State::Stopped, positions[id]);
+            (it.node, it.state) = (id % nodes, State::Stopped);
+            (it.position, it.phase) = positions[id];
         }
-        self.broadcast(&Message::Start);
+        self.start_round(true);
     }
 
     fn run(&mut self, mask: &Mask) -> Result<(), Violation> {
@@ -199,6 +215,7 @@ impl World {
                 Event::Step(id) => self.machine.step(id)?,
                 Event::Deliver => self.deliver()?,
                 Event::Node(node) => self.run_node(node, None)?,
+                Event::Home => {}
                 Event::Call(id) => self.advance_call(id)?,
                 Event::Fault => self.inject_fault(mask),
             }
@@ -210,7 +227,7 @@ impl World {
         let unfinished = Vec::from_iter(unfinished);
         require!(unfinished.is_empty(), "threads are stuck: {unfinished:x?}");
         require!(
-            self.home.phase == Phase::Distributed,
+            self.home.is_quiet(),
             "the home is stuck in {:?}",
             self.home.phase
         );
@@ -228,7 +245,8 @@ impl World {
                 _ => None,
             });
         let nodes = self.machine.hosts.iter().enumerate();
-        let nodes = nodes.filter_map(|(node, it)| Some((it.due?, Event::Node(node))));
+        let nodes = nodes.filter_map(|(node, it)| Some((it.due?, Event::Node(node as NodeId))));
+        let nodes = nodes.chain(self.home.due.map(|it| (it, Event::Home)));
         let calls = self
             .home
             .calls
@@ -237,19 +255,22 @@ impl World {
         let message = self.messages.keys().next().map(|it| (it.0, Event::Deliver));
         let next = steps.chain(nodes).chain(calls).chain(message).min()?;
         // Restarting the threads would hide a lost wake-up, so a fault needs another pending event.
-        let may_inject =
-            |it: &&(_, Option<_>)| it.1.is_none() || self.home.phase == Phase::Distributed;
+        let may_inject = |it: &&(_, Fault)| {
+            matches!(it.1, Fault::Eviction | Fault::NodeLoss) || self.home.is_quiet()
+        };
         let fault = self.faults.last().filter(may_inject);
         Some(fault.map_or(next, |it| next.min((it.0, Event::Fault))))
     }
 
     fn inject_fault(&mut self, mask: &Mask) {
-        let (index, kind) = (self.fault_count, self.faults.pop().and_then(|it| it.1));
+        let (index, Some((_, kind))) = (self.fault_count, self.faults.pop()) else {
+            return;
+        };
         self.fault_count += 1;
         if !mask.has_fault(index) || mask.ends_chaos(self.machine.stats.events) {
             return;
         }
-        let name = kind.map_or("node loss", |it| ["checkpoint", "gathering"][it as usize]);
+        let name = ["checkpoint", "gathering", "eviction", "node loss"][kind as usize];
         self.trace.record(
             Time(self.machine.now * 1000),
             EntryKind::Fault { index },
@@ -257,48 +278,53 @@ impl World {
         );
         self.machine.stats.faults += 1;
         *self.machine.stats.faults_by_kind.entry(name).or_default() += 1;
-        let Some(claim) = kind else {
-            let has_checkpoint = self.checkpoint.2.iter().any(|it| *it > 0);
-            self.machine
-                .cover(CoveragePoint::ThreadsRestored, has_checkpoint);
-            return self.restore((self.caches.len() - 1).max(2));
-        };
-        self.home.phase = Phase::Stopping(claim, self.caches.len());
-        self.broadcast(&Message::Stop);
+        let count = self.nodes.len();
+        match kind {
+            Fault::Checkpoint | Fault::Gathering => {
+                self.home.phase = Phase::Stopping(kind == Fault::Gathering, count);
+                self.broadcast(&Message::Stop);
+            }
+            Fault::Eviction => {
+                let random = &mut self.machine.random;
+                let node = random.below(count as u64) as usize;
+                let target = (node + random.within(1..count as u64) as usize) % count;
+                let bytes = random.log_uniform(1..1 << 22) as usize;
+                let shed = self.nodes[node].cache.shed(bytes, Some(target as NodeId));
+                self.machine.cover(CoveragePoint::PagesEvicted, shed > 0);
+                self.machine.hosts[node].due = Some(self.machine.now);
+            }
+            Fault::NodeLoss => {
+                let has_checkpoint = self.checkpoint.positions.iter().any(|it| it.0 > 0);
+                (self.machine).cover(CoveragePoint::ThreadsRestored, has_checkpoint);
+                self.restore((count - 1).max(2));
+            }
+        }
     }
 
     fn broadcast(&mut self, message: &Message) {
-        (0..self.caches.len()).for_each(|node| self.send(node, message.clone()));
+        (0..self.nodes.len() as NodeId).for_each(|node| self.send(MEMORY, node, message.clone()));
     }
 
-    /// Sends a message to or from `node`. Each direction is FIFO.
-    fn send(&mut self, node: NodeId, message: Message) {
+    /// Sends a message. Those from one sender to one receiver arrive in order.
+    fn send(&mut self, sender: NodeId, receiver: NodeId, message: Message) {
         let Machine { now, random, .. } = &mut self.machine;
         let latency_max = self.latency_max * if random.chance(2) { 20 } else { 1 };
-        let arrival = self
-            .arrivals
-            .entry((node, message.is_for_node()))
-            .or_default();
+        let arrival = self.arrivals.entry((sender, receiver)).or_default();
         *arrival = (*now + random.within(1..latency_max)).max(*arrival);
-        let is_late = matches!(message, Message::Wait(..)) && mutant::triggers(Mutant::LateWaiter);
-        let key = (*arrival + 300 * u64::from(is_late), self.machine.tick());
-        self.messages.insert(key, (node, message));
+        let key = (*arrival, self.machine.tick());
+        self.messages.insert(key, (sender, receiver, message));
     }
 
     fn deliver(&mut self) -> Result<(), Violation> {
-        let Some((_, (node, message))) = self.messages.pop_first() else {
+        let Some((_, (sender, receiver, message))) = self.messages.pop_first() else {
             return Ok(());
         };
-        let (time, kind) = (
-            Time(self.machine.now * 1000),
-            EntryKind::Remark(Lane::Station(node)),
-        );
-        if message.is_for_node() {
-            self.trace.record(time, kind, format_args!("<- {message}"));
-            return self.run_node(node, Some(message));
+        let (time, node) = (Time(self.machine.now * 1000), sender.min(receiver));
+        let kind = EntryKind::Remark(Lane::Station(node.into()));
+        (self.trace).record(time, kind, format_args!("{sender} -> {receiver} {message}"));
+        match receiver {
+            MEMORY => self.receive_at_home(sender, message),
+            _ => self.run_node(receiver, Some((sender, message))),
         }
-        self.trace.record(time, kind, format_args!("-> {message}"));
-        self.receive_at_home(node, message);
-        Ok(())
     }
 }

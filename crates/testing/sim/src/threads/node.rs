@@ -1,6 +1,13 @@
 //! Drives the caches in the same way as `distributed/node` in `plurix-process`.
 
-use plurix_coherence::{Access, Fault, Grant, NodeId, NodeState, ThreadId, ToCache, ToDirectory};
+use std::collections::VecDeque;
+
+use plurix_coherence::Message::{Invalidated, Request, Supply};
+use plurix_coherence::{
+    Access, Barrier, Cache, Claim, Fault, Invalidation, MEMORY, NodeFutexes, NodeId, NodeState,
+    Pages, Phase, PinId, ThreadId,
+};
+use plurix_wire::mutant::{self, Mutant};
 
 use super::machine::State;
 use super::program::Operation;
@@ -8,86 +15,224 @@ use super::{Message, World};
 use crate::CoveragePoint;
 use crate::oracle::{Violation, require};
 
-const ORACLE: &str = "single writer";
+const ORACLE: &str = "single writer and barrier";
+
+#[derive(Debug, Default)]
+pub(super) struct Node {
+    pub(super) cache: Cache,
+    futexes: NodeFutexes,
+    unconfirmed_waits: VecDeque<PinId>,
+    /// The first round of the cache, and the current one.
+    rounds: (u64, u64),
+    early: Vec<(NodeId, Message)>,
+    /// Set while the threads run. It comes with the arrived and the released phase.
+    barrier: Option<(Barrier, Phase, Phase)>,
+    is_saving: bool,
+}
 
 impl World {
     /// Runs one iteration of a node's event loop.
     pub(super) fn run_node(
         &mut self,
-        node: NodeId,
-        message: Option<Message>,
+        id: NodeId,
+        message: Option<(NodeId, Message)>,
     ) -> Result<(), Violation> {
+        let node = usize::from(id);
         (self.machine.node, self.machine.hosts[node].due) = (node, None);
         let mut threads = Vec::from_iter(0..self.machine.threads.len());
         threads.retain(|it| self.machine.threads[*it].node == node);
-        let is_stopping = matches!(message, Some(Message::Stop));
-        message.map_or(Ok(()), |it| self.receive_at_node(node, it, &threads))?;
-        for &id in &threads {
-            self.serve_thread(node, id)?;
+        let is_stopping = matches!(message, Some((_, Message::Stop)));
+        message.map_or(Ok(()), |it| self.receive_at_node(id, it, &threads))?;
+        for &thread in &threads {
+            self.serve_thread(id, thread)?;
         }
-        // Serve all threads first, because a futex wake-up would resume one that has stopped.
-        if is_stopping {
-            for &id in &threads {
-                self.machine.threads[id].state = State::Stopped;
-            }
-        }
+        self.observe_barrier(node, &threads)?;
         let (now, node_state) = (self.machine.now, self.node_state(node, &threads));
-        let deadline = self.caches[node].advance(&mut self.machine, now, node_state)?;
+        let credit = self.machine.random.pick(&[1, usize::MAX]);
+        let cache = &mut self.nodes[node].cache;
+        let deadline = cache.advance(&mut self.machine, now, node_state, credit)?;
+        (self.machine).cover(CoveragePoint::NodeDelaying, cache.is_delaying());
+        let is_fetched = |it: &usize| {
+            self.machine.threads[*it].state == State::Fetching && !cache.is_waiting(*it as ThreadId)
+        };
+        let deadline = threads.iter().any(is_fetched).then_some(now).or(deadline);
         let due = &mut self.machine.hosts[node].due;
         *due = deadline.into_iter().chain(*due).min();
+        self.send_home(id, None);
+        self.complete_barrier(id, &threads)?;
+        // Serve all threads first, because a futex wake-up would resume one that has stopped.
         if is_stopping {
-            self.caches[node].forget_threads();
-            self.futexes[node].clear();
+            for &thread in &threads {
+                self.machine.threads[thread].state = State::Stopped;
+            }
+            let it = &mut self.nodes[node];
+            it.cache.forget_threads();
+            it.futexes.clear();
+            (it.barrier, self.machine.hosts[node].due) = (None, Some(now));
+            self.send_home(id, Some(Message::Stopped));
         }
-        self.send_home(node, is_stopping.then_some(Message::Stopped));
         Ok(())
     }
 
     fn receive_at_node(
         &mut self,
-        node: NodeId,
-        message: Message,
+        id: NodeId,
+        (sender, message): (NodeId, Message),
         threads: &[usize],
     ) -> Result<(), Violation> {
-        let (now, machine) = (self.machine.now, &mut self.machine);
-        if let Message::ToCache(message) = message {
-            if let ToCache::Grant(Grant {
-                pages,
-                access,
-                declined,
-                ..
-            }) = message
-            {
-                let conflict = [Access::Write, Access::Read][access as usize];
-                for (other, cache) in self.caches.iter().enumerate().filter(|it| it.0 != node) {
-                    let is_shared = pages.addresses().any(|it| cache.permits(it, conflict));
-                    require!(!is_shared, "nodes {node} and {other} share {pages:x?}");
-                }
-                machine.cover(CoveragePoint::OptionalDeclined, declined != 0);
-            }
-            return self.caches[node].receive(machine, message, now);
-        }
-        self.caches[node].synchronize(machine)?;
-        machine.hosts[node].logical_time = machine.tick();
+        let (node, members) = (
+            usize::from(id),
+            Vec::from_iter(0..self.nodes.len() as NodeId),
+        );
+        let it = &mut self.nodes[node];
         match message {
-            Message::Start => threads
-                .iter()
-                .try_for_each(|it| machine.complete(*it, 0, 0)),
+            Message::Pages(round, _) | Message::Barrier(round, _) if round > it.rounds.1 => {
+                it.early.push((sender, message));
+                return Ok(());
+            }
+            Message::Pages(round, message) if round >= it.rounds.0 => {
+                return self.on_pages(node, sender, message);
+            }
+            Message::Barrier(round, phase) if round == it.rounds.1 => {
+                (it.barrier.iter_mut()).for_each(|it| it.0.receive(sender, phase));
+                return Ok(());
+            }
+            Message::Pages(..) | Message::Barrier(..) => return Ok(()),
+            _ => {}
+        }
+        let machine = &mut self.machine;
+        it.cache.synchronize(machine)?;
+        machine.hosts[node].logical_time = machine.tick();
+        let mut reply = None;
+        match message {
+            Message::Start(round, phase, is_new) => {
+                if is_new {
+                    (it.cache, it.rounds.0) = (Cache::new(id, Invalidation::Adaptive), round);
+                    machine.hosts[node].frames.clear();
+                }
+                it.rounds.1 = round;
+                it.barrier = Some((Barrier::new(&members, node, phase), phase, phase));
+                it.cache.thaw();
+                it.cache.on_release(machine, phase)?;
+                it.cache.set_arrived(Some(phase));
+                (threads.iter()).try_for_each(|it| machine.complete(*it, 0, 0))?;
+                for message in std::mem::take(&mut it.early) {
+                    self.receive_at_node(id, message, threads)?;
+                }
+            }
             // The thread has stopped if this message has crossed `Message::Stopped`.
             Message::Return(id, count) if machine.threads[id].state == State::Calling => {
-                machine.complete(id, count, 0)
+                machine.complete(id, count, 0)?;
             }
-            Message::Woken(waiter) if self.futexes[node].on_woken(waiter) => {
-                machine.complete(waiter.thread as usize, 0, 0)
+            Message::Registered => {
+                (it.unconfirmed_waits.pop_front().into_iter()).for_each(|pin| it.cache.unpin(pin));
             }
-            _ => Ok(()),
+            Message::Woken(waiter) if it.futexes.on_woken(waiter) => {
+                machine.complete(waiter.thread as usize, 0, 0)?;
+            }
+            Message::Freeze => reply = Some(Message::Owned(it.cache.freeze())),
+            Message::Save(pages) => {
+                let capacity = machine.random.pick(&[0, usize::MAX]);
+                it.cache.begin_snapshot(machine, pages, capacity)?;
+                it.is_saving = true;
+            }
+            Message::SendSaved if it.is_saving => {
+                let pages = it.cache.next_saved(machine)?;
+                it.is_saving = pages.is_some();
+                reply = Some(Message::Saved(pages));
+            }
+            _ => {}
         }
+        self.send_home(id, reply);
+        Ok(())
+    }
+
+    fn on_pages(
+        &mut self,
+        node: usize,
+        sender: NodeId,
+        message: plurix_coherence::Message,
+    ) -> Result<(), Violation> {
+        if let Supply(it) = &message {
+            let conflict = [Access::Write, Access::Read][usize::from(it.ownership.is_some())];
+            let current = |it: &(usize, &Node)| it.1.rounds.0 == self.nodes[node].rounds.0;
+            for (other, Node { cache, .. }) in self.nodes.iter().enumerate().filter(current) {
+                let is_shared = it.pages.addresses().any(|it| cache.permits(it, conflict));
+                let pages = it.pages;
+                require!(
+                    other == node || !is_shared,
+                    "nodes {node} and {other} share {pages:x?}"
+                );
+            }
+        }
+        let (cache, machine) = (&mut self.nodes[node].cache, &mut self.machine);
+        // The threads learn something new, but not before their outdated pages are gone.
+        machine.is_learning = matches!(message, Supply(_) | Invalidated(_));
+        let now = machine.now;
+        cache.receive(machine, (sender, message), now)?;
+        machine.learn();
+        Ok(())
+    }
+
+    fn observe_barrier(&mut self, node: usize, threads: &[usize]) -> Result<(), Violation> {
+        let Node { cache, barrier, .. } = &mut self.nodes[node];
+        let (Some((barrier, arrived, released)), machine) = (barrier, &mut self.machine) else {
+            return Ok(());
+        };
+        let lowest = threads.iter().map(|it| machine.threads[*it].phase).min();
+        if let Some(phase) = lowest.filter(|it| it > arrived) {
+            let is_skipped = |it: &Operation| matches!(it, Operation::Synchronize(1));
+            let has_joins = !machine.threads[1].program.iter().any(is_skipped);
+            *arrived = phase;
+            barrier.arrive(phase, has_joins && phase % 2 == 1);
+            cache.on_arrival(phase, phase % 4);
+        }
+        if barrier.released() > *released {
+            *released = barrier.released();
+            let is_complete = machine.threads.iter().all(|it| it.phase >= *released);
+            require!(
+                is_complete,
+                "node {node} has released phase {released} early"
+            );
+            cache.on_release(machine, *released)?;
+            machine.hosts[node].logical_time = machine.tick();
+        }
+        Ok(())
+    }
+
+    fn complete_barrier(&mut self, id: NodeId, threads: &[usize]) -> Result<(), Violation> {
+        let Node {
+            barrier, rounds, ..
+        } = &mut self.nodes[usize::from(id)];
+        let Some((barrier, _, released)) = barrier else {
+            return Ok(());
+        };
+        let (round, released) = (rounds.1, *released);
+        for (node, phase) in Vec::from_iter(std::iter::from_fn(|| barrier.poll())) {
+            self.send(id, node, Message::Barrier(round, phase));
+        }
+        for &thread in threads {
+            let it = &self.machine.threads[thread];
+            if it.state == State::Synchronizing && it.phase <= released {
+                self.machine.complete(thread, 1, 0)?;
+            }
+        }
+        Ok(())
     }
 
     /// Handles a thread's new fault or system call.
     fn serve_thread(&mut self, node: NodeId, id: usize) -> Result<(), Violation> {
-        let (cache, it) = (&mut self.caches[node], &mut self.machine.threads[id]);
-        let (thread, now) = (id as ThreadId, self.machine.now);
+        let Node {
+            cache,
+            futexes,
+            unconfirmed_waits,
+            ..
+        } = &mut self.nodes[usize::from(node)];
+        let (thread, now, it) = (
+            id as ThreadId,
+            self.machine.now,
+            &mut self.machine.threads[id],
+        );
         let fault = |address, access| Fault {
             thread,
             address,
@@ -98,7 +243,7 @@ impl World {
                 it.state = State::Faulting(address, access, true);
                 let was_spinning = std::mem::take(&mut it.is_spinning);
                 self.machine.stats.misses += 1;
-                cache.on_fault(&self.machine, fault(address, access), now);
+                cache.on_fault(&mut self.machine, fault(address, access), now)?;
                 let may_predict = access == Access::Read && !cache.is_delaying();
                 if was_spinning {
                     cache.on_spin_loop(address);
@@ -116,14 +261,14 @@ impl World {
         }
         (it.state, it.is_spinning) = (State::Calling, false);
         let (address, expected) = it.futex;
-        let operation = it.program[it.position];
+        let (operation, host) = (it.program[it.position], it.node);
         let message = match operation {
             Operation::Call(address, pages, claim) => Message::Call(id, address, pages, claim),
             Operation::Wake(address, count) => {
                 if count > 1 {
                     cache.on_barrier();
                 }
-                let wake = self.futexes[node].wake(address, !0, count);
+                let wake = futexes.wake(address, !0, count);
                 for waiter in &wake.woken {
                     self.machine.complete(waiter.thread as usize, 0, 0)?;
                 }
@@ -134,49 +279,59 @@ impl World {
             }
             _ if !cache.permits(address, Access::Read) => {
                 self.machine.threads[id].state = State::Fetching;
-                cache.on_fault(&self.machine, fault(address, Access::Read), now);
-                self.send_home(node, None);
-                return Ok(());
+                return cache.on_fault(&mut self.machine, fault(address, Access::Read), now);
             }
-            _ if self.machine.access(node, address, None::<fn(_) -> _>)? != expected => {
+            _ if self.machine.access(host, address, None::<fn(_) -> _>)? != expected => {
                 return self.machine.complete(id, 0, 0);
             }
-            _ => Message::Wait(self.futexes[node].wait(thread, address, !0)),
+            _ => {
+                let pages = Some((Pages::at(address), Claim::Read));
+                let pin = cache.pin(pages.filter(|_| !mutant::triggers(Mutant::LateWaiter)));
+                unconfirmed_waits.push_back(pin);
+                Message::Wait(futexes.wait(thread, address, !0))
+            }
         };
         self.send_home(node, Some(message));
         Ok(())
     }
 
-    fn node_state(&self, node: NodeId, threads: &[usize]) -> NodeState {
+    fn node_state(&self, node: usize, threads: &[usize]) -> NodeState {
         let threads = threads.iter().map(|it| &self.machine.threads[*it]);
         let running = threads.filter(|it| match it.state {
             State::Running(_) | State::Trapped | State::Faulting(.., false) => !it.is_spinning,
             State::Calling => matches!(it.program[it.position], Operation::Wake(..)),
             _ => false,
         });
-        match (running.count(), self.caches[node].waiting_threads()) {
+        match (running.count(), self.nodes[node].cache.waiting_threads()) {
             (0, 0) => NodeState::Idle,
             (running, waiting) if running > waiting => NodeState::Running,
             _ => NodeState::Stalled,
         }
     }
 
-    /// Sends the cache's messages and then `last`. Returns whether one is a request for writing.
-    fn send_home(&mut self, node: NodeId, last: Option<Message>) -> bool {
-        let mut asks_to_write = false;
-        while let Some(message) = self.caches[node].poll() {
-            let machine = &mut self.machine;
-            if let ToDirectory::Request { pages, access, .. } = message {
-                asks_to_write |= access == Access::Write;
-                machine.cover(CoveragePoint::PagesPrefetched, pages.mask.count_ones() > 1);
+    /// Sends the cache's messages, and then `last` to the home. Returns whether one is a request
+    /// for writing.
+    fn send_home(&mut self, id: NodeId, last: Option<Message>) -> bool {
+        let (mut asks_to_write, node) = (false, usize::from(id));
+        while let Some((receiver, message)) = self.nodes[node].cache.poll() {
+            let (machine, it) = (&mut self.machine, &self.nodes[node]);
+            if let Request(request) = message {
+                let is_early = it.barrier.as_ref().is_some_and(|it| request.phase > it.1);
+                asks_to_write |= request.claim == Claim::Write;
+                machine.cover(
+                    CoveragePoint::PushRequested,
+                    is_early && request.requester == id,
+                );
+                machine.cover(CoveragePoint::OwnerMissed, request.requester != id);
+                machine.cover(CoveragePoint::PagesPrefetched, request.pages.bytes() > 4096);
             }
-            machine.cover(
-                CoveragePoint::SliceBegun,
-                message == ToDirectory::BeginSlice,
+            self.send(
+                id,
+                receiver,
+                Message::Pages(self.nodes[node].rounds.1, message),
             );
-            self.send(node, Message::ToDirectory(message));
         }
-        last.into_iter().for_each(|it| self.send(node, it));
+        last.into_iter().for_each(|it| self.send(id, MEMORY, it));
         asks_to_write
     }
 }

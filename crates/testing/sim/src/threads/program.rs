@@ -1,6 +1,6 @@
 //! Generates the threads' programs. Each page has a word for synchronization and a word of data.
 
-use plurix_coherence::{Access, Claim, Micros, PAGE_BYTES};
+use plurix_coherence::{Access, Claim, Micros, PAGE_BYTES, Phase};
 
 use crate::Random;
 
@@ -22,6 +22,9 @@ pub(super) enum Operation {
     Arrive(u64),
     /// Waits until the barrier's counter has this value. Spins if the flag is set.
     Await(u64, bool),
+    /// Waits at the barrier among the nodes until all threads have arrived at this phase. Threads
+    /// may skip an odd phase, as the workers of an OpenMP team do at a join.
+    Synchronize(Phase),
     /// Wakes at most this many waiters of the futex at an address.
     Wake(u64, usize),
     /// Makes a system call on the data words at an address in this many consecutive pages.
@@ -49,6 +52,22 @@ pub(super) fn generate(
             Operation::Wake(BARRIER, usize::MAX),
             Operation::Await(phase * threads, random.chance(30)),
         ]);
+    }
+    // An iterative part, whose transfers repeat.
+    let bodies = Vec::from_iter((0..2 * plan.within(1..3)).map(|_| {
+        let mut body = Vec::new();
+        for _ in 0..random.below(4) * u64::from(is_active) {
+            let kind = random.weighted(&weights);
+            extend(&mut body, random, kind, pages, pages + 2 * thread);
+        }
+        body
+    }));
+    let (count, has_joins) = (plan.pick(&[0, 12, 36]), plan.chance(50));
+    for (phase, body) in (1..=count).zip(bodies.iter().cycle()) {
+        if thread == 0 || !has_joins || phase % 2 == 0 {
+            program.push(Operation::Synchronize(phase));
+            program.extend(body);
+        }
     }
     // In the last barrier, each thread that spins wakes one that sleeps. Unlike with a mutex, no
     // later wake-up makes up for a lost one.

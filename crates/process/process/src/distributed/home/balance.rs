@@ -12,7 +12,9 @@ use plurix_coherence::Micros;
 const WINDOW: Micros = 40_000;
 /// The loss that is always tolerated, and the cost of moving a cached page there and back.
 const LOSS_MIN: f64 = 50_000.0;
-const PAGE_COST: f64 = 5.0;
+const PAGE_COST: f64 = 8.0;
+/// The loss that is excused for each page that a node receives for the first time.
+const FIRST_TRANSFER_COST: f64 = 25.0;
 /// Maximum gain of earlier phases that makes up for the loss of a later one.
 const GAIN_MAX: f64 = 5_000_000.0;
 /// Bounds of the ratio between the stay at home and the time that the last attempt has lost.
@@ -34,6 +36,8 @@ pub(super) struct Balance {
     window: (Micros, Totals),
     /// The time that distribution has saved, in microseconds. A loss is negative.
     gain: f64,
+    /// The largest number of cached pages in this distribution.
+    pages: u64,
     /// The ratio of the latest stay, or zero if distribution has paid since.
     stay_factor: Micros,
 }
@@ -66,6 +70,9 @@ impl Balance {
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
         // The rest of the window is idle time, which the home would have as well.
         let gain = (computing / parallelism - elapsed).max(-communicating);
+        let new_pages = pages.saturating_sub(self.pages);
+        self.pages += new_pages;
+        let gain = gain.max((gain + FIRST_TRANSFER_COST * new_pages as f64).min(0.0));
         self.gain = (self.gain + gain).min(GAIN_MAX);
         let tolerance = LOSS_MIN + PAGE_COST * pages as f64;
         if self.gain > tolerance {
@@ -74,6 +81,7 @@ impl Balance {
         if self.gain > -tolerance {
             return None;
         }
+        self.pages = 0;
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
         // A single long stall, as during a network outage, is not typical of the program.
         let loss = (-std::mem::take(&mut self.gain)).min(2.0 * tolerance);

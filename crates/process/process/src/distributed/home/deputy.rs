@@ -46,7 +46,7 @@ pub(super) struct Delegation {
     call: Call,
     stage: Stage,
     plan: Plan,
-    pins: Vec<PinId>,
+    pin: Option<PinId>,
     /// Whether the deputy's registers describe the call.
     is_loaded: bool,
     /// Number of bytes that a `write` had written when it was last interrupted. The registers in
@@ -60,7 +60,7 @@ impl Home {
             call,
             stage: Stage::Waiting(0),
             plan: Plan::default(),
-            pins: Vec::new(),
+            pin: None,
             is_loaded: false,
             written: 0,
         };
@@ -74,6 +74,10 @@ impl Home {
 
     /// Advances all calls, and returns when to call this again.
     pub(super) fn advance_calls(&mut self, process: &mut Process) -> Result<Option<Micros>> {
+        let idle = self.threads.keys().find(|it| !self.calls.contains_key(it));
+        if let Some(&tid) = idle.filter(|_| self.may_free()) {
+            self.stop_deputy(process, tid)?;
+        }
         let mut deadline = None;
         for tid in Vec::from_iter(self.calls.keys().copied()) {
             deadline = earliest(deadline, self.advance_call(process, tid)?);
@@ -81,14 +85,20 @@ impl Home {
         Ok(deadline)
     }
 
+    /// Returns whether a deputy should free the pages that have moved to the nodes.
+    fn may_free(&self) -> bool {
+        self.phase == Phase::Distributed
+            && self.memory.has_much_to_free()
+            && !self.calls.values().any(|it| it.plan.changes_layout)
+    }
+
     fn advance_call(&mut self, process: &mut Process, tid: Pid) -> Result<Option<Micros>> {
         let (it, now) = (&self.calls[&tid], now());
         // A signal must be delivered before its thread's next call.
-        let may_start = !self.is_frozen
-            && self.phase != Phase::Pausing
-            && (self.gathering.is_none() || it.call.is_from_vdso);
-        let is_pinned = it.pins.iter().all(|pin| self.pinned.contains(pin));
-        let is_contended = it.pins.iter().any(|pin| self.directory.is_contended(*pin));
+        let may_start =
+            self.phase != Phase::Pausing && (self.gathering.is_none() || it.call.is_from_vdso);
+        let is_pinned = it.pin.is_none_or(|pin| self.cache.is_pinned(pin));
+        let is_contended = it.pin.is_some_and(|pin| self.cache.is_awaited(pin));
         let stage = it.stage;
         match stage {
             Stage::Waiting(at) if now < at => return Ok(Some(at)),
@@ -123,11 +133,10 @@ impl Home {
 
     /// Pins the buffers of a call that are not pinned yet, or else executes it.
     fn prepare(&mut self, process: &mut Process, tid: Pid) -> Result<()> {
-        let (it, pid) = (&self.calls[&tid], process.id());
+        let (it, pid) = (&self.calls[&tid], self.memory.pid);
         let (registers, tracee) = (it.call.registers, Tracee { tid, pid });
         let (number, is_pinned) = (registers.orig_rax, it.stage == Stage::Pinning);
         let memory = is_pinned.then_some(tracee);
-        let is_loader = process.executable()?.loader.contains(&registers.rip);
         let plan = match number {
             libc::SYS_exit_group => {
                 self.exiting = Some(tid);
@@ -135,12 +144,6 @@ impl Home {
                 return Ok(());
             }
             libc::SYS_exit => exit_plan(process, tracee, is_pinned)?,
-            // The companion recognizes the dynamic loader's calls by their address.
-            libc::SYS_open | libc::SYS_openat | libc::SYS_stat | libc::SYS_newfstatat
-                if is_loader =>
-            {
-                None
-            }
             _ => syscalls::plan(number, registers.arguments(), memory),
         };
         let Some(mut plan) = plan else {
@@ -155,21 +158,27 @@ impl Home {
             let stack = Allocations::stack_range(registers.rsp);
             plan.buffers.insert(0, (stack, Claim::Read));
         }
-        let changes_layout =
-            |(other, it): (&Pid, &Delegation)| *other != tid && it.plan.changes_layout;
-        if plan.changes_layout && self.calls.iter().any(changes_layout) {
+        // Old contents must not arrive in memory after a call has replaced them.
+        let conflicts = |(other, it): (&Pid, &Delegation)| {
+            let is_exclusive = plan.changes_layout || !it.plan.replaced.is_empty();
+            *other != tid && it.plan.changes_layout && is_exclusive
+        };
+        if self.calls.iter().any(conflicts) || self.cache.is_requested(plan.replaced.clone()) {
+            let had_pin = it.pin.is_some();
+            had_pin.then(|| self.set_stage(tid, Stage::Waiting(0)));
             return Ok(());
         }
-        let new = &plan.buffers[it.plan.buffers.len().min(plan.buffers.len())..];
-        let pages = new.iter().flat_map(|(range, claim)| {
-            let mapped = self.layout.within(range.clone());
-            mapped.flat_map(Pages::covering).map(|it| (it, *claim))
-        });
-        let pin = (!new.is_empty()).then(|| self.directory.pin(pages));
+        let is_complete = plan.buffers == it.plan.buffers;
         let it = self.calls.get_mut(&tid).ok_or(Error::Gone)?;
         (it.plan, it.stage) = (plan, Stage::Pinning);
-        it.pins.extend(pin);
-        if pin.is_some() {
+        if !is_complete {
+            let pages = it.plan.buffers.iter().flat_map(|(range, claim)| {
+                let mapped = self.memory.layout.within(range.clone());
+                mapped.flat_map(Pages::covering).map(|it| (it, *claim))
+            });
+            let previous = it.pin.replace(self.cache.pin(pages));
+            previous.into_iter().for_each(|it| self.cache.unpin(it));
+            self.has_work = true;
             return Ok(());
         }
         if !std::mem::replace(&mut it.is_loaded, true) {
@@ -192,14 +201,14 @@ impl Home {
         process.tasks.resume(tid, 0)
     }
 
-    /// Releases the pins of a call, and moves it to `stage`.
+    /// Releases the pin of a call, and moves it to `stage`.
     fn set_stage(&mut self, tid: Pid, stage: Stage) {
         if let Some(it) = self.calls.get_mut(&tid) {
             (it.stage, it.plan) = (stage, Plan::default());
-            for pin in it.pins.drain(..) {
-                self.directory.unpin(pin);
-                self.pinned.remove(&pin);
-            }
+            it.pin
+                .take()
+                .into_iter()
+                .for_each(|it| self.cache.unpin(it));
             self.has_work = true;
         }
     }
@@ -264,7 +273,7 @@ impl Home {
 
     /// Handles a deputy that has stopped at an arbitrary point.
     fn on_stopped(&mut self, process: &mut Process, tid: Pid) -> Result<()> {
-        let pid = process.id();
+        let pid = self.memory.pid;
         process.hide_interruption(Tracee { tid, pid })?;
         process.tasks.get(tid).is_paused = true;
         match self.calls.get(&tid).map(|it| it.stage) {
@@ -282,6 +291,10 @@ impl Home {
                 self.on_result(process, tid, result)?;
             }
             Some(Stage::Waiting(_)) => return Ok(()),
+            None if self.may_free() => {
+                let mut batch = self.memory.free(&self.cache);
+                process.events.run(Tracee { tid, pid }, &mut batch)?;
+            }
             _ => {}
         }
         match self.phase {
@@ -317,7 +330,7 @@ impl Home {
             it.call.registers.orig_rax,
             libc::SYS_open | libc::SYS_openat
         );
-        let descriptor = || format!("/proc/{}/fd/{result}", process.id());
+        let descriptor = || format!("/proc/{}/fd/{result}", self.memory.pid);
         if is_open && memory::is_memory_file(descriptor().as_ref()) {
             self.gather(None);
             return self.finish(tid, result);
@@ -329,19 +342,20 @@ impl Home {
         if !it.plan.changes_layout {
             return self.finish(tid, result);
         }
-        let layout = Layout::read(process.id(), &process.executable()?.vdso.range)?;
-        let changes = self.layout.changes(&layout);
+        let layout = Layout::read(self.memory.pid, &self.memory.vdso)?;
+        let changes = self.memory.layout.changes(&layout);
         let remapped = changes.iter().filter(|change| {
-            change.protection.is_none() || self.layout.find(change.range.start).is_none()
+            change.protection.is_none() || self.memory.layout.find(change.range.start).is_none()
         });
         // `madvise` fails with this error after it has applied the advice to all mapped pages.
         let is_advice = it.call.registers.orig_rax == libc::SYS_madvise;
         let has_effect = result >= 0 || (is_advice && result == -i64::from(libc::ENOMEM));
         let ranges = remapped.map(|it| it.range.clone());
         let ranges = ranges.chain(has_effect.then(|| it.plan.replaced.clone()));
-        let pages = Vec::from_iter(ranges.flat_map(|it| self.directory.cached(it, Claim::Discard)));
-        it.pins.push(self.directory.pin(pages));
-        (it.stage, self.layout) = (Stage::Updating(result), layout);
+        let pages = Vec::from_iter(ranges.flat_map(|it| self.cache.shared(it)));
+        let pin = (self.cache).pin(pages.into_iter().map(|it| (it, Claim::Discard)));
+        (it.pin.replace(pin).into_iter()).for_each(|it| self.cache.unpin(it));
+        (it.stage, self.memory.layout) = (Stage::Updating(result), layout);
         self.map(changes)
     }
 

@@ -16,6 +16,7 @@ impl Home {
         is_repeated: bool,
     ) -> Result<()> {
         let state = self.threads.get_mut(&waiter.thread).ok_or(Error::Gone)?;
+        let node = state.node;
         let deadline = match state.wait {
             // A relative timeout must not start again after every checkpoint.
             Some(deadline) if is_repeated => deadline,
@@ -24,7 +25,7 @@ impl Home {
         (state.result, state.wait) = (None, Some(deadline));
         self.recorder.on_wait(waiter.thread, is_repeated);
         self.futexes.wait(waiter, deadline);
-        Ok(())
+        self.send(node, ToNode::Registered)
     }
 
     pub(super) fn on_wake(&mut self, caller: Pid, wake: &Wake) -> Result<()> {

@@ -1,15 +1,23 @@
-//! The process's own address space, which is the main memory behind the nodes' caches.
+//! The process's own address space, which owns all pages until a node needs them.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use plurix_coherence::{Contents, Pages};
+use plurix_coherence::{Access, Cache, Contents, Frames, Pages};
+use procfs_core::process::MemoryPageFlags;
+use zerocopy::IntoBytes as _;
 
 use crate::distributed::layout::Layout;
 use crate::error::{Context as _, Error, Result};
-use crate::tracer::{Process, Tracee};
-use crate::{PAGE_BYTES, sys};
+use crate::sys::Pid;
+use crate::tracer::{Batch, Tracee};
+use crate::{PAGE_BYTES, RangeSet, procfs, sys};
+
+/// Number of evicted bytes that are freed together.
+const FREE_BYTES: u64 = 8 << 20;
+const FREE_CALLS_MAX: usize = 1024;
 
 /// Returns whether the link to a `descriptor` in `/proc` refers to the memory of a process.
 pub(super) fn is_memory_file(descriptor: &Path) -> bool {
@@ -17,40 +25,82 @@ pub(super) fn is_memory_file(descriptor: &Path) -> bool {
 }
 
 /// Fails if the program could access its memory through a descriptor, which bypasses the caches.
-pub(super) fn check_descriptors(process: &Process) -> Result<()> {
-    let entries = std::fs::read_dir(format!("/proc/{}/fd", process.id()));
-    let mut descriptors = entries.into_iter().flatten().flatten();
-    match descriptors.any(|it| is_memory_file(&it.path())) {
+pub(super) fn check_descriptors(pid: Pid) -> Result<()> {
+    match procfs::descriptors(pid).any(|it| is_memory_file(&it.path())) {
         true => Err(Error::Unsupported("has /proc/self/mem open".to_owned())),
         false => Ok(()),
     }
 }
 
-/// Reads pages. Those that are not mapped are zero; a node may prefetch them during an `munmap`.
-pub(super) fn load(process: &Process, pages: Pages) -> Result<Contents> {
-    let mut bytes = vec![0; pages.bytes()];
-    let ranges = Vec::from_iter(pages.ranges());
-    let copied = sys::read_memory(process.id(), &ranges, &mut bytes).unwrap_or(0);
-    if copied < bytes.len() {
-        // This also reads pages that the program itself may not read at the moment.
-        let memory = File::open(format!("/proc/{}/mem", process.id()));
-        let memory = memory.context("read the program's memory")?;
-        let chunks = pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize));
-        for (address, page) in chunks.skip(copied / PAGE_BYTES as usize) {
-            let _ = memory.read_exact_at(page, address);
-        }
-    }
-    Ok(Contents::new(pages, bytes))
+/// The frames of [`MEMORY`](plurix_coherence::MEMORY).
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    pub(super) pid: Pid,
+    pub(super) layout: Layout,
+    pub(super) vdso: Range<u64>,
+    pagemap: Option<File>,
+    /// The evicted pages that still occupy memory, and their size.
+    evicted: RangeSet,
+    evicted_bytes: u64,
 }
 
-/// Writes pages, except those that no longer exist.
-pub(super) fn store(process: &Process, contents: &Contents) -> Result<()> {
-    let main = Tracee::main(process.id());
-    for (range, bytes) in contents
-        .runs()
-        .filter(|it| main.write(it.0.start, it.1).is_err())
-    {
-        let layout = Layout::read(process.id(), &process.executable()?.vdso.range)?;
+impl Memory {
+    pub(super) fn new(pid: Pid, layout: Layout, vdso: Range<u64>) -> Self {
+        Self {
+            pid,
+            layout,
+            vdso,
+            pagemap: File::open(format!("/proc/{pid}/pagemap")).ok(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn has_much_to_free(&self) -> bool {
+        self.evicted_bytes >= FREE_BYTES
+    }
+
+    /// Returns the calls that free the evicted pages, unless `cache` has them again.
+    pub(super) fn free(&mut self, cache: &Cache) -> Batch {
+        let (evicted, mut batch) = (std::mem::take(&mut self.evicted), Batch::default());
+        let pages = evicted
+            .iter()
+            .flat_map(|it| it.step_by(PAGE_BYTES as usize));
+        let absent = pages.filter(|it| !cache.permits(*it, Access::Read));
+        let absent = RangeSet::from_iter(absent.map(|it| it..it + PAGE_BYTES));
+        for Range { start, end } in absent.iter().take(FREE_CALLS_MAX) {
+            let advice = libc::MADV_DONTNEED as u64;
+            batch.try_call(libc::SYS_madvise, &[start, end - start, advice]);
+        }
+        self.evicted = absent.iter().skip(FREE_CALLS_MAX).collect();
+        self.evicted_bytes = self.evicted.len();
+        batch
+    }
+
+    /// Returns the mask of the `pages` that are zero because they have never been accessed.
+    fn untouched(&self, pages: Pages) -> u64 {
+        let (mut entries, all) = ([0_u64; 64], pages.with(!0));
+        // Reading a page of the stack makes the kernel grow its mapping, which a checkpoint needs.
+        let stack = Pages::within(pages.block, &self.layout.stack).mask;
+        let (candidates, offset) = (self.unneeded(pages) & !stack, all.start() / PAGE_BYTES * 8);
+        let pagemap = self.pagemap.as_ref().filter(|_| candidates != 0);
+        if pagemap.is_none_or(|it| it.read_exact_at(entries.as_mut_bytes(), offset).is_err()) {
+            return 0;
+        }
+        let exists = (MemoryPageFlags::PRESENT | MemoryPageFlags::SWAP).bits();
+        candidates & (entries.iter()).rfold(0, |all, it| all << 1 | u64::from(it & exists == 0))
+    }
+}
+
+impl Frames for Memory {
+    type Error = Error;
+
+    /// Skips the pages that no longer exist.
+    fn install(&mut self, range: Range<u64>, bytes: &[u8], _: Access) -> Result<()> {
+        let main = Tracee::main(self.pid);
+        if main.write(range.start, bytes).is_ok() {
+            return Ok(());
+        }
+        let layout = Layout::read(self.pid, &self.vdso)?;
         let addresses = range.step_by(PAGE_BYTES as usize);
         for (address, page) in addresses.zip(bytes.chunks(PAGE_BYTES as usize)) {
             let written = main.write(address, page);
@@ -59,6 +109,47 @@ pub(super) fn store(process: &Process, contents: &Contents) -> Result<()> {
                 written.context("write to the program's memory")?;
             }
         }
+        Ok(())
     }
-    Ok(())
+
+    fn protect(&mut self, _: Pages, _: Access) -> Result<()> {
+        Ok(())
+    }
+
+    /// Pages that are not mapped are zero. A node may prefetch them during an `munmap`.
+    fn read(&mut self, all: Pages) -> Result<Contents> {
+        let zero = self.untouched(all);
+        let pages = all.with(all.mask & !zero);
+        let mut bytes = vec![0; pages.bytes()];
+        let ranges = Vec::from_iter(pages.ranges());
+        let copied = sys::read_memory(self.pid, &ranges, &mut bytes).unwrap_or(0);
+        if copied < bytes.len() {
+            // This also reads pages that the program itself may not read at the moment.
+            let memory = File::open(format!("/proc/{}/mem", self.pid));
+            let memory = memory.map_err(|_| Error::Gone)?;
+            let chunks = pages.addresses().zip(bytes.chunks_mut(PAGE_BYTES as usize));
+            for (address, page) in chunks.skip(copied / PAGE_BYTES as usize) {
+                let _ = memory.read_exact_at(page, address);
+            }
+        }
+        Ok(Contents::with_zeros(all, zero, bytes))
+    }
+
+    fn evict(&mut self, pages: Pages) -> Result<()> {
+        let anonymous = pages.with(self.unneeded(pages));
+        self.evicted.extend(anonymous.ranges());
+        self.evicted_bytes += anonymous.bytes() as u64;
+        Ok(())
+    }
+
+    fn mapping(&self, _: u64) -> Range<u64> {
+        0..0
+    }
+
+    /// Pages of files stay, because freeing them gains nothing.
+    fn unneeded(&self, pages: Pages) -> u64 {
+        let block = pages.with(!0).ranges();
+        let anonymous = block.flat_map(|it| self.layout.anonymous.within(it));
+        pages.mask & anonymous.fold(0, |all, it| all | Pages::within(pages.block, &it).mask)
+    }
 }

@@ -6,22 +6,28 @@
 //!                  └──────────── checkpoint ──────────────┘
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
-use plurix_coherence::{Claim, Micros, NodeId};
+use plurix_coherence::{Cache, Claim, MEMORY, Micros, NodeId};
+use plurix_net::Connection;
+use plurix_sys::cgroup::available_memory;
 
-use super::{Home, Phase, Thread, memory};
+use super::memory::{self, Memory};
+use super::{BROADCAST_PERIOD, Home, Phase, Thread};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
-use crate::distributed::message::ToNode;
-use crate::distributed::now;
+use crate::distributed::message::{Setup, ToHome, ToNode};
+use crate::distributed::node::RESERVE_BYTES;
+use crate::distributed::team::Team;
+use crate::distributed::{now, receive};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
-use crate::procfs;
 use crate::sys::abi::{Time, TimerSetting};
 use crate::sys::ptrace::{self, ERESTARTNOINTR, ERESTARTSYS};
 use crate::sys::{Pid, stub};
-use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
+use crate::tracer::{Batch, Host, Process, RESERVED, Tracee, ignore_gone};
+use crate::{PAGE_BYTES, procfs};
 
 /// Minimum time that gathered threads stay at home.
 const STAY_MIN: Micros = 20_000;
@@ -33,13 +39,37 @@ const OBSTACLE_PERIOD: Micros = 500_000;
 const ACTION: &str = "move a thread";
 
 impl Home {
+    /// Returns the process to distribute: the one with the most threads, or the largest if this
+    /// host is running out of memory.
+    pub(super) fn candidate(&self, process: &Process) -> Option<Pid> {
+        let mut counts = BTreeMap::<_, u64>::new();
+        (process.tasks.iter()).for_each(|it| *counts.entry(it.id.pid).or_default() += 1);
+        if self.is_short {
+            let size = |pid| procfs::stat(pid).map_or(0, |it| it.rss * PAGE_BYTES);
+            let largest = counts.into_keys().max_by_key(|it| size(*it));
+            return largest.filter(|it| size(*it) > RESERVE_BYTES / 2);
+        }
+        let most = counts.into_iter().max_by_key(|it| (it.1, -it.0));
+        most.filter(|it| it.1 > 1).map(|it| it.0)
+    }
+
     /// Distributes the threads that run at home, or schedules another attempt.
     pub(super) fn try_to_distribute(
         &mut self,
         process: &mut Process,
         host: &mut dyn Host,
     ) -> Result<()> {
-        match self.distribute(process, host) {
+        if now() >= self.measured_at + BROADCAST_PERIOD {
+            let was_short =
+                std::mem::replace(&mut self.is_short, available_memory() < 2 * RESERVE_BYTES);
+            self.retry_at *= Micros::from(was_short || !self.is_short);
+            self.measured_at = now();
+        }
+        let Some(pid) = self.candidate(process).filter(|_| now() >= self.retry_at) else {
+            return Ok(());
+        };
+        match self.prepare_nodes(process, host, pid) {
+            Ok(true) => self.resume(process),
             Err(Error::Unsupported(reason)) => {
                 self.warn(
                     host,
@@ -48,57 +78,109 @@ impl Home {
                 self.retry_at = now() + OBSTACLE_PERIOD;
                 process.resume()
             }
-            result => result,
+            // The process has exited while the others were being stopped.
+            Err(Error::Gone) if self.phase == Phase::Local => process.resume(),
+            result => result.map(drop),
         }
     }
 
-    fn distribute(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
+    /// Pauses the job, and prepares the nodes for process `pid`. Returns `false` if none is left.
+    pub(super) fn prepare_nodes(
+        &mut self,
+        process: &mut Process,
+        host: &mut dyn Host,
+        pid: Pid,
+    ) -> Result<bool> {
         // Check before stopping the threads, which the program can notice.
         let check = |process: &mut Process| {
             process.check_obstacles()?;
-            process.check_alone()?;
-            memory::check_descriptors(process)?;
-            if process.executable()?.has_main_exited {
+            process.check_running(pid)?;
+            memory::check_descriptors(pid)?;
+            let executable = &process
+                .programs
+                .by_id
+                .get(&pid)
+                .ok_or(Error::Gone)?
+                .executable;
+            if executable.has_main_exited {
                 return Err(Error::Unsupported("has no main thread".to_owned()));
             }
-            Layout::read(process.id(), &process.executable()?.vdso.range)
+            Ok((
+                Layout::read(pid, &executable.vdso.range)?,
+                executable.vdso.clone(),
+            ))
         };
         // A node that has failed while the threads were at home has lost nothing.
         self.peers.append(&mut self.joining);
-        (self.peers).retain_mut(|it| it.connection.as_mut().is_none_or(|it| it.receive().is_ok()));
+        self.peers.retain_mut(|peer| {
+            let mut messages = std::iter::from_fn(|| {
+                let received = receive(peer.connection.as_mut()?);
+                Some(received).filter(|it| it.as_ref().map_or(true, |it| !it.is_empty()))
+            });
+            let is_answer = |it: &&ToHome| matches!(it, ToHome::Cleared);
+            let count = messages.try_fold(0, |sum, it| {
+                it.map(|it| sum + it.iter().filter(is_answer).count())
+            });
+            count.map(|it| peer.unconfirmed_clears -= it).is_ok()
+        });
+        // Each node connects to those before it, and other hosts cannot reach a Unix socket.
+        (self.peers).sort_by_key(|it| it.connection.as_ref().map(Connection::is_local));
         if self.peers.len() == 1 {
-            return Ok(());
+            return Ok(false);
         }
         check(process)?;
         process.pause_locally(host)?;
-        let layout = check(process)?;
-        if has_cpu_timer(process)? {
+        let checked = check(process).and_then(|it| Ok((it, contexts(process, pid)?)));
+        let ((layout, vdso), contexts) = checked?;
+        if has_cpu_timer(process, pid)? {
             return Err(Error::Unsupported("has a timer for CPU time".to_owned()));
         }
-        let contexts = contexts(process)?;
         if contexts.iter().any(|it| it.1.uses_tiles()) {
             return Err(Error::Unsupported("uses the AMX tile registers".to_owned()));
         }
-        self.phase = Phase::Paused;
-        let vdso = &process.executable()?.vdso;
         let mut code = vec![0; (vdso.range.end - vdso.range.start) as usize];
-        (Tracee::main(process.id()).read_bytes(vdso.range.start, &mut code)).context(ACTION)?;
-        self.broadcast(|| ToNode::Reset(vdso.clone(), code.clone()))?;
+        (Tracee::main(pid).read_bytes(vdso.range.start, &mut code)).context(ACTION)?;
+        let changes = Layout::default().changes(&layout);
+        self.memory = Memory::new(pid, layout, vdso.range.clone());
+        (self.phase, self.cache) = (Phase::Paused, Cache::new(MEMORY, self.options.invalidation));
+        let addresses = Vec::from_iter(self.peers.iter().map(|it| it.address.clone()));
+        let is_new = std::mem::replace(&mut self.addresses, addresses) != self.addresses;
         for node in 0..self.peers.len() {
             let nodes = Vec::from_iter(self.peers.iter().map(|it| &it.cpus));
-            self.send(node, ToNode::Bind(Cpus::share(&nodes, node)))?;
+            let setup = Setup {
+                id: node as NodeId,
+                addresses: is_new.then(|| self.addresses.clone()),
+                cpus: Cpus::share(&nodes, node),
+                vdso: vdso.clone(),
+                code: code.clone(),
+            };
+            self.send(setup.id, ToNode::Prepare(Box::new(setup)))?;
         }
-        self.map(Layout::default().changes(&layout))?;
-        self.layout = layout;
-        self.resume(process)
+        self.map(changes).map(|()| true)
     }
 
-    /// Starts the [paused](Phase::Paused) threads on their nodes. The deputies remain stopped.
-    pub(super) fn dispatch(&mut self, process: &mut Process) -> Result<()> {
-        let contexts = contexts(process)?;
+    /// Starts the [paused](Phase::Paused) threads on their nodes, and resumes the other processes.
+    pub(crate) fn resume(&mut self, process: &mut Process) -> Result<()> {
+        if self.phase == Phase::Paused {
+            self.dispatch(process)?;
+        }
+        process.resume_except((self.phase != Phase::Local).then_some(self.memory.pid))
+    }
+
+    fn dispatch(&mut self, process: &mut Process) -> Result<()> {
+        let (pid, nodes) = (self.memory.pid, self.peers.len());
+        let (contexts, team) = (contexts(process, pid)?, Team::read(pid));
         self.ranks
             .retain(|tid, _| process.tasks.by_id.contains_key(tid));
-        (self.phase, self.is_frozen) = (Phase::Distributed, true);
+        (self.phase, self.has_new_team) = (Phase::Distributed, false);
+        self.cache.thaw();
+        // Neighboring threads of a team tend to share data.
+        let members = team.threads();
+        let node_of = |id: usize| (id * nodes.min(members.len()) / members.len()) as NodeId;
+        let placement = Vec::from_iter((0..members.len()).map(node_of));
+        self.round += 1;
+        let round = self.round;
+        self.broadcast(|| ToNode::Round(round, team.clone(), placement.clone()))?;
         self.balance.restart(now(), self.totals());
         for (tid, mut context) in contexts {
             let registers = &mut context.registers;
@@ -112,9 +194,11 @@ impl Home {
                     (registers.rax, registers.orig_rax) = (0, -1);
                 }
             }
-            let node = self.place(tid);
-            self.threads.entry(tid).or_insert(Thread::new(node));
+            let (node, id) = (self.place(tid), members.iter().position(|it| *it == tid));
+            let node = id.map_or(node, node_of);
+            self.threads.entry(tid).or_insert(Thread::new(node)).node = node;
             self.send(node, ToNode::Start(tid, Box::new(context)))?;
+            self.park(process, tid)?;
         }
         Ok(())
     }
@@ -124,11 +208,11 @@ impl Home {
         let used = BTreeSet::from_iter(self.ranks.values().copied());
         let free = (0..).find(|it| !used.contains(it)).unwrap_or(0);
         let (rank, nodes) = (*self.ranks.entry(tid).or_insert(free), self.peers.len());
-        match self.options.team_size {
-            // Neighboring threads of a team tend to share data.
+        let node = match self.options.team_size {
             Some(size) if size.get() > nodes => rank % size * nodes / size,
             _ => rank % nodes,
-        }
+        };
+        node as NodeId
     }
 
     /// Copies the registers of all threads to their deputies, which are stopped afterwards.
@@ -163,49 +247,60 @@ impl Home {
             context.write(tid)?;
         }
         self.phase = Phase::Paused;
-        self.run_until(process, host, None, |home, _| Ok(home.directory.is_idle()))
+        let copies = Vec::from_iter(self.peers.iter_mut().map(|it| std::mem::take(&mut it.team)));
+        Team::merge(&copies, self.memory.pid, self.peers[0].cpus.count())
     }
 
-    /// Copies the modified pages to main memory. [`Claim::Write`] also empties the caches.
-    fn write_back(
-        &mut self,
-        process: &mut Process,
-        host: &mut dyn Host,
-        claim: Claim,
-    ) -> Result<()> {
-        let pages = Vec::from_iter(self.directory.cached(0..u64::MAX, claim));
-        let pin = self.directory.pin(pages);
-        self.run_until(process, host, None, |home, _| Ok(home.pinned.remove(&pin)))?;
-        self.directory.unpin(pin);
+    /// Returns the size of the pages that the nodes have, in bytes.
+    pub(super) fn resident_bytes(&self) -> u64 {
+        self.peers.iter().map(|it| it.report.resident).sum()
+    }
+
+    /// Returns whether this host has room for the pages of all nodes.
+    pub(super) fn fits_at_home(&self) -> bool {
+        let own = &self.peers[0].report;
+        let needed = self.cache.absent_bytes().saturating_sub(own.resident);
+        needed < RESERVE_BYTES / 2 || needed + RESERVE_BYTES <= own.available
+    }
+
+    /// Stops the distributed threads for a checkpoint. They may have to be gathered meanwhile.
+    pub(crate) fn pause(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
+        if self.phase == Phase::Distributed {
+            self.bring_home(process, host)?;
+            if self.phase == Phase::Paused {
+                self.freeze(process, host)?;
+            }
+        }
         Ok(())
     }
 
-    /// Stops the distributed threads for a checkpoint. Returns `false` if they run at home,
-    /// possibly because they had to be gathered meanwhile.
-    pub(crate) fn pause(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<bool> {
-        if self.phase == Phase::Distributed {
-            self.bring_home(process, host)?;
-        }
-        Ok(self.phase == Phase::Paused)
-    }
-
-    /// Makes the process complete again. It continues at home if it is being gathered, and
-    /// otherwise stays paused.
+    /// Stops the threads. If they are being gathered, also moves all pages home.
     pub(super) fn bring_home(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
         let start = now();
         self.recall(process, host)?;
         if let Some(tid) = self.exiting {
             return self.exit(process, host, tid);
         }
-        let Some(reason) = self.gathering.take() else {
-            return self.write_back(process, host, Claim::Read);
+        let must_gather = self.must_gather();
+        let Some(reason) = self.gathering.take_if(|_| must_gather) else {
+            return Ok(());
         };
+        if !self.fits_at_home() {
+            let reason = reason.unwrap_or_else(|| "handles a signal".to_owned());
+            return Err(Error::Incompatible(format!(
+                "the program {reason}, which requires all of its memory on one host; resume the \
+                 job on a larger host"
+            )));
+        }
         self.collect_profile(process, host)?;
-        self.write_back(process, host, Claim::Write)?;
+        self.cache.freeze();
+        let pages = Vec::from_iter(self.cache.shared(0..u64::MAX));
+        let pin = (self.cache).pin(pages.into_iter().map(|it| (it, Claim::Write)));
+        self.run_until(process, host, None, |home, _| Ok(home.cache.is_pinned(pin)))?;
         for (tid, thread) in std::mem::take(&mut self.threads) {
             let task = process.tasks.get(tid);
             task.timed_wait = task.timed_wait.or(thread.timed_wait);
-            let (pid, mut batch) = (process.id(), Batch::default());
+            let (pid, mut batch) = (self.memory.pid, Batch::default());
             for info in &thread.signals {
                 let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(info)];
                 batch.call(ACTION, libc::SYS_rt_tgsigqueueinfo, &arguments);
@@ -218,9 +313,32 @@ impl Home {
             let text = format!("the program's threads return to one station whenever it {reason}");
             self.warn(host, text);
         }
-        (self.phase, self.directory) = (Phase::Local, Default::default());
         self.retry_at = (self.retry_at).max(now() + STAY_MIN.max(STAY_FACTOR * (now() - start)));
-        process.resume()
+        self.clear(process)
+    }
+
+    /// Makes the nodes forget the process.
+    pub(super) fn clear(&mut self, process: &mut Process) -> Result<()> {
+        self.end_snapshot()?;
+        (self.threads, self.calls, self.futexes, self.cache) = Default::default();
+        (self.interrupted, self.newborn, self.inbox) = Default::default();
+        (self.gathering, self.exiting, self.unconfirmed_maps) = Default::default();
+        (self.options.modified_pages).store(0, Ordering::Relaxed);
+        self.phase = Phase::Local;
+        // Freeing the pages would delay the end of the job.
+        if process.has_ended() {
+            return Ok(());
+        }
+        for peer in &mut self.peers {
+            peer.unconfirmed_clears += 1;
+            (peer.report.resident, peer.report.available) = (0, 0);
+        }
+        let round = self.round;
+        self.broadcast(|| ToNode::Clear(round))?;
+        for message in std::mem::take(&mut self.inbox) {
+            self.with_node(|node| node.receive(&mut process.events, message))?;
+        }
+        self.flush()
     }
 
     /// Lets thread `tid` end the process. The pages in the caches are no longer needed.
@@ -232,47 +350,35 @@ impl Home {
         ptrace::set_registers(tid, registers).context(ACTION)?;
         ptrace::set_signal_mask(tid, !0).context(ACTION)?;
         process.tasks.resume(tid, 0)?;
-        Err(Error::Gone)
-    }
-
-    /// Resumes the threads and their deputies after [`pause`](Self::pause).
-    pub(crate) fn resume(&mut self, process: &mut Process) -> Result<()> {
-        if self.phase == Phase::Paused {
-            self.dispatch(process)?;
+        // The other deputies must not be resumed meanwhile.
+        while process.programs.by_id.contains_key(&self.memory.pid) {
+            let (tid, stop) = process.events.next(true)?.ok_or(Error::Gone)?;
+            ignore_gone(process.handle(host, tid, stop))?;
         }
-        if std::mem::take(&mut self.is_frozen) {
-            let idle = self
-                .threads
-                .keys()
-                .filter(|it| !self.calls.contains_key(it));
-            for tid in Vec::from_iter(idle.copied()) {
-                self.park(process, tid)?;
-            }
-        }
-        Ok(())
+        self.clear(process)
     }
 }
 
 /// Returns whether a paused process has a timer that would stand still while its deputies sleep.
-fn has_cpu_timer(process: &mut Process) -> Result<bool> {
+fn has_cpu_timer(process: &mut Process, pid: Pid) -> Result<bool> {
     let mut batch = Batch::default();
     let timers = [libc::ITIMER_VIRTUAL, libc::ITIMER_PROF]
         .map(|it| batch.query::<TimerSetting>(libc::SYS_getitimer, &[it as u64], 1));
-    process.target(process.id()).run(&mut batch)?;
+    process.target(pid).run(&mut batch)?;
     // The ids of CPU-time clocks are negative.
     Ok(timers
         .into_iter()
         .any(|it| batch.get::<TimerSetting>(it).remaining != Time::default())
-        || procfs::read_text(process.id(), "timers")?.contains("ClockID: -"))
+        || procfs::read_text(pid, "timers")?.contains("ClockID: -"))
 }
 
 /// Reads the registers of all threads of a paused process.
-fn contexts(process: &Process) -> Result<Vec<(Pid, Context)>> {
+fn contexts(process: &Process, pid: Pid) -> Result<Vec<(Pid, Context)>> {
     let read = |tid| {
         Ok((
             tid,
             Context::read(tid, ptrace::registers(tid).context(ACTION)?)?,
         ))
     };
-    process.threads().into_iter().map(read).collect()
+    process.tasks.threads(pid).into_iter().map(read).collect()
 }

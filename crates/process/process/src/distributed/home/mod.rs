@@ -6,6 +6,8 @@ mod futex;
 mod memory;
 mod migration;
 mod profile;
+mod restore;
+mod snapshot;
 mod syscalls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,29 +17,34 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use plurix_coherence::{Command, Directory, Futexes, Micros, NodeId, PinId};
+use plurix_coherence::{Cache, Futexes, MEMORY, Micros, NodeId, NodeState};
 use plurix_net::{Connection, NetError};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::affinity::Cpus;
-use super::layout::{Layout, Region};
-use super::message::{ToHome, ToNode};
-use super::node::Node;
-use super::{Invalidation, Link, Offer, PageProfile, Usage, earliest, now, wait};
+use super::layout::Region;
+use super::message::{Body, Envelope, Report, ToHome, ToNode};
+use super::node::{Node, RESERVE_BYTES};
+use super::team::Team;
+use super::{Invalidation, Link, Offer, PageProfile, credit, earliest, now, receive, wait};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::Pid;
 use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::Stop;
-use crate::tracer::{Events, Host, Process, TimedWait};
-use crate::{CpuFeatures, Image};
+use crate::tracer::{Events, Host, Process, TimedWait, ignore_gone};
+use crate::{CpuFeatures, Image, procfs};
 use balance::Balance;
 use deputy::Delegation;
+use memory::Memory;
 use profile::Recorder;
+pub(crate) use restore::Unloaded;
+pub(crate) use snapshot::RemotePages;
+use snapshot::Snapshot;
 
-/// Minimum interval between two updates of [`HomeOptions::modified_pages`].
-const COUNT_PERIOD: Micros = 50_000;
+/// Minimum interval between two broadcasts of the available memory.
+const BROADCAST_PERIOD: Micros = 20_000;
 
 /// The configuration of a [`Home`].
 #[derive(Debug, Clone)]
@@ -67,7 +74,7 @@ enum Phase {
     Pausing,
     /// The deputies are stopped, and have the registers of their threads.
     Paused,
-    /// The process is exiting or has been killed.
+    /// A node has failed, and the job has been killed.
     Ended,
 }
 
@@ -76,8 +83,14 @@ enum Phase {
 struct Peer {
     name: String,
     connection: Option<Connection>,
+    address: String,
     cpus: Cpus,
-    usage: Usage,
+    /// The latest report.
+    report: Report,
+    /// Number of [`ToNode::Clear`] messages that the node has not answered.
+    unconfirmed_clears: usize,
+    /// Its copy of the OpenMP team, once it has stopped.
+    team: Team,
     /// The time in futex waits that a wake-up of one thread has ended.
     lock_waits: Micros,
     pages: Vec<PageProfile>,
@@ -88,8 +101,11 @@ impl Peer {
         Self {
             name,
             connection,
+            address: String::new(),
             cpus,
-            usage: Usage::default(),
+            report: Report::default(),
+            unconfirmed_clears: 0,
+            team: Team::default(),
             lock_waits: 0,
             pages: Vec::new(),
         }
@@ -139,12 +155,18 @@ pub struct Home {
     /// Nodes that take part from the next distribution on.
     joining: Vec<Peer>,
     phase: Phase,
-    /// Whether the process must not change, because a checkpoint is reading it.
-    is_frozen: bool,
+    /// The number of the current [round](ToNode::Round).
+    round: u64,
+    /// The addresses of the nodes when they last connected to each other.
+    addresses: Vec<String>,
+    /// Whether the members of the OpenMP team have changed in this round.
+    has_new_team: bool,
     /// The earliest time at which threads that run at home are distributed.
     retry_at: Micros,
-    /// When [`HomeOptions::modified_pages`] was last set.
-    counted_at: Micros,
+    /// When the available memory was last broadcast, or measured while the threads ran at home.
+    measured_at: Micros,
+    /// Whether this host was then running out of memory.
+    is_short: bool,
     /// Set if the threads must be gathered, with the reason to show to the user.
     gathering: Option<Option<String>>,
     /// The thread that has called `exit_group`.
@@ -156,10 +178,10 @@ pub struct Home {
     interrupted: BTreeSet<Pid>,
     /// New deputies whose creation has not been reported yet.
     newborn: BTreeSet<Pid>,
-    layout: Layout,
-    directory: Directory,
-    /// The pins whose pages have all arrived.
-    pinned: BTreeSet<PinId>,
+    /// The address space of the process whose threads are distributed, and its cache.
+    memory: Memory,
+    cache: Cache,
+    snapshot: Snapshot,
     futexes: Futexes,
     /// Numbers of outstanding answers to [`ToNode::Map`], and to the messages that stop a node.
     unconfirmed_maps: usize,
@@ -197,9 +219,12 @@ impl Home {
             peers: vec![own],
             joining: Vec::new(),
             phase: Phase::Local,
-            is_frozen: false,
+            round: 0,
+            addresses: Vec::new(),
+            has_new_team: false,
             retry_at: 0,
-            counted_at: 0,
+            measured_at: 0,
+            is_short: false,
             gathering: None,
             exiting: None,
             threads: BTreeMap::new(),
@@ -207,9 +232,9 @@ impl Home {
             calls: BTreeMap::new(),
             interrupted: BTreeSet::new(),
             newborn: BTreeSet::new(),
-            layout: Layout::default(),
-            directory: Directory::default(),
-            pinned: BTreeSet::new(),
+            memory: Memory::default(),
+            cache: Cache::default(),
+            snapshot: Snapshot::default(),
             futexes: Futexes::default(),
             unconfirmed_maps: 0,
             unconfirmed_stops: 0,
@@ -230,10 +255,10 @@ impl Home {
     pub(crate) fn is_due(&self, process: &Process) -> bool {
         match self.phase {
             Phase::Local => {
-                self.peers.len() + self.joining.len() > 1
+                self.has_nodes()
                     && process.tasks.loading.is_none()
-                    && process.threads().len() > 1
-                    && now() >= self.retry_at
+                    && (now() >= self.measured_at + BROADCAST_PERIOD
+                        || now() >= self.retry_at && self.candidate(process).is_some())
                     && !process.tasks.iter().any(|it| it.is_paused)
             }
             Phase::Paused | Phase::Ended => false,
@@ -241,9 +266,13 @@ impl Home {
         }
     }
 
-    /// Returns the time until the threads that run at home may be distributed again.
+    fn has_nodes(&self) -> bool {
+        self.peers.len() + self.joining.len() > 1
+    }
+
+    /// Returns the time after which [`is_due`](Self::is_due) must be checked again.
     pub(crate) fn retry_delay(&self) -> Option<Duration> {
-        self.retry_at.checked_sub(now()).map(Duration::from_micros)
+        (self.has_nodes()).then_some(Duration::from_micros(BROADCAST_PERIOD))
     }
 
     /// Distributes the threads and serves them. Returns `true` when `wake` is readable, and `false`
@@ -257,12 +286,21 @@ impl Home {
         if self.phase == Phase::Local {
             return self.try_to_distribute(process, host).map(|()| false);
         }
-        let must_gather = |home: &Self| home.gathering.is_some() && !home.is_frozen;
-        self.run_until(process, host, Some(wake), |home, _| Ok(must_gather(home)))?;
-        if !must_gather(self) {
+        let must_stop =
+            |home: &Self| home.has_new_team || home.exiting.is_some() || home.must_gather();
+        self.run_until(process, host, Some(wake), |home, process| {
+            Ok(must_stop(home) || process.has_ended())
+        })?;
+        if !must_stop(self) {
             return Ok(true);
         }
-        self.bring_home(process, host).map(|()| false)
+        self.bring_home(process, host)?;
+        self.resume(process).map(|()| false)
+    }
+
+    /// A snapshot must end first, because it delays the pages that it contains.
+    fn must_gather(&self) -> bool {
+        self.gathering.is_some() && !self.snapshot.is_active()
     }
 
     /// Handles events until `is_done` holds or `wake` is readable.
@@ -281,14 +319,15 @@ impl Home {
                 return Ok(());
             }
             let node = self.node.as_ref().ok_or(Error::Gone)?;
-            let connections = self.peers.iter().filter_map(|it| it.connection.as_ref());
-            let mut fds = vec![PollFd::new(node, PollFlags::IN)];
-            fds.extend(connections.map(|it| PollFd::new(it, it.interest())));
+            let mut fds = vec![node.poll_faults()];
+            fds.extend(self.connections().map(|it| PollFd::new(it, it.interest())));
             fds.push(process.namespaces.poll_children());
             fds.extend(wake.iter().map(|it| PollFd::new(it, PollFlags::IN)));
             let (ready, nodes) = (wait(&mut fds, deadline, node.may_poll())?, self.peers.len());
             for node in (1..nodes).filter(|it| ready[*it]) {
-                self.read_messages(process, node)?;
+                for message in self.with_connection(node as NodeId, receive)? {
+                    self.receive(process, node as NodeId, message)?;
+                }
             }
             if ready[0] {
                 self.with_node(Node::on_faults)?;
@@ -307,42 +346,60 @@ impl Home {
 
     /// Does all work that needs no waiting, and returns when more is due.
     fn settle(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<Option<Micros>> {
+        let granted = credit(self.connections());
         loop {
             self.has_work = false;
             while let Some((tid, stop)) = process.events.next_deferred() {
                 self.on_event(process, host, tid, stop)?;
             }
-            self.run_directory(process)?;
             for message in std::mem::take(&mut self.inbox) {
                 self.with_node(|node| node.receive(&mut process.events, message))?;
             }
-            let mut deadline = self.with_node(Node::advance)?;
+            let credit_left = credit(self.connections());
+            let mut deadline = self.with_node(|node| node.advance(credit_left))?;
             while let Some(message) = self.node.as_mut().and_then(Node::poll) {
                 self.receive(process, 0, message)?;
             }
             for waiter in self.futexes.expire(now()) {
                 self.end_wait(waiter, -i64::from(libc::ETIMEDOUT))?;
             }
+            deadline = earliest(deadline, self.advance_memory(credit_left)?);
             deadline = earliest(deadline, self.advance_calls(process)?);
-            self.run_directory(process)?;
+            if matches!(self.phase, Phase::Stopping | Phase::Pausing) {
+                self.drain_senders()?;
+            }
             if !self.has_work && !process.events.has_deferred() {
-                return Ok(earliest(deadline, self.futexes.deadline()));
+                let is_congested = granted == 0 || credit_left == 0;
+                self.flush()?;
+                process.files.settle_expired(host)?;
+                let has_room = is_congested && credit(self.connections()) > 0;
+                let deadline = earliest(deadline, self.futexes.deadline());
+                return Ok(has_room.then_some(0).or(deadline));
             }
         }
     }
 
-    fn run_directory(&mut self, process: &Process) -> Result<()> {
-        while let Some(command) = self.directory.poll() {
-            match command {
-                Command::Send(node, message) => self.send(node, ToNode::Pages(message))?,
-                Command::Load(id, pages) => {
-                    self.directory.on_loaded(id, memory::load(process, pages)?)
-                }
-                Command::Store(contents) => memory::store(process, &contents)?,
-                Command::Pinned(pin) => self.has_work |= self.pinned.insert(pin),
-            }
+    fn advance_memory(&mut self, credit: usize) -> Result<Option<Micros>> {
+        let deadline = (self.cache).advance(&mut self.memory, now(), NodeState::Idle, credit)?;
+        while let Some((receiver, message)) = self.cache.poll() {
+            let envelope = Envelope {
+                round: self.round,
+                sender: MEMORY,
+                receiver,
+                body: Body::Pages(message),
+            };
+            self.send(receiver, ToNode::Peer(envelope))?;
         }
-        Ok(())
+        Ok(deadline)
+    }
+
+    fn connections(&self) -> impl Iterator<Item = &Connection> {
+        self.peers.iter().filter_map(|it| it.connection.as_ref())
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        let mut nodes = 1..self.peers.len() as NodeId;
+        nodes.try_for_each(|it| self.with_connection(it, Connection::flush).map(drop))
     }
 
     /// Calls a method of node 0. The end of its shadow process is not the end of the program.
@@ -360,9 +417,16 @@ impl Home {
         tid: Pid,
         stop: Stop,
     ) -> Result<()> {
-        match self.node.as_ref().is_some_and(|it| it.owns(tid)) {
-            true => self.with_node(|node| node.on_event(tid, stop)),
-            false => self.on_deputy_event(process, host, tid, stop),
+        let is_newborn = || {
+            let process_of = procfs::process_and_parent(tid).map(|it| it.0);
+            !process.tasks.by_id.contains_key(&tid) && process_of == Some(self.memory.pid)
+        };
+        if self.node.as_ref().is_some_and(|it| it.owns(tid)) {
+            self.with_node(|node| node.on_event(tid, stop))
+        } else if self.threads.contains_key(&tid) || is_newborn() {
+            self.on_deputy_event(process, host, tid, stop)
+        } else {
+            ignore_gone(process.handle(host, tid, stop))
         }
     }
 
@@ -373,33 +437,25 @@ impl Home {
     ) -> Result<T> {
         let Peer {
             name, connection, ..
-        } = &mut self.peers[node];
+        } = &mut self.peers[usize::from(node)];
         let result = connection
             .as_mut()
             .map_or_else(|| Ok(T::default()), operation);
         result.map_err(|error| Error::NodeLost(format!("{name}: {error}")))
     }
 
-    fn read_messages(&mut self, process: &mut Process, node: NodeId) -> Result<()> {
-        self.with_connection(node, Connection::flush)?;
-        self.with_connection(node, Connection::receive)?;
-        while let Some(message) = self.with_connection(node, Connection::next)? {
-            self.receive(process, node, message)?;
-        }
-        Ok(())
-    }
-
+    /// Queues a message, which [`settle`](Self::settle) sends.
     fn send(&mut self, node: NodeId, message: ToNode) -> Result<()> {
         if node == 0 {
             self.inbox.push(message);
             self.has_work = true;
             return Ok(());
         }
-        self.with_connection(node, |it| it.send(&message)).map(drop)
+        self.with_connection(node, |it| it.queue(&message))
     }
 
     fn broadcast(&mut self, message: impl Fn() -> ToNode) -> Result<()> {
-        (0..self.peers.len()).try_for_each(|node| self.send(node, message()))
+        (0..self.peers.len() as NodeId).try_for_each(|node| self.send(node, message()))
     }
 
     /// Sends changes of the layout to all nodes.
@@ -412,8 +468,25 @@ impl Home {
     }
 
     fn receive(&mut self, process: &mut Process, node: NodeId, message: ToHome) -> Result<()> {
+        let peer = &mut self.peers[usize::from(node)];
         match message {
-            ToHome::Pages(message) => self.directory.receive(node, message),
+            ToHome::Cleared => peer.unconfirmed_clears -= 1,
+            _ if peer.unconfirmed_clears > 0 => {}
+            ToHome::Peer(envelope) => match (envelope.receiver, envelope.body) {
+                (MEMORY, Body::Pages(message)) => {
+                    (self.cache).receive(&mut self.memory, (node, message), now())?;
+                }
+                (receiver, body) => {
+                    self.send(receiver, ToNode::Peer(Envelope { body, ..envelope }))?;
+                }
+            },
+            ToHome::Unreachable(reason) => {
+                let text = format!("{} cannot reach another station: {reason}", peer.name);
+                return Err(Error::NodeLost(text));
+            }
+            ToHome::TeamChanged => self.has_new_team = true,
+            ToHome::Owned(owned) => self.snapshot.owners.push(owned),
+            ToHome::Saved(number, pages) => self.on_saved(node, number, pages),
             ToHome::Mapped => self.unconfirmed_maps = self.unconfirmed_maps.saturating_sub(1),
             ToHome::Call(tid, call) => {
                 self.threads
@@ -428,7 +501,8 @@ impl Home {
             } => self.on_wait(waiter, timeout, is_repeated)?,
             ToHome::Wake(caller, wake) => self.on_wake(caller, &wake)?,
             ToHome::Gather(reason) => self.gather(reason),
-            ToHome::Stopped(threads) => {
+            ToHome::Stopped(threads, team) => {
+                peer.team = team;
                 for stopped in threads {
                     if let Some(thread) = self.threads.get_mut(&stopped.id) {
                         thread.result.take_if(|_| !stopped.awaits_result);
@@ -440,28 +514,36 @@ impl Home {
                 }
                 self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
             }
-            ToHome::Report(usage, times) => {
-                if now() >= self.counted_at + COUNT_PERIOD {
-                    self.counted_at = now();
-                    (self.options.modified_pages)
-                        .store(self.directory.modified_pages(), Ordering::Relaxed);
+            ToHome::Report(report) => {
+                peer.report = *report;
+                for (tid, time) in std::mem::take(&mut peer.report.times) {
+                    let program = process.programs.by_id.entry(self.memory.pid);
+                    program.and_modify(|it| it.cpu_time[0].add_user(time));
+                    (process.tasks.by_id.entry(tid)).and_modify(|it| it.cpu_time.add_user(time));
                 }
-                self.peers[node].usage = usage;
-                for (tid, time) in times {
-                    process.first().cpu_time[0].add_user(time);
-                    process
-                        .tasks
-                        .by_id
-                        .entry(tid)
-                        .and_modify(|it| it.cpu_time.add_user(time));
-                }
+                self.share_reports()?;
             }
             ToHome::Profile(pages) => {
-                self.peers[node].pages.extend(pages);
+                peer.pages.extend(pages);
                 self.unconfirmed_stops = self.unconfirmed_stops.saturating_sub(1);
             }
         }
         Ok(())
+    }
+
+    /// Publishes the number of modified pages, and sends the available memory to nodes that lack
+    /// it.
+    fn share_reports(&mut self) -> Result<()> {
+        if now() < self.measured_at + BROADCAST_PERIOD {
+            return Ok(());
+        }
+        self.measured_at = now();
+        let modified = self.peers.iter().map(|it| it.report.modified_pages).sum();
+        (self.options.modified_pages).store(modified, Ordering::Relaxed);
+        let available = Vec::from_iter(self.peers.iter().map(|it| it.report.available));
+        let short = (0..).zip(&available).filter(|it| *it.1 < 2 * RESERVE_BYTES);
+        (Vec::from_iter(short.map(|it| it.0)).into_iter())
+            .try_for_each(|node| self.send(node, ToNode::Available(available.clone())))
     }
 
     /// Schedules the return of all threads to the home.
@@ -490,12 +572,14 @@ impl Process {
         Link {
             connection,
             name,
+            address,
             cpus,
         }: Link,
     ) {
         if let Some(home) = &mut self.home {
-            home.joining.push(Peer::new(name, Some(connection), cpus));
-            if home.phase != Phase::Local {
+            let peer = Peer::new(name, Some(connection), cpus);
+            home.joining.push(Peer { address, ..peer });
+            if home.phase != Phase::Local && home.fits_at_home() {
                 home.gather(None);
             }
         }
@@ -507,15 +591,6 @@ impl Process {
         self.home
             .as_ref()
             .is_some_and(|it| it.phase != Phase::Local)
-    }
-
-    /// Resumes distributed threads after a [capture](crate::Image::capture). The process's memory
-    /// stays unchanged, and system calls wait, until [`resume`](Self::resume) is called.
-    pub fn resume_on_nodes(&mut self) -> Result<()> {
-        self.with_home(|home, process| match home.phase {
-            Phase::Paused => home.dispatch(process),
-            _ => Ok(()),
-        })
     }
 
     /// Returns the measurements of a program that has ended.
@@ -547,13 +622,16 @@ impl Process {
 
 impl Home {
     /// Ends the distribution after an error. The deputies must never run the program's code, so the
-    /// process is killed unless it is exiting.
-    fn end<T>(&mut self, process: &Process, result: &Result<T>) {
-        if self.phase != Phase::Ended
-            && !(self.exiting.is_some() && matches!(result, Err(Error::Gone)))
-        {
-            process.signal(libc::SIGKILL);
+    /// process is killed. The job continues only if something else has ended that process.
+    fn end<T>(&mut self, process: &mut Process, result: &Result<T>) {
+        if self.phase == Phase::Ended {
+            return;
         }
-        (self.phase, self.node) = (Phase::Ended, None);
+        // The process may have exited.
+        let _ = crate::sys::kill(self.memory.pid, libc::SIGKILL);
+        if !matches!(result, Err(Error::Gone)) || self.clear(process).is_err() {
+            process.signal(libc::SIGKILL);
+            (self.phase, self.node) = (Phase::Ended, None);
+        }
     }
 }

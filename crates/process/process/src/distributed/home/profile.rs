@@ -6,6 +6,7 @@ use plurix_coherence::Micros;
 
 use super::balance::Totals;
 use super::{Home, Peer, Phase};
+use crate::PAGE_BYTES;
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::ToNode;
 use crate::distributed::{NodeProfile, Profile, now};
@@ -63,15 +64,17 @@ impl Home {
     pub(super) fn account_wait(&mut self, tid: Pid, is_lock: bool) -> Micros {
         let time = self.recorder.waits.remove(&tid).map_or(0, |it| now() - it);
         if let Some(thread) = self.threads.get(&tid).filter(|_| is_lock) {
-            self.peers[thread.node].lock_waits += time;
+            self.peers[usize::from(thread.node)].lock_waits += time;
         }
         time
     }
 
     /// Returns the times that the nodes have reported so far.
     pub(super) fn totals(&self) -> Totals {
-        let usages = || self.peers.iter().map(|it| it.usage);
-        let waiting = usages().map(|it| it.faulting + it.locking).sum::<Micros>();
+        let usages = || self.peers.iter().map(|it| it.report.usage);
+        let waiting = usages()
+            .map(|it| it.faulting + it.locking + it.barrier_latency)
+            .sum::<Micros>();
         Totals {
             computing: usages().map(|it| it.computing).sum(),
             communicating: waiting + self.recorder.latency,
@@ -80,7 +83,9 @@ impl Home {
 
     /// Returns whether threads would spin at home while those that they wait for have no core.
     fn would_spin_at_home(&self) -> bool {
-        let spins = |it: &Peer| it.usage.spinning_samples * SPINNING_ONE_IN > it.usage.samples;
+        let spins = |it: &Peer| {
+            it.report.usage.spinning_samples * SPINNING_ONE_IN > it.report.usage.samples
+        };
         self.threads.len() > self.peers[0].cpus.count() && self.peers.iter().any(spins)
     }
 
@@ -93,11 +98,11 @@ impl Home {
             return;
         }
         // A checkpoint competes for the cores and the network, and would also slow down the home.
-        if self.is_frozen || self.would_spin_at_home() {
+        if self.snapshot.is_active() || !self.fits_at_home() || self.would_spin_at_home() {
             return self.balance.restart(now(), self.totals());
         }
         let cpus = Cpus::capacity(&Vec::from_iter(self.peers.iter().map(|it| &it.cpus)));
-        let (totals, pages) = (self.totals(), self.directory.cached_pages());
+        let (totals, pages) = (self.totals(), self.resident_bytes() / PAGE_BYTES);
         if let Some(stay) = self.balance.update(now(), totals, cpus, pages) {
             self.retry_at = now() + stay;
             self.gather(None);
@@ -116,7 +121,7 @@ impl Home {
         if now < self.recorder.window.0 + WINDOW {
             return;
         }
-        let running = self.peers.iter().map(|it| it.usage.running).sum();
+        let running = self.peers.iter().map(|it| it.report.usage.running).sum();
         let totals = [running, self.totals().communicating];
         if let Some(share) = (self.recorder.end_window(now, totals))
             && !self.options.is_profiling
@@ -137,7 +142,7 @@ impl Home {
         if !self.options.is_profiling {
             return Ok(());
         }
-        self.recorder.maps = procfs::maps(process.id())?;
+        self.recorder.maps = procfs::maps(self.memory.pid)?;
         self.unconfirmed_stops = self.peers.len();
         self.broadcast(|| ToNode::GetProfile)?;
         self.run_until(process, host, None, |home, _| {
@@ -148,7 +153,7 @@ impl Home {
 
 impl Peer {
     fn take_profile(&mut self) -> NodeProfile {
-        let mut usage = self.usage;
+        let mut usage = self.report.usage;
         // Only the home knows how a wait has ended.
         let lock_waits = self.lock_waits.min(usage.synchronizing);
         usage.synchronizing -= lock_waits;
@@ -170,13 +175,10 @@ impl Home {
             let path = procfs::strip_deleted(&first.name).unwrap_or(&first.name);
             Some((first.range.start, path.to_owned()))
         });
-        let stack = maps.iter().find(|it| it.is_named("[stack]"));
-        // The stack may have grown only in the caches.
-        let stack = stack.and_then(|it| self.layout.find(it.range.end - 1));
         Profile {
             nodes: self.peers.iter_mut().map(Peer::take_profile).collect(),
             modules: modules.collect(),
-            main_stack: stack.map_or(0..0, |it| it.range.clone()),
+            main_stack: self.memory.layout.stack.clone(),
             allocations,
         }
     }

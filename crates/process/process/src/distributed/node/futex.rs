@@ -1,11 +1,12 @@
 //! Executes `futex(2)` calls with the wait queues of the node and of the home.
 
 use libc::*;
-use plurix_coherence::{Access, Fault};
+use plurix_coherence::{Access, Claim, Fault, Pages};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Node;
 use crate::distributed::message::ToHome;
+use crate::distributed::team;
 use crate::error::Result;
 use crate::sys::Pid;
 
@@ -17,6 +18,10 @@ pub(super) enum Step {
     Send(ToHome),
     /// The call must be evaluated again once this page is cached.
     Fetch(Fault),
+    /// The thread waits for the OpenMP team.
+    Synchronize,
+    /// The call has succeeded, but the thread continues only in the next round.
+    ChangeTeam,
     /// Only the kernel can execute the call.
     Unsupported,
 }
@@ -43,6 +48,13 @@ impl Node {
             FUTEX_WAIT_BITSET | FUTEX_WAKE_BITSET => bitset as u32,
             _ => return Ok(Step::Unsupported),
         };
+        if team::RANGE.contains(&address) {
+            return Ok(match (address - team::RANGE.start) as usize / 8 {
+                team::SIZE => Step::ChangeTeam,
+                _ if command == FUTEX_WAIT => Step::Synchronize,
+                _ => Step::Return(0),
+            });
+        }
         if bitset == 0 || !address.is_multiple_of(4) {
             return Ok(Step::Return(-i64::from(EINVAL)));
         }
@@ -86,6 +98,8 @@ impl Node {
             u64::try_from((remaining.max(0) + 999) / 1000).unwrap_or(u64::MAX)
         });
         let is_repeated = self.threads[&tid].is_in_first_call;
+        let pin = self.cache.pin([(Pages::at(address), Claim::Read)]);
+        self.unconfirmed_waits.push_back(pin);
         Ok(Step::Send(ToHome::Wait {
             waiter: self.futexes.wait(thread, address, bitset),
             timeout,

@@ -1,18 +1,23 @@
-//! Runs some of the program's threads, and passes their page faults and system calls to the home.
+//! Runs some of the program's threads, handles their page faults, and passes their system calls to
+//! the home.
 
+mod barrier;
+mod capacity;
 mod futex;
 mod profiler;
 mod shadow;
 mod spinning;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::os::fd::{AsFd, BorrowedFd};
 
-use plurix_coherence::{Access, Cache, Fault, Grant, Micros, NodeFutexes, ToCache};
+use plurix_coherence::{
+    Access, Cache, Fault, Invalidation, Message, Micros, NodeFutexes, NodeId, PinId,
+};
+use rustix::event::{PollFd, PollFlags};
 use rustix::process::setpriority_process;
 
 use super::affinity::Cpus;
-use super::message::{Call, StoppedThread, ToHome, ToNode};
+use super::message::{Body, Call, Envelope, Report, StoppedThread, ToHome, ToNode};
 use super::profile::Usage;
 use super::{Offer, earliest, now};
 use crate::error::{Context as _, Error, Result};
@@ -21,6 +26,9 @@ use crate::procfs;
 use crate::sys::ptrace::{self, ERESTARTNOINTR, Registers, Stop};
 use crate::sys::{self, Pid};
 use crate::tracer::{Backoff, Events};
+use barrier::Member;
+use capacity::Capacity;
+pub(super) use capacity::{RESERVE_BYTES, too_small};
 use futex::Step;
 use profiler::Profiler;
 pub(super) use shadow::Shadow;
@@ -30,6 +38,8 @@ use spinning::Sampler;
 const REPORT_PERIOD: Micros = 20_000;
 /// Interval between attempts to stop a thread outside the vDSO.
 const STOP_RETRY: Micros = 50;
+/// This much of a wait for the OpenMP team counts as communication. A longer one is imbalance.
+const BARRIER_LATENCY_MAX: Micros = 500;
 const ACTION: &str = "control a thread";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +49,8 @@ enum State {
     Calling,
     /// Stopped in a futex call until a page arrives.
     Fetching,
+    /// Stopped until the OpenMP team has released the next phase.
+    Synchronizing,
     /// Stopped until it moves home.
     Stopped,
 }
@@ -61,14 +73,28 @@ struct Thread {
     vdso_backoff: Backoff,
     /// Until when the thread may run to leave the vDSO.
     runs_until: Micros,
+    /// When the thread has last stopped.
+    stopped_at: Micros,
 }
 
 /// One node. Its threads are indexed by their ids in the shadow process.
 #[derive(Debug)]
 pub(super) struct Node {
+    id: NodeId,
     shadow: Shadow,
     cache: Cache,
+    invalidation: Invalidation,
+    capacity: Capacity,
+    /// The first round of the current process, and the current round.
+    rounds: (u64, u64),
+    /// The messages of other nodes from the next round.
+    early: Vec<Envelope>,
+    member: Option<Member>,
+    /// The number of the snapshot that is being sent.
+    snapshot: Option<u64>,
     futexes: NodeFutexes,
+    /// The pins for the futex waits that the home has not confirmed.
+    unconfirmed_waits: VecDeque<PinId>,
     threads: BTreeMap<Pid, Thread>,
     /// Stopped threads of the shadow process that can be used again.
     spare: BTreeSet<Pid>,
@@ -94,9 +120,19 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new(events: &mut Events, offer: &Offer) -> Result<Self> {
+        let mut shadow = Shadow::new(events, offer.clock_shifts)?;
+        shadow.evicted = offer.is_profiling.then(BTreeMap::new);
         Ok(Self {
-            shadow: Shadow::new(events, offer.clock_shifts)?,
-            cache: Cache::new(offer.invalidation),
+            id: 0,
+            shadow,
+            cache: Cache::default(),
+            invalidation: offer.invalidation,
+            capacity: Capacity::default(),
+            rounds: (0, 0),
+            early: Vec::new(),
+            member: None,
+            snapshot: None,
+            unconfirmed_waits: VecDeque::new(),
             futexes: NodeFutexes::default(),
             threads: BTreeMap::new(),
             spare: BTreeSet::new(),
@@ -127,28 +163,55 @@ impl Node {
         !self.threads.is_empty() && self.threads.iter().filter(is_running).count() < self.cpus
     }
 
-    /// Returns the next message for the home.
+    /// Returns the next message for the home or for another node.
     pub(super) fn poll(&mut self) -> Option<ToHome> {
         self.messages.pop_front()
     }
 
-    /// Queues a message after those of the cache. Futexes rely on this order.
-    fn send(&mut self, message: Option<ToHome>) {
-        let of_cache = std::iter::from_fn(|| self.cache.poll().map(ToHome::Pages));
-        self.messages.extend(of_cache.chain(message));
+    /// Returns the descriptor that is readable when [`on_faults`](Self::on_faults) has work.
+    pub(super) fn poll_faults(&self) -> PollFd<'_> {
+        let flags = [PollFlags::IN, PollFlags::empty()][usize::from(self.capacity.is_exhausted())];
+        PollFd::new(&self.shadow.userfault, flags)
     }
 
-    /// Does the work that is due, and returns when to call this again.
-    pub(super) fn advance(&mut self) -> Result<Option<Micros>> {
+    /// Queues a message after those of the cache.
+    fn send(&mut self, message: Option<ToHome>) {
+        while let Some((receiver, message)) = self.cache.poll() {
+            self.send_to_peer(receiver, Body::Pages(message));
+        }
+        self.messages.extend(message);
+    }
+
+    fn send_to_peer(&mut self, receiver: NodeId, body: Body) {
+        self.messages.push_back(ToHome::Peer(Envelope {
+            round: self.rounds.1,
+            sender: self.id,
+            receiver,
+            body,
+        }));
+    }
+
+    /// Does the work that is due, and returns when to call this again. At most about `credit` bytes
+    /// of pages are supplied.
+    pub(super) fn advance(&mut self, credit: usize) -> Result<Option<Micros>> {
         let now = self.account();
+        let is_in_use = self.rounds.1 > self.rounds.0;
+        let mut deadline = is_in_use.then(|| self.check_capacity(now)).transpose()?;
+        self.observe_barrier()?;
         let node_state = self.node_state();
-        let mut deadline = self.cache.advance(&mut self.shadow, now, node_state)?;
+        let of_cache = (self.cache).advance(&mut self.shadow, now, node_state, credit)?;
+        deadline = earliest(deadline, of_cache);
+        self.send(None);
+        self.complete_barrier()?;
+        if let Some(profiler) = &mut self.profiler {
+            profiler.update(&self.shadow, &self.cache, now);
+        }
         deadline = earliest(deadline, self.sample(now)?);
         deadline = earliest(deadline, self.sample_for_usage(now)?);
         if self.is_stopping && !self.try_to_stop()? {
             deadline = earliest(deadline, Some(now + STOP_RETRY));
         }
-        if !self.threads.is_empty() {
+        if is_in_use {
             if now >= self.reported_at + REPORT_PERIOD {
                 self.report();
             }
@@ -166,16 +229,52 @@ impl Node {
         })
     }
 
-    /// Handles a message from the home.
+    /// Handles a message from the home or from another node.
     pub(super) fn receive(&mut self, events: &mut Events, message: ToNode) -> Result<()> {
         self.account();
-        if !matches!(message, ToNode::Pages(_)) {
+        if !matches!(message, ToNode::Peer(_)) {
             self.cache.synchronize(&mut self.shadow)?;
         }
         match message {
-            ToNode::Pages(message) => self.on_pages(message)?,
-            ToNode::Reset(vdso, code) => self.shadow.reset(events, &vdso, &code)?,
-            ToNode::Bind(cpus) => self.bind(&cpus),
+            ToNode::Peer(envelope) => self.on_envelope(envelope)?,
+            ToNode::Clear(round) => self.clear(events, round)?,
+            ToNode::Prepare(setup) => {
+                (self.id, self.cache) = (setup.id, Cache::new(setup.id, self.invalidation));
+                self.shadow.reset(events, &setup.vdso, &setup.code)?;
+                self.bind(&setup.cpus);
+            }
+            ToNode::Round(round, team, nodes) => {
+                self.rounds.1 = round;
+                self.cache.thaw();
+                self.set_team(&team, &nodes)?;
+                (std::mem::take(&mut self.early).into_iter())
+                    .try_for_each(|it| self.on_envelope(it))?;
+            }
+            ToNode::Registered => {
+                let pin = self.unconfirmed_waits.pop_front();
+                pin.into_iter().for_each(|it| self.cache.unpin(it));
+            }
+            ToNode::Freeze => {
+                let owned = self.cache.freeze();
+                self.send(Some(ToHome::Owned(owned)));
+            }
+            ToNode::Save(number, pages) => {
+                let room = self.capacity.available.saturating_sub(RESERVE_BYTES) / 2;
+                (self.cache).begin_snapshot(&mut self.shadow, pages, room as usize)?;
+                self.snapshot = Some(number);
+            }
+            ToNode::SendSaved => {
+                if let Some(number) = self.snapshot {
+                    let pages = self.cache.next_saved(&mut self.shadow)?;
+                    self.snapshot.take_if(|_| pages.is_none());
+                    self.send(Some(ToHome::Saved(number, pages)));
+                }
+            }
+            ToNode::EndSnapshot => {
+                self.cache.end_snapshot();
+                self.snapshot = None;
+            }
+            ToNode::Available(bytes) => self.capacity.of_nodes = bytes,
             ToNode::Map(regions) => {
                 self.shadow.map(events, regions)?;
                 self.send(Some(ToHome::Mapped));
@@ -215,18 +314,46 @@ impl Node {
         self.cpus = cpus.exclusive;
     }
 
-    fn on_pages(&mut self, message: ToCache) -> Result<()> {
+    /// Discards the state of a process that has ended or has been gathered.
+    fn clear(&mut self, events: &mut Events, round: u64) -> Result<()> {
+        for (tid, thread) in std::mem::take(&mut self.threads) {
+            if thread.state == State::Running {
+                ptrace::interrupt(tid).context(ACTION)?;
+                events.wait_for(tid)?;
+            }
+            self.spare.insert(tid);
+        }
+        self.shadow.clear()?;
+        (self.cache, self.futexes, self.unconfirmed_waits) = Default::default();
+        (self.member, self.snapshot, self.capacity) = Default::default();
+        (self.rounds, self.is_stopping) = ((round, round), false);
+        self.early.retain(|it| it.round > round);
+        self.send(Some(ToHome::Cleared));
+        Ok(())
+    }
+
+    fn on_envelope(&mut self, envelope: Envelope) -> Result<()> {
+        match envelope.body {
+            _ if envelope.round > self.rounds.1 => self.early.push(envelope),
+            Body::Pages(message) if envelope.round > self.rounds.0 => {
+                self.on_pages(envelope.sender, message)?;
+            }
+            Body::Barrier(phase, region) if envelope.round == self.rounds.1 => {
+                self.on_barrier_message(envelope.sender, phase, &region);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_pages(&mut self, sender: NodeId, message: Message) -> Result<()> {
         self.sampling = None;
         (self.threads.values_mut()).for_each(|it| it.unchanged_since = None);
-        let now = now();
-        if let ToCache::Grant(Grant { contents, .. }) = &message {
-            let bytes = contents.iter().map(|it| it.attachment().len() as u64);
-            self.usage.received_bytes += bytes.sum::<u64>();
+        if let Message::Supply(supply) = &message {
+            self.usage.received_bytes += supply.contents.attachment().len() as u64;
+            (self.profiler.iter_mut()).for_each(|it| it.on_supply(&mut self.shadow, supply));
         }
-        if let Some(profiler) = &mut self.profiler {
-            profiler.on_message(&self.shadow, &message, now)?;
-        }
-        self.cache.receive(&mut self.shadow, message, now)?;
+        (self.cache).receive(&mut self.shadow, (sender, message), now())?;
         let is_ready = |(tid, thread): &(&Pid, &Thread)| {
             thread.state == State::Fetching && !self.cache.is_waiting(**tid)
         };
@@ -247,7 +374,7 @@ impl Node {
             if let Some(profiler) = &mut self.profiler {
                 profiler.on_fault(&self.shadow, fault, now);
             }
-            self.cache.on_fault(&self.shadow, fault, now);
+            self.cache.on_fault(&mut self.shadow, fault, now)?;
             let thread = self.threads.get_mut(&fault.thread);
             if thread.is_some_and(|it| std::mem::take(&mut it.is_spinning)) {
                 self.cache.on_spin_loop(fault.address);
@@ -275,6 +402,7 @@ impl Node {
         let is_sample = stop == Stop::Interrupted && self.count_sample(tid, is_spinning);
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
         (thread.state, thread.registers) = (State::Stopped, registers);
+        thread.stopped_at = self.accounted_at;
         if !is_sample {
             thread.is_spinning = is_spinning;
         }
@@ -319,6 +447,7 @@ impl Node {
             unchanged_since: None,
             vdso_backoff: Backoff::default(),
             runs_until: 0,
+            stopped_at: 0,
             state: State::Running,
             registers: context.registers,
             cpu_time: cpu_time(tid),
@@ -360,8 +489,17 @@ impl Node {
             Step::Return(result) => return self.finish(tid, result),
             Step::Send(message) => (State::Calling, Some(message)),
             Step::Fetch(fault) => {
-                self.cache.on_fault(&self.shadow, fault, now());
+                self.cache.on_fault(&mut self.shadow, fault, now())?;
+                if !self.cache.is_waiting(tid) {
+                    return self.on_call(tid);
+                }
                 (State::Fetching, None)
+            }
+            Step::Synchronize => (State::Synchronizing, None),
+            Step::ChangeTeam => {
+                let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+                (thread.registers.rax, thread.registers.orig_rax) = (0, -1);
+                (State::Stopped, Some(ToHome::TeamChanged))
             }
             Step::Unsupported => {
                 let reason = futex::describe(registers.rsi);
@@ -387,6 +525,10 @@ impl Node {
     /// Lets a thread continue after its system call.
     fn finish(&mut self, tid: Pid, result: i64) -> Result<()> {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
+        if thread.state == State::Synchronizing {
+            let waited = self.accounted_at.saturating_sub(thread.stopped_at);
+            self.usage.barrier_latency += waited.min(BARRIER_LATENCY_MAX);
+        }
         (thread.registers.rax, thread.registers.orig_rax) = (result, -1);
         (thread.state, thread.is_in_first_call) = (State::Running, false);
         ptrace::set_registers(tid, thread.registers).context(ACTION)?;
@@ -419,7 +561,8 @@ impl Node {
             self.cache.forget_threads();
             self.futexes.clear();
             self.is_stopping = false;
-            self.send(Some(ToHome::Stopped(stopped)));
+            let team = self.take_team();
+            self.send(Some(ToHome::Stopped(stopped, team)));
         }
         Ok(is_done)
     }
@@ -449,7 +592,13 @@ impl Node {
         let times = Vec::from_iter(times);
         let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
         self.usage.computing += self.sampler.without_spin_loops(total);
-        self.send(Some(ToHome::Report(self.usage, times)));
+        self.send(Some(ToHome::Report(Box::new(Report {
+            usage: self.usage,
+            times,
+            available: self.capacity.available,
+            resident: self.cache.resident_bytes(),
+            modified_pages: self.cache.modified_pages(),
+        }))));
         self.reported_at = now();
     }
 }
@@ -461,11 +610,4 @@ fn cpu_time(tid: Pid) -> u64 {
         .next()
         .and_then(|it| it.parse().ok())
         .unwrap_or(0)
-}
-
-/// The descriptor is readable when [`Node::on_faults`] has work.
-impl AsFd for Node {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.shadow.userfault.as_fd()
-    }
 }

@@ -6,20 +6,15 @@
 
 use std::collections::BTreeMap;
 
-use plurix_coherence::{Access, Fault, Grant, Micros, Pages, ToCache};
+use plurix_coherence::{Cache, Fault, Micros, Supply};
 
 use super::Thread;
 use super::shadow::Shadow;
 use crate::PAGE_BYTES;
 use crate::distributed::PageProfile;
-use crate::error::Result;
 
-/// Maximum number of lost pages whose contents are kept for comparison.
-const COPIES_MAX: usize = 16 << 10;
 /// Maximum number of entries in a node's profile.
 const ENTRIES_MAX: usize = 1 << 19;
-
-type Page = [u8; PAGE_BYTES as usize];
 
 #[derive(Debug, Default)]
 pub(super) struct Profiler {
@@ -27,8 +22,6 @@ pub(super) struct Profiler {
     entries: BTreeMap<(u64, u64), PageProfile>,
     /// The faults that wait for their page, each with its instruction and its start.
     pending: Vec<(Fault, Option<u64>, Micros)>,
-    /// The contents of pages when they were recalled, by address.
-    copies: BTreeMap<u64, Box<Page>>,
 }
 
 impl Profiler {
@@ -38,69 +31,60 @@ impl Profiler {
         self.pending.push((fault, instruction, now));
     }
 
-    /// Observes a message before the cache handles it.
-    pub(super) fn on_message(
-        &mut self,
-        shadow: &Shadow,
-        message: &ToCache,
-        now: Micros,
-    ) -> Result<()> {
-        let (pages, contents) = match message {
-            ToCache::Grant(Grant {
-                pages, contents, ..
-            }) => (pages, contents),
-            ToCache::Recall(recall) => {
-                for page in recall
-                    .pages
-                    .addresses()
-                    .filter(|_| recall.access == Access::Write)
-                {
-                    let has_faulted = self.entries.range((page, 0)..=(page, !0)).next().is_some();
-                    if has_faulted && self.copies.len() < COPIES_MAX {
-                        self.copies.insert(page, Box::new(shadow.peek(page)?));
-                    }
+    /// Classifies the faults that `supply` resolves, before the cache handles it.
+    pub(super) fn on_supply(&mut self, shadow: &mut Shadow, supply: &Supply) {
+        let runs = supply.contents.runs();
+        let pages = runs.flat_map(|(range, bytes)| {
+            (range.step_by(PAGE_BYTES as usize)).zip(bytes.chunks(PAGE_BYTES as usize))
+        });
+        for (page, new) in pages {
+            let old = shadow.evicted.as_mut().and_then(|it| it.remove(&page));
+            for (fault, instruction, _) in &mut self.pending {
+                let offset = fault.address.wrapping_sub(page) as usize & !7;
+                let Some(old) = old.as_ref().filter(|it| offset < it.len()) else {
+                    continue;
+                };
+                // The thread may not have blocked yet when its fault was reported.
+                *instruction = instruction.or_else(|| shadow.instruction(fault.thread));
+                if let Some(entry) = entry(&mut self.entries, *fault, *instruction) {
+                    let is_changed = old[offset..][..8] != new[offset..][..8];
+                    entry.true_sharing += u64::from(is_changed);
+                    entry.false_sharing += u64::from(!is_changed && old[..] != *new);
                 }
-                return Ok(());
-            }
-        };
-        let is_granted = |(fault, ..): &mut (Fault, _, _)| {
-            let page = Pages::at(fault.address);
-            page.block == pages.block && page.mask & pages.mask != 0
-        };
-        for (fault, instruction, start) in self.pending.extract_if(.., is_granted) {
-            // The thread may not have blocked yet when its fault was reported.
-            let instruction = instruction.or_else(|| shadow.instruction(fault.thread));
-            let instruction = instruction.unwrap_or(0);
-            let page = fault.address & !(PAGE_BYTES - 1);
-            if self.entries.len() >= ENTRIES_MAX && !self.entries.contains_key(&(page, instruction))
-            {
-                continue;
-            }
-            let entry = self.entries.entry((page, instruction)).or_default();
-            (entry.address, entry.instruction) = (fault.address, instruction);
-            entry.faults += 1;
-            entry.waiting += now - start;
-            let mut runs = contents.iter().flat_map(|it| it.runs());
-            if let Some(old) = self.copies.get(&page)
-                && let Some((range, bytes)) = runs.find(|it| it.0.contains(&page))
-            {
-                let new = &bytes[(page - range.start) as usize..][..old.len()];
-                let word = (fault.address - page) as usize & !7;
-                let is_changed = old[word..word + 8] != new[word..word + 8];
-                entry.true_sharing += u64::from(is_changed);
-                entry.false_sharing += u64::from(!is_changed && old[..] != *new);
             }
         }
-        pages
-            .addresses()
-            .for_each(|it| drop(self.copies.remove(&it)));
-        Ok(())
+    }
+
+    /// Records the faults that have been resolved.
+    pub(super) fn update(&mut self, shadow: &Shadow, cache: &Cache, now: Micros) {
+        self.pending.retain_mut(|(fault, instruction, start)| {
+            if cache.is_waiting(fault.thread) {
+                *instruction = instruction.or_else(|| shadow.instruction(fault.thread));
+            } else if let Some(entry) = entry(&mut self.entries, *fault, *instruction) {
+                entry.faults += 1;
+                entry.waiting += now.saturating_sub(*start);
+            }
+            cache.is_waiting(fault.thread)
+        });
     }
 
     /// Returns the faults since the last call. The node has no threads.
     pub(super) fn take(&mut self) -> Vec<PageProfile> {
         std::mem::take(self).entries.into_values().collect()
     }
+}
+
+/// Returns the entry for a fault, unless there are too many.
+fn entry(
+    entries: &mut BTreeMap<(u64, u64), PageProfile>,
+    fault: Fault,
+    instruction: Option<u64>,
+) -> Option<&mut PageProfile> {
+    let key = (fault.address & !(PAGE_BYTES - 1), instruction.unwrap_or(0));
+    (entries.len() < ENTRIES_MAX || entries.contains_key(&key)).then_some(())?;
+    let entry = entries.entry(key).or_default();
+    (entry.address, entry.instruction) = (fault.address, key.1);
+    Some(entry)
 }
 
 impl Thread {

@@ -5,6 +5,7 @@
 //! A userfaultfd reports accesses to absent and write-protected pages. The threads never enter the
 //! kernel for a system call, so the kernel itself never accesses such a page.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -14,11 +15,13 @@ use libc::*;
 use linux_raw_sys::general as uapi;
 use plurix_coherence::{Access, Contents, Frames, Pages};
 use plurix_sys::userfault::{Fill, Userfault};
+use plurix_undo::SharedWords;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::distributed::layout::{Layout, Region};
+use crate::distributed::team;
 use crate::error::{Context as _, Error, Result};
 use crate::image::{ADDRESS_END, Vdso, clear_address_space};
 use crate::sys::ptrace::Stop;
@@ -37,6 +40,8 @@ const MODES: u32 = uapi::UFFDIO_REGISTER_MODE_MISSING | uapi::UFFDIO_REGISTER_MO
 pub(super) const PID: Pid = FIRST_PID as Pid - 1;
 /// The addresses that a program can use.
 const ADDRESSES: [Range<u64>; 2] = [1 << 16..RESERVED.start, RESERVED.end..ADDRESS_END];
+/// Maximum number of evicted pages whose contents are kept for a profile.
+const EVICTED_MAX: usize = 16 << 10;
 const ACTION: &str = "set up a process for the program's threads";
 
 #[derive(Debug)]
@@ -48,7 +53,15 @@ pub(in crate::distributed) struct Shadow {
     kernel_vdso: Vdso,
     /// The copy of the program's vDSO, whose functions jump to `kernel_vdso`.
     program_vdso: Range<u64>,
+    /// The node's copy of the OpenMP [team].
+    pub(super) team: SharedWords,
+    /// Number of bytes that have been installed.
+    pub(super) installed: u64,
+    /// Set for a profile, to the contents of some pages when they were evicted.
+    pub(super) evicted: Option<BTreeMap<u64, Box<Page>>>,
 }
+
+pub(super) type Page = [u8; PAGE_BYTES as usize];
 
 impl Shadow {
     /// Creates a process without threads, whose monotonic clocks are shifted by `clock_shifts`.
@@ -86,28 +99,39 @@ impl Shadow {
                         container that allows userfaultfd";
             Error::Incompatible(text.to_owned())
         })?;
+        let limited = |error| {
+            Error::Incompatible(format!(
+                "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
+                 'ulimit -f unlimited'"
+            ))
+        };
+        // Exceeding the limit would raise a signal.
+        let resized = match sys::prlimit(0, RLIMIT_FSIZE, None).context(ACTION)?.soft {
+            ..ADDRESS_END => Err(io::Error::from_raw_os_error(EFBIG)),
+            _ => memory.set_len(ADDRESS_END),
+        };
+        resized.context(ACTION).map_err(limited)?;
         let mut shadow = Self {
+            team: SharedWords::map_at(&memory, team::RANGE.start, team::WORDS).context(ACTION)?,
             memory,
             userfault,
             layout: Layout::default(),
             kernel_vdso,
             program_vdso: 0..0,
+            installed: 0,
+            evicted: None,
         };
-        shadow.unmap_all(events).map_err(|error| {
-            Error::Incompatible(format!(
-                "{error}; running threads on several stations requires 'ulimit -v unlimited' and \
-                 'ulimit -f unlimited'"
-            ))
-        })?;
+        shadow.unmap_all(events).map_err(limited)?;
         Ok(shadow)
     }
 
+    /// Frees all pages.
+    pub(super) fn clear(&mut self) -> Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(&self.memory, flags, 0, ADDRESS_END).context(ACTION)
+    }
+
     fn unmap_all(&mut self, events: &mut Events) -> Result<()> {
-        // Exceeding the limit would raise a signal.
-        if sys::prlimit(0, RLIMIT_FSIZE, None).context(ACTION)?.soft < ADDRESS_END {
-            return Err(io::Error::from_raw_os_error(EFBIG)).context(ACTION);
-        }
-        self.memory.set_len(ADDRESS_END).context(ACTION)?;
         let mut batch = Batch::default();
         for Range { start, end } in ADDRESSES {
             let flags = (MAP_SHARED | MAP_FIXED | MAP_NORESERVE) as u64;
@@ -193,19 +217,13 @@ fn apply<E>(range: Range<u64>, request: impl Fn(Range<u64>) -> Result<(), E>) ->
 impl Frames for Shadow {
     type Error = Error;
 
-    fn install(&mut self, contents: &Contents, access: Access) -> Result<()> {
-        for (run, bytes) in contents.runs() {
-            let copy = |part: Range<u64>| {
-                let offsets = (part.start - run.start) as usize..(part.end - run.start) as usize;
-                (self.userfault).fill_all(
-                    part,
-                    Fill::Bytes(&bytes[offsets]),
-                    access == Access::Read,
-                )
-            };
-            apply(run.clone(), copy).context("install a page")?;
-        }
-        Ok(())
+    fn install(&mut self, range: Range<u64>, bytes: &[u8], access: Access) -> Result<()> {
+        self.installed += bytes.len() as u64;
+        let copy = |part: Range<u64>| {
+            let offsets = (part.start - range.start) as usize..(part.end - range.start) as usize;
+            (self.userfault).fill_all(part, Fill::Bytes(&bytes[offsets]), access == Access::Read)
+        };
+        apply(range.clone(), copy).context("install a page")
     }
 
     fn protect(&mut self, pages: Pages, access: Access) -> Result<()> {
@@ -226,6 +244,15 @@ impl Frames for Shadow {
     }
 
     fn evict(&mut self, pages: Pages) -> Result<()> {
+        for address in pages
+            .addresses()
+            .take(self.evicted.as_ref().map_or(0, |_| 4))
+        {
+            let page = Box::new(self.peek(address)?);
+            if let Some(copies) = self.evicted.as_mut().filter(|it| it.len() < EVICTED_MAX) {
+                copies.insert(address, page);
+            }
+        }
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let evict = |it: Range<u64>| fallocate(&self.memory, flags, it.start, it.end - it.start);
         pages.ranges().try_for_each(evict).context("evict a page")

@@ -49,7 +49,7 @@ impl Thread {
         match self.state {
             State::Running => self.is_spinning,
             State::Calling => !is_wake,
-            State::Fetching | State::Stopped => true,
+            State::Fetching | State::Synchronizing | State::Stopped => true,
         }
     }
 }

@@ -1,0 +1,22 @@
+/* Initializes two grids of MIB MiB together on one thread, and then sweeps over them in parallel. */
+#include "steps.h"
+
+enum { COLUMNS = 1024 };
+
+int main(int count, char **arguments) {
+    long rows = atol(arguments[1]) * 64, sweeps = count > 2 ? atol(arguments[2]) : 4;
+    uint64_t(*old)[COLUMNS] = malloc(rows * sizeof *old), (*new)[COLUMNS] = malloc(rows * sizeof *new);
+    for (long i = 0; i < rows; i++)
+        for (long j = 0; j < COLUMNS; j++) new[i][j] = old[i][j] = i * j % 1000;
+    for (int step = 0; step < STEPS; step++) {
+        begin_step(step);
+        if (step % (STEPS / sweeps) != 0) continue;
+        uint64_t sum = 0, (*swap)[COLUMNS] = old;
+#pragma omp parallel for reduction(+ : sum)
+        for (long i = 1; i < rows - 1; i++)
+            for (long j = 1; j < COLUMNS - 1; j++)
+                sum += new[i][j] = (old[i - 1][j] + old[i + 1][j] + old[i][j - 1] + old[i][j + 1]) / 4 + 1;
+        old = new, new = swap;
+        printf("%lu\n", sum), fflush(stdout);
+    }
+}

@@ -1,0 +1,187 @@
+//! A cache's state for 64 consecutive pages.
+//!
+//! ```text
+//!   invalid ──copy──► valid ──ownership──► owned ──no other copies──► exclusive
+//!                       │                                                │
+//!                staged or mapped                          read-only or writable
+//! ```
+//!
+//! The second row is what the threads can access without a fault. It may be less than the first
+//! permits, so that the cache learns which pages they use, and which they modify.
+
+use super::Frames;
+use super::push::History;
+use crate::{Access, Contents, MEMORY, NodeId, Pages};
+
+/// Another cache that has copies of owned pages.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Holder {
+    pub(super) node: NodeId,
+    pub(super) copies: u64,
+    /// The copies whose invalidation has been sent.
+    pub(super) invalidating: u64,
+}
+
+/// Each mask has one bit per page.
+#[derive(Debug, Default)]
+pub(super) struct Block {
+    pub(super) valid: u64,
+    pub(super) owned: u64,
+    pub(super) writable: u64,
+    /// The valid pages that are not in the frames yet, with their contents.
+    staged: Vec<(u64, Contents)>,
+    pub(super) holders: Vec<Holder>,
+    /// The probable owners of the pages that are not owned, except where that is [`MEMORY`].
+    owners: Vec<(NodeId, u64)>,
+    /// The pages that were requested after they were last supplied.
+    pub(super) requested: u64,
+    /// The owned pages that may have changed since the latest snapshot began.
+    pub(super) modified: u64,
+    /// The pages of the snapshot that have not been copied yet.
+    pub(super) unsaved: u64,
+    /// Orders the blocks by their latest supply.
+    pub(super) supplied_at: u64,
+    /// The pages that have ever been requested.
+    pub(super) seen: u64,
+    /// The pages that have ever been writable.
+    pub(super) written: u64,
+    /// The pages that were lost since a [barrier](super::Cache::on_barrier), and its number.
+    pub(super) lost: u64,
+    pub(super) lost_after: u64,
+    /// The pages that the threads needed again as soon as they were lost. They are not prefetched.
+    pub(super) contended: u64,
+    /// The contended pages that were needed only for reading. Their invalidation is delayed.
+    pub(super) lazy: u64,
+    /// Whether a fault has requested pages of the block, for reading and for writing.
+    pub(super) has_faulted: [bool; 2],
+    pub(super) history: History,
+}
+
+impl Block {
+    /// Returns the initial state in the cache of `node`.
+    pub(super) fn new(node: NodeId) -> Self {
+        let owned = if node == MEMORY { !0 } else { 0 };
+        Self {
+            valid: owned,
+            owned,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the pages for which the protocol permits `access`.
+    pub(super) fn permitted(&self, access: Access) -> u64 {
+        match access {
+            Access::Read => self.valid,
+            Access::Write => self.owned & !self.copies(|_| true),
+        }
+    }
+
+    /// Returns the pages for which `access` causes no fault.
+    pub(super) fn mapped(&self, access: Access) -> u64 {
+        match access {
+            Access::Read => self.staged.iter().fold(self.valid, |all, it| all & !it.0),
+            Access::Write => self.writable,
+        }
+    }
+
+    /// Returns the pages of which a node that passes `filter` has a copy.
+    pub(super) fn copies(&self, filter: impl Fn(NodeId) -> bool) -> u64 {
+        let holders = self.holders.iter().filter(|it| filter(it.node));
+        holders.fold(0, |all, it| all | it.copies)
+    }
+
+    pub(super) fn invalidating(&self) -> u64 {
+        self.holders.iter().fold(0, |all, it| all | it.invalidating)
+    }
+
+    pub(super) fn add_copies(&mut self, node: NodeId, copies: u64) {
+        match self.holders.iter_mut().find(|it| it.node == node) {
+            Some(holder) => holder.copies |= copies,
+            None => self.holders.push(Holder {
+                node,
+                copies,
+                invalidating: 0,
+            }),
+        }
+    }
+
+    pub(super) fn remove_copies(&mut self, node: NodeId, mask: u64) {
+        for it in self.holders.iter_mut().filter(|it| it.node == node) {
+            (it.copies, it.invalidating) = (it.copies & !mask, it.invalidating & !mask);
+        }
+        self.holders.retain(|it| it.copies != 0);
+    }
+
+    /// Splits `mask` by probable owner.
+    pub(super) fn owners(&self, mask: u64) -> impl Iterator<Item = (NodeId, u64)> {
+        let rest = self.owners.iter().fold(!0, |rest, it| rest & !it.1);
+        let all = self.owners.iter().copied().chain([(MEMORY, rest)]);
+        all.map(move |it| (it.0, it.1 & mask))
+            .filter(|it| it.1 != 0)
+    }
+
+    pub(super) fn set_owner(&mut self, node: NodeId, mask: u64) {
+        self.owners.iter_mut().for_each(|it| it.1 &= !mask);
+        match self.owners.iter_mut().find(|it| it.0 == node) {
+            Some(owner) => owner.1 |= mask,
+            None => self.owners.extend((node != MEMORY).then_some((node, mask))),
+        }
+    }
+
+    pub(super) fn stage(&mut self, mask: u64, contents: &Contents) {
+        self.staged
+            .extend((mask != 0).then(|| (mask, contents.clone())));
+    }
+
+    /// Makes the pages in `mask` invalid. The caller evicts their frames.
+    pub(super) fn invalidate(&mut self, mask: u64) {
+        self.staged.iter_mut().for_each(|it| it.0 &= !mask);
+        self.staged.retain(|it| it.0 != 0);
+        self.valid &= !mask;
+    }
+
+    /// Lets the threads access `pages`, which must be [permitted](Self::permitted).
+    pub(super) fn map<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        pages: Pages,
+        access: Access,
+    ) -> Result<(), F::Error> {
+        if access == Access::Write {
+            let read_only = pages.mask & self.mapped(Access::Read) & !self.writable;
+            frames.protect(pages.with(read_only), access)?;
+            self.writable |= pages.mask;
+            self.written |= pages.mask;
+            self.modified |= pages.mask;
+        }
+        for (mask, contents) in &mut self.staged {
+            for (range, bytes) in contents.runs_within(*mask & pages.mask) {
+                frames.install(range, bytes, access)?;
+            }
+            *mask &= !pages.mask;
+        }
+        self.staged.retain(|it| it.0 != 0);
+        Ok(())
+    }
+
+    /// Stops the threads from writing `pages`.
+    pub(super) fn protect<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        pages: Pages,
+    ) -> Result<(), F::Error> {
+        frames.protect(pages.with(pages.mask & self.writable), Access::Read)?;
+        self.writable &= !pages.mask;
+        Ok(())
+    }
+
+    /// Copies valid `pages`.
+    pub(super) fn read<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        pages: Pages,
+    ) -> Result<Contents, F::Error> {
+        self.map(frames, pages, Access::Read)?;
+        frames.read(pages)
+    }
+}

@@ -1,0 +1,236 @@
+//! Turns the faults of a node's threads into requests, and ends their waits.
+
+use std::ops::Range;
+
+use super::{Cache, Fault, Frames};
+use crate::{Access, Claim, MEMORY, Micros, NodeId, Pages, Request, ThreadId};
+
+/// In a time slice of this length, a fault takes back all pages that the node had in the block.
+const LONG_SLICE: Micros = 2000;
+/// A page is contended if the threads need it again after computing for less than this.
+const REFAULT: Micros = 30;
+/// Number of recent losses among which contended pages are looked for.
+const LOSSES: usize = 16;
+
+impl Cache {
+    /// Returns the number of threads that wait for a page.
+    #[must_use]
+    pub fn waiting_threads(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns whether `thread` waits for a page.
+    #[must_use]
+    pub fn is_waiting(&self, thread: ThreadId) -> bool {
+        self.waiting.contains_key(&thread)
+    }
+
+    /// Forgets the waiting threads, because they have left the node.
+    pub fn forget_threads(&mut self) {
+        self.waiting.clear();
+        self.on_barrier();
+    }
+
+    /// Returns whether `address` is in a page that the threads need again whenever they lose it.
+    #[must_use]
+    pub fn is_contended(&self, address: u64) -> bool {
+        let page = Pages::at(address);
+        (self.blocks.get(&page.block)).is_some_and(|it| it.contended & page.mask != 0)
+    }
+
+    /// Notes that the latest fault at `address` was in a spin loop, which needs every change.
+    pub fn on_spin_loop(&mut self, address: u64) {
+        let page = Pages::at(address);
+        self.block(page).lazy &= !page.mask;
+        self.migratory.forget(page);
+        self.on_barrier();
+    }
+
+    /// Maps or requests the page of a fault, and others that the threads will probably access. The
+    /// thread retries once it no longer [waits](Self::is_waiting), and may then fault again.
+    pub fn on_fault<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        fault: Fault,
+        now: Micros,
+    ) -> Result<(), F::Error> {
+        let (page, access, phase) = (Pages::at(fault.address), fault.access, self.phase);
+        self.waiting.remove(&fault.thread);
+        if self.permits(fault.address, access) {
+            return Ok(());
+        }
+        let followers = self.learn(fault, now);
+        let block = self.block(page);
+        let is_permitted = block.permitted(access) & page.mask != 0;
+        if is_permitted && access == Access::Read {
+            return block.map(frames, page, access);
+        }
+        let is_pending = (block.requested | block.history.expected(phase)) & page.mask != 0;
+        // After a snapshot, one fault per block suffices to find the modified pages.
+        let unobserved = block.permitted(access) & !block.history.unused(access) & !block.writable;
+        self.waiting.insert(fault.thread, fault);
+        self.held.remove(&fault.thread);
+        let mapping = frames.mapping(fault.address);
+        if is_permitted {
+            let mask = page.mask | unobserved & Pages::within(page.block, &mapping).mask;
+            self.request(page.with(mask), Claim::Write, 0);
+        } else if !is_pending {
+            self.classify(fault, now);
+            self.fetch(fault, &mapping, now);
+            for (page, access) in followers {
+                let block = self.block(page);
+                let present = block.permitted(access) | block.requested;
+                let missing = !present & !block.history.expected(phase) & !block.contended;
+                self.request(page.with(page.mask & missing), access.into(), 0);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records a fault on a page that the node has lost. Returns the faults that probably follow.
+    fn learn(&mut self, fault: Fault, now: Micros) -> Vec<(Pages, Access)> {
+        let (page, access, phase) = (Pages::at(fault.address), fault.access, self.phase);
+        let gap = now.saturating_sub(self.stalled_at);
+        if self.waiting.is_empty() {
+            self.stalled_at = now;
+        }
+        let was_lost = self.block(page).history.unused(access) & page.mask != 0;
+        let Some(position) = self.arrivals.position(phase).filter(|_| was_lost) else {
+            return Vec::new();
+        };
+        let followers = self.sequences.on_fault(position, (page, access), gap);
+        let is_late = access == Access::Write && !self.sequences.has_just_read(page);
+        (self.block(page).history).on_fault(page.mask, access, phase, is_late);
+        followers
+    }
+
+    /// Detects contended pages and thrashing.
+    fn classify(&mut self, fault: Fault, now: Micros) {
+        self.thrashing.on_message(now);
+        let (page, barriers) = (Pages::at(fault.address), self.barriers);
+        let recent = self.thrashing.useful().saturating_sub(REFAULT);
+        let is_recent = |(pages, at): &(Pages, Micros)| pages.overlap(page) != 0 && *at >= recent;
+        let is_contended = self.losses.iter().any(is_recent);
+        let block = self.block(page);
+        block.contended &= !page.mask;
+        if is_contended {
+            block.contended |= page.mask;
+            block.lazy |= page.mask * u64::from(fault.access == Access::Read);
+        }
+        let is_refault = block.lost_after == barriers && block.lost & page.mask != 0;
+        if self.thrashing.on_fault(is_refault) {
+            self.slice_age = self.new_age();
+        }
+    }
+
+    fn new_age(&mut self) -> u64 {
+        self.tick() << NodeId::BITS | u64::from(self.id)
+    }
+
+    pub(super) fn note_loss(&mut self, pages: Pages) {
+        let barriers = self.barriers;
+        let block = self.block(pages);
+        if std::mem::replace(&mut block.lost_after, barriers) != barriers {
+            block.lost = 0;
+        }
+        block.lost |= pages.mask;
+        self.losses.push_front((pages, self.thrashing.useful()));
+        self.losses.truncate(LOSSES);
+    }
+
+    /// Requests the page of `fault`, together with the predicted pages in its `mapping`.
+    fn fetch(&mut self, fault: Fault, mapping: &Range<u64>, now: Micros) {
+        let (page, phase) = (Pages::at(fault.address), self.phase);
+        let block = &self.blocks[&page.block];
+        let (seen, written) = (block.seen, block.written);
+        let mut access = (self.migratory).on_fault(fault, block.valid & page.mask != 0, now);
+        let is_exclusive = self.thrashing.slice().is_some_and(|it| it >= LONG_SLICE);
+        let is_contended = !is_exclusive && block.contended & page.mask != 0;
+        if is_exclusive && written & page.mask != 0 {
+            access = Access::Write;
+        }
+        let block = self.block(page);
+        block.history.on_fault(page.mask, access, phase, false);
+        // Pages that the node has never had are taken in bulk once a block has had two faults.
+        let is_busy = std::mem::replace(&mut block.has_faulted[access as usize], true);
+        if is_contended {
+            return self.request(page, access.into(), 0);
+        }
+        let mut wanted = vec![page];
+        if is_exclusive {
+            wanted[0].mask |= [seen, written][access as usize];
+        }
+        let sweep = self.prefetcher.on_fault(fault.address, access, seen == 0);
+        let strided = self.strides.on_fault(fault.address, access);
+        for next in sweep.chain(strided).map(Pages::at) {
+            match wanted.last_mut().filter(|it| it.block == next.block) {
+                Some(last) => last.mask |= next.mask,
+                None => wanted.push(next),
+            }
+        }
+        let mut optional = if is_busy { !seen } else { 0 };
+        for pages in wanted {
+            let mut allowed = Pages::within(pages.block, mapping).mask;
+            if let Some(block) = self.blocks.get(&pages.block) {
+                allowed &= !(block.requested | block.permitted(access));
+                allowed &= !block.history.expected(phase);
+                allowed &= if is_exclusive { !0 } else { !block.contended };
+            }
+            let pages = pages.with(pages.mask & allowed | pages.overlap(page));
+            let optional = std::mem::take(&mut optional) & allowed & !pages.mask;
+            self.request(pages, access.into(), optional);
+        }
+    }
+
+    /// Requests pages for the current phase.
+    pub(super) fn request(&mut self, pages: Pages, claim: Claim, optional: u64) {
+        if pages.mask == 0 {
+            return;
+        }
+        let block = self.block(pages);
+        block.requested |= pages.mask;
+        block.seen |= pages.mask | optional;
+        let age = match self.thrashing.slice() {
+            _ if self.id == MEMORY => 0,
+            Some(_) => self.slice_age,
+            None => self.new_age(),
+        };
+        self.submit(Request {
+            requester: self.id,
+            pages,
+            optional,
+            claim,
+            phase: self.phase,
+            age,
+        });
+    }
+
+    /// Maps `pages`, which now permit `access`, and ends the waits for them.
+    pub(super) fn on_permitted<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        pages: Pages,
+        access: Access,
+        now: Micros,
+    ) -> Result<(), F::Error> {
+        let is_served = |_: &ThreadId, it: &mut Fault| Pages::at(it.address).overlap(pages) != 0;
+        let served = Vec::from_iter(self.waiting.extract_if(.., is_served).map(|it| it.1));
+        let awaited = (served.iter()).fold(0, |all, it| all | Pages::at(it.address).mask);
+        let block = self.block(pages);
+        block.requested &= !pages.mask;
+        block.history.set_used(awaited, access);
+        let mask = block.history.on_supply(pages.mask, access);
+        block.map(frames, pages.with(mask), access)?;
+        for fault in served {
+            self.stalled_at = now;
+            if fault.access <= access {
+                self.held
+                    .insert(fault.thread, (Fault { access, ..fault }, None));
+            } else {
+                self.waiting.insert(fault.thread, fault);
+                self.request(Pages::at(fault.address), Claim::Write, 0);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! A copy-on-write snapshot of the pages that a node owns, for a checkpoint.
+//!
+//! ```text
+//!   threads stop ──► freeze, until no ownership is in transit ──► begin ──► threads continue
+//! ```
+//!
+//! A page of the snapshot is copied to a buffer before it is written or changes its owner. While
+//! the buffer is full, that waits for [`Cache::next_saved`].
+
+use std::collections::{BTreeSet, VecDeque};
+
+use plurix_wire::mutant::{self, Mutant};
+use serde::{Deserialize, Serialize};
+
+use super::{Cache, Frames};
+use crate::{Contents, Pages};
+
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    pub(super) is_frozen: bool,
+    /// See [`Ownership::in_transit`].
+    pub(super) in_transit: i64,
+    /// The blocks that have unsaved pages.
+    blocks: BTreeSet<u64>,
+    buffer: VecDeque<Contents>,
+    /// The size of the pages in the buffer, and its limit, in bytes.
+    buffered: usize,
+    capacity: usize,
+}
+
+/// The pages of a frozen cache.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Ownership {
+    /// Number of ownership transfers that the cache has sent, minus those that it has received. If
+    /// the sum over all caches is zero, each page is in exactly one of their lists.
+    pub in_transit: i64,
+    /// The owned pages, each with the mask of those that may have changed since the last snapshot.
+    pub pages: Vec<(Pages, u64)>,
+}
+
+impl Cache {
+    /// Stops serving other caches until [`thaw`](Self::thaw) is called. This may be repeated.
+    pub fn freeze(&mut self) -> Ownership {
+        self.snapshot.is_frozen = true;
+        let blocks = self.blocks.iter().filter(|it| it.1.owned != 0);
+        let pages = blocks.map(|(&block, it)| {
+            let mask = it.owned;
+            (Pages { block, mask }, it.modified)
+        });
+        Ownership {
+            in_transit: self.snapshot.in_transit,
+            pages: pages.collect(),
+        }
+    }
+
+    /// Serves other caches again.
+    pub fn thaw(&mut self) {
+        self.snapshot.is_frozen = false;
+    }
+
+    /// Takes a snapshot of those `pages` that the frozen cache owns, and marks all owned pages as
+    /// unmodified. The snapshot buffers about `capacity` bytes at most.
+    pub fn begin_snapshot<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        pages: impl IntoIterator<Item = Pages>,
+        capacity: usize,
+    ) -> Result<(), F::Error> {
+        for (&block, it) in &mut self.blocks {
+            it.protect(frames, Pages { block, mask: !0 })?;
+            it.modified = 0;
+        }
+        for pages in pages {
+            let block = self.block(pages);
+            block.unsaved |= pages.mask & block.owned;
+            let number = (block.unsaved != 0).then_some(pages.block);
+            self.snapshot.blocks.extend(number);
+        }
+        self.snapshot.capacity = capacity;
+        Ok(())
+    }
+
+    /// Removes some pages from the snapshot, and returns their contents.
+    pub fn next_saved<F: Frames>(&mut self, frames: &mut F) -> Result<Option<Contents>, F::Error> {
+        if let Some(&block) = self.snapshot.blocks.first()
+            && self.snapshot.buffer.is_empty()
+        {
+            self.save(frames, Pages { block, mask: !0 })?;
+        }
+        let next = self.snapshot.buffer.pop_front();
+        self.snapshot.buffered -= next.as_ref().map_or(0, |it| it.pages.bytes());
+        Ok(next)
+    }
+
+    /// Discards the rest of the snapshot.
+    pub fn end_snapshot(&mut self) {
+        for number in std::mem::take(&mut self.snapshot.blocks) {
+            self.blocks.entry(number).and_modify(|it| it.unsaved = 0);
+        }
+        (self.snapshot.buffer, self.snapshot.buffered) = Default::default();
+    }
+
+    /// Returns the number of owned pages that may have changed since the last snapshot.
+    #[must_use]
+    pub fn modified_pages(&self) -> u64 {
+        let counts = self.blocks.values().map(|it| it.modified.count_ones());
+        counts.map(u64::from).sum()
+    }
+
+    /// Buffers the snapshot's part of the block, if some of it is in `pages`. Returns the mask of
+    /// the pages that must not change, because the buffer is full.
+    pub(super) fn save<F: Frames>(
+        &mut self,
+        frames: &mut F,
+        pages: Pages,
+    ) -> Result<u64, F::Error> {
+        let is_full = self.snapshot.buffered > self.snapshot.capacity;
+        let block = self.block(pages);
+        if block.unsaved & pages.mask == 0 || is_full {
+            return Ok(block.unsaved);
+        }
+        if pages.mask != !0 && mutant::triggers(Mutant::WriteBeforeSave) {
+            return Ok(0);
+        }
+        let unsaved = pages.with(std::mem::take(&mut block.unsaved));
+        let contents = block.read(frames, unsaved)?;
+        self.snapshot.blocks.remove(&pages.block);
+        self.snapshot.buffered += unsaved.bytes();
+        self.snapshot.buffer.push_back(contents);
+        Ok(0)
+    }
+}

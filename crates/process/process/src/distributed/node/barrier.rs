@@ -1,0 +1,105 @@
+//! Connects the node's copy of the [team](crate::distributed::team) to the barrier among the nodes.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use plurix_coherence::{Barrier, NodeId, Phase};
+
+use super::{Node, State};
+use crate::distributed::message::Body;
+use crate::distributed::team::{self, Team};
+use crate::error::Result;
+
+/// The node's part of a team that has threads on several nodes.
+#[derive(Debug)]
+pub(super) struct Member {
+    barrier: Barrier,
+    /// The numbers of the node's threads in the team.
+    threads: Vec<usize>,
+    arrived: Phase,
+    released: Phase,
+}
+
+impl Node {
+    /// Replaces the node's copy. `nodes` has the node of each thread of the team.
+    pub(super) fn set_team(&mut self, team: &Team, nodes: &[NodeId]) -> Result<()> {
+        let words = &self.shadow.team;
+        (words.iter().zip(team.words())).for_each(|(word, value)| word.store(value, SeqCst));
+        let mut members = Vec::new();
+        for (id, node) in nodes.iter().enumerate() {
+            words[team::slot(id, team::IS_REMOTE)].store((*node != self.id).into(), SeqCst);
+            members.extend((!members.contains(node)).then_some(*node));
+        }
+        let threads = Vec::from_iter((0..nodes.len()).filter(|it| nodes[*it] == self.id));
+        let (index, phase) = (
+            members.iter().position(|it| *it == self.id),
+            team.released(),
+        );
+        let index = index.filter(|_| members.len() > 1);
+        if let Some(index) = index {
+            words[team::MAY_SPIN].store((threads.len() <= self.cpus).into(), SeqCst);
+            words[team::REPORTED].store(phase, SeqCst);
+            self.cache.on_release(&mut self.shadow, phase)?;
+            self.member = Some(Member {
+                barrier: Barrier::new(&members, index, phase),
+                threads,
+                arrived: phase,
+                released: phase,
+            });
+        }
+        self.cache.set_arrived(index.map(|_| phase));
+        Ok(())
+    }
+
+    /// Returns the copy of the stopped node.
+    pub(super) fn take_team(&mut self) -> Team {
+        self.member = None;
+        Team::new(self.shadow.team.iter().map(|it| it.load(SeqCst)).collect())
+    }
+
+    pub(super) fn on_barrier_message(&mut self, sender: NodeId, phase: Phase, region: &[u64]) {
+        if let Some(member) = &mut self.member {
+            let words = self.shadow.team[team::REGION].iter().zip(region);
+            words.for_each(|(word, value)| word.store(*value, SeqCst));
+            member.barrier.receive(sender, phase);
+        }
+    }
+
+    /// Tells the cache about arrivals and releases, so that it pushes the pages that are due.
+    pub(super) fn observe_barrier(&mut self) -> Result<()> {
+        let (Some(member), words) = (&mut self.member, &self.shadow.team) else {
+            return Ok(());
+        };
+        let phases = member.threads.iter();
+        let phases = phases.map(|id| (words[team::slot(*id, team::PHASE)].load(SeqCst), *id));
+        if let Some((phase, id)) = phases.min().filter(|it| it.0 > member.arrived) {
+            let site = words[team::slot(id, team::SITE)].load(SeqCst);
+            words[team::REPORTED].store(phase, SeqCst);
+            member.arrived = phase;
+            member.barrier.arrive(phase, site == 0);
+            self.cache.on_arrival(phase, site);
+        }
+        if member.barrier.released() > member.released {
+            member.released = member.barrier.released();
+            self.cache.on_release(&mut self.shadow, member.released)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the barrier's messages, and lets the threads continue if it is complete.
+    pub(super) fn complete_barrier(&mut self) -> Result<()> {
+        while let Some(member) = &mut self.member
+            && let Some((node, phase)) = member.barrier.poll()
+        {
+            let is_child = member.barrier.parent() != Some(node);
+            let region = self.shadow.team[team::REGION].iter().filter(|_| is_child);
+            let region = region.map(|it| it.load(SeqCst)).collect();
+            self.send_to_peer(node, Body::Barrier(phase, region));
+        }
+        let released = self.member.as_ref().map_or(0, |it| it.released);
+        let released = released.max(self.shadow.team[team::RELEASED].fetch_max(released, SeqCst));
+        let sleepers = self.threads.iter().filter(|(_, it)| {
+            it.state == State::Synchronizing && it.registers.rdx as u32 != released as u32
+        });
+        (Vec::from_iter(sleepers.map(|it| *it.0)).into_iter()).try_for_each(|it| self.finish(it, 0))
+    }
+}

@@ -1,0 +1,132 @@
+//! The memory through which the threads of an OpenMP team synchronize (`struct team` in
+//! `openmp.c`).
+//!
+//! It is not kept coherent. Each node has its own copy, in which its threads store the phase that
+//! they have arrived at. Once all of them have, the node takes part in a
+//! [`Barrier`](plurix_coherence::Barrier), and then stores the released phase. The copies are
+//! merged whenever the threads stop. At home, the threads release each other.
+//!
+//! **Invariant**: in every copy, a slot's phase is at most the true one, and the released phase is
+//! at most the lowest true one. A thread can therefore continue with any other copy.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Write as _;
+use std::ops::Range;
+
+use plurix_coherence::Phase;
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes as _;
+
+use crate::error::{Context as _, Result};
+use crate::procfs;
+use crate::sys::Pid;
+use crate::tracer::{RESERVED, Tracee};
+
+/// The addresses of the structure.
+pub(super) const RANGE: Range<u64> = RESERVED.end..RESERVED.end + 8 * WORDS as u64;
+pub(super) const WORDS: usize = 8 << 10;
+
+/// Indices of words. `REPORTED` is the latest phase that the node knows its threads to be at.
+pub(super) const RELEASED: usize = 0;
+const HAS_SLEEPERS: usize = 1;
+pub(super) const REPORTED: usize = 2;
+pub(super) const MAY_SPIN: usize = 3;
+pub(super) const SIZE: usize = 4;
+/// The description of the current region, which the primary thread writes before a fork.
+pub(super) const REGION: Range<usize> = 8..24;
+/// Indices within a slot.
+pub(super) const PHASE: usize = 0;
+pub(super) const SITE: usize = 1;
+const TID: usize = 2;
+pub(super) const IS_REMOTE: usize = 3;
+const SLOT_WORDS: usize = 8;
+
+/// The library has the same descriptor in each companion, because restored processes remember it.
+const LIBRARY_DESCRIPTOR: i32 = 999;
+
+/// Returns the index of a `field` of the slot of thread number `id`.
+pub(super) fn slot(id: usize, field: usize) -> usize {
+    REGION.end + id * SLOT_WORDS + field
+}
+
+/// A copy of the structure. It has no threads unless the program uses `openmp.c`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Team(Vec<u64>);
+
+impl Team {
+    pub(super) fn new(mut words: Vec<u64>) -> Self {
+        words.truncate(words.iter().rposition(|it| *it != 0).map_or(0, |it| it + 1));
+        Self(words)
+    }
+
+    pub(super) fn read(pid: Pid) -> Self {
+        let mut words = vec![0_u64; WORDS];
+        let read = Tracee::main(pid).read_bytes(RANGE.start, words.as_mut_bytes());
+        read.map_or_else(|_| Self::default(), |()| Self::new(words))
+    }
+
+    /// Iterates over all words.
+    pub(super) fn words(&self) -> impl Iterator<Item = u64> {
+        (0..WORDS).map(|it| self.get(it))
+    }
+
+    fn get(&self, index: usize) -> u64 {
+        self.0.get(index).copied().unwrap_or(0)
+    }
+
+    fn size(&self) -> usize {
+        (self.get(SIZE) as usize).min((WORDS - REGION.end) / SLOT_WORDS)
+    }
+
+    /// Returns the ids of the threads, by their number in the team.
+    pub(super) fn threads(&self) -> Vec<Pid> {
+        Vec::from_iter((0..self.size()).map(|it| self.get(slot(it, TID)) as Pid))
+    }
+
+    pub(super) fn released(&self) -> Phase {
+        self.get(RELEASED)
+    }
+
+    /// Merges the `copies` of stopped nodes into process `pid`, which has `cpus` cores. The first
+    /// copy is that of the primary thread's node.
+    pub(super) fn merge(copies: &[Self], pid: Pid, cpus: usize) -> Result<()> {
+        let Some(first) = copies.first().filter(|it| !it.0.is_empty()) else {
+            return Ok(());
+        };
+        let mut words = Vec::from_iter(first.words());
+        for id in 0..first.size() {
+            let latest = copies.iter().max_by_key(|it| it.get(slot(id, PHASE)));
+            for index in [PHASE, SITE].map(|it| slot(id, it)) {
+                words[index] = latest.unwrap_or(first).get(index);
+            }
+            words[slot(id, IS_REMOTE)] = 0;
+        }
+        let lowest = (0..first.size()).map(|id| words[slot(id, PHASE)]).min();
+        words[RELEASED] = lowest.unwrap_or(first.released());
+        (words[HAS_SLEEPERS], words[REPORTED]) = (1, u64::MAX);
+        words[MAY_SPIN] = (first.size() <= cpus).into();
+        let written = Tracee::main(pid).write(RANGE.start, &words[..]);
+        written.context("write the state of the OpenMP team")
+    }
+}
+
+/// Makes the programs that start with `environment` synchronize their OpenMP threads by messages.
+/// Call this once in each companion, also before a restore.
+pub fn preload_library(environment: &mut Vec<OsString>) -> Result<()> {
+    const ACTION: &str = "provide the OpenMP library";
+    const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openmp.so"));
+    let file = memfd_create("plurix-openmp.so", MemfdFlags::CLOEXEC).context(ACTION)?;
+    let file = rustix::io::fcntl_dupfd_cloexec(file, LIBRARY_DESCRIPTOR).context(ACTION)?;
+    let mut file = File::from(file);
+    file.write_all(LIBRARY).context(ACTION)?;
+    let path = procfs::path_of(&file).display().to_string();
+    std::mem::forget(file);
+    let is_preload = |it: &&mut OsString| it.as_encoded_bytes().starts_with(b"LD_PRELOAD=");
+    match environment.iter_mut().find(is_preload) {
+        Some(variable) => variable.push(format!(":{path}")),
+        None => environment.push(format!("LD_PRELOAD={path}").into()),
+    }
+    Ok(())
+}
