@@ -11,7 +11,7 @@
 
 use super::Frames;
 use super::push::History;
-use crate::{Access, Contents, MEMORY, NodeId, Pages};
+use crate::{Access, Contents, MEMORY, NodeId, Pages, Phase};
 
 /// Another cache that has copies of owned pages.
 #[derive(Debug, Clone, Copy)]
@@ -20,6 +20,15 @@ pub(super) struct Holder {
     pub(super) copies: u64,
     /// The copies whose invalidation has been sent.
     pub(super) invalidating: u64,
+}
+
+/// Consecutive lost pages that the threads have used in one phase.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Run {
+    pub(super) phase: Phase,
+    /// The address after the last page, and the number of pages.
+    pub(super) end: u64,
+    pub(super) pages: u64,
 }
 
 /// Each mask has one bit per page.
@@ -54,6 +63,8 @@ pub(super) struct Block {
     pub(super) lazy: u64,
     /// Whether a fault has requested pages of the block, for reading and for writing.
     pub(super) has_faulted: [bool; 2],
+    /// The latest run of faults on consecutive pages that ends here, for reading and for writing.
+    pub(super) runs: [Run; 2],
     pub(super) history: History,
 }
 

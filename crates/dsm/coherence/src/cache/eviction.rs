@@ -1,7 +1,7 @@
 //! Frees the memory of a node whose host is running out of it.
 
 use super::Cache;
-use crate::{Claim, MEMORY, Message, NodeId, Pages, Request};
+use crate::{Claim, MEMORY, Message, NodeId, PAGE_BYTES, Pages, Request};
 
 /// The [age](Request::age) of the requests that an eviction makes up. No other request has it.
 pub(super) const EVICTION_AGE: u64 = 1;
@@ -60,14 +60,13 @@ impl Cache {
     /// Returns the size of the pages that memory lacks, in bytes.
     #[must_use]
     pub fn absent_bytes(&self) -> u64 {
-        self.blocks.len() as u64 * crate::BLOCK_BYTES - self.resident_bytes()
+        self.gained_pages.min(0).unsigned_abs() * PAGE_BYTES
     }
 
     /// Returns the size of the valid pages of a node, in bytes.
     #[must_use]
     pub fn resident_bytes(&self) -> u64 {
-        let counts = self.blocks.values().map(|it| it.valid.count_ones());
-        counts.map(u64::from).sum::<u64>() * crate::PAGE_BYTES
+        self.gained_pages.max(0).unsigned_abs() * PAGE_BYTES
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
+use super::block::Run;
 use super::{Cache, Fault, Frames};
-use crate::{Access, Claim, MEMORY, Micros, NodeId, Pages, Request, ThreadId};
+use crate::{Access, Claim, MEMORY, Micros, NodeId, PAGE_BYTES, Pages, Request, ThreadId};
 
 /// In a time slice of this length, a fault takes back all pages that the node had in the block.
 const LONG_SLICE: Micros = 2000;
@@ -11,6 +12,8 @@ const LONG_SLICE: Micros = 2000;
 const REFAULT: Micros = 30;
 /// Number of recent losses among which contended pages are looked for.
 const LOSSES: usize = 16;
+/// A fault extends a run of used pages by at most one page in this many.
+const RUN_GROWTH: u64 = 4;
 
 impl Cache {
     /// Returns the number of threads that wait for a page.
@@ -59,11 +62,11 @@ impl Cache {
         if self.permits(fault.address, access) {
             return Ok(());
         }
-        let followers = self.learn(fault, now);
+        let (used, followers) = self.learn(fault, now);
         let block = self.block(page);
         let is_permitted = block.permitted(access) & page.mask != 0;
         if is_permitted && access == Access::Read {
-            return block.map(frames, page, access);
+            return block.map(frames, page.with(used), access);
         }
         let is_pending = (block.requested | block.history.expected(phase)) & page.mask != 0;
         // After a snapshot, one fault per block suffices to find the modified pages.
@@ -72,7 +75,7 @@ impl Cache {
         self.held.remove(&fault.thread);
         let mapping = frames.mapping(fault.address);
         if is_permitted {
-            let mask = page.mask | unobserved & Pages::within(page.block, &mapping).mask;
+            let mask = used | unobserved & Pages::within(page.block, &mapping).mask;
             self.request(page.with(mask), Claim::Write, 0);
         } else if !is_pending {
             self.classify(fault, now);
@@ -87,8 +90,9 @@ impl Cache {
         Ok(())
     }
 
-    /// Records a fault on a page that the node has lost. Returns the faults that probably follow.
-    fn learn(&mut self, fault: Fault, now: Micros) -> Vec<(Pages, Access)> {
+    /// Records a fault on a page that the node has lost. Returns the mask of the pages that count
+    /// as used, and the faults that probably follow.
+    fn learn(&mut self, fault: Fault, now: Micros) -> (u64, Vec<(Pages, Access)>) {
         let (page, access, phase) = (Pages::at(fault.address), fault.access, self.phase);
         let gap = now.saturating_sub(self.stalled_at);
         if self.waiting.is_empty() {
@@ -96,12 +100,34 @@ impl Cache {
         }
         let was_lost = self.block(page).history.unused(access) & page.mask != 0;
         let Some(position) = self.arrivals.position(phase).filter(|_| was_lost) else {
-            return Vec::new();
+            return (page.mask, Vec::new());
         };
         let followers = self.sequences.on_fault(position, (page, access), gap);
         let is_late = access == Access::Write && !self.sequences.has_just_read(page);
-        (self.block(page).history).on_fault(page.mask, access, phase, is_late);
-        followers
+        let used = self.extend_run(page, access);
+        let history = &mut self.block(page).history;
+        for address in used.addresses() {
+            history.on_fault(Pages::at(address).mask, access, phase, is_late);
+        }
+        (used.mask, followers)
+    }
+
+    /// Adds `page` to its run. Returns it with the following pages that are assumed to be used too,
+    /// because a fault for each page of a long run would cost more than its transfer.
+    fn extend_run(&mut self, page: Pages, access: Access) -> Pages {
+        let (start, phase) = (page.start(), self.phase);
+        let before = self.blocks.get(&Pages::at(start.saturating_sub(1)).block);
+        let run = before.map(|it| it.runs[access as usize]);
+        let length = run.filter(|it| (it.phase, it.end) == (phase, start));
+        let length = length.map_or(0, |it| it.pages);
+        let block = self.block(page);
+        let available = block.permitted(access) & block.history.unused(access);
+        let following = (available >> page.mask.trailing_zeros()).trailing_ones();
+        let count = u64::from(following).min(length / RUN_GROWTH).max(1);
+        let end = start + count * PAGE_BYTES;
+        let pages = length + count;
+        block.runs[access as usize] = Run { phase, end, pages };
+        Pages::within(page.block, &(start..end))
     }
 
     /// Detects contended pages and thrashing.

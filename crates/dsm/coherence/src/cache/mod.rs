@@ -119,6 +119,8 @@ pub struct Cache {
     id: NodeId,
     invalidation: Invalidation,
     blocks: BTreeMap<u64, Block>,
+    /// Number of valid pages, minus the initial number.
+    gained_pages: i64,
     /// The requests for owned pages, including the cache's own, in the order of their arrival.
     queue: Vec<Request>,
     /// The requests for phases that the node has not arrived at. Those with the same phase, block,
@@ -282,6 +284,7 @@ impl Cache {
         let (pages, time) = (supply.pages, self.tick());
         self.migratory.on_install(&supply.contents);
         self.snapshot.in_transit -= i64::from(supply.ownership.is_some());
+        self.gained_pages += i64::from((pages.mask & !self.block(pages).valid).count_ones());
         let block = self.block(pages);
         block.stage(supply.contents.pages.mask, &supply.contents);
         (block.valid, block.supplied_at) = (block.valid | pages.mask, time);

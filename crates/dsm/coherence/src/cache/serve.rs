@@ -244,6 +244,7 @@ impl Cache {
         now: Micros,
     ) -> Result<(), F::Error> {
         let invalidation = self.invalidation;
+        self.gained_pages -= i64::from(pages.mask.count_ones());
         let block = self.block(pages);
         let mapped = pages.mask & block.mapped(Access::Read);
         let lazy = match invalidation {

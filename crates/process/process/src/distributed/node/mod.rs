@@ -36,6 +36,8 @@ use spinning::Sampler;
 
 /// Interval between two [reports](ToHome::Report).
 const REPORT_PERIOD: Micros = 20_000;
+/// Interval between two counts of the modified pages, which visit the whole cache.
+const COUNT_PERIOD: Micros = 500_000;
 /// Interval between attempts to stop a thread outside the vDSO.
 const STOP_RETRY: Micros = 50;
 /// This much of a wait for the OpenMP team counts as communication. A longer one is imbalance.
@@ -106,6 +108,8 @@ pub(super) struct Node {
     usage: Usage,
     accounted_at: Micros,
     reported_at: Micros,
+    /// The number of modified pages, and when they were counted.
+    modified_pages: (u64, Micros),
     /// Since when the threads have been running in a time slice, and when to sample them next.
     sampling: Option<(Micros, Micros)>,
     /// The faults that may be in spin loops. They are examined once their requests are sent.
@@ -142,6 +146,7 @@ impl Node {
             usage: Usage::default(),
             accounted_at: 0,
             reported_at: 0,
+            modified_pages: (0, 0),
             sampling: None,
             suspects: Vec::new(),
             cpus: 0,
@@ -590,6 +595,9 @@ impl Node {
             (thread.id, thread.cpu_time.saturating_sub(before))
         });
         let times = Vec::from_iter(times);
+        if now() >= self.modified_pages.1 + COUNT_PERIOD {
+            self.modified_pages = (self.cache.modified_pages(), now());
+        }
         let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
         self.usage.computing += self.sampler.without_spin_loops(total);
         self.send(Some(ToHome::Report(Box::new(Report {
@@ -597,7 +605,7 @@ impl Node {
             times,
             available: self.capacity.available,
             resident: self.cache.resident_bytes(),
-            modified_pages: self.cache.modified_pages(),
+            modified_pages: self.modified_pages.0,
         }))));
         self.reported_at = now();
     }
