@@ -1,4 +1,5 @@
-/* Initializes two grids of MIB MiB together on one thread, and then sweeps over them in parallel. */
+/* Initializes two grids on one thread, and sweeps over them in parallel.
+ * The arguments are their total size in MiB and the number of sweeps. */
 #include "steps.h"
 
 enum { COLUMNS = 1024 };

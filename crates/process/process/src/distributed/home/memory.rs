@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use plurix_coherence::{Access, Cache, Contents, Frames, Pages};
+use plurix_coherence::{Access, BLOCK_BYTES, Cache, Contents, Frames, Pages};
 use procfs_core::process::MemoryPageFlags;
 use zerocopy::IntoBytes as _;
 
@@ -136,7 +136,9 @@ impl Frames for Memory {
     }
 
     fn evict(&mut self, pages: Pages) -> Result<()> {
-        let anonymous = pages.with(self.unneeded(pages));
+        // `ps` reads the command line and the environment from the top of the stack.
+        let top = self.layout.stack.end.saturating_sub(BLOCK_BYTES)..self.layout.stack.end;
+        let anonymous = pages.with(self.unneeded(pages) & !Pages::within(pages.block, &top).mask);
         self.evicted.extend(anonymous.ranges());
         self.evicted_bytes += anonymous.bytes() as u64;
         Ok(())

@@ -5,6 +5,7 @@ mod barrier;
 mod capacity;
 mod futex;
 mod profiler;
+mod report;
 mod shadow;
 mod spinning;
 
@@ -17,7 +18,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::process::setpriority_process;
 
 use super::affinity::Cpus;
-use super::message::{Body, Call, Envelope, Report, StoppedThread, ToHome, ToNode};
+use super::message::{Body, Call, Envelope, StoppedThread, ToHome, ToNode};
 use super::profile::Usage;
 use super::{Offer, earliest, now};
 use crate::error::{Context as _, Error, Result};
@@ -36,8 +37,6 @@ use spinning::Sampler;
 
 /// Interval between two [reports](ToHome::Report).
 const REPORT_PERIOD: Micros = 20_000;
-/// Interval between two counts of the modified pages, which visit the whole cache.
-const COUNT_PERIOD: Micros = 500_000;
 /// Interval between attempts to stop a thread outside the vDSO.
 const STOP_RETRY: Micros = 50;
 /// This much of a wait for the OpenMP team counts as communication. A longer one is imbalance.
@@ -570,44 +569,6 @@ impl Node {
             self.send(Some(ToHome::Stopped(stopped, team)));
         }
         Ok(is_done)
-    }
-
-    /// Adds the time since the last call to the usage, and returns the present time.
-    fn account(&mut self) -> Micros {
-        let now = now();
-        let elapsed = now - std::mem::replace(&mut self.accounted_at, now);
-        for (tid, thread) in &self.threads {
-            let total = match thread.state {
-                _ if self.cache.is_waiting(*tid) => &mut self.usage.faulting,
-                State::Running => &mut self.usage.running,
-                _ if thread.is_waking_one() => &mut self.usage.locking,
-                _ if thread.registers.orig_rax == libc::SYS_futex => &mut self.usage.synchronizing,
-                _ => &mut self.usage.calling,
-            };
-            *total += elapsed;
-        }
-        now
-    }
-
-    fn report(&mut self) {
-        let times = self.threads.iter_mut().map(|(tid, thread)| {
-            let before = std::mem::replace(&mut thread.cpu_time, cpu_time(*tid));
-            (thread.id, thread.cpu_time.saturating_sub(before))
-        });
-        let times = Vec::from_iter(times);
-        if now() >= self.modified_pages.1 + COUNT_PERIOD {
-            self.modified_pages = (self.cache.modified_pages(), now());
-        }
-        let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
-        self.usage.computing += self.sampler.without_spin_loops(total);
-        self.send(Some(ToHome::Report(Box::new(Report {
-            usage: self.usage,
-            times,
-            available: self.capacity.available,
-            resident: self.cache.resident_bytes(),
-            modified_pages: self.modified_pages.0,
-        }))));
-        self.reported_at = now();
     }
 }
 

@@ -1,0 +1,50 @@
+//! Measures how a node's threads spend their time, and reports that to the home.
+
+use plurix_coherence::Micros;
+
+use super::{Node, State, cpu_time};
+use crate::distributed::message::{Report, ToHome};
+use crate::distributed::now;
+
+/// Interval between two counts of the modified pages, which visit the whole cache.
+const COUNT_PERIOD: Micros = 500_000;
+
+impl Node {
+    /// Adds the time since the last call to the usage, and returns the present time.
+    pub(super) fn account(&mut self) -> Micros {
+        let now = now();
+        let elapsed = now - std::mem::replace(&mut self.accounted_at, now);
+        for (tid, thread) in &self.threads {
+            let total = match thread.state {
+                _ if self.cache.is_waiting(*tid) => &mut self.usage.faulting,
+                State::Running => &mut self.usage.running,
+                _ if thread.is_waking_one() => &mut self.usage.locking,
+                _ if thread.registers.orig_rax == libc::SYS_futex => &mut self.usage.synchronizing,
+                _ => &mut self.usage.calling,
+            };
+            *total += elapsed;
+        }
+        now
+    }
+
+    pub(super) fn report(&mut self) {
+        let times = self.threads.iter_mut().map(|(tid, thread)| {
+            let before = std::mem::replace(&mut thread.cpu_time, cpu_time(*tid));
+            (thread.id, thread.cpu_time.saturating_sub(before))
+        });
+        let times = Vec::from_iter(times);
+        if now() >= self.modified_pages.1 + COUNT_PERIOD {
+            self.modified_pages = (self.cache.modified_pages(), now());
+        }
+        let total = times.iter().map(|it| it.1).sum::<u64>() / 1000;
+        self.usage.computing += self.sampler.without_spin_loops(total);
+        self.send(Some(ToHome::Report(Box::new(Report {
+            usage: self.usage,
+            times,
+            available: self.capacity.available,
+            resident: self.cache.resident_bytes(),
+            modified_pages: self.modified_pages.0,
+        }))));
+        self.reported_at = now();
+    }
+}
