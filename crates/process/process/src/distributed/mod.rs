@@ -16,7 +16,7 @@
 //! ```
 //!
 //! [`plurix_coherence`] keeps the nodes' memories coherent and emulates futexes, so the program's
-//! own libraries work unchanged. Only the synchronization of an OpenMP [team] is replaced. For a
+//! own libraries work unchanged. Only the synchronization of an OpenMP team is replaced. For a
 //! checkpoint, the registers are copied home, and the nodes take a snapshot of their pages.
 //! Anything that a deputy cannot do, such as `fork`, *gathers* the threads: they continue at home
 //! with all pages, and are distributed again later.

@@ -1,4 +1,4 @@
-//! Connects the node's copy of the [team](crate::distributed::team) to the barrier among the nodes.
+//! Connects the node's copy of the [team] to the barrier among the nodes.
 
 use std::sync::atomic::Ordering::SeqCst;
 
