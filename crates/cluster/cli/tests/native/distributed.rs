@@ -267,7 +267,8 @@ fn slow_program_that_fits_on_no_host_survives_the_loss_of_one() {
     run.wait_for_log("point 2");
     run.crash_host_with_threads(&cluster, false);
     sandbox.release(2);
-    let outcome = run.finish();
+    let mut outcome = run.finish();
+    outcome.output.splice(..0, stopped.output);
     outcome.assert_equals(&sandbox.native("../large_stencil 600"));
     assert_eq!(outcome.log.matches(RESTORED).count(), 2, "{}", outcome.log);
 }
