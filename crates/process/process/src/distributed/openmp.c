@@ -5,7 +5,9 @@
  *
  * The threads remain libgomp's. They stay in one region of libgomp, in which they run all regions
  * of the program. Thread numbers, locks, thread-private data and nested regions therefore need no
- * replacement, and libgomp can take over again between two regions.
+ * replacement, and libgomp can take over again between two regions. While the primary thread runs
+ * serial code, libgomp's thread-local state is exchanged for that of a thread outside any region.
+ * Calls that have not been redirected, such as those through `dlsym`, therefore work as usual.
  *
  * The threads synchronize through `struct team`, which team.rs describes. A thread may move to
  * another copy of that structure between any two instructions.
@@ -37,6 +39,8 @@ enum {
     UNITS_MAX = (1 << 24) - 1,
     /* Number of units per thread in a guided loop. */
     GUIDED_UNITS = 64,
+    /* Maximum size of libgomp's thread-local variables. */
+    CONTEXT_BYTES = 512,
 };
 
 /* A work-sharing loop, divided into `units` of `step` / `increment` iterations. */
@@ -68,7 +72,7 @@ struct team {
 #define TEAM ((struct team *)0x554001000000)
 _Static_assert(sizeof *TEAM == 64 << 10, "see team.rs");
 
-/* A thread's state in a region, or that of the primary thread between regions. */
+/* A thread's state in a region. Its `size` is zero between regions. */
 struct task {
     unsigned id, size;
     /* Set once the team has created tasks, which only libgomp's barrier executes. */
@@ -83,8 +87,11 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     struct task task;
     uint64_t phase, loops, units;
     /* The remaining fields are those of the primary thread. */
-    bool is_primary, is_in_region, is_disabled;
+    bool is_primary, is_disabled;
     unsigned requested_size, starts;
+    /* libgomp's thread-local variables, and the version of them that is not in use. */
+    char *context, other_context[CONTEXT_BYTES];
+    size_t context_bytes;
 } self;
 
 /* Each of these has a page of its own. */
@@ -92,8 +99,7 @@ static struct __attribute__((aligned(PAGE_BYTES))) {
     _Atomic uint64_t value;
 } shares[THREADS_MAX], counter, copied, task_phase, has_new_objects;
 
-/* The functions of libgomp that are replaced, those that also have a Fortran name, and those that
- * are only called. */
+/* The functions of libgomp that are replaced, and those that are only called. */
 #define LOOPS(F, prefix, suffix) \
     F(prefix##dynamic##suffix) F(prefix##nonmonotonic_dynamic##suffix) \
     F(prefix##guided##suffix) F(prefix##nonmonotonic_guided##suffix)
@@ -103,11 +109,10 @@ static struct __attribute__((aligned(PAGE_BYTES))) {
     F(GOMP_sections_start) F(GOMP_sections_next) F(GOMP_sections_end) F(GOMP_sections_end_nowait) \
     LOOPS(F, GOMP_parallel_loop_, ) LOOPS(F, GOMP_loop_, _start) LOOPS(F, GOMP_loop_, _next) \
     LOOPS(F, GOMP_loop_ull_, _start) LOOPS(F, GOMP_loop_ull_, _next)
-#define QUERIES(F) F(omp_get_num_threads) F(omp_in_parallel)
 #define CALLED(F) \
     F(GOMP_parallel_start) F(GOMP_parallel_end) F(omp_get_thread_num) F(omp_get_max_threads) \
     F(omp_set_num_threads) F(omp_get_dynamic) F(omp_set_dynamic) F(omp_get_level) \
-    F(omp_get_num_procs)
+    F(omp_get_num_procs) F(omp_get_num_threads)
 
 /* Prefixes of the names of functions that do not depend on the team. */
 static const char *const HARMLESS[] = {
@@ -115,11 +120,12 @@ static const char *const HARMLESS[] = {
     "GOMP_taskgroup_end", "omp_get_thread_num", "omp_get_max_", "omp_set_num_threads",
     "omp_get_num_procs", "omp_get_wti", "omp_get_thread_limit", "omp_get_dynamic",
     "omp_set_dynamic", "omp_get_nested", "omp_init_", "omp_destroy_", "omp_set_lock",
-    "omp_set_nest_lock", "omp_unset_", "omp_test_",
+    "omp_set_nest_lock", "omp_unset_", "omp_test_", "omp_get_num_threads", "omp_in_",
+    "omp_get_level", "omp_get_active_level", "omp_get_team_size", "omp_get_ancestor_thread_num",
 };
 
 #define FIELD(name) void *name;
-static struct { REPLACED(FIELD) QUERIES(FIELD) CALLED(FIELD) } libgomp;
+static struct { REPLACED(FIELD) CALLED(FIELD) } libgomp;
 /* Calls the original of a replaced function, or a function whose result is at most an `int`. */
 #define ORIGINAL(name) ((__typeof__(&name))libgomp.name)
 #define CALL(name, ...) ((int (*)())libgomp.name)(__VA_ARGS__)
@@ -133,9 +139,7 @@ static long system_call(long number, volatile void *a, long b, long c, long d) {
 }
 
 /* Returns whether the calling thread's innermost region is not one of libgomp. */
-static bool is_replaced(void) {
-    return self.task.size > 1 || (self.task.size && (TEAM->size || CALL(omp_get_level) == 0));
-}
+static bool is_replaced(void) { return self.task.size && CALL(omp_get_level) == 1; }
 
 /* Barriers */
 
@@ -188,9 +192,7 @@ static bool complete_phase(uint64_t count, uintptr_t site) {
     return CALL(GOMP_barrier), true;
 }
 
-static void barrier(void *site) {
-    if (self.task.size > 1) complete_phase(1, (uintptr_t)site);
-}
+static void barrier(void *site) { complete_phase(1, (uintptr_t)site); }
 
 static void complete_region(uint64_t count, uintptr_t site) {
     if (complete_phase(count, site)) synchronize(count, site);
@@ -221,14 +223,6 @@ static void GOMP_single_copy_end(void *data) {
     barrier(__builtin_return_address(0));
 }
 
-static int omp_get_num_threads(void) {
-    return is_replaced() ? (int)self.task.size : ORIGINAL(omp_get_num_threads)();
-}
-
-static int omp_in_parallel(void) {
-    return is_replaced() ? self.task.size > 1 : ORIGINAL(omp_in_parallel)();
-}
-
 /* Dynamic loops
  *
  * Each thread starts with a contiguous share of the units, and then steals the upper half of
@@ -254,9 +248,8 @@ static void begin_loop(struct loop loop) {
     struct task *task = &self.task;
     task->loop = loop;
     task->stage = loop.units ? FIRST_UNIT : NO_UNITS;
-    if (task->size == 1 || !loop.units) {
-        task->first_unit = 0;
-    } else if (loop.is_monotonic) {
+    if (!loop.units) return;
+    if (loop.is_monotonic) {
         task->first_unit = self.units;
         self.units += loop.units;
     } else {
@@ -288,7 +281,6 @@ static bool take(unsigned owner, uint64_t *unit) {
 static bool next_unit(uint64_t *unit) {
     struct task *task = &self.task;
     if (task->stage == NO_UNITS) return false;
-    if (task->size == 1) return (*unit = task->first_unit++) < task->loop.units;
     if (task->loop.is_monotonic) {
         uint64_t next = counter.value;
         while (next < self.units && !atomic_compare_exchange_weak(&counter.value, &next, next + 1))
@@ -391,10 +383,19 @@ static void serve(void *phase) {
     self.task.size = 0;
 }
 
+/* Moves the primary thread into or out of libgomp's region. */
+static void switch_context(void) {
+    char current[CONTEXT_BYTES];
+    memcpy(current, self.context, self.context_bytes);
+    memcpy(self.context, self.other_context, self.context_bytes);
+    memcpy(self.other_context, current, self.context_bytes);
+}
+
 /* Returns the threads to libgomp. */
 static void stop_team(void) {
     if (!TEAM->size) return;
     int max_threads = CALL(omp_get_max_threads), is_dynamic = CALL(omp_get_dynamic);
+    switch_context();
     TEAM->region.body = NULL;
     synchronize(1, 1);
     CALL(GOMP_parallel_end);
@@ -418,22 +419,23 @@ static void start_team(unsigned requested_size) {
     TEAM->may_spin = (int)size <= CALL(omp_get_num_procs);
     announce_team(size);
     CALL(GOMP_barrier);
-    /* The serial code would see the settings for nested regions. */
-    if (CALL(omp_get_max_threads) != max_threads) {
-        self.is_disabled = true;
-        stop_team();
-        CALL(omp_set_num_threads, max_threads);
-    }
+    /* Only libgomp knows the settings for nested regions. */
+    self.is_disabled = CALL(omp_get_max_threads) != max_threads;
+    switch_context();
+    CALL(omp_set_num_threads, max_threads);
+    CALL(omp_set_dynamic, false);
+    if (self.is_disabled) stop_team();
 }
+
+static bool is_serial(void) { return self.is_primary && CALL(omp_get_level) == 0; }
 
 static bool redirect_imports(void);
 
 /* Returns the size of the team that runs a region, or zero if libgomp must run it. */
 static unsigned prepare_team(unsigned size) {
-    if (!self.is_primary || self.is_in_region || self.is_disabled) return 0;
-    if (!is_replaced()) return 0;
+    if (!is_serial() || self.is_disabled) return 0;
     if (size == 0) size = CALL(omp_get_max_threads);
-    if (size == 1) return 1;
+    if (size == 1) return 0;
     bool is_possible = size <= THREADS_MAX && !CALL(omp_get_dynamic);
     if (size != self.requested_size || !is_possible || has_new_objects.value) stop_team();
     if (!TEAM->size && is_possible) {
@@ -454,30 +456,25 @@ static __attribute__((noinline)) void fork_and_join(const struct region *region)
 /* Runs a region, unless libgomp must do so. */
 static bool run_region(unsigned size, struct region region) {
     if (!(size = prepare_team(size))) return false;
-    struct task outer = self.task;
     self.task = (struct task){.size = size};
-    self.is_in_region = size > 1;
     region.max_threads = CALL(omp_get_max_threads);
+    switch_context();
+    set_max_threads(region.max_threads);
     region.loops = self.loops;
     region.units = self.units;
     /* The other threads read the caller's stack frame, so its page must not change meanwhile. */
     struct region *below = __builtin_alloca(PAGE_BYTES + sizeof region);
     *below = region;
-    size > 1 ? fork_and_join(below) : run_body(below);
-    set_max_threads(region.max_threads);
-    self.is_in_region = false;
-    self.task = outer;
+    fork_and_join(below);
+    switch_context();
+    self.task.size = 0;
     if (has_new_objects.value) stop_team();
     return true;
 }
 
 #define REGION(name, loop_of_region, ...) \
-    if (run_region(size, (struct region){.body = body, .data = data, .loop = loop_of_region})) \
-        return; \
-    struct task outer = self.task; \
-    self.task.size = 0; \
-    ORIGINAL(name)(body, data, size, __VA_ARGS__); \
-    self.task = outer;
+    if (!run_region(size, (struct region){.body = body, .data = data, .loop = loop_of_region})) \
+        ORIGINAL(name)(body, data, size, __VA_ARGS__);
 
 static void GOMP_parallel(void (*body)(void *), void *data, unsigned size, unsigned flags) {
     REGION(GOMP_parallel, sections(0), flags)
@@ -497,19 +494,18 @@ LOOPS(PARALLEL_LOOP, GOMP_parallel_loop_, )
 
 /* Redirection */
 
-/* A new library would find the serial code inside libgomp's region, and so would libgomp's own
- * destructor for the primary thread. */
-static __attribute__((used)) void leave_region(void) {
-    has_new_objects.value = true;
-    if (self.is_primary && !self.is_in_region) stop_team();
-}
-
 static __attribute__((used)) void before_task(void) {
-    if (self.task.size == 1) stop_team();
-    if (self.task.size <= 1 || self.task.has_tasks) return;
+    if (!is_replaced() || self.task.has_tasks) return;
     self.task.has_tasks = true;
     task_phase.value = self.phase;
     arrive(2, 1);
+}
+
+/* A new library may create tasks, and needs the team's threads for its own regions. So does
+ * libgomp's destructor for the primary thread. */
+static __attribute__((used)) void leave_region(void) {
+    has_new_objects.value = true;
+    is_serial() ? stop_team() : before_task();
 }
 
 /* A hook calls `action` and jumps to `target`, because `dlopen` depends on its caller's address. */
@@ -527,12 +523,11 @@ TASK_HOOK(GOMP_task) TASK_HOOK(GOMP_taskloop) TASK_HOOK(GOMP_taskloop_ull)
 
 #define HOOK_ENTRY(name) {#name, hook_##name},
 #define ENTRY(name) {#name, name},
-#define FORTRAN_ENTRY(name) {#name "_", name},
 static const struct {
     const char *name;
     void *function;
 } REPLACEMENTS[] = {
-    REPLACED(ENTRY) QUERIES(ENTRY) QUERIES(FORTRAN_ENTRY)
+    REPLACED(ENTRY)
     HOOK_ENTRY(dlopen) HOOK_ENTRY(pthread_exit) HOOK_ENTRY(GOMP_task) HOOK_ENTRY(GOMP_taskloop)
     HOOK_ENTRY(GOMP_taskloop_ull)
 };
@@ -593,6 +588,21 @@ static int visit(struct dl_phdr_info *object, size_t size, void *redirects) {
     return (void)size, 0;
 }
 
+static int find_context(struct dl_phdr_info *object, size_t size, void *unused) {
+    bool is_libgomp = false;
+    size_t bytes = 0;
+    const Elf64_Phdr *headers = object->dlpi_phdr;
+    for (const Elf64_Phdr *it = headers; it < headers + object->dlpi_phnum; it++) {
+        uintptr_t offset = (uintptr_t)libgomp.GOMP_parallel - object->dlpi_addr - it->p_vaddr;
+        is_libgomp |= it->p_type == PT_LOAD && offset < it->p_memsz;
+        /* The other version starts as zeros. */
+        if (it->p_type == PT_TLS && !it->p_filesz) bytes = it->p_memsz;
+    }
+    self.context = object->dlpi_tls_data;
+    self.context_bytes = bytes;
+    return (void)size, (void)unused, is_libgomp && self.context && bytes && bytes <= CONTEXT_BYTES;
+}
+
 static bool redirect_imports(void) {
     return !dl_iterate_phdr(visit, NULL) && !dl_iterate_phdr(visit, &libgomp);
 }
@@ -605,13 +615,14 @@ static __attribute__((constructor)) void initialize(void) {
                       dlsym(RTLD_DEFAULT, "GOMP_parallel") == dlsym(handle, "GOMP_parallel");
 #define FIND(name) libgomp.name = dlsym(handle, #name);
     if (is_libgomp) {
-        REPLACED(FIND) QUERIES(FIND) CALLED(FIND)
+        REPLACED(FIND) CALLED(FIND)
         int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED_NOREPLACE;
         long mapped = system_call(SYS_mmap, TEAM, sizeof *TEAM, PROT_READ | PROT_WRITE, flags);
         original_GOMP_task = dlsym(handle, "GOMP_task");
         original_GOMP_taskloop = dlsym(handle, "GOMP_taskloop");
         original_GOMP_taskloop_ull = dlsym(handle, "GOMP_taskloop_ull");
-        self.task.size = self.is_primary = mapped == (long)TEAM && redirect_imports();
+        self.is_primary =
+            mapped == (long)TEAM && dl_iterate_phdr(find_context, NULL) && redirect_imports();
     }
     /* The program must not find an error message from the lookups. */
     dlerror();

@@ -3,6 +3,8 @@
 #include "steps.h"
 #include <dlfcn.h>
 #include <omp.h>
+#include <stdbool.h>
+#include <sys/mman.h>
 
 enum { COUNT = 301 };
 static int visits[COUNT], marker;
@@ -90,12 +92,40 @@ static void regions(int size) {
     }
 }
 
+/* Returns whether Plurix has the threads. See `struct team` in openmp.c. */
+static bool has_team(void) {
+    long *team = (long *)0x554001000000;
+    return msync(team, 1, MS_ASYNC) == 0 && team[4] > 0;
+}
+
+static void count_thread(void *count) {
+#pragma omp atomic
+    *(int *)count += omp_get_num_threads();
+#pragma omp barrier
+}
+
+/* Calls libgomp without an import. */
+static void unredirected(void) {
+    int (*size)(void) = dlsym(RTLD_DEFAULT, "omp_get_num_threads"), count = 0;
+    void (*barrier)(void) = dlsym(RTLD_DEFAULT, "GOMP_barrier");
+    void (*parallel)(void *, void *, unsigned, unsigned) = dlsym(RTLD_DEFAULT, "GOMP_parallel");
+    CHECK(size() == 1 && omp_get_level() == 0);
+    barrier();
+    parallel(count_thread, &count, 3, 0);
+#pragma omp parallel
+    {
+        CHECK(size() == 2 && omp_get_level() == 1);
+        parallel(count_thread, &count, 1, 0);
+    }
+    CHECK(count == 3 * 3 + 2);
+}
+
 int main(void) {
     int sizes[] = {4, 1, 3, 2, 2};
     for (int i = 0; i < 5; i++) regions(sizes[i]);
-    /* The serial code is inside libgomp's region while the threads are Plurix's. */
-    int (*level)(void) = dlsym(RTLD_DEFAULT, "omp_get_level"), is_replaced = level();
-    CHECK(dlopen("libm.so.6", RTLD_NOW) && level() == 0);
+    unredirected();
+    bool is_replaced = has_team();
+    CHECK(dlopen("libm.so.6", RTLD_NOW) && !has_team());
 #pragma omp parallel
     CHECK(marker == omp_get_thread_num() && omp_get_num_threads() == 2);
     /* Too many changes of the size make libgomp take over. */
@@ -103,7 +133,7 @@ int main(void) {
 #pragma omp parallel num_threads(2 + i % 2)
         CHECK(omp_get_num_threads() == 2 + i % 2);
     }
-    CHECK(level() == 0);
+    CHECK(!has_team());
     regions(3);
     printf("replaced: %d\n", is_replaced);
 }
