@@ -29,6 +29,9 @@ pub(crate) const STATE: u64 = BYTES as u64 - 1;
 pub(crate) const PID: u64 = BYTES as u64 - 8;
 /// Number of times that a thread yields while it waits for a lock.
 const LOCK_TRIES: u32 = 256;
+/// Maximum number of consecutive writes without a check of their file's identity and size. It is
+/// one less than a power of two.
+const UNIDENTIFIED_MAX: u8 = 15;
 
 std::arch::global_asm!(
     include_str!("handler.s"),
@@ -47,7 +50,9 @@ std::arch::global_asm!(
     key = const 8 * slot::KEY,
     expiry = const 8 * slot::EXPIRY,
     append = const 8 * slot::APPEND,
-    appender = const 8 * slot::APPENDER,
+    writer = const 8 * slot::WRITER,
+    only_file = const 8 * slot::ONLY_FILE,
+    unidentified_max = const UNIDENTIFIED_MAX,
     is_new = const 8 * slot::IS_NEW,
     size = const 8 * slot::SIZE,
     previous_size = const 8 * slot::PREVIOUS_SIZE,

@@ -92,6 +92,23 @@
     jnz \failure
 .endm
 
+.macro plurix_find_offset
+    mov rdi, [rsp - .Lfile]
+    xor esi, esi
+    mov edx, 1                                  # SEEK_CUR
+    mov eax, .LLSEEK
+    syscall
+    mov r8, rax
+.endm
+
+# Sets r8 to the slot whose index is eax modulo their number.
+.macro plurix_find_slot
+    and eax, {slots} - 1
+    imul eax, eax, {slot_bytes}
+    movabs r8, {grants}
+    add r8, rax
+.endm
+
 .macro plurix_check_expiry slot
     rdtsc
     shl rdx, 32
@@ -157,6 +174,42 @@ plurix_process_handler:
 .endr
     cmp rax, offset .LREADLINK
     je .Lread_link
+    cmp rax, offset .LWRITE
+    jne .Lidentify
+
+    # Skip the identification if this extends the only file that the process can write.
+    mov r10d, [rip + .Lpid]
+    mov eax, r10d
+    test eax, eax
+    jz .Lidentify
+    plurix_find_slot
+    mov eax, [r8 + {only_file}]
+    sub eax, 1
+    jc .Lidentify
+    plurix_find_slot
+    shl rdi, 32
+    or r10, rdi
+    cmp r10, [r8 + {writer}]
+    jne .Lidentify
+    lea rax, [rdx - 1]
+    shr rax, 30
+    jnz .Lidentify
+    mov [rsp - .Llength], rdx
+    plurix_lock
+    cmp r10, [r9 + {writer}]
+    jne 3f
+    cmp qword ptr [r9 + {append}], 0
+    jne 3f
+    test byte ptr [r9 + {calls}], {unidentified_max}
+    jz 3f
+    plurix_check_expiry r9
+    plurix_find_offset
+    cmp r8, [r9 + {size}]
+    je .Lfind_range
+3:  mov qword ptr [r9], 0
+    xor r9d, r9d
+
+.Lidentify:
     plurix_stat
     cmp dword ptr [rsp - .Lnumber], .LWRITEV
     ja .Lfind_grant
@@ -319,10 +372,7 @@ plurix_process_handler:
     plurix_compare_key r8, {key}
     je 4f
     mov eax, [rsp - .Lstatus + {stx_ino}]
-    and eax, {slots} - 1
-    imul eax, eax, {slot_bytes}
-    movabs r8, {grants}
-    add r8, rax
+    plurix_find_slot
 4:  plurix_lock
     mov rax, [rsp - .Lstatus + {stx_size}]
     cmp rax, [r9 + {size}]
@@ -345,23 +395,19 @@ plurix_process_handler:
     mov r8, [r9 + {size}]
     cmp qword ptr [r9 + {append}], 0
     je 2f
-    cmp edi, [r9 + {appender} + 4]
+    cmp edi, [r9 + {writer} + 4]
     jne 3f
     mov eax, [rsp - .Lowner]
     and eax, (1 << {pid_bits}) - 1
-    cmp eax, [r9 + {appender}]
-    je 4f
+    cmp eax, [r9 + {writer}]
+    je .Lfind_range
     jmp 3f
 2:  mov r8, [rsp - .Lfourth]
     cmp dword ptr [rsp - .Lnumber], .LPWRITE
     je 2f
-    xor esi, esi
-    mov edx, 1                                  # SEEK_CUR
-    mov eax, .LLSEEK
-    syscall
-    mov r8, rax
+    plurix_find_offset
 2:  cmp r8, [r9 + {size}]
-    je 4f
+    je .Lfind_range
 3:  mov esi, 3                                  # F_GETFL
     mov eax, .LFCNTL
     syscall
@@ -370,7 +416,8 @@ plurix_process_handler:
     jne .Lrefuse
 
     # Find a range for the write from rax to r8.
-4:  mov rax, r8
+.Lfind_range:
+    mov rax, r8
     test rax, rax
     js .Lrefuse
     mov r8, [rsp - .Llength]
@@ -475,6 +522,9 @@ plurix_process_handler:
 .Lopened:
     test rax, rax
     js .Lfree_entry
+    mov eax, [rsp - .Lowner]
+    plurix_find_slot
+    mov qword ptr [r8 + {only_file}], 0
     plurix_stat .Lresult, .Lreturn
     plurix_find_newest
 .irp word, 0, 8

@@ -35,9 +35,7 @@ impl Process {
             return Ok(());
         }
         if self.patch_if_hot(tracee, &call)?
-            || self
-                .events
-                .check_appenders(&mut self.tasks, tracee, &call)?
+            || self.events.check_writers(&mut self.tasks, tracee, &call)?
         {
             return Ok(());
         }
@@ -205,7 +203,7 @@ impl Process {
             self.events.mapped.on_mapped(tracee.pid, file, *length);
         }
         if let Operation::Write(write) = &operation {
-            self.events.name_appender(
+            self.events.name_writer(
                 &self.tasks,
                 tracee,
                 call.arguments[0] as u32,

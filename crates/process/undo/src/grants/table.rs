@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, OFlags, major, memfd_create, minor};
@@ -58,12 +58,15 @@ pub mod slot {
     pub const HEAD_BYTES: usize = 32;
     /// The position and the deadline of the grant's record.
     pub(crate) const RECORD: usize = 16;
-    /// A descriptor that is known to have `O_APPEND`, in the upper half, and the id of its process.
-    /// It is zero for a new grant, and all ones if there is none.
-    pub const APPENDER: usize = 18;
+    /// A descriptor for the file, in the upper half, and the id of its process. In a grant for
+    /// appends, it is known to have `O_APPEND`. It is zero for a new grant, and all ones for none.
+    pub const WRITER: usize = 18;
+    /// Concerns the processes whose id modulo [`COUNT`] is this slot's index, and needs no lock. It
+    /// is zero, or one more than the index of a slot whose [`WRITER`] can write no other file.
+    pub const ONLY_FILE: usize = 19;
     /// The remaining words are triples of a start, a frontier and a limit. A write must begin
     /// between the first two and end by the limit. It moves the frontier to its end.
-    pub const RANGES: usize = 19;
+    pub const RANGES: usize = 22;
 }
 
 impl FileId {
@@ -129,21 +132,32 @@ impl GrantTable {
         }
     }
 
-    /// Sets the [`slot::APPENDER`] of a new grant for appends to file `id` to the result of `find`.
-    pub fn name_appender(&self, id: FileId, find: impl FnOnce() -> Option<u64>) {
-        let word = |it| self.word(id.inode as usize % slot::COUNT, it);
-        let get = |it| word(it).load(Relaxed);
-        if [slot::KEY, slot::KEY + 1].map(get) == id.key()
-            && get(slot::APPEND) != 0
-            && get(slot::APPENDER) == 0
-        {
-            word(slot::APPENDER).store(find().unwrap_or(!0), Release);
+    /// Sets the [`slot::WRITER`] of a new grant for file `id`, if `is_suitable` agrees. That is told
+    /// whether the grant is for appends.
+    pub fn name_writer(&self, id: FileId, writer: u64, is_suitable: impl FnOnce(bool) -> bool) {
+        let index = id.inode as usize % slot::COUNT;
+        let get = |it| self.word(index, it).load(Relaxed);
+        if [slot::KEY, slot::KEY + 1].map(get) == id.key() && get(slot::WRITER) == 0 {
+            // This comes first, so that a thread that creates a file meanwhile undoes it.
+            let is_append = get(slot::APPEND) != 0;
+            (self.only_file(writer)).store(if is_append { 0 } else { index as u64 + 1 }, SeqCst);
+            let writer = if is_suitable(is_append) { writer } else { !0 };
+            self.word(index, slot::WRITER).store(writer, Release);
         }
     }
 
-    /// Removes the [`slot::APPENDER`] of every grant.
-    pub fn clear_appenders(&self) {
-        (0..slot::COUNT).for_each(|it| self.word(it, slot::APPENDER).store(!0, Release));
+    /// Clears the [`slot::ONLY_FILE`] of the process whose id is in the low bits of `process`.
+    pub fn forget_only_file(&self, process: u64) {
+        self.only_file(process).store(0, SeqCst);
+    }
+
+    fn only_file(&self, process: u64) -> &AtomicU64 {
+        self.word(process as usize % slot::COUNT, slot::ONLY_FILE)
+    }
+
+    /// Removes the [`slot::WRITER`] of every grant.
+    pub fn clear_writers(&self) {
+        (0..slot::COUNT).for_each(|it| self.word(it, slot::WRITER).store(!0, Release));
     }
 
     fn word(&self, index: usize, word: usize) -> &AtomicU64 {

@@ -6,6 +6,7 @@
 #include <sys/sendfile.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/wait.h>
 
 enum { BLOCK = 4096, BLOCKS = 1000 };
 static int grown, appended, counters;
@@ -36,6 +37,26 @@ static void append_and_overwrite(int way) {
     CHECK(pread(log, &count, 1, way) == 1 && lseek(log, way, SEEK_SET) == way);
     count++;
     CHECK(write(log, &count, 1) == 1 && close(log) == 0);
+}
+
+/* Lets a descriptor that has just extended one file overwrite another one at the same offset. The
+ * other file is opened before the writes, or after them in one of two ways. */
+static void extend_and_switch(int way) {
+    pid_t child = fork();
+    if (child == 0) {
+        close(grown), close(appended), close(counters);
+        int other = way == 0 ? open("switched", O_RDWR) : -1;
+        int file = open("extended", O_WRONLY | O_CREAT | O_TRUNC, 0600);
+        for (int i = 0; i < 200; i++) CHECK(write(file, "line\n", 5) == 5);
+        if (way > 0) other = open("switched", way == 1 ? O_RDWR : O_RDWR | O_CREAT, 0600);
+        CHECK(dup2(other, file) == file && lseek(file, 1000, SEEK_SET) == 1000);
+        char count;
+        CHECK(pread(file, &count, 1, 1000) == 1);
+        count++;
+        _exit(write(file, &count, 1) != 1);
+    }
+    int status;
+    CHECK(waitpid(child, &status, 0) == child && status == 0);
 }
 
 static void create(const char *name) {
@@ -74,6 +95,7 @@ int main(void) {
     grown = open("grown", O_RDWR | O_CREAT, 0600);
     appended = open("appended", O_WRONLY | O_CREAT | O_APPEND, 0600);
     counters = open("counters", O_RDWR | O_CREAT, 0600);
+    CHECK(close(creat("switched", 0600)) == 0 && truncate("switched", BLOCK) == 0);
     CHECK(ftruncate(counters, BLOCKS * BLOCK) == 0 && mkdir("tree", 0700) == 0);
     for (int step = 0; step < STEPS; step++) {
         if (step == 140 && access("../endless", F_OK) == 0) create_until_killed();
@@ -86,6 +108,7 @@ int main(void) {
         increment(step * 200 % BLOCKS);
         copy(step);
         append_and_overwrite(step % 3);
+        extend_and_switch(step % 3);
         for (int i = 0; i < 20; i++) {
             create("journal");
             CHECK(unlink("journal") == 0);

@@ -10,9 +10,9 @@
 //! is moved to its call site, before or after the call. Signal handlers and checkpoints therefore
 //! never see the handler.
 
-mod appender;
 pub(crate) mod output_buffer;
 mod patch;
+mod writer;
 
 use std::io::{self, Seek as _};
 use std::sync::Arc;
@@ -66,6 +66,8 @@ pub(super) fn on_event(shared: Option<&FastPath>, tid: Pid, stop: Stop) -> Stop 
         };
         shared.grants.release(is_abandoned);
         shared.output.release(is_abandoned);
+        // The handler may have created a file.
+        (shared.grants).forget_only_file(owner.unwrap_or(tid as u64));
     }
     rewound.map_or(stop, |it| it.0)
 }

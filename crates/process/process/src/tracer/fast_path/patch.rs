@@ -191,13 +191,15 @@ impl Process {
             return Ok(false);
         }
         repeat_syscall(tracee, call.number)?;
+        let is_first = self.events.fast_path.is_none() && must_attach;
         match self.patch(tracee, site, replaceable(code), must_attach) {
             // A process that has reached one of its limits keeps the slow path.
             Err(Error::System { .. }) => return Ok(true),
             result => result?,
         }
         // Repeating the call in the handler saves a stop, unless the thread stops at every call.
-        if !self.tasks.get(tracee.tid).is_watched() {
+        // The job's first stop with a fast path is needed to name a grant's writer.
+        if !is_first && !self.tasks.get(tracee.tid).is_watched() {
             let mut registers = ptrace::registers(tracee.tid).context(ACTION)?;
             (registers.rip, registers.rcx) = (HANDLER, site);
             ptrace::set_registers(tracee.tid, registers).context(ACTION)?;
