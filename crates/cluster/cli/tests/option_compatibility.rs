@@ -41,8 +41,6 @@ demo jacobi --station-cache-bytes 1MiB: --station-cache-bytes --model
 demo run --station-cache-bytes 1MiB ./a: --station-cache-bytes executables
 run --message-logging ./a: --message-logging built-in
 run --block-size 8KiB ./a: --block-size built-in
-run --stations 100 ./a: --stations 100 64
-demo jacobi --stations 65: --stations 65 64
 demo bank --station-checkpoints induced: --station-checkpoints --coherence
 page-server --dir x --station-checkpoints independent: --station-checkpoints --coherence
 demo bank --coherence invalidate --durability durable: --coherence --durability

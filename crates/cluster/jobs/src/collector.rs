@@ -280,7 +280,7 @@ fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     let job = *tx.get(at)?;
     catalog::release(tx, job.output_tail)?;
     team::job::State::remove(tx, number)?;
-    native::remove(tx, number)?;
+    native::remove(tx, number, job.workers as usize)?;
     tx.free(job.invocation)?;
     tx.free(job.failure)?;
     tx.free(job.progress)?;

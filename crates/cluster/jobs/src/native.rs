@@ -361,14 +361,14 @@ pub(crate) fn output_bytes(tx: &Transaction<'_>, number: u64) -> Result<u64> {
 }
 
 /// Frees the state and the output of a job, if it is a native job.
-pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
+pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64, workers: usize) -> Result<()> {
     let Some(state) = find_in(tx, number)? else {
         return Ok(());
     };
     for journal in [state.undo, state.input, state.output] {
         journal.destroy(tx)?;
     }
-    (0..crate::SLOTS_MAX).try_for_each(|slot| Contact::remove(tx, number, slot))?;
+    (0..workers).try_for_each(|slot| Contact::remove(tx, number, slot))?;
     tx.free(state.directory)?;
     tx.free(tx.root::<NativeState>(&state_root(number))?)?;
     tx.remove_root(&state_root(number))

@@ -58,14 +58,14 @@ pub(crate) fn slot(
     number: u64,
     slot_index: usize,
 ) -> Result<Option<Ptr<Slot>>> {
-    if running_record(tx, number)?.is_none() {
+    let Some(job) = running_record(tx, number)? else {
         return Ok(None);
-    }
+    };
     let name = slots_root(number);
     if let Some(slots) = tx.find_root::<[Slot]>(&name)? {
         return Ok(slots.get(slot_index));
     }
-    let slots = tx.alloc_slice::<Slot>(SLOTS_MAX)?;
+    let slots = tx.alloc_slice::<Slot>(tx.get(job)?.workers as usize)?;
     tx.set_root(&name, slots)?;
     Ok(slots.get(slot_index))
 }

@@ -146,7 +146,7 @@ pub fn submit_with(
     record.model = submission.model.map_or(u64::MAX, |model| model as u64);
     let on_create = |tx: &mut Transaction<'_>, number| {
         match language {
-            Language::Rust => job::State::create(tx, number)?,
+            Language::Rust => job::State::create(tx, number, workers)?,
             Language::Native => NativeState::create(tx, number, &submission.directory)?,
         }
         on_create(tx, number)

@@ -87,7 +87,7 @@ pub(crate) struct JobApp {
 
 impl JobApp {
     pub(crate) fn new(options: &Options, placement: Placement) -> Result<Self, AppError> {
-        let stations = placement.stations.min(64) as u16;
+        let stations = placement.stations.min(plurix_jobs::SLOTS_MAX as u32) as u16;
         let start = &options.start;
         let (checkpoints, is_attached) = (placement.checkpoints, !options.keeps_output);
         let (submission, native) =

@@ -43,7 +43,7 @@ pub(crate) struct StartOptions {
     #[arg(long, value_name = "POLICY")]
     pub(crate) invalidation: Option<InvalidationPolicy>,
     /// Number of worker processes [default: one per station]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=plurix_jobs::SLOTS_MAX as i64))]
     pub(crate) workers: Option<u16>,
     /// Unmodified executables only: print output only once a checkpoint contains it. This makes the
     /// output exact for a program that prints something else when it repeats work after a failure

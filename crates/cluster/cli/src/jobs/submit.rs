@@ -50,7 +50,7 @@ pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
     team.checkpoints = options.checkpoints.apply(is_enabled.then_some(policy))?;
     team.validate().map_err(UsageError::new)?;
     let mut station = join_observer(&options.server)?;
-    let stations = station.members().clamp(1, 64) as u16;
+    let stations = station.members().clamp(1, plurix_jobs::SLOTS_MAX as _) as u16;
     let (submission, mut native) =
         (options.start).submission(&options.command, stations, team.checkpoints, false)?;
     let on_create = |tx: &mut plurix::Transaction<'_>, number| {

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum TeamError {
-    /// The team does not have 1 to 64 stations and at least one worker.
+    /// The team does not have 1 to 1,024 stations and at least one worker.
     #[error("invalid team size: expected 1 to {TEAM_SIZE_MAX} stations and at least 1 worker")]
     InvalidSize,
     /// A [tuning parameter](crate::team::TeamOptions::tuning) is outside its valid range.

@@ -20,7 +20,6 @@ use plurix_net::{Address, Credentials, Secret};
 use plurix_protocol::team::Error as ProtocolError;
 use plurix_wire::Incarnation;
 use plurix_wire::handshake::VERSION;
-use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use zerocopy::FromZeros;
 
 pub use super::membership::worker_endpoint::WorkerEndpoint;
@@ -235,16 +234,16 @@ pub struct Chunk {
 #[plurix::plain]
 pub struct State {
     /// The session of each worker slot.
-    pub sessions: [Session; TEAM_SIZE_MAX as usize],
+    pub sessions: Ptr<[Session]>,
     /// The published output, oldest first. Chunks are only appended.
     pub chunks: HeapVec<Chunk>,
     /// Total size of the chunks, in bytes.
     pub(super) bytes: u64,
     /// Nonzero once the job has ended.
     is_closed: u64,
-    /// How far the output of each worker has been published. The last entry is for the output
-    /// before the call of `launch`.
-    pub(super) published: [Position; TEAM_SIZE_MAX as usize + 1],
+    /// How far the output has been published: first that before the call of `launch`, and then that
+    /// of each worker.
+    pub(super) published: Ptr<[Position]>,
 }
 
 /// A position in the output of one worker.
@@ -262,8 +261,10 @@ impl State {
     }
 
     /// Creates the state of a job that is being submitted.
-    pub fn create(tx: &mut Transaction<'_>, job: u64) -> Result<()> {
+    pub fn create(tx: &mut Transaction<'_>, job: u64, workers: usize) -> Result<()> {
         let mut state = Self::new_zeroed();
+        (state.sessions, state.published) =
+            (tx.alloc_slice(workers)?, tx.alloc_slice(workers + 1)?);
         state.chunks = HeapVec::create(tx)?;
         let state = tx.alloc(state)?;
         tx.set_root(&Self::root(job), state)
@@ -296,8 +297,10 @@ impl State {
         if tx.get(state)?.is_closed != 0 {
             return Ok(false);
         }
-        let sessions = &mut tx.get_mut(state)?.sessions;
-        *sessions.get_mut(slot).or_corrupt("job")? = session;
+        tx.set(
+            tx.get(state)?.sessions.get(slot).or_corrupt("job")?,
+            session,
+        )?;
         Ok(true)
     }
 
@@ -306,7 +309,7 @@ impl State {
         let Some(state) = Self::find(tx, job)? else {
             return Ok(None);
         };
-        Ok(tx.get(state)?.sessions.get(slot).copied())
+        Ok(tx.get(tx.get(state)?.sessions)?.get(slot).copied())
     }
 
     /// The size of a job's published output, in bytes.
@@ -322,6 +325,8 @@ impl State {
         for chunk in state.chunks.to_vec(tx)? {
             tx.free(chunk.bytes)?;
         }
+        tx.free(state.sessions)?;
+        tx.free(state.published)?;
         state.chunks.destroy(tx)
     }
 }

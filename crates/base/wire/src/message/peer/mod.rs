@@ -33,9 +33,9 @@ pub use weak::{DiffBatch, Home, Subscription, WeakArrival, WeakMessage, WeakRele
 
 /// Maximum number of pages in one [`Pages`] message.
 pub const SERVED_PAGES_MAX: u32 = 256;
-/// Maximum number of stations in a team of real processes, which are connected in a full mesh. The
-/// protocol itself has no such limit, and the simulator runs thousands of stations.
-pub const TEAM_SIZE_MAX: u16 = 64;
+/// Maximum number of stations in a team of real processes, which is the number that a page server
+/// admits by default. The protocol itself has no such limit.
+pub const TEAM_SIZE_MAX: u16 = 1024;
 
 /// The first message that a station sends to a team peer after the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -28,7 +28,7 @@ use plurix_protocol::Time;
 use plurix_protocol::team::{BarrierKind, Command, Contributions, Error as ProtocolError, Peer};
 use plurix_wire::message::peer::ToPeer;
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointState};
-use plurix_wire::{CommitNumber, PageNumber, Rank};
+use plurix_wire::{CommitNumber, PageNumber, Rank, RankSet};
 use rustix::event::PollFlags;
 
 use super::membership::mesh::Links;
@@ -62,8 +62,8 @@ pub(super) struct Core {
     /// Sends pages as datagrams if snooping is enabled.
     datagrams: Option<DatagramTransport>,
     pub(super) peer: Peer<View>,
-    /// Bit mask of the ranks whose connections are also polled for writability.
-    write_blocked: u64,
+    /// The ranks whose connections are also polled for writability.
+    write_blocked: RankSet,
     spinner: Spinner,
     /// The rank whose connection was polled last.
     last_polled: usize,
@@ -112,7 +112,7 @@ impl Engine {
             links: resources.links,
             datagrams: resources.datagrams,
             peer,
-            write_blocked: 0,
+            write_blocked: RankSet::default(),
             spinner: Spinner::new(spin, Instant::now()).with_max_backoff(SPIN_BACKOFF_MAX),
             last_polled: 0,
             origin: Instant::now(),
@@ -564,12 +564,14 @@ impl StateMachine for Core {
             let delay = (due.0 < u64::MAX).then(|| Duration::from_nanos(due.since(now).0));
             poller.set_timer(delay);
         }
-        for (rank, link) in self.links.iter().enumerate() {
+        for (rank, link) in (0..).map(Rank).zip(&self.links) {
             let Some(link) = link else { continue };
             let is_full = link.interest().contains(PollFlags::OUT);
-            if is_full != (self.write_blocked >> rank & 1 == 1) {
-                poller.set_write_interest(Rank(rank as u16), link, is_full);
-                self.write_blocked ^= 1 << rank;
+            if is_full != self.write_blocked.remove(rank) {
+                poller.set_write_interest(rank, link, is_full);
+            }
+            if is_full {
+                self.write_blocked.insert(rank);
             }
         }
     }

@@ -124,7 +124,8 @@ impl Engine {
             core.peer.reset_for_replay();
             checkpoints.inherit_counts(&core.checkpoints);
             (core.links, core.datagrams, core.checkpoints) = (links, datagrams, checkpoints);
-            (core.write_blocked, core.last_polled, core.timer_deadline) = (0, 0, Time(u64::MAX));
+            core.write_blocked = plurix_wire::RankSet::default();
+            (core.last_polled, core.timer_deadline) = (0, Time(u64::MAX));
             (core.pending_fault, core.barrier_released) = (None, false);
             (core.local_barrier, core.failure) = (LocalBarrier::default(), None);
             Ok(self.monitor.poller().register(&core.links)?)

@@ -132,7 +132,7 @@ impl<P: Program + Debug + Send> Program for Adapter<P> {
     fn phase(&self, worker: &mut Worker<'_>, data: &P::Data, phase: u64) -> Result<Phase<()>> {
         let mut outcome = self.program.phase(worker, data, phase);
         if let Some(process) = self.process {
-            outcome = process.end_phase(worker.index(), phase, outcome);
+            outcome = process.end_phase(1 + worker.index(), phase, outcome);
         }
         let Phase::Done(output) = outcome? else {
             return Ok(Phase::Continue);

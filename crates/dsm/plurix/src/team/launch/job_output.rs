@@ -16,7 +16,7 @@ use plurix_wire::Incarnation;
 use rustix::fs::{fstat, ftruncate};
 use rustix::io::pread;
 
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, OrCorrupt as _, Result};
 use crate::station::Station;
 use crate::team::TeamError;
 use crate::team::job::{Chunk, OUTPUT_BYTES_MAX, Position, State};
@@ -137,13 +137,12 @@ impl Console {
                 return Err(TeamError::Fenced.into());
             }
             if let Some((writer, position)) = origin {
-                if position < tx.get(at)?.published[writer] {
+                let published = tx.get(at)?.published.get(writer).or_corrupt("job")?;
+                if position < *tx.get(published)? {
                     return Ok(());
                 }
-                tx.get_mut(at)?.published[writer] = Position {
-                    offset: position.offset + CHUNK_BYTES,
-                    ..position
-                };
+                let offset = position.offset + CHUNK_BYTES;
+                tx.set(published, Position { offset, ..position })?;
             }
             let state = tx.get_mut(at)?;
             state.bytes += bytes.len() as u64;

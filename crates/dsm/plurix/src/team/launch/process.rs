@@ -20,7 +20,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
 use super::job_output::Console;
@@ -45,7 +44,8 @@ const TEAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// Upper bound of the interval at which a waiting process checks its condition again.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The writer index for output that is the same in all processes: before `launch`, and in setup.
-const STARTUP: usize = TEAM_SIZE_MAX as usize;
+/// The indices of the workers follow.
+const STARTUP: usize = 0;
 
 /// Set if this process is a worker of a job.
 static PROCESS: OnceLock<Process> = OnceLock::new();

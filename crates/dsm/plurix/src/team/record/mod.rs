@@ -7,7 +7,6 @@ mod resize;
 use std::ops::Range;
 
 use plurix_net::Address;
-use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{Incarnation, TeamId};
 use zerocopy::FromZeros;
 
@@ -37,14 +36,14 @@ struct Slot {
 
 #[plurix::plain]
 struct Record {
-    size: u64,
     /// Number of regions. Zero before setup.
     regions: u64,
     /// Nonzero once setup has committed.
     is_set_up: u64,
     /// Nonzero once a station has finished the program and committed its results.
     is_over: u64,
-    slots: [Slot; TEAM_SIZE_MAX as usize],
+    /// One entry per rank.
+    slots: Ptr<[Slot]>,
     region: [RegionRecord; REGIONS_MAX],
 }
 
@@ -97,7 +96,7 @@ pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result
     if !has_rank {
         let mut slot = Slot::new_zeroed();
         slot.incarnation = tx.incarnation().0;
-        tx.get_mut(record)?.slots[rank] = slot;
+        tx.get_mut(tx.get(record)?.slots)?[rank] = slot;
     }
     Ok(rank as u16)
 }
@@ -124,11 +123,11 @@ fn find_rank(
     if found.is_over != 0 {
         return Err(TeamError::Finished.into());
     }
-    if found.size != u64::from(team.stations) {
-        let (found, requested) = (found.size as u16, team.stations);
+    if found.slots.len() != usize::from(team.stations) {
+        let (found, requested) = (found.slots.len() as u16, team.stations);
         return Err(TeamError::SizeMismatch { found, requested }.into());
     }
-    let slots = &found.slots[..usize::from(team.stations)];
+    let slots = tx.get(found.slots)?;
     let incarnations: Vec<u64> = slots.iter().map(|slot| slot.incarnation).collect();
     let own_rank = incarnations.iter().position(|holder| *holder == own);
     let left = lifecycle::departures(tx, &team.name)?;
@@ -173,13 +172,13 @@ pub(super) fn register(
     station.transaction(|tx| {
         fence(tx, incarnation)?;
         let (record, incarnations, rank, has_rank) = find_rank(tx, team)?;
-        let slot = &tx.get(record)?.slots[rank];
+        let slot = &tx.get(tx.get(record)?.slots)?[rank];
         if !has_rank || slot.address_bytes == 0 || address_of(slot)? != *address {
             let mut slot = Slot::new_zeroed();
             slot.incarnation = tx.incarnation().0;
             slot.address_bytes = text.len() as u64;
             slot.address[..text.len()].copy_from_slice(text.as_bytes());
-            tx.get_mut(record)?.slots[rank] = slot;
+            tx.get_mut(tx.get(record)?.slots)?[rank] = slot;
             // Return no epoch yet, because the peers see this station's entry only after this
             // transaction commits.
             return Ok(None);
@@ -193,7 +192,7 @@ pub(super) fn register(
         if live.len() < incarnations.len() && !may_shrink {
             return Ok(None);
         }
-        let slots = &tx.get(record)?.slots;
+        let slots = tx.get(tx.get(record)?.slots)?;
         let slots = live.iter().map(|at| &slots[*at]);
         if slots.clone().any(|slot| slot.address_bytes == 0) {
             return Ok(None);
@@ -214,7 +213,7 @@ pub(super) fn register(
 /// Creates the record of a team that has none.
 pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()> {
     let mut record = Record::new_zeroed();
-    record.size = u64::from(team.stations);
+    record.slots = tx.alloc_slice(team.stations.into())?;
     let record = tx.alloc(record)?;
     tx.set_root(&root(&team.name), record)
 }
@@ -222,6 +221,9 @@ pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()>
 /// Frees a team's record and name.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     resize::remove(tx, name)?;
+    if let Some(record) = tx.find_root::<Record>(&root(name))? {
+        tx.free(tx.get(record)?.slots)?;
+    }
     lifecycle::free_root::<Record>(tx, &root(name))
 }
 
@@ -272,8 +274,7 @@ pub(super) fn stations(tx: &Transaction<'_>, name: &str) -> Result<Option<Roster
         return Ok(None);
     };
     let record = tx.get(record)?;
-    let slots = record.slots.get(..record.size as usize);
-    let slots = slots.or_corrupt("team")?;
+    let slots = tx.get(record.slots)?;
     let incarnation =
         |slot: &Slot| (slot.incarnation != 0).then_some(Incarnation(slot.incarnation));
     Ok(Some(Roster {

@@ -3,8 +3,6 @@
 //! The number of workers is fixed by the run's setup, and only their placement changes. A run is
 //! resized only while no live station is inside it.
 
-use zerocopy::FromZeros as _;
-
 use super::{Record, lifecycle};
 use crate::error::Result;
 use crate::team::{TeamError, TeamOptions, record, statistics, transactional};
@@ -38,7 +36,7 @@ pub(super) struct Size {
 pub(super) fn adapt(tx: &mut Transaction<'_>, team: &TeamOptions, is_empty: bool) -> Result<Size> {
     let name = &team.name;
     let at = tx.root::<Record>(&super::root(name))?;
-    let found = tx.get(at)?.size as u16;
+    let found = tx.get(at)?.slots.len() as u16;
     let regions = record::regions(tx, name)?;
     let stored = tx.find_root::<WorkerCount>(&root(name))?;
     let stored = stored.map(|it| tx.get(it).copied()).transpose()?;
@@ -65,9 +63,8 @@ pub(super) fn adapt(tx: &mut Transaction<'_>, team: &TeamOptions, is_empty: bool
         let requested = team.stations;
         return Err(TeamError::SizeMismatch { found, requested }.into());
     }
-    let record = tx.get_mut(at)?;
-    record.size = ranks.into();
-    record.slots.zero();
+    tx.free(tx.get(at)?.slots)?;
+    tx.get_mut(at)?.slots = tx.alloc_slice(ranks.into())?;
     lifecycle::clear_departures(tx, name)?;
     remove(tx, name)?;
     if size.is_resized || workers != implied(ranks) {
