@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use serde::{Deserialize, Serialize};
 
 /// Size of a page, the unit of coherence, in bytes.
@@ -10,6 +10,7 @@ pub const PAGE_BYTES: u64 = 4096;
 /// Size of a block in bytes. A message refers to pages of one block.
 pub const BLOCK_BYTES: u64 = 64 * PAGE_BYTES;
 
+const LINE_BYTES: usize = 64;
 static ZEROS: [u8; BLOCK_BYTES as usize] = [0; _];
 
 /// A set of pages within one block.
@@ -96,6 +97,9 @@ pub struct Contents {
     /// The pages.
     pub pages: Pages,
     zero: u64,
+    /// Empty unless the value is [packed](Self::pack). Then each stored page has the mask of its
+    /// cache lines that are stored.
+    lines: Vec<u64>,
     #[serde(skip)]
     bytes: Bytes,
 }
@@ -122,7 +126,13 @@ impl Contents {
         }
         bytes.truncate(end);
         let bytes = bytes.into();
-        Self { pages, zero, bytes }
+        let lines = Vec::new();
+        Self {
+            pages,
+            zero,
+            lines,
+            bytes,
+        }
     }
 
     /// Like [`new`](Self::new), but `bytes` omits the pages in the mask `zero`.
@@ -171,6 +181,21 @@ impl Contents {
         self.pages.with(self.pages.mask & !self.zero)
     }
 
+    /// Omits the cache lines that are zero, if there are many. The value is then only good for
+    /// serialization.
+    pub fn pack(&mut self) {
+        let is_stored = |line: &[u8]| line[0] != 0 || *line != ZEROS[..LINE_BYTES];
+        let mask_of = |page: &[u8]| {
+            (page.chunks_exact(LINE_BYTES)).rfold(0, |all, it| all << 1 | u64::from(is_stored(it)))
+        };
+        let lines = Vec::from_iter(self.bytes.chunks(PAGE_BYTES as usize).map(mask_of));
+        if packed_bytes(&lines) < self.bytes.len() / 4 * 3 {
+            let mut bytes = Vec::with_capacity(packed_bytes(&lines));
+            line_ranges(&lines).for_each(|it| bytes.extend_from_slice(&self.bytes[it]));
+            (self.lines, self.bytes) = (lines, bytes.into());
+        }
+    }
+
     /// Returns the bytes that serialization omits.
     #[must_use]
     pub fn attachment(&self) -> &[u8] {
@@ -182,17 +207,55 @@ impl Contents {
     /// # Errors
     /// If `bytes` has the wrong length.
     pub fn attach(&mut self, bytes: Bytes) -> Result<(), plurix_wire::Error> {
-        if bytes.len() != self.stored().bytes() {
-            return Err(plurix_wire::Error::Invalid("length of pages"));
-        }
-        self.bytes = bytes;
+        let (lines, length) = (std::mem::take(&mut self.lines), self.stored().bytes());
+        self.bytes = match lines.len() * PAGE_BYTES as usize {
+            0 if bytes.len() == length => bytes,
+            packed if packed == length && bytes.len() == packed_bytes(&lines) => {
+                let (mut all, mut rest) = (vec![0; length], &bytes[..]);
+                line_ranges(&lines).for_each(|it| rest.copy_to_slice(&mut all[it]));
+                all.into()
+            }
+            _ => return Err(plurix_wire::Error::Invalid("length of pages")),
+        };
         Ok(())
     }
+}
+
+fn packed_bytes(lines: &[u64]) -> usize {
+    lines
+        .iter()
+        .map(|it| it.count_ones() as usize)
+        .sum::<usize>()
+        * LINE_BYTES
+}
+
+/// Iterates over the offsets of the cache lines that are set in one mask per page.
+fn line_ranges(lines: &[u64]) -> impl Iterator<Item = Range<usize>> {
+    // A page has as many cache lines as a block has pages.
+    let offset = |address| (address / PAGE_BYTES) as usize * LINE_BYTES;
+    let ranges = (0..)
+        .zip(lines)
+        .flat_map(|(block, &mask)| Pages { block, mask }.ranges());
+    ranges.map(move |it| offset(it.start)..offset(it.end))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sparse_pages_are_packed() {
+        let mut bytes = vec![0; 3 * PAGE_BYTES as usize];
+        (bytes[63], bytes[64], bytes[3 * PAGE_BYTES as usize - 1]) = (1, 2, 3);
+        let contents = Contents::new(Pages::at(0).with(0b1011), bytes);
+        let mut packed = contents.clone();
+        packed.pack();
+        let attachment = Bytes::copy_from_slice(packed.attachment());
+        assert_eq!(attachment.len(), 3 * LINE_BYTES);
+        assert!(packed.clone().attach(attachment.slice(1..)).is_err());
+        packed.attach(attachment).unwrap();
+        assert_eq!(packed, contents);
+    }
 
     #[test]
     fn a_range_is_covered_by_whole_pages() {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
+use plurix::platform::until_tick;
 use plurix::team::job::WorkerEndpoint;
 use plurix::{Incarnation, Station};
 use plurix_jobs::native::{Contact, NativeState, tag};
@@ -23,8 +24,8 @@ use rustix::net::{Shutdown, shutdown};
 use crate::host_error;
 use crate::worker::{MainThread, Shared, spawn};
 
-/// Interval between two checks of the other workers.
-const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// Interval between two checks of the other workers. Each check interrupts a thread of the program.
+const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// Time allowed for connecting to a worker.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a worker that could not be reached is tried again.
@@ -62,7 +63,7 @@ fn open(
 /// Shuts `socket` down as soon as `is_alive` fails or returns `false`.
 fn watch(socket: &OwnedFd, mut is_alive: impl FnMut() -> bool) {
     while is_alive() {
-        std::thread::sleep(POLL_PERIOD);
+        std::thread::sleep(until_tick(POLL_PERIOD));
     }
     // This fails if the connection has already ended.
     let _ = shutdown(socket, Shutdown::Both);
@@ -161,7 +162,7 @@ pub(crate) fn connect(
                 let connector = Arc::clone(&connector);
                 spawn("plurix-peer", move || connector.follow(&contact))?;
             }
-            std::thread::sleep((start.elapsed() / 16).min(POLL_PERIOD));
+            std::thread::sleep((start.elapsed() / 16).min(until_tick(POLL_PERIOD)));
         }
     })?;
     Ok(outcomes)
@@ -235,7 +236,7 @@ impl Connector {
                 std::thread::sleep(RETRY_DELAY);
                 deadline = Instant::now() + CONNECT_TIMEOUT;
             }
-            std::thread::sleep(POLL_PERIOD);
+            std::thread::sleep(POLL_PERIOD / 10);
         }
         Ok(())
     }

@@ -286,6 +286,25 @@ fn interrupted_writes_and_cpu_timers_behave_as_in_a_native_run() {
 }
 
 #[test]
+fn handlers_run_on_the_stations_of_their_threads() {
+    let Some(sandbox) = Sandbox::with_program("handlers.c", "-lm") else {
+        return;
+    };
+    let outcome = sandbox.native(&format!("$PLURIX run {ON} 2 ../handlers"));
+    assert_eq!(outcome.text(), "handled\n", "{}", outcome.log);
+}
+
+#[test]
+fn spin_loops_yield_on_a_station_with_one_core() {
+    let Some(sandbox) = Sandbox::with_program("spinning.c", "") else {
+        return;
+    };
+    let pin = "taskset -c $(taskset -cp $$ | sed 's/.*[ ,-]//')";
+    let outcome = sandbox.native(&format!("{pin} $PLURIX run --stations 2 ../spinning"));
+    assert_eq!(outcome.text(), "changed\n", "{}", outcome.log);
+}
+
+#[test]
 fn threads_that_mostly_communicate_return_to_one_station() {
     let Some(sandbox) = Sandbox::with_program("sharing.c", "-DROUNDS=1000") else {
         return;

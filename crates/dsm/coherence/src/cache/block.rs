@@ -31,6 +31,23 @@ pub(super) struct Run {
     pub(super) pages: u64,
 }
 
+/// A mask of pages that is empty again in each period, such as a phase.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Recent {
+    period: u64,
+    mask: u64,
+}
+
+impl Recent {
+    pub(super) fn get(self, period: u64) -> u64 {
+        self.mask * u64::from(self.period == period)
+    }
+
+    pub(super) fn insert(&mut self, period: u64, mask: u64) {
+        (self.period, self.mask) = (period, self.get(period) | mask);
+    }
+}
+
 /// Each mask has one bit per page.
 #[derive(Debug, Default)]
 pub(super) struct Block {
@@ -54,9 +71,12 @@ pub(super) struct Block {
     pub(super) seen: u64,
     /// The pages that have ever been writable.
     pub(super) written: u64,
-    /// The pages that were lost since a [barrier](super::Cache::on_barrier), and its number.
-    pub(super) lost: u64,
-    pub(super) lost_after: u64,
+    /// The pages that were lost since the latest [barrier](super::Cache::on_barrier).
+    pub(super) lost: Recent,
+    /// The pages that a fault has requested in this phase.
+    pub(super) faulted: Recent,
+    /// The pages that another node has predicted to need in this phase. They are not prefetched.
+    pub(super) pushed: Recent,
     /// The pages that the threads needed again as soon as they were lost. They are not prefetched.
     pub(super) contended: u64,
     /// The contended pages that were needed only for reading. Their invalidation is delayed.

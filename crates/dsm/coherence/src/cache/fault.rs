@@ -6,7 +6,7 @@ use super::block::Run;
 use super::{Cache, Fault, Frames};
 use crate::{Access, Claim, MEMORY, Micros, NodeId, PAGE_BYTES, Pages, Request, ThreadId};
 
-/// In a time slice of this length, a fault takes back all pages that the node had in the block.
+/// In a time slice of this length, a fault takes back all pages of the block that have faulted.
 const LONG_SLICE: Micros = 2000;
 /// A page is contended if the threads need it again after computing for less than this.
 const REFAULT: Micros = 30;
@@ -14,6 +14,8 @@ const REFAULT: Micros = 30;
 const LOSSES: usize = 16;
 /// A fault extends a run of used pages by at most one page in this many.
 const RUN_GROWTH: u64 = 4;
+/// A fault that fetches this many consecutive pages is not examined for a stride.
+const SWEEP_MIN: u32 = 8;
 
 impl Cache {
     /// Returns the number of threads that wait for a page.
@@ -133,7 +135,7 @@ impl Cache {
     /// Detects contended pages and thrashing.
     fn classify(&mut self, fault: Fault, now: Micros) {
         self.thrashing.on_message(now);
-        let (page, barriers) = (Pages::at(fault.address), self.barriers);
+        let (page, barriers, phase) = (Pages::at(fault.address), self.barriers, self.phase);
         let recent = self.thrashing.useful().saturating_sub(REFAULT);
         let is_recent = |(pages, at): &(Pages, Micros)| pages.overlap(page) != 0 && *at >= recent;
         let is_contended = self.losses.iter().any(is_recent);
@@ -143,7 +145,8 @@ impl Cache {
             block.contended |= page.mask;
             block.lazy |= page.mask * u64::from(fault.access == Access::Read);
         }
-        let is_refault = block.lost_after == barriers && block.lost & page.mask != 0;
+        let is_refault = block.lost.get(barriers) & block.faulted.get(phase) & page.mask != 0;
+        block.faulted.insert(phase, page.mask);
         if self.thrashing.on_fault(is_refault) {
             self.slice_age = self.new_age();
         }
@@ -155,11 +158,7 @@ impl Cache {
 
     pub(super) fn note_loss(&mut self, pages: Pages) {
         let barriers = self.barriers;
-        let block = self.block(pages);
-        if std::mem::replace(&mut block.lost_after, barriers) != barriers {
-            block.lost = 0;
-        }
-        block.lost |= pages.mask;
+        self.block(pages).lost.insert(barriers, pages.mask);
         self.losses.push_front((pages, self.thrashing.useful()));
         self.losses.truncate(LOSSES);
     }
@@ -168,7 +167,7 @@ impl Cache {
     fn fetch(&mut self, fault: Fault, mapping: &Range<u64>, now: Micros) {
         let (page, phase) = (Pages::at(fault.address), self.phase);
         let block = &self.blocks[&page.block];
-        let (seen, written) = (block.seen, block.written);
+        let (seen, written, faulted) = (block.seen, block.written, block.faulted.get(phase));
         let mut access = (self.migratory).on_fault(fault, block.valid & page.mask != 0, now);
         let is_exclusive = self.thrashing.slice().is_some_and(|it| it >= LONG_SLICE);
         let is_contended = !is_exclusive && block.contended & page.mask != 0;
@@ -184,11 +183,18 @@ impl Cache {
         }
         let mut wanted = vec![page];
         if is_exclusive {
-            wanted[0].mask |= [seen, written][access as usize];
+            wanted[0].mask |= faulted & [!0, written][access as usize];
         }
-        let sweep = self.prefetcher.on_fault(fault.address, access, seen == 0);
-        let strided = self.strides.on_fault(fault.address, access);
-        for next in sweep.chain(strided).map(Pages::at) {
+        let gap = self.gap(page, access);
+        let sweep = self.prefetcher.on_fault(fault.address, access, gap);
+        // The faults of a long sweep are equally spaced too.
+        let strided =
+            (sweep.window < SWEEP_MIN).then(|| self.strides.on_fault(fault.address, access));
+        let sweep = sweep
+            .positions()
+            .flat_map(u64::try_from)
+            .map(|it| it * PAGE_BYTES);
+        for next in sweep.chain(strided.into_iter().flatten()).map(Pages::at) {
             match wanted.last_mut().filter(|it| it.block == next.block) {
                 Some(last) => last.mask |= next.mask,
                 None => wanted.push(next),
@@ -199,13 +205,21 @@ impl Cache {
             let mut allowed = Pages::within(pages.block, mapping).mask;
             if let Some(block) = self.blocks.get(&pages.block) {
                 allowed &= !(block.requested | block.permitted(access));
-                allowed &= !block.history.expected(phase);
+                allowed &= !(block.history.expected(phase) | block.pushed.get(phase));
                 allowed &= if is_exclusive { !0 } else { !block.contended };
             }
             let pages = pages.with(pages.mask & allowed | pages.overlap(page));
             let optional = std::mem::take(&mut optional) & allowed & !pages.mask;
             self.request(pages, access.into(), optional);
         }
+    }
+
+    /// Returns the number of pages directly in front of `page` that permit `access`, up to a block.
+    fn gap(&self, page: Pages, access: Access) -> u32 {
+        let permitted = |block| self.blocks.get(&block).map_or(0, |it| it.permitted(access));
+        let [previous, own] = [page.block.wrapping_sub(1), page.block].map(permitted);
+        let before = (u128::from(own) << 64 | u128::from(previous)) >> page.mask.trailing_zeros();
+        (before as u64).leading_ones()
     }
 
     /// Requests pages for the current phase.

@@ -18,40 +18,35 @@ pub(super) const STREAMS: usize = 64;
 pub(super) struct Prefetcher([Detector<STREAMS>; 2]);
 
 impl Prefetcher {
-    /// Returns the addresses of the pages to fetch for a fault at `address`. `is_new_block` is set
-    /// if the node has never had a page of that block.
-    pub(super) fn on_fault(
-        &mut self,
-        address: u64,
-        access: Access,
-        is_new_block: bool,
-    ) -> impl Iterator<Item = u64> + use<> {
+    /// Returns the pages to fetch for a fault at `address`. The node already has `gap` pages in
+    /// front of that address, so a sweep may have passed them without a fault.
+    pub(super) fn on_fault(&mut self, address: u64, access: Access, gap: u32) -> Stream {
         let (detector, first) = (&mut self.0[access as usize], (address / PAGE_BYTES) as i64);
         let request = detector.repeat(first, BLOCK_PAGES).unwrap_or_else(|| {
-            // A first sweep receives the rest of a block as optional pages, so its latest request
-            // may end anywhere in the preceding block.
-            let has_gap = is_new_block && address % BLOCK_BYTES < PAGE_BYTES;
-            let tolerance = if has_gap { BLOCK_PAGES / 2 } else { 0 };
-            let end = first - i64::from(tolerance);
-            let (stride, window) = match detector.stream(end, tolerance.into()) {
-                Some((stream, _)) => {
+            let ends = (0..=i64::from(gap)).map(|it| first - it);
+            let continued = ends.map(|end| (end, detector.stream(end, 0)));
+            let mut continued = continued.filter_map(|(end, it)| Some((end, it?.0)));
+            // A single miss is no evidence that the thread has passed a gap.
+            let is_near =
+                |(end, it): &(i64, Stream)| *end == first || it.stride * i64::from(it.window) > 1;
+            let (end, stride, window) = match continued.find(is_near) {
+                Some((end, stream)) => {
                     let limit = WINDOW_MAX.min(stream.window + GROWTH_MAX);
-                    (stream.stride, stream.next_window(limit))
+                    (end, stream.stride, stream.next_window(limit))
                 }
-                None if detector.stride(first, 0, 0) == Some(-1) => (-1, 2),
-                None => (1, 1),
+                None if detector.stride(first, 0, 0) == Some(-1) => (first, -1, 2),
+                None => (first, 1, 1),
             };
             let request = Stream {
                 first,
                 stride,
                 window,
             };
-            detector.record_request(end, tolerance.into(), request);
+            detector.record_request(end, 0, request);
             request
         });
         detector.record_miss(first);
-        let pages = request.positions().flat_map(u64::try_from);
-        pages.map(|page| page * PAGE_BYTES)
+        request
     }
 }
 
@@ -65,7 +60,8 @@ mod tests {
         for address in pages.map(|it| it * PAGE_BYTES) {
             if !cached.contains(&address) {
                 faults += 1;
-                cached.extend(prefetcher.on_fault(address, Access::Read, false));
+                let pages = prefetcher.on_fault(address, Access::Read, 0).positions();
+                cached.extend(pages.map(|it| it as u64 * PAGE_BYTES));
             }
         }
         (faults, cached.len())

@@ -11,7 +11,8 @@
 //! applications efficiently on an everything-shared SDSM", JPDC 2006).
 //!
 //! Rules are learned only from faults. A lost page that comes back through read-ahead, or through a
-//! rule that is due for a check, therefore stays unmapped until a thread faults on it.
+//! rule that is due for a check, therefore stays unmapped until a thread faults on it. A check
+//! begins with the ends of each range, and extends to the other pages only if an end is unused.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -51,6 +52,8 @@ struct Loss {
     phase: Phase,
     /// The pages that have not been read since, and those that have not been written.
     unused: [u64; 2],
+    /// The pages that have become unreadable.
+    invalidated: u64,
 }
 
 #[derive(Debug)]
@@ -62,6 +65,8 @@ struct Rule {
     /// Number of phases in which the rule has applied, and the latest of them.
     uses: u64,
     used_in: Phase,
+    /// The pages that have been checked in that phase, and those that have failed the previous check.
+    probes: [u64; 2],
 }
 
 /// Pages that have been requested for a phase, and have not been supplied since.
@@ -70,7 +75,8 @@ pub(super) struct Prediction {
     pub(super) phase: Phase,
     pub(super) access: Access,
     pub(super) mask: u64,
-    is_checked: bool,
+    /// The pages whose use is observed.
+    checked: u64,
 }
 
 /// The losses and rules of one block.
@@ -94,11 +100,15 @@ impl History {
         self.set_used(mask, Access::Write);
         let unused = [if access == Access::Read { mask } else { 0 }, mask];
         match self.losses.last_mut().filter(|it| it.phase == phase) {
-            Some(last) => last.unused = [0, 1].map(|it| last.unused[it] | unused[it]),
+            Some(last) => {
+                last.unused = [0, 1].map(|it| last.unused[it] | unused[it]);
+                last.invalidated |= unused[0];
+            }
             None => self.losses.push(Loss {
                 position,
                 phase,
                 unused,
+                invalidated: unused[0],
             }),
         }
         let mut new = Vec::new();
@@ -107,14 +117,23 @@ impl History {
             if mask == 0 {
                 continue;
             }
-            rule.uses += u64::from(std::mem::replace(&mut rule.used_in, phase) != phase);
-            let is_checked = CHECKS.contains(&rule.uses) || rule.uses.is_multiple_of(CHECKS[2]);
-            rule.mask &= if is_checked { !mask } else { !0 };
+            if std::mem::replace(&mut rule.used_in, phase) != phase {
+                rule.uses += 1;
+                rule.probes = [0, rule.probes[0] & !rule.mask];
+            }
+            let is_due = CHECKS.contains(&rule.uses) || rule.uses.is_multiple_of(CHECKS[2]);
+            let ends = if is_due {
+                mask & !(mask << 1 & mask >> 1)
+            } else {
+                0
+            };
+            let checked = if rule.probes[1] == 0 { ends } else { mask };
+            (rule.mask, rule.probes[0]) = (rule.mask & !checked, rule.probes[0] | ends);
             new.push(Prediction {
                 phase: phase + rule.distance,
                 access: rule.access,
                 mask,
-                is_checked,
+                checked,
             });
         }
         for write in new.clone().iter().filter(|it| it.access == Access::Write) {
@@ -138,7 +157,7 @@ impl History {
             (it.position, it.distance, it.access) == (position, distance, Access::Read)
                 && it.mask & mask != 0
         };
-        if is_late && self.rules.iter().any(is_read) {
+        if is_late && loss.invalidated & mask != 0 && self.rules.iter().any(is_read) {
             distance = 0;
         }
         self.set_used(mask, access);
@@ -157,6 +176,7 @@ impl History {
                 mask,
                 uses: 0,
                 used_in: 0,
+                probes: [0; 2],
             });
         }
     }
@@ -166,11 +186,7 @@ impl History {
     pub(super) fn on_supply(&mut self, mask: u64, access: Access) -> u64 {
         let mut trusted = 0;
         for it in self.predictions.iter_mut().filter(|it| it.access <= access) {
-            trusted |= if it.is_checked || it.access != access {
-                0
-            } else {
-                it.mask & mask
-            };
+            trusted |= (it.mask & !it.checked & mask) * u64::from(it.access == access);
             it.mask &= !mask;
         }
         self.predictions.retain(|it| it.mask != 0);

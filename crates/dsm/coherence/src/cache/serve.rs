@@ -266,6 +266,9 @@ impl Cache {
             return;
         }
         self.note_loss(pages);
+        if cause.age == 0 && cause.requester != MEMORY {
+            self.block(pages).pushed.insert(phase, pages.mask);
+        }
         // Pages that are unmapped, or evicted for lack of memory, are not requested again.
         let is_shared = cause.claim != Claim::Discard && cause.age != EVICTION_AGE;
         let position = self.arrived.and(self.arrivals.position(phase));

@@ -190,7 +190,10 @@ impl Mesh {
 
     /// Sends the messages of `node`, with one write per connection.
     fn send(&mut self, node: &mut Node) -> Result<()> {
-        while let Some(message) = node.poll() {
+        while let Some(mut message) = node.poll() {
+            if let ToHome::Peer(envelope) = &mut message {
+                envelope.pack();
+            }
             match message {
                 ToHome::Peer(it) if it.receiver != 0 && it.receiver != MEMORY => {
                     self.with_node(it.receiver.into(), |link| link.queue(&ToNode::Peer(it)))?;

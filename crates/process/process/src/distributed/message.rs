@@ -12,6 +12,7 @@ use super::profile::{PageProfile, Usage};
 use super::team::Team;
 use crate::image::{Context, Vdso};
 use crate::sys::Pid;
+use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::Registers;
 
 /// A message between two nodes, or between a node and the home's memory.
@@ -78,6 +79,8 @@ pub(super) enum ToNode {
     EndSnapshot,
     /// The available memory of each node, in bytes.
     Available(Vec<u64>),
+    /// Sets the interval between two [reports](ToHome::Report).
+    ReportEvery(Micros),
     /// Asks for [`ToHome::Profile`].
     GetProfile,
 }
@@ -98,9 +101,10 @@ pub(super) enum ToHome {
     },
     /// A thread wakes waiters. If the node had too few, the thread waits for their total number.
     Wake(Pid, Wake),
-    /// A thread can continue only at home. The text is phrased to follow "the program", and is
-    /// absent if the thread has raised a signal.
-    Gather(Option<String>),
+    /// A thread can continue only at home. The text is phrased to follow "the program".
+    Gather(String),
+    /// An instruction of a thread has raised a signal.
+    Fault(Pid, SignalInfo),
     /// A thread has changed the members of the OpenMP team, and waits for the next round.
     TeamChanged,
     Stopped(Vec<StoppedThread>, Team),
@@ -179,3 +183,12 @@ macro_rules! supply {
 
 attach_contents!(ToNode, it in Self::Peer(supply!(it)));
 attach_contents!(ToHome, it in Self::Peer(supply!(it)) | Self::Saved(_, Some(it)));
+
+impl Envelope {
+    /// Shrinks a message that is about to be serialized.
+    pub(super) fn pack(&mut self) {
+        if let supply!(contents) = self {
+            contents.pack();
+        }
+    }
+}

@@ -34,6 +34,7 @@ mod link;
 mod message;
 mod node;
 mod profile;
+mod spin_loop;
 mod team;
 
 use std::sync::OnceLock;
@@ -59,6 +60,10 @@ const SPIN: Micros = 1000;
 /// Number of bytes of pages that are supplied between two checks of the connections, unless that
 /// many are still queued.
 const CREDIT_BYTES: usize = 256 << 10;
+/// Bounds of the interval between two reports of a node. Each report interrupts its threads and the
+/// home's, so they are frequent only while the home may have to act on them soon.
+const REPORT_PERIOD_MIN: Micros = 20_000;
+const REPORT_PERIOD_MAX: Micros = 320_000;
 
 /// Returns how many bytes of pages may be queued on any of the `connections` now.
 fn credit<'a>(mut connections: impl Iterator<Item = &'a Connection>) -> usize {

@@ -32,6 +32,8 @@ pub struct Usage {
     pub samples: u64,
     /// Number of samples in spin loops.
     pub spinning_samples: u64,
+    /// Number of those samples whose loops cannot be made to yield.
+    pub stubborn_samples: u64,
     /// Number of page faults.
     pub faults: u64,
     /// Number of page bytes received.

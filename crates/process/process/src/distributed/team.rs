@@ -67,6 +67,11 @@ impl Team {
         read.map_or_else(|_| Self::default(), |()| Self::new(words))
     }
 
+    /// Returns whether process `pid` uses libgomp, and has loaded the library.
+    pub(super) fn is_loaded(pid: Pid) -> bool {
+        Tracee::main(pid).read::<u64>(RANGE.start).is_ok()
+    }
+
     /// Iterates over all words.
     pub(super) fn words(&self) -> impl Iterator<Item = u64> {
         (0..WORDS).map(|it| self.get(it))

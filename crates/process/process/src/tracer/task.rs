@@ -60,6 +60,11 @@ impl Task {
             || self.is_opening_stat
     }
 
+    /// Returns whether the thread runs a handler that has interrupted the vDSO.
+    pub(crate) fn is_in_vdso_signal(&self) -> bool {
+        self.vdso_signal.is_some()
+    }
+
     /// Notes when a signal interrupts the code of the `vdso`, and when its handler has ended. The
     /// signal is blocked in between.
     pub(super) fn follow_vdso_signal(&mut self, stop: Stop, vdso: &Range<u64>) -> Result<()> {

@@ -2,7 +2,13 @@
  * The arguments are their total size in MiB and the number of sweeps. */
 #include "steps.h"
 
+#include <dlfcn.h>
+#include <signal.h>
+
 enum { COLUMNS = 1024 };
+static volatile sig_atomic_t signals;
+
+static void on_signal(int signal) { signals++; }
 
 int main(int count, char **arguments) {
     long rows = atol(arguments[1]) * 64, sweeps = count > 2 ? atol(arguments[2]) : 4;
@@ -18,6 +24,9 @@ int main(int count, char **arguments) {
             for (long j = 1; j < COLUMNS - 1; j++)
                 sum += new[i][j] = (old[i - 1][j] + old[i + 1][j] + old[i][j - 1] + old[i][j + 1]) / 4 + 1;
         old = new, new = swap;
-        printf("%lu\n", sum), fflush(stdout);
+        /* None of these may need all memory on one host. */
+        CHECK(signal(SIGUSR1, on_signal) != SIG_ERR && raise(SIGUSR1) == 0 && raise(SIGWINCH) == 0);
+        CHECK(dlclose(dlopen("libm.so.6", RTLD_NOW)) == 0);
+        printf("%d %lu\n", signals, sum), fflush(stdout);
     }
 }

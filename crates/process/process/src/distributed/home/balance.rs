@@ -8,8 +8,8 @@
 
 use plurix_coherence::Micros;
 
-/// Length of the intervals whose gain or loss is estimated.
-const WINDOW: Micros = 40_000;
+use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN};
+
 /// The loss that is always tolerated, and the cost of moving a cached page there and back.
 const LOSS_MIN: f64 = 50_000.0;
 const PAGE_COST: f64 = 8.0;
@@ -48,9 +48,17 @@ impl Balance {
         self.window = (now, totals);
     }
 
-    /// Returns whether it is time to call [`update`](Self::update).
-    pub(super) fn is_due(&self, now: Micros) -> bool {
-        now >= self.window.0 + WINDOW
+    /// Returns when the current window has started.
+    pub(super) fn start(&self) -> Micros {
+        self.window.0
+    }
+
+    /// Returns how often the nodes must report, so that a window cannot lose much more than is
+    /// tolerated.
+    pub(super) fn report_period(&self) -> Micros {
+        let margin = self.gain + LOSS_MIN + PAGE_COST * self.pages as f64;
+        let factor = (margin as Micros / 8 / REPORT_PERIOD_MIN).max(1);
+        (REPORT_PERIOD_MIN << factor.ilog2()).min(REPORT_PERIOD_MAX)
     }
 
     /// Ends the current window. The home has `cpus` cores, and the nodes cache `pages`. If the
@@ -92,6 +100,8 @@ impl Balance {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const WINDOW: Micros = 2 * REPORT_PERIOD_MIN;
 
     /// Runs phases of `(windows, computing threads, communicating threads)`, and returns the stays.
     fn stays(cpus: f64, pages: u64, phases: &[(usize, f64, f64)]) -> Vec<Micros> {

@@ -10,8 +10,9 @@
 
 use plurix_coherence::{Claim, Micros, NodeId, Pages, PinId};
 
+use super::signals::Disposition;
 use super::syscalls::{self, Plan};
-use super::{Home, Phase, Thread, memory};
+use super::{Home, Phase, Recall, Thread, memory};
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Call, ToNode};
 use crate::distributed::{earliest, now};
@@ -96,7 +97,7 @@ impl Home {
         let (it, now) = (&self.calls[&tid], now());
         // A signal must be delivered before its thread's next call.
         let may_start =
-            self.phase != Phase::Pausing && (self.gathering.is_none() || it.call.is_from_vdso);
+            self.phase != Phase::Pausing && (self.recall.is_none() || it.call.is_from_vdso);
         let is_pinned = it.pin.is_none_or(|pin| self.cache.is_pinned(pin));
         let is_contended = it.pin.is_some_and(|pin| self.cache.is_awaited(pin));
         let stage = it.stage;
@@ -143,11 +144,15 @@ impl Home {
                 self.gather(None);
                 return Ok(());
             }
+            libc::SYS_rt_sigreturn => {
+                self.schedule(Recall::Signal);
+                return Ok(());
+            }
             libc::SYS_exit => exit_plan(process, tracee, is_pinned)?,
             _ => syscalls::plan(number, registers.arguments(), memory),
         };
         let Some(mut plan) = plan else {
-            self.gather((!syscalls::is_signal_call(number)).then(|| syscalls::describe(number)));
+            self.gather(Some(syscalls::describe(number)));
             return Ok(());
         };
         if let Some(result) = plan.result {
@@ -249,13 +254,20 @@ impl Home {
             Stop::Spawned => self.on_spawned(process, tid)?,
             Stop::Signal(_) => {
                 let info = ptrace::signal_info(tid).context(ACTION)?;
-                if crate::sys::stop_signals::intercept(&info) {
+                if info.signal == libc::SIGCONT {
+                    let stops = |it: i32| (libc::SIGSTOP..=libc::SIGTTOU).contains(&it);
+                    (self.threads.values_mut())
+                        .for_each(|it| it.signals.retain(|it| !stops(it.signal)));
+                }
+                if crate::sys::stop_signals::intercept(&info)
+                    || Disposition::of(tid, info.signal)? == Disposition::Ignored
+                {
                     return self.on_stopped(process, tid);
                 }
                 self.threads
                     .entry(tid)
                     .and_modify(|it| it.signals.push(info));
-                self.gather(None);
+                self.schedule(Recall::Signal);
                 return self.on_stopped(process, tid);
             }
             Stop::Interrupted => return self.on_stopped(process, tid),
@@ -372,7 +384,7 @@ impl Home {
     /// it `is_urgent`, so that the thread handles its signals before it continues.
     pub(super) fn reply(&mut self, tid: Pid, result: i64, is_urgent: bool) -> Result<()> {
         let node = self.set_result(tid, result)?;
-        match self.gathering.is_none() || is_urgent {
+        match self.recall.is_none() || is_urgent {
             true => self.send(node, ToNode::Return(tid, result)),
             false => Ok(()),
         }

@@ -51,7 +51,7 @@ impl Home {
     /// Sends the result of a wait, unless the threads are being gathered.
     pub(super) fn end_wait(&mut self, waiter: Waiter, result: i64) -> Result<()> {
         let node = self.set_result(waiter.thread, result)?;
-        match self.gathering {
+        match self.recall {
             None => self.send(node, ToNode::Woken(waiter, result)),
             Some(_) => Ok(()),
         }

@@ -14,13 +14,13 @@ use plurix_net::Connection;
 use plurix_sys::cgroup::available_memory;
 
 use super::memory::{self, Memory};
-use super::{BROADCAST_PERIOD, Home, Phase, Thread};
+use super::{BROADCAST_PERIOD, Home, Phase, Recall, Thread, signals};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Setup, ToHome, ToNode};
 use crate::distributed::node::RESERVE_BYTES;
 use crate::distributed::team::Team;
-use crate::distributed::{now, receive};
+use crate::distributed::{REPORT_PERIOD_MIN, now, receive};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::abi::{Time, TimerSetting};
@@ -36,6 +36,12 @@ const STAY_MIN: Micros = 20_000;
 const STAY_FACTOR: Micros = 10;
 /// Interval between checks whether an obstacle to distribution has gone.
 const OBSTACLE_PERIOD: Micros = 500_000;
+/// The time at home before a program without an OpenMP team is distributed. It is about eight times
+/// as long as moving a page there and back takes.
+const DELAY_PER_PAGE: Micros = 250;
+const DELAY_MAX: Micros = 600_000_000;
+/// The usual size of a thread's stack, which is mostly unused.
+const STACK_BYTES: u64 = 8 << 20;
 const ACTION: &str = "move a thread";
 
 impl Home {
@@ -65,9 +71,15 @@ impl Home {
             self.retry_at *= Micros::from(was_short || !self.is_short);
             self.measured_at = now();
         }
-        let Some(pid) = self.candidate(process).filter(|_| now() >= self.retry_at) else {
+        let Some(pid) = self.candidate(process) else {
             return Ok(());
         };
+        if now() >= self.retry_at && !self.is_worth_a_try(process, pid) {
+            self.retry_at = now() + BROADCAST_PERIOD;
+        }
+        if now() < self.retry_at {
+            return self.search_spin_loops(process, host, pid);
+        }
         match self.prepare_nodes(process, host, pid) {
             Ok(true) => self.resume(process),
             Err(Error::Unsupported(reason)) => {
@@ -82,6 +94,23 @@ impl Home {
             Err(Error::Gone) if self.phase == Phase::Local => process.resume(),
             result => result.map(drop),
         }
+    }
+
+    /// Returns whether process `pid` should be distributed now. Few programs without an OpenMP team
+    /// gain, so such a program must first have run much longer than moving its data would take.
+    fn is_worth_a_try(&mut self, process: &Process, pid: Pid) -> bool {
+        let since = self
+            .waiting
+            .filter(|it| it.0 == pid)
+            .map_or(now(), |it| it.1);
+        self.waiting = Some((pid, since));
+        let stacks = (process.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
+        let data = procfs::status(pid).map_or(0, |it| it.vmdata.unwrap_or(0) << 10);
+        let delay = data.saturating_sub(stacks) / PAGE_BYTES * DELAY_PER_PAGE;
+        self.options.always_distributes
+            || self.is_short
+            || now() >= since + delay.min(DELAY_MAX)
+            || Team::is_loaded(pid)
     }
 
     /// Pauses the job, and prepares the nodes for process `pid`. Returns `false` if none is left.
@@ -156,6 +185,8 @@ impl Home {
             };
             self.send(setup.id, ToNode::Prepare(Box::new(setup)))?;
         }
+        self.report_period = REPORT_PERIOD_MIN;
+        self.broadcast(|| ToNode::ReportEvery(REPORT_PERIOD_MIN))?;
         self.map(changes).map(|()| true)
     }
 
@@ -216,7 +247,7 @@ impl Home {
     }
 
     /// Copies the registers of all threads to their deputies, which are stopped afterwards.
-    fn recall(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
+    fn stop_threads(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
         (self.phase, self.unconfirmed_stops) = (Phase::Stopping, self.peers.len());
         self.broadcast(|| ToNode::Stop)?;
         self.run_until(process, host, None, |home, _| {
@@ -277,13 +308,16 @@ impl Home {
     /// Stops the threads. If they are being gathered, also moves all pages home.
     pub(super) fn bring_home(&mut self, process: &mut Process, host: &mut dyn Host) -> Result<()> {
         let start = now();
-        self.recall(process, host)?;
+        self.stop_threads(process, host)?;
         if let Some(tid) = self.exiting {
             return self.exit(process, host, tid);
         }
         let must_gather = self.must_gather();
-        let Some(reason) = self.gathering.take_if(|_| must_gather) else {
-            return Ok(());
+        let reason = match self.recall.take_if(|_| must_gather) {
+            None => return Ok(()),
+            Some(Recall::Signal) if self.deliver_signals(process, host, start)? => return Ok(()),
+            Some(Recall::Signal) => None,
+            Some(Recall::Gather(reason)) => reason,
         };
         if !self.fits_at_home() {
             let reason = reason.unwrap_or_else(|| "handles a signal".to_owned());
@@ -300,14 +334,8 @@ impl Home {
         for (tid, thread) in std::mem::take(&mut self.threads) {
             let task = process.tasks.get(tid);
             task.timed_wait = task.timed_wait.or(thread.timed_wait);
-            let (pid, mut batch) = (self.memory.pid, Batch::default());
-            for info in &thread.signals {
-                let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(info)];
-                batch.call(ACTION, libc::SYS_rt_tgsigqueueinfo, &arguments);
-            }
-            if !thread.signals.is_empty() {
-                process.events.run(Tracee { tid, pid }, &mut batch)?;
-            }
+            let pid = self.memory.pid;
+            signals::queue(process, Tracee { tid, pid }, &thread.signals)?;
         }
         if let Some(reason) = reason {
             let text = format!("the program's threads return to one station whenever it {reason}");
@@ -322,9 +350,9 @@ impl Home {
         self.end_snapshot()?;
         (self.threads, self.calls, self.futexes, self.cache) = Default::default();
         (self.interrupted, self.newborn, self.inbox) = Default::default();
-        (self.gathering, self.exiting, self.unconfirmed_maps) = Default::default();
+        (self.recall, self.exiting, self.unconfirmed_maps) = Default::default();
         (self.options.modified_pages).store(0, Ordering::Relaxed);
-        self.phase = Phase::Local;
+        (self.phase, self.spin_search) = (Phase::Local, (0, 0));
         // Freeing the pages would delay the end of the job.
         if process.has_ended() {
             return Ok(());

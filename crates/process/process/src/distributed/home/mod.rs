@@ -8,7 +8,9 @@ mod memory;
 mod migration;
 mod profile;
 mod restore;
+mod signals;
 mod snapshot;
+mod spinning;
 mod syscalls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +30,9 @@ use super::layout::Region;
 use super::message::{Body, Envelope, Report, ToHome, ToNode};
 use super::node::{Node, RESERVE_BYTES};
 use super::team::Team;
-use super::{Invalidation, Offer, PageProfile, credit, earliest, now, receive, wait};
+use super::{
+    Invalidation, Offer, PageProfile, REPORT_PERIOD_MIN, credit, earliest, now, receive, wait,
+};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::Pid;
@@ -79,6 +83,15 @@ enum Phase {
     Ended,
 }
 
+/// Why the threads return to their deputies. A later variant includes the earlier ones.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Recall {
+    /// A thread enters or leaves a signal handler.
+    Signal,
+    /// The threads are gathered, with a reason to show to the user.
+    Gather(Option<String>),
+}
+
 /// A node. It has no connection if it runs in this companion.
 #[derive(Debug)]
 struct Peer {
@@ -125,8 +138,10 @@ struct Thread {
     timed_wait: Option<TimedWait>,
     /// Its registers, once its node has stopped it.
     context: Option<Context>,
-    /// The signals that its deputy has received. They are delivered after gathering.
+    /// The signals that its deputy has received, and the one that its instruction has raised. They
+    /// are delivered once the threads have stopped.
     signals: Vec<SignalInfo>,
+    fault: Option<SignalInfo>,
 }
 
 impl Thread {
@@ -138,6 +153,7 @@ impl Thread {
             timed_wait: None,
             context: None,
             signals: Vec::new(),
+            fault: None,
         }
     }
 }
@@ -164,12 +180,18 @@ pub struct Home {
     has_new_team: bool,
     /// The earliest time at which threads that run at home are distributed.
     retry_at: Micros,
+    /// The latest process that could have been distributed, and since when.
+    waiting: Option<(Pid, Micros)>,
     /// When the available memory was last broadcast, or measured while the threads ran at home.
     measured_at: Micros,
     /// Whether this host was then running out of memory.
     is_short: bool,
-    /// Set if the threads must be gathered, with the reason to show to the user.
-    gathering: Option<Option<String>>,
+    /// When the search for spin loops at home is due, and its interval.
+    spin_search: (Micros, Micros),
+    /// Set if the threads must return to their deputies.
+    recall: Option<Recall>,
+    /// A signal before this time gathers the threads.
+    next_delivery_at: Micros,
     /// The thread that has called `exit_group`.
     exiting: Option<Pid>,
     threads: BTreeMap<Pid, Thread>,
@@ -192,6 +214,8 @@ pub struct Home {
     warnings: BTreeSet<String>,
     recorder: Recorder,
     balance: Balance,
+    /// The interval at which the nodes report.
+    report_period: Micros,
 }
 
 impl Home {
@@ -224,9 +248,12 @@ impl Home {
             addresses: Vec::new(),
             has_new_team: false,
             retry_at: 0,
+            waiting: None,
             measured_at: 0,
             is_short: false,
-            gathering: None,
+            spin_search: (0, 0),
+            recall: None,
+            next_delivery_at: 0,
             exiting: None,
             threads: BTreeMap::new(),
             ranks: BTreeMap::new(),
@@ -243,6 +270,7 @@ impl Home {
             warnings: BTreeSet::new(),
             recorder: Recorder::default(),
             balance: Balance::default(),
+            report_period: REPORT_PERIOD_MIN,
         })
     }
 
@@ -301,7 +329,7 @@ impl Home {
 
     /// A snapshot must end first, because it delays the pages that it contains.
     fn must_gather(&self) -> bool {
-        self.gathering.is_some() && !self.snapshot.is_active()
+        self.recall.is_some() && !self.snapshot.is_active()
     }
 
     /// Handles events until `is_done` holds or `wake` is readable.
@@ -313,8 +341,8 @@ impl Home {
         mut is_done: impl FnMut(&mut Self, &mut Process) -> Result<bool>,
     ) -> Result<()> {
         loop {
+            self.check_balance(host)?;
             let deadline = self.settle(process, host)?;
-            self.check_balance(host);
             self.check_communication(host);
             if is_done(self, process)? {
                 return Ok(());
@@ -446,11 +474,14 @@ impl Home {
     }
 
     /// Queues a message, which [`settle`](Self::settle) sends.
-    fn send(&mut self, node: NodeId, message: ToNode) -> Result<()> {
+    fn send(&mut self, node: NodeId, mut message: ToNode) -> Result<()> {
         if node == 0 {
             self.inbox.push(message);
             self.has_work = true;
             return Ok(());
+        }
+        if let ToNode::Peer(envelope) = &mut message {
+            envelope.pack();
         }
         self.with_connection(node, |it| it.queue(&message))
     }
@@ -501,7 +532,13 @@ impl Home {
                 is_repeated,
             } => self.on_wait(waiter, timeout, is_repeated)?,
             ToHome::Wake(caller, wake) => self.on_wake(caller, &wake)?,
-            ToHome::Gather(reason) => self.gather(reason),
+            ToHome::Gather(reason) => self.gather(Some(reason)),
+            ToHome::Fault(tid, info) => {
+                // A node has moved the thread back to its breakpoint.
+                let fault = (info.signal != libc::SIGTRAP).then_some(info);
+                self.threads.entry(tid).and_modify(|it| it.fault = fault);
+                self.schedule(fault.map_or(Recall::Gather(None), |_| Recall::Signal));
+            }
             ToHome::Stopped(threads, team) => {
                 peer.team = team;
                 for stopped in threads {
@@ -549,7 +586,11 @@ impl Home {
 
     /// Schedules the return of all threads to the home.
     fn gather(&mut self, reason: Option<String>) {
-        self.gathering = Some(self.gathering.take().flatten().or(reason));
+        self.schedule(Recall::Gather(reason));
+    }
+
+    fn schedule(&mut self, recall: Recall) {
+        self.recall = self.recall.take().max(Some(recall));
         self.has_work = true;
     }
 

@@ -9,7 +9,7 @@ use super::{Home, Peer, Phase};
 use crate::PAGE_BYTES;
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::ToNode;
-use crate::distributed::{NodeProfile, Profile, now};
+use crate::distributed::{NodeProfile, Profile, REPORT_PERIOD_MAX, now};
 use crate::error::Result;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
@@ -17,9 +17,12 @@ use crate::tracer::{Allocations, Host, Process};
 
 /// Length of the intervals in which the share of communication is measured.
 const WINDOW: Micros = 3_000_000;
+/// A window is ignored if the nodes' pages have grown by this much.
+const GROWTH_BYTES: u64 = 64 << 20;
 /// This much of a futex wait counts as communication. A thread that waits longer is idle.
 const LATENCY_MAX: Micros = 1000;
-/// A node's threads wait by spinning if more than one in this many samples is in a spin loop.
+/// A node's threads wait by spinning if more than one in this many samples is in a spin loop that
+/// cannot yield.
 const SPINNING_ONE_IN: u64 = 4;
 
 #[derive(Debug, Default)]
@@ -30,6 +33,8 @@ pub(super) struct Recorder {
     latency: Micros,
     /// The start of the current window, and the total running and communication time by then.
     window: (Micros, [Micros; 2]),
+    /// The size of the nodes' pages at the start of that window.
+    resident: u64,
     has_warned: bool,
     /// The program's mappings when its threads were last distributed.
     maps: Vec<Vma>,
@@ -84,22 +89,26 @@ impl Home {
     /// Returns whether threads would spin at home while those that they wait for have no core.
     fn would_spin_at_home(&self) -> bool {
         let spins = |it: &Peer| {
-            it.report.usage.spinning_samples * SPINNING_ONE_IN > it.report.usage.samples
+            it.report.usage.stubborn_samples * SPINNING_ONE_IN > it.report.usage.samples
         };
         self.threads.len() > self.peers[0].cpus.count() && self.peers.iter().any(spins)
     }
 
     /// Gathers the threads if the home alone would be faster.
-    pub(super) fn check_balance(&mut self, host: &mut dyn Host) {
-        let is_movable = !self.options.always_distributes
-            && self.phase == Phase::Distributed
-            && self.gathering.is_none();
-        if !is_movable || !self.balance.is_due(now()) {
-            return;
+    pub(super) fn check_balance(&mut self, host: &mut dyn Host) -> Result<()> {
+        let is_due = now() >= self.balance.start() + 2 * self.report_period;
+        if !is_due || self.phase != Phase::Distributed || self.recall.is_some() {
+            return Ok(());
+        }
+        let is_movable = !self.options.always_distributes && self.fits_at_home();
+        let period = [REPORT_PERIOD_MAX, self.balance.report_period()][usize::from(is_movable)];
+        if std::mem::replace(&mut self.report_period, period) != period {
+            self.broadcast(|| ToNode::ReportEvery(period))?;
         }
         // A checkpoint competes for the cores and the network, and would also slow down the home.
-        if self.snapshot.is_active() || !self.fits_at_home() || self.would_spin_at_home() {
-            return self.balance.restart(now(), self.totals());
+        if !is_movable || self.snapshot.is_active() || self.would_spin_at_home() {
+            self.balance.restart(now(), self.totals());
+            return Ok(());
         }
         let cpus = Cpus::capacity(&Vec::from_iter(self.peers.iter().map(|it| &it.cpus)));
         let (totals, pages) = (self.totals(), self.resident_bytes() / PAGE_BYTES);
@@ -113,6 +122,7 @@ impl Home {
                         share, or --always-distribute to leave them on all stations";
             self.warn(host, text.to_owned());
         }
+        Ok(())
     }
 
     /// Warns, at most once, if the threads have recently spent most of their time communicating.
@@ -123,6 +133,11 @@ impl Home {
         }
         let running = self.peers.iter().map(|it| it.report.usage.running).sum();
         let totals = [running, self.totals().communicating];
+        // The first distribution of the data is not typical of the program.
+        let resident = self.resident_bytes();
+        if resident > std::mem::replace(&mut self.recorder.resident, resident) + GROWTH_BYTES {
+            self.recorder.window = (now, totals);
+        }
         if let Some(share) = (self.recorder.end_window(now, totals))
             && !self.options.is_profiling
         {

@@ -176,6 +176,9 @@ fn thread_buffers(number: c_long, arguments: [u64; 6], memory: Option<Tracee>) -
         | SYS_set_robust_list
         | SYS_set_tid_address
         | SYS_rseq
+        | SYS_kill
+        | SYS_tkill
+        | SYS_tgkill
         | SYS_alarm
         | SYS_pause
         | SYS_mlock
@@ -229,10 +232,4 @@ pub(super) fn describe(number: c_long) -> String {
         _ => return format!("makes system call {number}"),
     }
     .to_owned()
-}
-
-/// Returns whether a call sends or completes a signal. Such calls gather the threads silently,
-/// because they are part of ordinary ways to end, such as `abort`.
-pub(super) fn is_signal_call(number: c_long) -> bool {
-    matches!(number, SYS_kill | SYS_tkill | SYS_tgkill | SYS_rt_sigreturn)
 }

@@ -20,7 +20,7 @@ use rustix::process::setpriority_process;
 use super::affinity::Cpus;
 use super::message::{Body, Call, Envelope, StoppedThread, ToHome, ToNode};
 use super::profile::Usage;
-use super::{Offer, earliest, now};
+use super::{Offer, REPORT_PERIOD_MIN, earliest, now};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::procfs;
@@ -35,8 +35,6 @@ use profiler::Profiler;
 pub(super) use shadow::Shadow;
 use spinning::Sampler;
 
-/// Interval between two [reports](ToHome::Report).
-const REPORT_PERIOD: Micros = 20_000;
 /// Interval between attempts to stop a thread outside the vDSO.
 const STOP_RETRY: Micros = 50;
 /// This much of a wait for the OpenMP team counts as communication. A longer one is imbalance.
@@ -106,7 +104,9 @@ pub(super) struct Node {
     clock_shift: i64,
     usage: Usage,
     accounted_at: Micros,
-    reported_at: Micros,
+    /// The time of the latest [report](ToHome::Report), and the available memory in it.
+    reported: (Micros, u64),
+    report_period: Micros,
     /// The number of modified pages, and when they were counted.
     modified_pages: (u64, Micros),
     /// Since when the threads have been running in a time slice, and when to sample them next.
@@ -144,7 +144,8 @@ impl Node {
             clock_shift: offer.clock_shifts[0],
             usage: Usage::default(),
             accounted_at: 0,
-            reported_at: 0,
+            reported: (0, 0),
+            report_period: REPORT_PERIOD_MIN,
             modified_pages: (0, 0),
             sampling: None,
             suspects: Vec::new(),
@@ -216,10 +217,7 @@ impl Node {
             deadline = earliest(deadline, Some(now + STOP_RETRY));
         }
         if is_in_use {
-            if now >= self.reported_at + REPORT_PERIOD {
-                self.report();
-            }
-            deadline = earliest(deadline, Some(self.reported_at + REPORT_PERIOD));
+            deadline = earliest(deadline, Some(self.report_if_due(now)));
         }
         self.send(None);
         if self.messages.is_empty() {
@@ -279,6 +277,7 @@ impl Node {
                 self.snapshot = None;
             }
             ToNode::Available(bytes) => self.capacity.of_nodes = bytes,
+            ToNode::ReportEvery(period) => self.report_period = period,
             ToNode::Map(regions) => {
                 self.shadow.map(events, regions)?;
                 self.send(Some(ToHome::Mapped));
@@ -403,7 +402,8 @@ impl Node {
         let killed = || Error::NodeLost("its threads were killed".to_owned());
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(tid, registers);
-        let is_sample = stop == Stop::Interrupted && self.count_sample(tid, is_spinning);
+        let is_sample = stop == Stop::Interrupted
+            && self.count_sample(tid, is_spinning.then_some(registers.rip));
         let thread = self.threads.get_mut(&tid).ok_or_else(killed)?;
         (thread.state, thread.registers) = (State::Stopped, registers);
         thread.stopped_at = self.accounted_at;
@@ -416,12 +416,13 @@ impl Node {
                 if ptrace::syscall(tid).context(ACTION)?.is_64_bit() {
                     return self.on_call(tid);
                 }
-                self.send(Some(ToHome::Gather(Some("runs 32-bit code".to_owned()))));
+                self.send(Some(ToHome::Gather("runs 32-bit code".to_owned())));
             }
-            // The thread repeats the instruction at home, where its signal handlers are.
+            // The thread may repeat the instruction at home, where its signal handlers are.
             Stop::Signal(signal) => {
                 thread.registers.rip -= u64::from(signal == libc::SIGTRAP);
-                self.send(Some(ToHome::Gather(None)));
+                let fault = ToHome::Fault(thread.id, ptrace::signal_info(tid).context(ACTION)?);
+                self.send(Some(fault));
             }
             Stop::Interrupted if self.is_stopping && !self.shadow.is_vdso(thread.registers.rip) => {
             }
@@ -507,7 +508,7 @@ impl Node {
             }
             Step::Unsupported => {
                 let reason = futex::describe(registers.rsi);
-                (State::Stopped, Some(ToHome::Gather(Some(reason))))
+                (State::Stopped, Some(ToHome::Gather(reason)))
             }
         };
         self.threads.entry(tid).and_modify(|it| it.state = state);

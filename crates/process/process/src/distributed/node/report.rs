@@ -2,9 +2,9 @@
 
 use plurix_coherence::Micros;
 
-use super::{Node, State, cpu_time};
+use super::{Node, RESERVE_BYTES, State, cpu_time};
 use crate::distributed::message::{Report, ToHome};
-use crate::distributed::now;
+use crate::distributed::{REPORT_PERIOD_MIN, now};
 
 /// Interval between two counts of the modified pages, which visit the whole cache.
 const COUNT_PERIOD: Micros = 500_000;
@@ -27,6 +27,17 @@ impl Node {
         now
     }
 
+    /// Returns when the next report is due.
+    pub(super) fn report_if_due(&mut self, now: Micros) -> Micros {
+        let available = self.capacity.available;
+        let is_urgent = available < 2 * RESERVE_BYTES || available < self.reported.1 / 8 * 7;
+        let period = [self.report_period, REPORT_PERIOD_MIN][usize::from(is_urgent)];
+        if now >= self.reported.0 + period {
+            self.report();
+        }
+        self.reported.0 + period
+    }
+
     pub(super) fn report(&mut self) {
         let times = self.threads.iter_mut().map(|(tid, thread)| {
             let before = std::mem::replace(&mut thread.cpu_time, cpu_time(*tid));
@@ -45,6 +56,6 @@ impl Node {
             resident: self.cache.resident_bytes(),
             modified_pages: self.modified_pages.0,
         }))));
-        self.reported_at = now();
+        self.reported = (now(), self.capacity.available);
     }
 }

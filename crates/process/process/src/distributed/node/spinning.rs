@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use plurix_coherence::{Micros, NodeState};
 
 use super::{ACTION, Node, State, Thread, cpu_time};
+use crate::distributed::spin_loop::{Code, RADIUS, SpinLoop};
 use crate::error::{Context as _, Result};
 use crate::sys::Pid;
 use crate::sys::ptrace::{self, Registers};
@@ -15,13 +16,13 @@ use crate::sys::ptrace::{self, Registers};
 const INTERVAL_MIN: Micros = 20;
 const INTERVAL_MAX: Micros = 1000;
 /// Maximum distance of a spin loop's instructions from its `pause`, in bytes.
-const LOOP_BYTES: usize = 24;
+const PAUSE_DISTANCE: usize = 24;
 const UNCHANGED_NANOSECONDS: u64 = 30_000;
 const PAUSE: [u8; 2] = [0xf3, 0x90];
 
-/// Interval between two samples for the node's usage, multiplied by the number of running threads.
-const USAGE_PERIOD: Micros = 4000;
-/// The same interval for a profile, whatever the number of threads.
+/// Number of samples for the node's usage in each report, from all threads together.
+const SAMPLES_PER_REPORT: Micros = 5;
+/// Interval between two samples of each thread for a profile.
 const PROFILE_PERIOD: Micros = 2000;
 
 /// Estimates the share of the CPU time that is spent in spin loops.
@@ -92,8 +93,8 @@ impl Node {
         if now >= self.sampler.due {
             self.sampler.interrupted = self.interrupt_running()?;
             let count = self.sampler.interrupted.len().max(1) as Micros;
-            let period = (self.profiler.as_ref()).map_or(count * USAGE_PERIOD, |_| PROFILE_PERIOD);
-            self.sampler.due = now + period;
+            let period = count * self.report_period / SAMPLES_PER_REPORT;
+            self.sampler.due = now + self.profiler.as_ref().map_or(period, |_| PROFILE_PERIOD);
         }
         Ok(Some(self.sampler.due))
     }
@@ -110,12 +111,15 @@ impl Node {
             .collect()
     }
 
-    /// Returns whether a thread has been interrupted for the usage, and counts the sample.
-    pub(super) fn count_sample(&mut self, tid: Pid, is_spinning: bool) -> bool {
+    /// Returns whether a thread has been interrupted for the usage, and counts the sample. It may
+    /// have found the thread in a spin loop, at an instruction.
+    pub(super) fn count_sample(&mut self, tid: Pid, spins_at: Option<u64>) -> bool {
         if !self.sampler.interrupted.remove(&tid) {
             return false;
         }
+        let is_spinning = spins_at.is_some();
         self.usage.samples += 1;
+        self.usage.stubborn_samples += u64::from(spins_at.is_some_and(|it| self.is_stubborn(it)));
         self.usage.spinning_samples += u64::from(is_spinning);
         self.sampler.spinning += (f64::from(is_spinning) - self.sampler.spinning) / 4.0;
         true
@@ -148,61 +152,25 @@ impl Node {
         is_unchanged || self.is_spin_code(registers.rip)
     }
 
+    fn code_at(&self, instruction: u64) -> Code {
+        let code = self.shadow.peek(instruction.saturating_sub(RADIUS));
+        code.unwrap_or([0; _])
+    }
+
     fn is_spin_code(&self, instruction: u64) -> bool {
-        let start = instruction.saturating_sub(LOOP_BYTES as u64);
-        let code = self.shadow.peek::<[u8; 2 * LOOP_BYTES]>(start);
-        code.is_ok_and(|it| it.windows(2).any(|it| it == PAUSE) || is_polling(&it, LOOP_BYTES))
+        let code = self.code_at(instruction);
+        has_pause(&code) || SpinLoop::find(&code, instruction).is_some()
+    }
+
+    /// Returns whether a thread that spins at `instruction` would keep its core at home. A loop
+    /// that is not recognized but pauses is assumed to count its iterations, and then to sleep.
+    fn is_stubborn(&self, instruction: u64) -> bool {
+        let code = self.code_at(instruction);
+        SpinLoop::find(&code, instruction).map_or(!has_pause(&code), |it| it.site().is_none())
     }
 }
 
-/// Returns whether `code[position]` is in a loop that only loads and compares.
-fn is_polling(code: &[u8], position: usize) -> bool {
-    let jump = skip_comparisons(code, position);
-    let Some(&[0x70..=0x7f, offset]) = code.get(jump..jump + 2) else {
-        return false;
-    };
-    let start = (jump + 2).checked_add_signed(isize::from(offset as i8));
-    start.is_some_and(|it| it <= position && it < jump && skip_comparisons(code, it) == jump)
-}
-
-/// Returns the position of the first instruction from `position` on that is not a load, `cmp` or
-/// `test`.
-fn skip_comparisons(code: &[u8], mut position: usize) -> usize {
-    while let Some(length) = code.get(position..).and_then(comparison_length) {
-        position += length;
-    }
-    position
-}
-
-fn comparison_length(code: &[u8]) -> Option<usize> {
-    let prefix = usize::from(matches!(code.first()?, 0x40..=0x4f));
-    let (opcode, immediate) = match code[prefix..] {
-        [0x38..=0x3b | 0x84 | 0x85 | 0x8b, ..] => (1, 0),
-        [0x0f, 0xb6 | 0xb7, ..] => (2, 0),
-        [0x80 | 0x83, modrm, ..] if modrm >> 3 & 7 == 7 => (1, 1),
-        _ => return None,
-    };
-    let modrm = code.get(prefix + opcode)?;
-    let displacement = match (modrm >> 6, modrm & 7) {
-        (0, 5) | (2, _) => 4,
-        (1, _) => 1,
-        _ => 0,
-    };
-    let sib = usize::from(modrm >> 6 != 3 && modrm & 7 == 4);
-    Some(prefix + opcode + 1 + sib + displacement + immediate)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_loop_without_other_work_is_polling() {
-        // mov eax, [rip + 1]; cmp eax, edx; je start
-        let polling = [0x8b, 0x05, 1, 0, 0, 0, 0x39, 0xd0, 0x74, 0xf6];
-        assert!([0, 6, 8].iter().all(|it| is_polling(&polling, *it)));
-        // add rax, 4; cmp [rax], edx; jne start
-        let search = [0x48, 0x83, 0xc0, 4, 0x39, 0x10, 0x75, 0xf8];
-        assert!([0, 4, 6].iter().all(|it| !is_polling(&search, *it)));
-    }
+fn has_pause(code: &Code) -> bool {
+    let near = &code[RADIUS as usize - PAUSE_DISTANCE..][..2 * PAUSE_DISTANCE];
+    near.windows(2).any(|it| it == PAUSE)
 }

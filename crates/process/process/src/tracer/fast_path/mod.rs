@@ -25,6 +25,7 @@ use super::{GRANTS, HANDLER, Tracee};
 use crate::sys::ptrace::{self, Registers, Stop};
 use crate::sys::{Pid, handler};
 use output_buffer::OutputBuffer;
+pub(crate) use patch::free_page;
 pub(super) use patch::{disable, set_pid};
 
 /// The calls that the handler can perform. Changes other than writes must concern a new file.

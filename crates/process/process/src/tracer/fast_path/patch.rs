@@ -115,7 +115,7 @@ pub(in crate::tracer) fn set_pid(tracee: Tracee, pid: i32) {
 }
 
 /// Returns a free page near `site` into which neither the heap nor the stack is likely to grow.
-fn free_page(maps: &[Vma], site: u64) -> Option<u64> {
+pub(crate) fn free_page(maps: &[Vma], site: u64) -> Option<u64> {
     let ends = [1 << 16]
         .into_iter()
         .chain(maps.iter().map(|it| it.range.end));
