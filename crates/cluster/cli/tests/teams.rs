@@ -34,6 +34,24 @@ fn a_station_runs_more_than_64_workers() {
 
 #[test]
 #[ignore = "slow"]
+fn slow_team_of_128_stations_resumes_from_a_checkpoint() {
+    let line =
+        "demo jacobi --stations 128 --side 512 --checkpoint-interval 1s --timeout 5min --json";
+    // The time until the first checkpoint depends on the machine.
+    let is_resumed = [(15, 300), (45, 900)].iter().any(|(seconds, iterations)| {
+        let run = verified(&format!(
+            "{line} --iterations {iterations} --kill 77@{seconds}s"
+        ));
+        run["facts"]["first_phase"].as_u64() > Some(0)
+    });
+    assert!(
+        is_resumed,
+        "the team never lost a station after a checkpoint"
+    );
+}
+
+#[test]
+#[ignore = "slow"]
 fn slow_jacobi_resumes_from_last_checkpoint() {
     let line = "demo jacobi --side 400 --iterations 1500 --json --timeout 3min";
     let expected = json(&format!("{line} --stations 1 --checkpoint none"));

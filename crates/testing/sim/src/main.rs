@@ -130,6 +130,9 @@ struct MaskOptions {
     /// Stop fault injection and the random workload after event N.
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "duration"])]
     until_event: Option<u64>,
+    /// Teams only: run a short program on N stations, one of which crashes.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    team_size: Option<u16>,
 }
 
 impl Arguments {
@@ -150,6 +153,7 @@ impl RunArgs {
                 stations: self.mask.stations_only.clone(),
                 faults: self.mask.faults_only.clone(),
                 until_event: self.mask.until_event,
+                team_size: self.mask.team_size,
             },
             ..Options::default()
         }

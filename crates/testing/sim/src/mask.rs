@@ -16,6 +16,9 @@ pub struct Mask {
     pub faults: Option<NumberSet>,
     /// Number of events after which fault injection and the random workload stop.
     pub until_event: Option<u64>,
+    /// Number of stations in a team, instead of the few that the seed selects. Such a team runs a
+    /// short program, and loses one station.
+    pub team_size: Option<u16>,
 }
 
 impl Mask {
@@ -37,6 +40,9 @@ impl Mask {
 /// Formats the mask as command-line options, each preceded by a space.
 impl fmt::Display for Mask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(size) = self.team_size {
+            write!(f, " --team-size {size}")?;
+        }
         if let Some(stations) = &self.stations {
             write!(f, " --stations-only {stations}")?;
         }

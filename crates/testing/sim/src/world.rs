@@ -111,7 +111,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, options: &Options, tracing: TraceOptions) -> Self {
-        let mut plan = Plan::from_seed(seed, options.target);
+        let mut plan = Plan::from_seed(seed, options.target, options.mask.team_size);
         if options.commits > 0 {
             plan.tune_for_long_run();
         }

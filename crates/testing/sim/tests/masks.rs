@@ -20,6 +20,7 @@ fn masked_runs_pass_and_are_deterministic() {
             stations: Some([0].into_iter().collect()),
             faults: Some((0..400).step_by(3).collect()),
             until_event: Some(3000),
+            team_size: None,
         };
         let report = masked(seed, mask.clone());
         assert_eq!(report.failure, None, "--seed {seed}{mask}");
@@ -35,6 +36,7 @@ fn full_mask_does_not_change_the_run() {
         stations: Some((0..full.stations as u64).collect()),
         faults: Some((0..full.fault_count).collect()),
         until_event: Some(full.stats.events),
+        team_size: None,
     };
     assert_eq!(masked(5, mask).trace_hash, full.trace_hash);
 }

@@ -57,6 +57,16 @@ fn untouched_page_is_held_for_the_waiting_worker() {
 }
 
 #[test]
+fn team_of_130_stations_recovers() {
+    let mask = Mask {
+        team_size: Some(130),
+        ..Mask::default()
+    };
+    let coverage = passes(Target::Team, 2, mask).stats.coverage;
+    assert!(coverage.contains_key(&CoveragePoint::TeamCheckpointRestored));
+}
+
+#[test]
 fn team_seeds_pass() {
     covers(Target::Team, 1000..1300, &[CoveragePoint::CheckpointTaken]);
 }
@@ -134,6 +144,7 @@ fn masked_team_seeds_pass() {
             stations: Some([0, 2].into_iter().collect()),
             faults: Some((0..6).step_by(2).collect()),
             until_event: Some(20 * seed),
+            team_size: None,
         };
         passes(Target::Team, seed, mask);
     }

@@ -306,7 +306,9 @@ fn spin_loops_yield_on_a_station_with_one_core() {
 
 #[test]
 fn threads_that_mostly_communicate_return_to_one_station() {
-    let Some(sandbox) = Sandbox::with_program("sharing.c", "-DROUNDS=1000") else {
+    // Without libgomp, the program would end before it is distributed.
+    let flags = "-DROUNDS=1000 -Wl,--no-as-needed -lgomp";
+    let Some(sandbox) = Sandbox::with_program("sharing.c", flags) else {
         return;
     };
     for (options, returns) in [("--stations", true), (ON, false)] {

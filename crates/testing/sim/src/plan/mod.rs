@@ -172,12 +172,12 @@ pub(crate) struct Workload {
 
 impl Plan {
     /// Draws the plan of `seed`.
-    pub(crate) fn from_seed(seed: u64, target: Target) -> Self {
+    pub(crate) fn from_seed(seed: u64, target: Target, team_size: Option<u16>) -> Self {
         let mut scenario_rng = Random::new(seed, RandomStream::Scenario);
         let random = &mut Random::new(seed, RandomStream::Plan);
         let mut plan = Self::draw(random, &mut scenario_rng);
         if target == Target::Team {
-            plan.form_team(seed);
+            plan.form_team(seed, team_size.map(usize::from));
             return plan;
         }
         plan.draw_history(&mut Random::new(seed, RandomStream::History));
@@ -435,7 +435,7 @@ mod tests {
     use super::*;
 
     fn plans() -> impl Iterator<Item = Plan> {
-        (1..400).map(|seed| Plan::from_seed(seed, Target::Cluster))
+        (1..400).map(|seed| Plan::from_seed(seed, Target::Cluster, None))
     }
 
     /// Returns the number of distinct values of `property` over all plans.
@@ -468,7 +468,7 @@ mod tests {
 
     #[test]
     fn library_programs_are_drawn_uniformly() {
-        let plans = (1..4000).map(|seed| Plan::from_seed(seed, Target::Cluster));
+        let plans = (1..4000).map(|seed| Plan::from_seed(seed, Target::Cluster, None));
         let drawn: Vec<_> = plans.filter_map(|plan| plan.library).collect();
         for kind in library::Kind::ALL {
             let count = drawn.iter().filter(|drawn| **drawn == kind).count();

@@ -29,6 +29,11 @@ pub(super) const UNLIMITED_CHAOS: Span = Span::from_millis(1 << 40);
 /// Number of additional station crashes for a team with message logging.
 const EXTRA_CRASHES_WITH_LOGGING: usize = 4;
 
+/// Number of intervals of a team whose size is given, and the number of messages per checkpoint
+/// client after which a station crashes. The first checkpoint needs fewer.
+const SHORT_INTERVALS: usize = 4;
+const MESSAGES_BEFORE_CRASH: u64 = 5;
+
 /// Sizes and faults of a team. Has no workers if the stations run transactions instead.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TeamPlan {
@@ -72,15 +77,18 @@ pub(crate) struct SnoopPlan {
 
 impl Plan {
     /// Converts the plan into one for a team, whose stations run no transactions.
-    pub(super) fn form_team(&mut self, seed: u64) {
+    pub(super) fn form_team(&mut self, seed: u64, size: Option<usize>) {
         let random = &mut Random::new(seed, RandomStream::Team(0));
         self.team = TeamPlan::draw(random);
+        if let Some(size) = size {
+            (self.team.stations, self.team.worker_stations) = (size, (0..size).collect());
+        }
         (self.stations, self.observers) = (self.team.stations, 0);
         (self.scenario, self.library, self.anonymous_restarts) = (None, None, false);
         self.leader =
             draw_leader_settings(self.stations, self.leader.heartbeat_interval, false, random);
         self.leader.durability = Durability::Memory;
-        self.leader.stations_max = 1_000;
+        self.leader.stations_max = 1_000 + self.stations as u32;
         (self.leader.failure_timeout, self.leader.resume_timeout) = (LONG_TIMEOUT, LONG_TIMEOUT);
         self.station = station::Settings {
             heartbeat_interval: self.leader.heartbeat_interval,
@@ -108,8 +116,27 @@ impl Plan {
                 self.team.timed_faults.push((delay, Fault::CrashStation));
             }
         }
-        self.draw_silent_faults(seed);
+        if size.is_none() {
+            self.draw_silent_faults(seed);
+        }
         self.draw_stores(&mut Random::new(seed, RandomStream::Team(16)));
+        if let Some(size) = size {
+            self.shorten_team(size as u64);
+        }
+    }
+
+    /// Limits a team of `size` stations to a few checkpoints, between which a station crashes.
+    fn shorten_team(&mut self, size: u64) {
+        let team = &mut self.team;
+        (team.intervals, team.sequences_max) = (SHORT_INTERVALS, 2);
+        team.timed_faults.clear();
+        let checkpoints = &mut team.checkpoints;
+        if !checkpoints.phase_ends.is_empty() {
+            (checkpoints.phase_ends, checkpoints.request_percent) =
+                (vec![true; SHORT_INTERVALS], 100);
+            checkpoints.is_blocking = true;
+            checkpoints.triggers = vec![(MESSAGES_BEFORE_CRASH * size, Fault::CrashStation)];
+        }
     }
 }
 

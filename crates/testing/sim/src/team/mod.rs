@@ -265,7 +265,10 @@ impl World {
             return Ok(false);
         }
         let idle = self.now.since(self.team.last_active);
-        progress::check(self.stats.events, idle, || epoch.describe_unfinished())?;
+        let size = self.plan.team.stations as u64;
+        progress::check(size, self.stats.events, idle, || {
+            epoch.describe_unfinished()
+        })?;
         Ok(false)
     }
 

@@ -189,7 +189,8 @@ pub(crate) fn connect(
         let mut last_check = Instant::now();
         let mut watchdog = Watchdog::new(station.watch_session(), &team.name, &epoch);
         let is_current = |connected: &[Rank]| {
-            if last_check.elapsed() < POLL_PERIOD {
+            if last_check.elapsed() < super::mesh::scale_period(POLL_PERIOD, epoch.addresses.len())
+            {
                 return Ok(true);
             }
             last_check = Instant::now();

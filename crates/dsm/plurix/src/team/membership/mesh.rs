@@ -10,6 +10,7 @@ use plurix_net::{Address, Connection, Credentials, Listener, NetError};
 use plurix_wire::frame::HANDSHAKE_BYTES_MAX;
 use plurix_wire::message::peer::{PeerHello, PeerHelloAck};
 use plurix_wire::{ClusterId, Rank};
+use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::error::{ErrorKind, Result};
 use crate::session::HANDSHAKE_TIMEOUT;
@@ -19,8 +20,16 @@ use crate::team::TeamError;
 /// assumed to be on another host, connected to the page server through a tunnel.
 const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(1);
+/// Maximum time of a wait after which the membership is checked, in a small team.
+const CHECK_PERIOD: Duration = Duration::from_millis(5);
 /// Maximum pause between two attempts to connect to a station.
 const RETRY_MAX: Duration = Duration::from_millis(100);
+
+/// Lengthens a polling `period` for a team of `size` stations. A poll costs time in proportion to
+/// the size, and many stations may share a core.
+pub(crate) fn scale_period(period: Duration, size: usize) -> Duration {
+    period * (1 + size as u32 / 8).min(16)
+}
 
 /// The connections to the peers, indexed by rank. The station's own entry is `None`.
 pub(crate) type Links = Vec<Option<Connection>>;
@@ -42,6 +51,11 @@ pub(crate) struct MeshBuilder<'a> {
 }
 
 impl MeshBuilder<'_> {
+    /// Returns the maximum time between two calls of `is_current`.
+    fn period(&self) -> Duration {
+        scale_period(CHECK_PERIOD, self.addresses.len())
+    }
+
     /// Connects to all other stations, and returns a connection for each rank except its own.
     ///
     /// `is_current` is called during every wait, with the ranks that are connected so far. If it
@@ -77,7 +91,12 @@ impl MeshBuilder<'_> {
                     _ => {}
                 },
                 Ok(None) if !is_current(&connected)? => return Ok(None),
-                Ok(None) => std::thread::sleep(POLL_PERIOD),
+                Ok(None) => {
+                    let timeout = self.period().try_into().ok();
+                    let mut listener = [PollFd::new(self.listener, PollFlags::IN)];
+                    // After an interruption, the loop waits again.
+                    let _ = poll(&mut listener, timeout.as_ref());
+                }
                 Err(source) => return Err(TeamError::from(source).into()),
             }
         }
@@ -103,7 +122,7 @@ impl MeshBuilder<'_> {
             let spawned = client.spawn(move |client| drop(sender.send(connect(&target, client))));
             spawned.map_err(ErrorKind::system)?;
             let outcome = loop {
-                match attempt.recv_timeout(POLL_PERIOD) {
+                match attempt.recv_timeout(self.period()) {
                     Ok(outcome) => break outcome,
                     Err(RecvTimeoutError::Timeout) if is_current()? => {}
                     Err(_) => return Ok(None),
@@ -134,7 +153,7 @@ impl MeshBuilder<'_> {
         }
         let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).min(self.deadline);
         while Instant::now() < deadline && is_current()? {
-            let until = Instant::now() + POLL_PERIOD;
+            let until = Instant::now() + self.period();
             match link.wait_until(until, Connection::next::<PeerHelloAck>) {
                 Ok(Some(PeerHelloAck(true))) => return Ok(Some(link)),
                 Ok(None) => {}

@@ -163,7 +163,8 @@ impl Watchdog {
         let mut received = vec![0; self.addresses.len()];
         let mut checkpoints = CheckpointClock::default();
         let mut engine_due = Instant::now();
-        while stop.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
+        let period = super::mesh::scale_period(PERIOD, self.addresses.len()).min(ENGINE_PERIOD);
+        while stop.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
             if Instant::now() >= engine_due || !self.heartbeats.is_empty() {
                 engine_due = Instant::now() + ENGINE_PERIOD;
                 self.forget_departed(engine);

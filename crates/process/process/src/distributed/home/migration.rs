@@ -108,6 +108,7 @@ impl Home {
         let data = procfs::status(pid).map_or(0, |it| it.vmdata.unwrap_or(0) << 10);
         let delay = data.saturating_sub(stacks) / PAGE_BYTES * DELAY_PER_PAGE;
         self.options.always_distributes
+            || self.options.is_profiling
             || self.is_short
             || now() >= since + delay.min(DELAY_MAX)
             || Team::is_loaded(pid)
