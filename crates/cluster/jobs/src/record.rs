@@ -19,7 +19,9 @@ use crate::submit::Invocation;
 use crate::{JobError, Language};
 
 /// Maximum number of workers in a job, which is the maximum number of stations in a team.
-pub const SLOTS_MAX: usize = plurix_wire::message::peer::TEAM_SIZE_MAX as usize;
+pub const SLOTS_MAX: usize = 1024;
+#[cfg(test)]
+const _: () = assert!(SLOTS_MAX == plurix_wire::message::peer::TEAM_SIZE_MAX as usize);
 
 const DIRECTORY: &str = "programs";
 

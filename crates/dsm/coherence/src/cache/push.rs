@@ -65,7 +65,7 @@ struct Rule {
     /// Number of phases in which the rule has applied, and the latest of them.
     uses: u64,
     used_in: Phase,
-    /// The pages that have been checked in that phase, and those that have failed the previous check.
+    /// The pages that are checked in that phase, and those that have failed the previous check.
     probes: [u64; 2],
 }
 

@@ -132,8 +132,8 @@ impl GrantTable {
         }
     }
 
-    /// Sets the [`slot::WRITER`] of a new grant for file `id`, if `is_suitable` agrees. That is told
-    /// whether the grant is for appends.
+    /// Sets the [`slot::WRITER`] of a new grant for file `id`, if `is_suitable` agrees. Its
+    /// argument is whether the grant is for appends.
     pub fn name_writer(&self, id: FileId, writer: u64, is_suitable: impl FnOnce(bool) -> bool) {
         let index = id.inode as usize % slot::COUNT;
         let get = |it| self.word(index, it).load(Relaxed);

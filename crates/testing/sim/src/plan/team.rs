@@ -130,6 +130,7 @@ impl Plan {
         let team = &mut self.team;
         (team.intervals, team.sequences_max) = (SHORT_INTERVALS, 2);
         team.timed_faults.clear();
+        team.stores.faults.clear();
         let checkpoints = &mut team.checkpoints;
         if !checkpoints.phase_ends.is_empty() {
             (checkpoints.phase_ends, checkpoints.request_percent) =

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use plurix_coherence::{Cache, Futexes, MEMORY, Micros, NodeId, NodeState};
@@ -28,7 +28,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use super::affinity::Cpus;
 use super::layout::Region;
 use super::message::{Body, Envelope, Report, ToHome, ToNode};
-use super::node::{Node, RESERVE_BYTES};
+use super::node::Node;
 use super::team::Team;
 use super::{
     Invalidation, Offer, PageProfile, REPORT_PERIOD_MIN, credit, earliest, now, receive, wait,
@@ -567,21 +567,6 @@ impl Home {
             }
         }
         Ok(())
-    }
-
-    /// Publishes the number of modified pages, and sends the available memory to nodes that lack
-    /// it.
-    fn share_reports(&mut self) -> Result<()> {
-        if now() < self.measured_at + BROADCAST_PERIOD {
-            return Ok(());
-        }
-        self.measured_at = now();
-        let modified = self.peers.iter().map(|it| it.report.modified_pages).sum();
-        (self.options.modified_pages).store(modified, Ordering::Relaxed);
-        let available = Vec::from_iter(self.peers.iter().map(|it| it.report.available));
-        let short = (0..).zip(&available).filter(|it| *it.1 < 2 * RESERVE_BYTES);
-        (Vec::from_iter(short.map(|it| it.0)).into_iter())
-            .try_for_each(|node| self.send(node, ToNode::Available(available.clone())))
     }
 
     /// Schedules the return of all threads to the home.

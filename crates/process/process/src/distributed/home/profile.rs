@@ -1,14 +1,16 @@
 //! Collects the measurements of the nodes, and reacts if the threads mostly communicate.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use plurix_coherence::Micros;
 
 use super::balance::Totals;
-use super::{Home, Peer, Phase};
+use super::{BROADCAST_PERIOD, Home, Peer, Phase};
 use crate::PAGE_BYTES;
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::ToNode;
+use crate::distributed::node::RESERVE_BYTES;
 use crate::distributed::{NodeProfile, Profile, REPORT_PERIOD_MAX, now};
 use crate::error::Result;
 use crate::procfs::{self, Vma};
@@ -72,6 +74,21 @@ impl Home {
             self.peers[usize::from(thread.node)].lock_waits += time;
         }
         time
+    }
+
+    /// Publishes the number of modified pages, and sends the available memory to nodes that lack
+    /// it.
+    pub(super) fn share_reports(&mut self) -> Result<()> {
+        if now() < self.measured_at + BROADCAST_PERIOD {
+            return Ok(());
+        }
+        self.measured_at = now();
+        let modified = self.peers.iter().map(|it| it.report.modified_pages).sum();
+        (self.options.modified_pages).store(modified, Ordering::Relaxed);
+        let available = Vec::from_iter(self.peers.iter().map(|it| it.report.available));
+        let short = (0..).zip(&available).filter(|it| *it.1 < 2 * RESERVE_BYTES);
+        (Vec::from_iter(short.map(|it| it.0)).into_iter())
+            .try_for_each(|node| self.send(node, ToNode::Available(available.clone())))
     }
 
     /// Returns the times that the nodes have reported so far.

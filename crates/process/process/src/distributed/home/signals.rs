@@ -2,7 +2,7 @@
 //!
 //! The threads stop as for a checkpoint, so that each deputy has its thread's registers. With the
 //! signal frame pinned, the kernel writes that frame, or reads it for `rt_sigreturn`. The deputy
-//! stops again before it executes an instruction of the program, and the thread returns to its node.
+//! stops again before it executes an instruction of the program, and the thread moves back.
 
 use std::ops::Range;
 
