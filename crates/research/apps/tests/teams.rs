@@ -200,7 +200,7 @@ fn no_verify_skips_serial_run() {
 
 #[test]
 fn invalid_station_count_is_rejected() {
-    for stations in [0, 65, 1000] {
+    for stations in [0, 1025, 10_000] {
         let app = AppCommand::Jacobi(TeamAppArgs::default());
         let result = app.into_app(Placement::new(stations));
         assert!(matches!(result, Err(AppError::Heap(_))), "{stations}");

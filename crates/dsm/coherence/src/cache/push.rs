@@ -223,18 +223,20 @@ mod tests {
     fn a_repeated_transfer_is_predicted_until_a_check_finds_it_unused() {
         let mut history = History::default();
         let mut iterate = |phase, used: u64| {
-            let predicted = history.on_loss(0b11, Access::Read, 7, phase);
+            let predicted = history.on_loss(0b1111, Access::Read, 7, phase);
             let mask = predicted.iter().map(|it| it.mask).sum();
             assert!(predicted.iter().all(|it| it.phase == phase + 2));
             let faults = used & !history.on_supply(mask, Access::Read);
-            for page in [1, 2].into_iter().filter(|it| it & faults != 0) {
+            for page in [1, 2, 4, 8].into_iter().filter(|it| it & faults != 0) {
                 history.on_fault(page, Access::Read, phase + 2, false);
             }
             (mask, faults)
         };
-        assert_eq!(iterate(10, 0b11), (0, 0b11));
-        assert!((2..5).all(|it| iterate(10 * it, 0b01) == (0b11, 0)));
-        assert_eq!(iterate(50, 0b01), (0b11, 0b01));
-        assert_eq!(iterate(60, 0b01), (0b01, 0));
+        assert_eq!(iterate(10, 0b1111), (0, 0b1111));
+        assert!((2..5).all(|it| iterate(10 * it, 0b0011) == (0b1111, 0)));
+        // The check of both ends fails, so the other pages are checked as well.
+        assert_eq!(iterate(50, 0b0011), (0b1111, 0b0001));
+        assert_eq!(iterate(60, 0b0011), (0b0111, 0b0011));
+        assert_eq!(iterate(70, 0b0011), (0b0011, 0));
     }
 }

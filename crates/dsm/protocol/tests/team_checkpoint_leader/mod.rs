@@ -471,7 +471,7 @@ fn non_member_gets_a_fatal_error() {
 fn malformed_shard_is_rejected() {
     let mut fixture = Fixture::new();
     let malformed = |ordinal| rejected(ordinal, TeamCheckpointError::Malformed);
-    for (rank, size) in [(2, 2), (0, 0), (0, 65)] {
+    for (rank, size) in [(2, 2), (0, 0), (0, 1025)] {
         let header = ShardHeader {
             rank: Rank(rank),
             size,
