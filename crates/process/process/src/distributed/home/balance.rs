@@ -13,6 +13,9 @@ use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN};
 /// The loss that is always tolerated, and the cost of moving a cached page there and back.
 const LOSS_MIN: f64 = 50_000.0;
 const PAGE_COST: f64 = 8.0;
+/// The cost of learning when to push a page, and its maximum for all pages.
+const LEARNING_COST: f64 = 100.0;
+const LEARNING_MAX: f64 = 2_000_000.0;
 /// The loss that is excused for each page that a node receives for the first time.
 const FIRST_TRANSFER_COST: f64 = 25.0;
 /// Maximum gain of earlier phases that makes up for the loss of a later one.
@@ -40,6 +43,8 @@ pub(super) struct Balance {
     pages: u64,
     /// The ratio of the latest stay, or zero if distribution has paid since.
     stay_factor: Micros,
+    /// Whether the nodes learn to push pages, which makes the first iterations slower.
+    pub(super) is_learning: bool,
 }
 
 impl Balance {
@@ -53,10 +58,16 @@ impl Balance {
         self.window.0
     }
 
+    /// Returns what it costs to gather the threads with `pages`, and to distribute them again.
+    fn tolerance(&self, pages: u64) -> f64 {
+        let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX);
+        LOSS_MIN + PAGE_COST * pages as f64 + f64::from(self.is_learning) * learning
+    }
+
     /// Returns how often the nodes must report, so that a window cannot lose much more than is
     /// tolerated.
     pub(super) fn report_period(&self) -> Micros {
-        let margin = self.gain + LOSS_MIN + PAGE_COST * self.pages as f64;
+        let margin = self.gain + self.tolerance(self.pages);
         let factor = (margin as Micros / 8 / REPORT_PERIOD_MIN).max(1);
         (REPORT_PERIOD_MIN << factor.ilog2()).min(REPORT_PERIOD_MAX)
     }
@@ -82,7 +93,7 @@ impl Balance {
         self.pages += new_pages;
         let gain = gain.max((gain + FIRST_TRANSFER_COST * new_pages as f64).min(0.0));
         self.gain = (self.gain + gain).min(GAIN_MAX);
-        let tolerance = LOSS_MIN + PAGE_COST * pages as f64;
+        let tolerance = self.tolerance(pages);
         if self.gain > tolerance {
             self.stay_factor = 0;
         }

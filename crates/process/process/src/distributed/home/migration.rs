@@ -214,6 +214,7 @@ impl Home {
         let round = self.round;
         self.broadcast(|| ToNode::Round(round, team.clone(), placement.clone()))?;
         self.balance.restart(now(), self.totals());
+        self.balance.is_learning = !members.is_empty();
         for (tid, mut context) in contexts {
             let registers = &mut context.registers;
             process.tasks.get(tid).resolve_restart(registers);
