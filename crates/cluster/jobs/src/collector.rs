@@ -30,6 +30,9 @@ pub const RETAINED_BYTES: u64 = 1 << 30;
 const CLAIM: &str = "programs/collector";
 /// Maximum time that an exiting station waits for its collector thread to finish.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
+/// Maximum time that [`collect_now`] waits for the workers of a job. On a busy host, they can take
+/// seconds to exit.
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of each wait in [`cancel_with`].
 const CANCEL_GRACE: Duration = Duration::from_secs(2);
 /// Bounds of the back-off after a collection has failed.
@@ -181,7 +184,7 @@ pub fn collect_now(station: &mut Station, number: u64) -> Result<u64> {
             tx.durable();
             Ok(catalog::active(tx)?.contains(&number))
         })?;
-        if !is_active || start.elapsed() >= EXIT_GRACE {
+        if !is_active || start.elapsed() >= WORKER_EXIT_TIMEOUT {
             return Ok(station.snapshot().0);
         }
         std::thread::sleep(Duration::from_millis(2));

@@ -76,8 +76,10 @@ impl Barrier {
                 true => self.arrived,
                 false => self.lowest(Some(it.node)),
             };
-            let is_skipped = self.is_join && phase == self.arrived;
-            (phase > it.sent && !is_skipped).then_some((index, phase))
+            // Threads can pass a phase without their node noticing, so a join still implies news
+            // about the phase before it.
+            let phase = phase - u64::from(self.is_join && phase == self.arrived);
+            (phase > it.sent).then_some((index, phase))
         });
         let (index, phase) = news?;
         self.neighbors[index].sent = phase;
@@ -93,5 +95,17 @@ impl Barrier {
     fn lowest(&self, except: Option<NodeId>) -> Phase {
         let others = self.neighbors.iter().filter(|it| Some(it.node) != except);
         others.fold(self.arrived, |lowest, it| lowest.min(it.received))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_join_reports_a_fork_that_the_node_has_not_observed() {
+        let mut root = Barrier::new(&[0, 1], 0, 10);
+        root.arrive(12, true);
+        assert_eq!([root.poll(), root.poll()], [Some((1, 11)), None]);
     }
 }

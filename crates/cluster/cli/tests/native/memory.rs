@@ -86,12 +86,10 @@ fn checkpoints_are_incremental_across_restores_and_deleted_at_the_end() {
             run.wait_for_log(if generation == 0 { "point 1" } else { RESTORED });
             run.wait_for_checkpoint();
             run.signal(Signal::TERM);
-            let sizes = logged(&run.finish().log, "uploaded");
+            let log = run.finish().log;
+            let sizes = logged(&log, "uploaded");
             let index = if generation == 0 { sizes.len() - 1 } else { 0 };
-            assert!(
-                sizes[index] < (1 << 20) * 12 / 10,
-                "{generation}: {sizes:?}"
-            );
+            assert!(sizes[index] < (1 << 20) * 12 / 10, "{generation}: {log}");
         }
         sandbox.release(1);
         for message in [RESTORED, "already finished"] {
@@ -99,7 +97,9 @@ fn checkpoints_are_incremental_across_restores_and_deleted_at_the_end() {
             assert_contains(&outcome.log, message);
             assert_eq!((outcome.code, outcome.text()), (Some(0), "intact\n"));
             let files = read_tree(&sandbox.0.join("heap"));
-            assert!(files.values().map(|it| it.1.len()).sum::<usize>() < 1 << 20);
+            let sizes = Vec::from_iter(files.iter().map(|(path, it)| (path, it.1.len())));
+            let total: usize = sizes.iter().map(|it| it.1).sum();
+            assert!(total < 1 << 20, "{sizes:?}: {}", outcome.log);
         }
     });
 }

@@ -231,11 +231,12 @@ pub fn serve(
     let mut mesh = Mesh { home, nodes };
     loop {
         while let Some((tid, stop)) = events.next_deferred() {
-            node.on_event(tid, stop)?;
+            node.on_event(events, tid, stop)?;
         }
         let granted = credit(mesh.connections());
         let deadline = node.advance(granted)?;
         mesh.send(&mut node)?;
+        node.resume_released()?;
         let deadline = (credit(mesh.connections()) > granted)
             .then_some(0)
             .or(deadline);
@@ -270,7 +271,7 @@ pub fn serve(
         if ready[1] {
             namespaces.reset_children();
             while let Some((tid, stop)) = events.next(false)? {
-                node.on_event(tid, stop)?;
+                node.on_event(events, tid, stop)?;
             }
         }
     }

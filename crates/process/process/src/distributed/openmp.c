@@ -150,6 +150,10 @@ static void sleep_unless(uint64_t phase) {
         system_call(SYS_futex, &TEAM->released, FUTEX_WAIT_PRIVATE, (uint32_t)released, 0);
 }
 
+static void wake_sleepers(void) {
+    system_call(SYS_futex, &TEAM->released, FUTEX_WAKE_PRIVATE, INT32_MAX, 0);
+}
+
 /* Advances the thread by `count` phases, and returns whether its node must report that. A `site` of
  * zero marks a join. */
 static bool arrive(uint64_t count, uintptr_t site) {
@@ -163,8 +167,9 @@ static bool arrive(uint64_t count, uintptr_t site) {
     }
     if (all > released) {
         while (all > released && !atomic_compare_exchange_weak(&TEAM->released, &released, all)) {}
-        if (atomic_exchange(&TEAM->has_sleepers, false))
-            system_call(SYS_futex, &TEAM->released, FUTEX_WAKE_PRIVATE, INT32_MAX, 0);
+        /* After a move, this copy can know that the threads of other nodes have arrived. The call
+         * then makes the node report the arrival, although the thread will not sleep. */
+        if (atomic_exchange(&TEAM->has_sleepers, false) || local > TEAM->reported) wake_sleepers();
     }
     return local > TEAM->reported;
 }

@@ -272,6 +272,11 @@ pub(crate) fn signal_info(tid: Pid) -> io::Result<SignalInfo> {
     get(libc::PTRACE_GETSIGINFO, tid)
 }
 
+/// Replaces the signal that a thread is about to receive.
+pub(crate) fn set_signal_info(tid: Pid, mut info: SignalInfo) -> io::Result<()> {
+    transfer(libc::PTRACE_SETSIGINFO, tid, 0, &mut info).map(drop)
+}
+
 /// Returns the pending signals of a thread, or those of its process.
 pub(crate) fn pending_signals(tid: Pid, of_process: bool) -> io::Result<Vec<SignalInfo>> {
     let mut signals = Vec::new();

@@ -8,7 +8,7 @@
 //!   │ stub, handler  │ arguments, call table │ shared memory │ the vDSO after a restore │
 //! ```
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
@@ -124,6 +124,9 @@ pub(crate) struct Events {
     pub(crate) mapped: MappedDescriptions,
     /// Whether events are frequent, and a core is free to poll for them.
     pub(super) is_polling: bool,
+    /// The threads whose system calls are emulated. The emulator must call
+    /// [`leave_handler`](Self::leave_handler) unless it knows that the handler has not made a call.
+    pub(crate) emulated: BTreeSet<Pid>,
 }
 
 impl Events {
@@ -139,8 +142,14 @@ impl Events {
         Ok(event.map(|(tid, stop)| match stop {
             // This is left to the code that reads the call, which saves reading the registers.
             Stop::Seccomp => (tid, stop),
-            _ => (tid, fast_path::on_event(self.fast_path.as_ref(), tid, stop)),
+            Stop::Syscall if self.emulated.contains(&tid) => (tid, stop),
+            _ => (tid, self.leave_handler(tid, stop)),
         }))
+    }
+
+    /// Moves a stopped thread out of the [`fast_path`] handler, and returns the stop to handle.
+    pub(crate) fn leave_handler(&self, tid: Pid, stop: Stop) -> Stop {
+        fast_path::on_event(self.fast_path.as_ref(), tid, stop)
     }
 
     /// Returns whether each of `threads` has stopped or exited. Their events remain queued.

@@ -400,6 +400,7 @@ impl Home {
             if !self.has_work && !process.events.has_deferred() {
                 let is_congested = granted == 0 || credit_left == 0;
                 self.flush()?;
+                self.with_node(Node::resume_released)?;
                 process.files.settle_expired(host)?;
                 let has_room = is_congested && credit(self.connections()) > 0;
                 let deadline = earliest(deadline, self.futexes.deadline());
@@ -451,7 +452,7 @@ impl Home {
             !process.tasks.by_id.contains_key(&tid) && process_of == Some(self.memory.pid)
         };
         if self.node.as_ref().is_some_and(|it| it.owns(tid)) {
-            self.with_node(|node| node.on_event(tid, stop))
+            self.with_node(|node| node.on_event(&process.events, tid, stop))
         } else if self.threads.contains_key(&tid) || is_newborn() {
             self.on_deputy_event(process, host, tid, stop)
         } else {

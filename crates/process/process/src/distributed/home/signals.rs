@@ -122,16 +122,25 @@ impl Home {
         let tops = [ptrace::registers(tid).context(ACTION)?.rsp, base + size];
         let frames = tops.map(|it| it.saturating_sub(FRAME_BYTES)..it);
         self.with_pinned(process, host, &frames, |process| {
-            queue(process, tracee, &[info])?;
-            let mut others = Vec::new();
+            // SIGCONT would discard a pending stop signal, and the deputy would then run the
+            // program's code. Another signal therefore takes its place until the thread stops.
+            let mut pending = info;
+            if (SIGTSTP..=SIGTTOU).contains(&info.signal) {
+                pending.signal = SIGRTMAX();
+            }
+            queue(process, tracee, &[pending])?;
+            let (mask, mut others) = (ptrace::signal_mask(tid).context(ACTION)?, Vec::new());
+            ptrace::set_signal_mask(tid, !(1 << (pending.signal - 1))).context(ACTION)?;
             loop {
                 ptrace::resume(tid, 0, false).context(ACTION)?;
                 match process.events.wait_for(tid)? {
-                    Stop::Signal(signal) if signal == info.signal => break,
+                    Stop::Signal(signal) if signal == pending.signal => break,
                     Stop::Signal(_) => others.push(ptrace::signal_info(tid).context(ACTION)?),
                     _ => {}
                 }
             }
+            ptrace::set_signal_mask(tid, mask).context(ACTION)?;
+            ptrace::set_signal_info(tid, info).context(ACTION)?;
             stop_after(process, tid, info.signal).map(|()| others)
         })
     }

@@ -2,12 +2,17 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use plurix_coherence::{Barrier, NodeId, Phase};
+use plurix_coherence::{Barrier, Micros, NodeId, Phase};
 
-use super::{Node, State};
+use super::{ACTION, Node, State};
 use crate::distributed::message::Body;
 use crate::distributed::team::{self, Team};
-use crate::error::Result;
+use crate::error::{Context as _, Result};
+use crate::sys::Pid;
+use crate::sys::ptrace::{self, Syscall};
+
+/// This much of a wait for the OpenMP team counts as communication. A longer one is imbalance.
+const LATENCY_MAX: Micros = 500;
 
 /// The node's part of a team that has threads on several nodes.
 #[derive(Debug)]
@@ -64,6 +69,22 @@ impl Node {
         }
     }
 
+    /// Lets a thread wait and returns `true`, if its `call` waits for the team to release a phase.
+    /// That is frequent, and needs neither the thread's registers nor a result.
+    pub(super) fn try_to_synchronize(&mut self, tid: Pid, call: &Syscall) -> bool {
+        let [address, operation, value, ..] = call.arguments;
+        let is_wait = call.is_64_bit()
+            && call.number == libc::SYS_futex
+            && address == team::RANGE.start + 8 * team::RELEASED as u64
+            && operation as i32 == libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG;
+        let Some(thread) = self.threads.get_mut(&tid).filter(|_| is_wait) else {
+            return false;
+        };
+        (thread.state, thread.is_spinning) = (State::Synchronizing(value as u32), false);
+        thread.stopped_at = self.accounted_at;
+        true
+    }
+
     /// Tells the cache about arrivals and releases, so that it pushes the pages that are due.
     pub(super) fn observe_barrier(&mut self) -> Result<()> {
         let (Some(member), words) = (&mut self.member, &self.shadow.team) else {
@@ -85,8 +106,8 @@ impl Node {
         Ok(())
     }
 
-    /// Sends the barrier's messages, and lets the threads continue if it is complete.
-    pub(super) fn complete_barrier(&mut self) -> Result<()> {
+    /// Sends the barrier's messages, and releases the threads if it is complete.
+    pub(super) fn complete_barrier(&mut self) {
         while let Some(member) = &mut self.member
             && let Some((node, phase)) = member.barrier.poll()
         {
@@ -97,9 +118,19 @@ impl Node {
         }
         let released = self.member.as_ref().map_or(0, |it| it.released);
         let released = released.max(self.shadow.team[team::RELEASED].fetch_max(released, SeqCst));
-        let sleepers = self.threads.iter().filter(|(_, it)| {
-            it.state == State::Synchronizing && it.registers.rdx as u32 != released as u32
-        });
-        (Vec::from_iter(sleepers.map(|it| *it.0)).into_iter()).try_for_each(|it| self.finish(it, 0))
+        for (tid, thread) in &mut self.threads {
+            if matches!(thread.state, State::Synchronizing(it) if it != released as u32) {
+                let waited = self.accounted_at.saturating_sub(thread.stopped_at);
+                self.usage.barrier_latency += waited.min(LATENCY_MAX);
+                thread.state = State::Running;
+                self.released.push(*tid);
+            }
+        }
+    }
+
+    /// Resumes the threads that a barrier has released. Call this after the node's messages have
+    /// been sent, because other nodes wait for those.
+    pub(in crate::distributed) fn resume_released(&mut self) -> Result<()> {
+        (self.released.drain(..)).try_for_each(|it| ptrace::resume_emulating(it).context(ACTION))
     }
 }

@@ -18,8 +18,6 @@ pub(super) enum Step {
     Send(ToHome),
     /// The call must be evaluated again once this page is cached.
     Fetch(Fault),
-    /// The thread waits for the OpenMP team.
-    Synchronize,
     /// The call has succeeded, but the thread continues only in the next round.
     ChangeTeam,
     /// Only the kernel can execute the call.
@@ -51,7 +49,7 @@ impl Node {
         if team::RANGE.contains(&address) {
             return Ok(match (address - team::RANGE.start) as usize / 8 {
                 team::SIZE => Step::ChangeTeam,
-                _ if command == FUTEX_WAIT => Step::Synchronize,
+                // A wait that has begun at home is repeated.
                 _ => Step::Return(0),
             });
         }

@@ -37,8 +37,6 @@ use spinning::Sampler;
 
 /// Interval between attempts to stop a thread outside the vDSO.
 const STOP_RETRY: Micros = 50;
-/// This much of a wait for the OpenMP team counts as communication. A longer one is imbalance.
-const BARRIER_LATENCY_MAX: Micros = 500;
 const ACTION: &str = "control a thread";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,8 +46,9 @@ enum State {
     Calling,
     /// Stopped in a futex call until a page arrives.
     Fetching,
-    /// Stopped until the OpenMP team has released the next phase.
-    Synchronizing,
+    /// Stopped while the low bits of the OpenMP team's released phase have this value. The thread's
+    /// registers have not been read.
+    Synchronizing(u32),
     /// Stopped until it moves home.
     Stopped,
 }
@@ -89,6 +88,8 @@ pub(super) struct Node {
     /// The messages of other nodes from the next round.
     early: Vec<Envelope>,
     member: Option<Member>,
+    /// The threads that count as running, but have not been [resumed](Self::resume_released) yet.
+    released: Vec<Pid>,
     /// The number of the snapshot that is being sent.
     snapshot: Option<u64>,
     futexes: NodeFutexes,
@@ -134,6 +135,7 @@ impl Node {
             rounds: (0, 0),
             early: Vec::new(),
             member: None,
+            released: Vec::new(),
             snapshot: None,
             unconfirmed_waits: VecDeque::new(),
             futexes: NodeFutexes::default(),
@@ -207,7 +209,7 @@ impl Node {
         let of_cache = (self.cache).advance(&mut self.shadow, now, node_state, credit)?;
         deadline = earliest(deadline, of_cache);
         self.send(None);
-        self.complete_barrier()?;
+        self.complete_barrier();
         if let Some(profiler) = &mut self.profiler {
             profiler.update(&self.shadow, &self.cache, now);
         }
@@ -319,6 +321,7 @@ impl Node {
 
     /// Discards the state of a process that has ended or has been gathered.
     fn clear(&mut self, events: &mut Events, round: u64) -> Result<()> {
+        self.resume_released()?;
         for (tid, thread) in std::mem::take(&mut self.threads) {
             if thread.state == State::Running {
                 ptrace::interrupt(tid).context(ACTION)?;
@@ -389,8 +392,17 @@ impl Node {
     }
 
     /// Handles an event of a thread of the shadow process.
-    pub(super) fn on_event(&mut self, tid: Pid, mut stop: Stop) -> Result<()> {
+    pub(super) fn on_event(&mut self, events: &Events, tid: Pid, mut stop: Stop) -> Result<()> {
         self.account();
+        let killed = || Error::NodeLost("its threads were killed".to_owned());
+        let mut is_64_bit = true;
+        if stop == Stop::Syscall {
+            let call = ptrace::syscall(tid).map_err(|_| killed())?;
+            if self.try_to_synchronize(tid, &call) {
+                return Ok(());
+            }
+            (is_64_bit, stop) = (call.is_64_bit(), events.leave_handler(tid, stop));
+        }
         // The program receives its signals at home, so one that a process sends here is dropped.
         if let Stop::Signal(_) = stop
             && let Ok(info) = ptrace::signal_info(tid)
@@ -399,7 +411,6 @@ impl Node {
             sys::stop_signals::intercept(&info);
             stop = Stop::Interrupted;
         }
-        let killed = || Error::NodeLost("its threads were killed".to_owned());
         let registers = ptrace::registers(tid).map_err(|_| killed())?;
         let is_spinning = stop == Stop::Interrupted && self.is_spin_loop(tid, registers);
         let is_sample = stop == Stop::Interrupted
@@ -413,7 +424,7 @@ impl Node {
         match stop {
             Stop::Syscall => {
                 thread.registers.rax = -ERESTARTNOINTR;
-                if ptrace::syscall(tid).context(ACTION)?.is_64_bit() {
+                if is_64_bit {
                     return self.on_call(tid);
                 }
                 self.send(Some(ToHome::Gather("runs 32-bit code".to_owned())));
@@ -500,7 +511,6 @@ impl Node {
                 }
                 (State::Fetching, None)
             }
-            Step::Synchronize => (State::Synchronizing, None),
             Step::ChangeTeam => {
                 let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
                 (thread.registers.rax, thread.registers.orig_rax) = (0, -1);
@@ -530,10 +540,6 @@ impl Node {
     /// Lets a thread continue after its system call.
     fn finish(&mut self, tid: Pid, result: i64) -> Result<()> {
         let thread = self.threads.get_mut(&tid).ok_or(Error::Gone)?;
-        if thread.state == State::Synchronizing {
-            let waited = self.accounted_at.saturating_sub(thread.stopped_at);
-            self.usage.barrier_latency += waited.min(BARRIER_LATENCY_MAX);
-        }
         (thread.registers.rax, thread.registers.orig_rax) = (result, -1);
         (thread.state, thread.is_in_first_call) = (State::Running, false);
         ptrace::set_registers(tid, thread.registers).context(ACTION)?;
@@ -555,7 +561,12 @@ impl Node {
         if is_done {
             self.report();
             let mut stopped = Vec::new();
-            for (tid, thread) in std::mem::take(&mut self.threads) {
+            for (tid, mut thread) in std::mem::take(&mut self.threads) {
+                if let State::Synchronizing(_) = thread.state {
+                    // This is a spurious wake-up.
+                    thread.registers = ptrace::registers(tid).context(ACTION)?;
+                    (thread.registers.rax, thread.registers.orig_rax) = (0, -1);
+                }
                 stopped.push(StoppedThread {
                     id: thread.id,
                     context: Context::read(tid, thread.registers)?,

@@ -18,6 +18,7 @@ impl Node {
             let total = match thread.state {
                 _ if self.cache.is_waiting(*tid) => &mut self.usage.faulting,
                 State::Running => &mut self.usage.running,
+                State::Synchronizing(_) => &mut self.usage.synchronizing,
                 _ if thread.is_waking_one() => &mut self.usage.locking,
                 _ if thread.registers.orig_rax == libc::SYS_futex => &mut self.usage.synchronizing,
                 _ => &mut self.usage.calling,

@@ -183,6 +183,7 @@ impl Shadow {
         let call = batch.call("create a thread", SYS_clone, &[flags as u64]);
         events.run(Tracee::main(PID), &mut batch)?;
         let tid = batch.result(call).context(ACTION)? as Pid;
+        events.emulated.insert(tid);
         events.wait_for(tid).map(|_| tid)
     }
 

@@ -50,7 +50,7 @@ impl Thread {
         match self.state {
             State::Running => self.is_spinning,
             State::Calling => !is_wake,
-            State::Fetching | State::Synchronizing | State::Stopped => true,
+            State::Fetching | State::Synchronizing(_) | State::Stopped => true,
         }
     }
 }
