@@ -3,10 +3,11 @@
 use std::process::exit;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::thread::Thread;
 use std::time::Duration;
 
 use clap::Args;
-use plurix::platform::until_tick;
+use plurix::platform::{IDLE_PERIOD, until_tick};
 use plurix::team::job::WorkerEnvironment;
 use plurix::{ErrorKind, Interrupt};
 use plurix_jobs::{Launcher, LauncherOptions, Obstacle};
@@ -28,8 +29,6 @@ use crate::{Exit, output, signals};
 
 /// Maximum time between two checks of the [`resume_gate`].
 const GATE_PERIOD: Duration = Duration::from_millis(20);
-/// Time between two polls of a running job. A wake-up for each commit would slow it down.
-const WORKER_PERIOD: Duration = Duration::from_millis(40);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -81,15 +80,18 @@ struct StopSignal {
     requested: AtomicBool,
     /// Whether the station runs a worker process of a job.
     has_workers: AtomicBool,
-    /// Interrupt handle of the current session.
-    interrupt: Mutex<Option<Interrupt>>,
+    /// Interrupt handle of the current session, and the thread that uses the session.
+    interrupt: Mutex<Option<(Interrupt, Thread)>>,
 }
 
 impl StopSignal {
     fn request(&self) {
         self.requested.store(true, Ordering::Release);
         match &*lock(&self.interrupt) {
-            Some(interrupt) => interrupt.interrupt(),
+            Some((interrupt, thread)) => {
+                interrupt.interrupt();
+                thread.unpark();
+            }
             // The station has not joined yet, so there is nothing to clean up.
             None => exit(0),
         }
@@ -109,6 +111,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     // If the page server's write-ahead log is full, wait indefinitely for space. Exiting would free
     // none, and the page server reports the problem.
     config.log_full_timeout = Duration::MAX;
+    config.service_period = IDLE_PERIOD;
     config.credentials = options.server.credentials()?;
     let stop = Arc::new(StopSignal::default());
     let handler = Arc::clone(&stop);
@@ -187,7 +190,7 @@ fn run_session(
 ) -> plurix::Result<()> {
     let on_wait = |error: &plurix::Error| reporter.notice(format_args!("waiting: {error}"));
     let mut station = join(&options.server.address, config, on_wait)?;
-    *lock(&stop.interrupt) = Some(station.interrupt_handle());
+    *lock(&stop.interrupt) = Some((station.interrupt_handle(), std::thread::current()));
     #[cfg(feature = "research")]
     crate::research::register_tasks(&mut station);
     let recoveries = reporter.clone();
@@ -225,7 +228,9 @@ fn run_session(
         if !station.run_next_task()? && station.snapshot() == polled {
             let mut timeout = launcher.poll_interval();
             if launcher.has_workers() {
-                std::thread::sleep(std::mem::take(&mut timeout).min(until_tick(WORKER_PERIOD)));
+                // A wake-up for each commit would slow down the job. The exit of a worker and a
+                // stop signal end this wait.
+                std::thread::park_timeout(until_tick(std::mem::take(&mut timeout)));
             }
             station.wait_for_update(timeout)?;
         }

@@ -267,7 +267,8 @@ impl Launcher {
         std::mem::take(&mut self.obstacles)
     }
 
-    /// Returns the maximum time until the next call of [`poll`](Self::poll).
+    /// Returns the maximum time until the next call of [`poll`](Self::poll). The thread that polls
+    /// is also unparked when a worker has ended.
     #[must_use]
     pub fn poll_interval(&self) -> Duration {
         let is_failing = self.running.values().any(|worker| worker.is_failing());
@@ -438,7 +439,7 @@ impl Launcher {
         self.running
             .insert((number, slot_index), Arc::clone(&supervisor));
         let (options, events) = (self.options.clone(), self.events.clone());
-        let owner = station.incarnation();
+        let (owner, poller) = (station.incarnation(), std::thread::current());
         let supervise = move || {
             let start = || file.start(&options, (number, slot_index));
             if let Some(exit) = supervisor.run(start) {
@@ -450,6 +451,7 @@ impl Launcher {
                     exit,
                 });
             }
+            poller.unpark();
         };
         let thread = std::thread::Builder::new().name(format!("program-{number}"));
         if let Err(error) = thread.spawn(supervise) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plurix_protocol::Span;
 use plurix_wire::{PAGE_BYTES, StationId};
 
 use plurix_net::Credentials;
@@ -31,8 +32,8 @@ pub struct Options {
     /// transaction, which limits the staleness of the snapshot. Default: 100 µs.
     pub freshness: Duration,
     /// Interval at which a background thread sends heartbeats and receives updates while the
-    /// program computes. It is shortened if the cluster's failure timeout requires that.
-    /// Default: 20 ms.
+    /// program computes. A long interval also makes heartbeats rarer. Both are shortened if the
+    /// cluster's failure timeout requires that. Default: 20 ms.
     pub service_period: Duration,
     /// Maximum time for which [`Station::join`](crate::Station::join) retries while no page server
     /// is listening. It never exceeds `connect_timeout`. Default: 10 s. Zero makes a single
@@ -96,13 +97,17 @@ impl Options {
     /// The protocol settings for a station in `process`; see
     /// [`Platform::process_id`](crate::platform::Platform::process_id).
     pub(super) fn protocol_settings(&self, process: u64) -> plurix_protocol::station::Settings {
+        let defaults = plurix_protocol::station::Settings::default();
+        // A station that is polled rarely should not wake the page server often either.
+        let relaxed = Span(self.service_period.as_nanos().saturating_mul(5).div_ceil(2) as u64);
         plurix_protocol::station::Settings {
+            heartbeat_interval: defaults.heartbeat_interval.max(relaxed),
             process,
             station: self.station.map(StationId),
             observer: self.observer,
             read_ahead: self.read_ahead,
             cache_pages_max: (self.cache_bytes / PAGE_BYTES as u64).max(1) as usize,
-            ..Default::default()
+            ..defaults
         }
     }
 }

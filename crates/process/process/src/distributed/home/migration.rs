@@ -14,13 +14,13 @@ use plurix_net::Connection;
 use plurix_sys::cgroup::available_memory;
 
 use super::memory::{self, Memory};
-use super::{BROADCAST_PERIOD, Home, Phase, Recall, Thread, signals};
+use super::{Home, Phase, Recall, Thread, signals};
 use crate::distributed::affinity::Cpus;
 use crate::distributed::layout::Layout;
 use crate::distributed::message::{Setup, ToHome, ToNode};
-use crate::distributed::node::RESERVE_BYTES;
+use crate::distributed::node::{RESERVE_BYTES, measurement_period};
 use crate::distributed::team::Team;
-use crate::distributed::{REPORT_PERIOD_MIN, now, receive};
+use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now, receive};
 use crate::error::{Context as _, Error, Result};
 use crate::image::Context;
 use crate::sys::abi::{Time, TimerSetting};
@@ -65,21 +65,22 @@ impl Home {
         process: &mut Process,
         host: &mut dyn Host,
     ) -> Result<()> {
-        if now() >= self.measured_at + BROADCAST_PERIOD {
-            let was_short =
-                std::mem::replace(&mut self.is_short, available_memory() < 2 * RESERVE_BYTES);
-            self.retry_at *= Micros::from(was_short || !self.is_short);
-            self.measured_at = now();
-        }
+        let available = available_memory();
+        let was_short = std::mem::replace(&mut self.is_short, available < 2 * RESERVE_BYTES);
+        self.retry_at *= Micros::from(was_short || !self.is_short);
+        self.check_at = now() + measurement_period(available);
         let Some(pid) = self.candidate(process) else {
             return Ok(());
         };
-        if now() >= self.retry_at && !self.is_worth_a_try(process, pid) {
-            self.retry_at = now() + BROADCAST_PERIOD;
+        if now() >= self.retry_at {
+            self.retry_at = now() + self.remaining_delay(process, pid).min(REPORT_PERIOD_MAX);
         }
         if now() < self.retry_at {
-            return self.search_spin_loops(process, host, pid);
+            self.search_spin_loops(process, host, pid)?;
+            self.check_at = self.check_at.min(self.retry_at).min(self.spin_search.0);
+            return Ok(());
         }
+        self.check_at = 0;
         match self.prepare_nodes(process, host, pid) {
             Ok(true) => self.resume(process),
             Err(Error::Unsupported(reason)) => {
@@ -96,9 +97,9 @@ impl Home {
         }
     }
 
-    /// Returns whether process `pid` should be distributed now. Few programs without an OpenMP team
-    /// gain, so such a program must first have run much longer than moving its data would take.
-    fn is_worth_a_try(&mut self, process: &Process, pid: Pid) -> bool {
+    /// Returns how much longer process `pid` should run at home. Few programs without an OpenMP
+    /// team gain, so such a program must first run much longer than moving its data would take.
+    fn remaining_delay(&mut self, process: &Process, pid: Pid) -> Micros {
         let since = self
             .waiting
             .filter(|it| it.0 == pid)
@@ -107,11 +108,11 @@ impl Home {
         let stacks = (process.tasks.threads(pid).len() as u64 - 1) * STACK_BYTES;
         let data = procfs::status(pid).map_or(0, |it| it.vmdata.unwrap_or(0) << 10);
         let delay = data.saturating_sub(stacks) / PAGE_BYTES * DELAY_PER_PAGE;
-        self.options.always_distributes
-            || self.options.is_profiling
-            || self.is_short
-            || now() >= since + delay.min(DELAY_MAX)
-            || Team::is_loaded(pid)
+        let is_urgent = self.options.always_distributes || self.options.is_profiling;
+        match is_urgent || self.is_short || Team::is_loaded(pid) {
+            true => 0,
+            false => (since + delay.min(DELAY_MAX)).saturating_sub(now()),
+        }
     }
 
     /// Pauses the job, and prepares the nodes for process `pid`. Returns `false` if none is left.

@@ -48,9 +48,6 @@ pub(crate) use restore::Unloaded;
 pub(crate) use snapshot::RemotePages;
 use snapshot::Snapshot;
 
-/// Minimum interval between two broadcasts of the available memory.
-const BROADCAST_PERIOD: Micros = 20_000;
-
 /// The configuration of a [`Home`].
 #[derive(Debug, Clone)]
 pub struct HomeOptions {
@@ -182,9 +179,11 @@ pub struct Home {
     retry_at: Micros,
     /// The latest process that could have been distributed, and since when.
     waiting: Option<(Pid, Micros)>,
-    /// When the available memory was last broadcast, or measured while the threads ran at home.
-    measured_at: Micros,
-    /// Whether this host was then running out of memory.
+    /// When the available memory was last broadcast.
+    broadcast_at: Micros,
+    /// When [`run`](Self::run) must next be called while the threads are at home.
+    check_at: Micros,
+    /// Whether this host was running out of memory at the latest such call.
     is_short: bool,
     /// When the search for spin loops at home is due, and its interval.
     spin_search: (Micros, Micros),
@@ -249,7 +248,8 @@ impl Home {
             has_new_team: false,
             retry_at: 0,
             waiting: None,
-            measured_at: 0,
+            broadcast_at: 0,
+            check_at: 0,
             is_short: false,
             spin_search: (0, 0),
             recall: None,
@@ -286,7 +286,7 @@ impl Home {
             Phase::Local => {
                 self.has_nodes()
                     && process.tasks.loading.is_none()
-                    && (now() >= self.measured_at + BROADCAST_PERIOD
+                    && (now() >= self.check_at
                         || now() >= self.retry_at && self.candidate(process).is_some())
                     && !process.tasks.iter().any(|it| it.is_paused)
             }
@@ -301,7 +301,8 @@ impl Home {
 
     /// Returns the time after which [`is_due`](Self::is_due) must be checked again.
     pub(crate) fn retry_delay(&self) -> Option<Duration> {
-        (self.has_nodes()).then_some(Duration::from_micros(BROADCAST_PERIOD))
+        let delay = self.check_at.checked_sub(now());
+        (self.has_nodes()).then_some(Duration::from_micros(delay.unwrap_or(REPORT_PERIOD_MIN)))
     }
 
     /// Distributes the threads and serves them. Returns `true` when `wake` is readable, and `false`

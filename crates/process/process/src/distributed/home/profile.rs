@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use plurix_coherence::Micros;
 
 use super::balance::Totals;
-use super::{BROADCAST_PERIOD, Home, Peer, Phase};
+use super::{Home, Peer, Phase};
 use crate::PAGE_BYTES;
 use crate::distributed::affinity::Cpus;
 use crate::distributed::message::ToNode;
 use crate::distributed::node::RESERVE_BYTES;
-use crate::distributed::{NodeProfile, Profile, REPORT_PERIOD_MAX, now};
+use crate::distributed::{NodeProfile, Profile, REPORT_PERIOD_MAX, REPORT_PERIOD_MIN, now};
 use crate::error::Result;
 use crate::procfs::{self, Vma};
 use crate::sys::Pid;
@@ -79,10 +79,10 @@ impl Home {
     /// Publishes the number of modified pages, and sends the available memory to nodes that lack
     /// it.
     pub(super) fn share_reports(&mut self) -> Result<()> {
-        if now() < self.measured_at + BROADCAST_PERIOD {
+        if now() < self.broadcast_at + REPORT_PERIOD_MIN {
             return Ok(());
         }
-        self.measured_at = now();
+        self.broadcast_at = now();
         let modified = self.peers.iter().map(|it| it.report.modified_pages).sum();
         (self.options.modified_pages).store(modified, Ordering::Relaxed);
         let available = Vec::from_iter(self.peers.iter().map(|it| it.report.available));

@@ -4,6 +4,7 @@ use plurix_coherence::{Micros, NodeId};
 use plurix_sys::cgroup::available_memory;
 
 use super::Node;
+use crate::distributed::{REPORT_PERIOD_MAX, REPORT_PERIOD_MIN};
 use crate::error::{Error, Result};
 
 /// The memory that a node leaves to everything else on its host. With half of it left, the node's
@@ -11,8 +12,10 @@ use crate::error::{Error, Result};
 pub(in crate::distributed) const RESERVE_BYTES: u64 = 128 << 20;
 /// Number of bytes that are evicted together, and that can arrive between two measurements.
 const STEP_BYTES: u64 = 8 << 20;
-/// Interval between two measurements. The second value applies while memory is short.
-const PERIOD: [Micros; 2] = [100_000, 2000];
+/// Interval between two measurements while memory is short.
+const SHORT_PERIOD: Micros = 2000;
+/// Upper bound of the rate at which the processes of a host allocate memory.
+const BYTES_PER_MICROSECOND: u64 = 32_000;
 /// Time after which evictions that have not finished are given up on.
 const EVICTION_TIMEOUT: Micros = 100_000;
 /// Time without room after which the program cannot continue.
@@ -47,10 +50,8 @@ impl Node {
         it.available = available_memory();
         let deficit = RESERVE_BYTES.saturating_sub(it.available);
         let step = STEP_BYTES.max(it.available / 16);
-        it.due = (
-            now + PERIOD[usize::from(deficit > 0)],
-            self.shadow.installed + step,
-        );
+        let period = [measurement_period(it.available), SHORT_PERIOD][usize::from(deficit > 0)];
+        it.due = (now + period, self.shadow.installed + step);
         it.exhausted_at = (deficit > RESERVE_BYTES / 2).then(|| it.exhausted_at.unwrap_or(now));
         if it
             .exhausted_at
@@ -76,6 +77,12 @@ impl Node {
         }
         Ok(it.due.0)
     }
+}
+
+/// Returns how soon a host with `available` bytes must be measured again. A measurement reads
+/// several files, which takes time from the program.
+pub(in crate::distributed) fn measurement_period(available: u64) -> Micros {
+    (available / BYTES_PER_MICROSECOND).clamp(REPORT_PERIOD_MIN, REPORT_PERIOD_MAX)
 }
 
 /// Returns the error for a program that does not fit into the memory of its stations.

@@ -29,7 +29,7 @@ use crate::sys::{self, Pid};
 use crate::tracer::{Backoff, Events};
 use barrier::Member;
 use capacity::Capacity;
-pub(super) use capacity::{RESERVE_BYTES, too_small};
+pub(super) use capacity::{RESERVE_BYTES, measurement_period, too_small};
 use futex::Step;
 use profiler::Profiler;
 pub(super) use shadow::Shadow;
