@@ -293,6 +293,8 @@ mutants! {
         DeferWhileStalled = "defer-while-stalled", one in 1;
         /// A node passes its arrival at a barrier on without waiting for its other neighbors.
         ArriveForChildren = "arrive-for-children", one in 1;
+        /// A node confirms an invalidation although its children still have copies from it.
+        ConfirmForChildren = "confirm-for-children", one in 1;
     }
 }
 

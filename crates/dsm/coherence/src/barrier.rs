@@ -11,7 +11,12 @@ use plurix_wire::mutant::{self, Mutant};
 use crate::{NodeId, Phase};
 
 /// Maximum number of children of a node.
-const FAN_OUT: usize = 4;
+pub(crate) const FAN_OUT: usize = 3;
+
+/// Returns the parent of the node at `index` in a tree whose root has index zero.
+pub(crate) fn parent(index: usize) -> Option<usize> {
+    Some(index.checked_sub(1)? / FAN_OUT)
+}
 
 #[derive(Debug)]
 struct Neighbor {
@@ -35,7 +40,7 @@ impl Barrier {
     /// the root.
     #[must_use]
     pub fn new(members: &[NodeId], index: usize, phase: Phase) -> Self {
-        let parent = index.checked_sub(1).map(|it| members[it / FAN_OUT]);
+        let parent = parent(index).map(|it| members[it]);
         let children = members.iter().skip(FAN_OUT * index + 1).take(FAN_OUT);
         let neighbor = |node| Neighbor {
             node,

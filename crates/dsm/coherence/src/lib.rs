@@ -11,9 +11,10 @@
 //!       └────────── Supply: a copy, or ownership ─────┘  └────── Invalidated ─────┘
 //! ```
 //!
-//! Only the owner of a page creates and invalidates its copies, and it passes ownership on only
-//! when no third cache has a copy. A request is therefore merely a hint. It can be repeated, sent
-//! ahead of a [`Barrier`], or made up by the owner, without affecting safety.
+//! The owner of a page creates and invalidates its copies, through a tree of nodes if there are
+//! many. It passes ownership on only when no third cache has a copy from it. A request is therefore
+//! merely a hint. It can be repeated, sent ahead of a [`Barrier`], or made up by the owner, without
+//! affecting safety.
 //!
 //! Atomic instructions, fences and spin loops need no special treatment, because a page is always
 //! written on one machine, whose processor then provides its usual guarantees.

@@ -47,13 +47,15 @@ impl From<Claim> for Access {
 pub enum Message {
     /// Travels along the probable owners. There is no reply if it has become unnecessary.
     Request(Request),
+    /// Asks the requester's parent for copies, whether or not it owns the pages.
+    Relay(Request),
     /// Gives the receiver copies or ownership.
     Supply(Supply),
     /// Takes away the receiver's copies of [`Request::pages`], in order to serve that request.
     Invalidate(Request),
     /// Confirms an [`Invalidate`](Self::Invalidate).
     Invalidated(Pages),
-    /// Asks the owner to invalidate the sender's copies, which frees their memory.
+    /// Asks the source of the sender's copies to invalidate them, which frees their memory.
     Evict(Pages),
 }
 
@@ -74,7 +76,7 @@ pub struct Request {
     pub age: u64,
 }
 
-/// Pages that their owner sends to another cache.
+/// Pages that one cache sends to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Supply {
     /// The pages.
@@ -84,6 +86,8 @@ pub struct Supply {
     /// Set if the receiver becomes the owner, to the mask of the pages that may have changed since
     /// the latest snapshot.
     pub ownership: Option<u64>,
+    /// Whether the sender only has copies itself.
+    pub is_relayed: bool,
     /// The contents of those pages that the receiver lacks.
     pub contents: Contents,
 }

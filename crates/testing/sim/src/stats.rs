@@ -283,6 +283,8 @@ pub enum CoveragePoint {
         OwnerMissed = "probable owner missed",
         /// A node gave up pages for lack of memory.
         PagesEvicted = "pages evicted",
+        /// A node passed a copy of a widely read page on to its child.
+        CopyRelayed = "copy relayed",
         /// A cache requested write access for a read fault.
         MigratoryPredicted = "migratory page predicted",
         /// A node delayed other nodes with a time slice, or delayed an invalidation.

@@ -11,9 +11,10 @@
 
 use super::Frames;
 use super::push::History;
+use crate::barrier::FAN_OUT;
 use crate::{Access, Contents, MEMORY, NodeId, Pages, Phase};
 
-/// Another cache that has copies of owned pages.
+/// Another cache that has copies from this one.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Holder {
     pub(super) node: NodeId,
@@ -46,6 +47,10 @@ impl Recent {
     pub(super) fn insert(&mut self, period: u64, mask: u64) {
         (self.period, self.mask) = (period, self.get(period) | mask);
     }
+
+    pub(super) fn remove(&mut self, mask: u64) {
+        self.mask &= !mask;
+    }
 }
 
 /// Each mask has one bit per page.
@@ -57,6 +62,10 @@ pub(super) struct Block {
     /// The valid pages that are not in the frames yet, with their contents.
     staged: Vec<(u64, Contents)>,
     pub(super) holders: Vec<Holder>,
+    /// The caches that list this one as a holder.
+    pub(super) sources: Vec<(NodeId, u64)>,
+    /// The pages that so many nodes read that their copies are [relayed](super::relay).
+    pub(super) popular: Recent,
     /// The probable owners of the pages that are not owned, except where that is [`MEMORY`].
     owners: Vec<(NodeId, u64)>,
     /// The pages that were requested after they were last supplied.
@@ -119,6 +128,32 @@ impl Block {
     pub(super) fn copies(&self, filter: impl Fn(NodeId) -> bool) -> u64 {
         let holders = self.holders.iter().filter(|it| filter(it.node));
         holders.fold(0, |all, it| all | it.copies)
+    }
+
+    /// Returns the pages that have as many holders as a node has children.
+    pub(super) fn crowded(&self) -> u64 {
+        // Element `n` has the pages with more than `n` holders.
+        let mut counts = [0; FAN_OUT];
+        for holder in &self.holders {
+            (1..FAN_OUT)
+                .rev()
+                .for_each(|n| counts[n] |= counts[n - 1] & holder.copies);
+            counts[0] |= holder.copies;
+        }
+        counts[FAN_OUT - 1]
+    }
+
+    /// Returns the pages for which a cache that passes `filter` lists this one as a holder.
+    pub(super) fn sourced(&self, filter: impl Fn(NodeId) -> bool) -> u64 {
+        let sources = self.sources.iter().filter(|it| filter(it.0));
+        sources.fold(0, |all, it| all | it.1)
+    }
+
+    /// Records whether `node` lists this cache as a holder of the pages in `mask`.
+    pub(super) fn set_source(&mut self, node: NodeId, mask: u64, is_source: bool) {
+        let all = self.sourced(|it| it == node) & !mask | (mask * u64::from(is_source));
+        self.sources.retain(|it| it.0 != node);
+        self.sources.extend((all != 0).then_some((node, all)));
     }
 
     pub(super) fn invalidating(&self) -> u64 {

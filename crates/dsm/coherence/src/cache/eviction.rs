@@ -24,10 +24,11 @@ impl Cache {
                 block: number,
                 mask,
             };
-            for (owner, mask) in block.owners(block.valid & !block.owned) {
-                size += pages(mask).bytes();
-                self.messages
-                    .push_back((owner, Message::Evict(pages(mask))));
+            size += pages(block.valid & !block.owned).bytes();
+            for (source, mask) in &block.sources {
+                let copies = pages(mask & !block.owned);
+                (self.messages)
+                    .extend((copies.mask != 0).then_some((*source, Message::Evict(copies))));
             }
             let holders = block.holders.iter().filter(|it| it.node != MEMORY);
             let holders = holders.map(|it| (it.node, it.copies));

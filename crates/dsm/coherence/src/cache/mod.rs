@@ -12,6 +12,7 @@ mod migratory;
 mod pin;
 mod prefetch;
 mod push;
+mod relay;
 mod sequence;
 mod serve;
 mod snapshot;
@@ -33,6 +34,7 @@ use pin::Pin;
 pub use pin::PinId;
 use prefetch::Prefetcher;
 use push::Arrivals;
+use relay::Relay;
 use sequence::Sequences;
 pub use snapshot::Ownership;
 use snapshot::Snapshot;
@@ -128,6 +130,7 @@ pub struct Cache {
     early: BTreeMap<(Phase, u64, NodeId, Claim), Request>,
     /// The invalidations that have not been performed, each with its sender.
     invalidations: Vec<(NodeId, Request)>,
+    relay: Relay,
     /// The fault of each thread that waits, and when such a wait has last begun or ended.
     waiting: BTreeMap<ThreadId, Fault>,
     stalled_at: Micros,
@@ -251,6 +254,7 @@ impl Cache {
                 self.observe_age(request);
                 self.submit(request);
             }
+            Message::Relay(request) => self.on_relay_request(request),
             Message::Invalidate(request) => {
                 self.observe_age(request);
                 self.invalidations.push((sender, request));
@@ -264,6 +268,7 @@ impl Cache {
             Message::Invalidated(pages) => {
                 self.synchronize(frames)?;
                 self.block(pages).remove_copies(sender, pages.mask);
+                self.relay_confirmations();
             }
             Message::Evict(pages) => self.on_evict(sender, pages),
         }
@@ -285,8 +290,10 @@ impl Cache {
         self.migratory.on_install(&supply.contents);
         self.snapshot.in_transit -= i64::from(supply.ownership.is_some());
         self.gained_pages += i64::from((pages.mask & !self.block(pages).valid).count_ones());
+        self.observe_supply(supply);
         let block = self.block(pages);
-        block.stage(supply.contents.pages.mask, &supply.contents);
+        block.stage(supply.contents.pages.mask & !block.valid, &supply.contents);
+        block.set_source(sender, pages.mask, supply.ownership.is_none());
         (block.valid, block.supplied_at) = (block.valid | pages.mask, time);
         block.seen |= pages.mask;
         match supply.ownership {
@@ -294,9 +301,13 @@ impl Cache {
                 block.owned |= pages.mask;
                 block.modified |= modified;
             }
+            None if supply.is_relayed => {}
             None => block.set_owner(sender, pages.mask),
         }
-        self.on_permitted(frames, pages, supply.access, now)
+        // A relay that becomes the owner must still invalidate the copies of its children.
+        let permitted = pages.mask & block.permitted(supply.access);
+        self.request(pages.with(pages.mask & !permitted), Claim::Write, 0);
+        self.on_permitted(frames, pages.with(permitted), supply.access, now)
     }
 
     /// Does the work that is due, and returns when to call this again. Also call it whenever the

@@ -24,6 +24,10 @@ impl Request {
 impl Cache {
     /// Queues the part of `request` that concerns owned pages.
     pub(super) fn submit(&mut self, request: Request) {
+        let request = match request.requester == self.id {
+            true => self.redirect(request),
+            false => request,
+        };
         let request = self.forward(request);
         match self.arrived {
             _ if request.pages.mask == 0 => {}
@@ -71,23 +75,32 @@ impl Cache {
         now: Micros,
         mut credit: usize,
     ) -> Result<bool, F::Error> {
-        for (owner, request) in std::mem::take(&mut self.invalidations) {
-            let retained = self.retained(request, now);
-            let rest = (retained != 0).then_some((owner, request.with(retained)));
+        let mut has_more = self.relay_copies(frames, &mut credit)?;
+        let has_invalidations = !self.invalidations.is_empty();
+        for (source, request) in std::mem::take(&mut self.invalidations) {
+            let block = self.block(request.pages);
+            let lost = request.pages.mask & !block.owned & !block.sourced(|it| it != source);
+            let retained = self.retained(request.with(lost), now);
+            let rest = (retained != 0).then_some((source, request.with(retained)));
             self.invalidations.extend(rest);
-            let request = request.with(request.pages.mask & !retained);
-            if request.pages.mask != 0 {
-                let confirmation = Message::Invalidated(request.pages);
-                self.messages.push_back((owner, confirmation));
-                self.give_up(frames, request, now)?;
-            }
+            let (request, lost) = (
+                request.with(request.pages.mask & !retained),
+                lost & !retained,
+            );
+            (self.block(request.pages)).set_source(source, request.pages.mask, false);
+            self.relay_invalidation(source, request, lost);
+            self.give_up(frames, request.with(lost), now)?;
+        }
+        if has_invalidations {
+            // The children may still wait for pages that have just been lost.
+            has_more = self.relay_copies(frames, &mut credit)?;
         }
         let is_frozen = self.snapshot.is_frozen && !mutant::triggers(Mutant::ServeWhileFrozen);
-        let (mut reserved, mut rest, mut has_more) = (BTreeMap::new(), Vec::new(), false);
+        let (mut reserved, mut rest) = (BTreeMap::new(), Vec::new());
         for request in std::mem::take(&mut self.queue) {
             let is_own = request.requester == self.id;
             if !is_own && (credit == 0 || is_frozen) {
-                has_more = !is_frozen;
+                has_more |= !is_frozen;
                 rest.push(request);
                 continue;
             }
@@ -159,6 +172,10 @@ impl Cache {
         request: Request,
         now: Micros,
     ) -> Result<usize, F::Error> {
+        let request = self.redirect(request);
+        if request.pages.mask == 0 {
+            return Ok(0);
+        }
         let (block, requester) = (&self.blocks[&request.pages.block], request.requester);
         let optional = request.with(request.optional & block.owned & !block.invalidating());
         let optional = optional.pages.mask & !self.retained(optional, now) & !block.contended;
@@ -198,11 +215,14 @@ impl Cache {
             if is_moved {
                 block.remove_copies(requester, mask);
                 block.set_owner(requester, mask);
+                block.popular.remove(mask);
                 (block.owned, block.modified) = (block.owned & !mask, block.modified & !mask);
             } else {
                 block.add_copies(requester, mask);
                 block.history.set_used(mask & !used, Access::Read);
             }
+            // The new owner may list this cache, because it has relayed a copy meanwhile.
+            let lost = mask & !block.sourced(|_| true);
             size += contents.pages.bytes();
             self.migratory.on_release(&contents);
             self.snapshot.in_transit += i64::from(is_moved);
@@ -210,12 +230,13 @@ impl Cache {
                 pages,
                 access,
                 ownership: is_moved.then_some(modified),
+                is_relayed: false,
                 contents,
             };
             (self.messages).push_back((requester, Message::Supply(supply)));
             if is_moved {
-                self.evict(frames, pages, now)?;
-                self.on_loss(request.with(mask & used), Access::Read);
+                self.evict(frames, pages.with(lost), now)?;
+                self.on_loss(request.with(lost & used), Access::Read);
             } else {
                 self.on_loss(request.with(written), Access::Write);
             }

@@ -1,4 +1,4 @@
-//! Simulates the threads of an unmodified process on two to seven nodes, with the real caches,
+//! Simulates the threads of an unmodified process on 2 to 15 nodes, with the real caches,
 //! barrier and futex queues of `plurix-coherence`.
 //!
 //! The faults are checkpoints, gathering, evictions, and the loss of a node, which rolls all
@@ -125,8 +125,8 @@ impl World {
     fn new(seed: u64, mask: &Mask, recording: TraceOptions) -> Self {
         let stream = |number| Random::new(seed, RandomStream::Threads(number));
         let mut plan = stream(0);
-        let nodes = plan.pick(&[2, 2, 3, 3, 4, 7]);
-        let count = plan.within(nodes..(3 * nodes).min(12) + 1);
+        let nodes = plan.pick(&[2, 2, 3, 3, 4, 7, 9, 15]);
+        let count = plan.within(nodes..(3 * nodes).min(16) + 1);
         let thread = |id: u64| {
             let is_active = mask.has_station(id as usize);
             Thread {

@@ -153,24 +153,30 @@ impl World {
         sender: NodeId,
         message: plurix_coherence::Message,
     ) -> Result<(), Violation> {
-        if let Supply(it) = &message {
-            let conflict = [Access::Write, Access::Read][usize::from(it.ownership.is_some())];
-            let current = |it: &(usize, &Node)| it.1.rounds.0 == self.nodes[node].rounds.0;
-            for (other, Node { cache, .. }) in self.nodes.iter().enumerate().filter(current) {
-                let is_shared = it.pages.addresses().any(|it| cache.permits(it, conflict));
-                let pages = it.pages;
-                require!(
-                    other == node || !is_shared,
-                    "nodes {node} and {other} share {pages:x?}"
-                );
-            }
-        }
+        let supplied = match &message {
+            Supply(it) => Some((it.pages, it.ownership.is_some(), it.is_relayed)),
+            _ => None,
+        };
         let (cache, machine) = (&mut self.nodes[node].cache, &mut self.machine);
         // The threads learn something new, but not before their outdated pages are gone.
         machine.is_learning = matches!(message, Supply(_) | Invalidated(_));
         let now = machine.now;
         cache.receive(machine, (sender, message), now)?;
         machine.learn();
+        let Some((pages, is_moved, is_relayed)) = supplied else {
+            return Ok(());
+        };
+        machine.cover(CoveragePoint::CopyRelayed, is_relayed);
+        let own = &self.nodes[node];
+        let current = |it: &(usize, &Node)| it.0 != node && it.1.rounds.0 == own.rounds.0;
+        for (other, Node { cache, .. }) in self.nodes.iter().enumerate().filter(current) {
+            let is_shared = pages.addresses().any(|it| {
+                // A new owner may have relayed copies, but only to nodes with higher ids.
+                let is_alone = is_moved && other < node || own.cache.permits(it, Access::Write);
+                cache.permits(it, [Access::Write, Access::Read][usize::from(is_alone)])
+            });
+            require!(!is_shared, "nodes {node} and {other} share {pages:x?}");
+        }
         Ok(())
     }
 
