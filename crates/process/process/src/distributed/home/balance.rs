@@ -16,12 +16,15 @@ const PAGE_COST: f64 = 8.0;
 /// The cost of learning when to push a page, and its maximum for all pages.
 const LEARNING_COST: f64 = 100.0;
 const LEARNING_MAX: f64 = 2_000_000.0;
+/// Learning may also cost no more than the threads have computed meanwhile, or than one part in
+/// this many of the job's age. A program that starts out slower rarely gains afterwards.
+const LEARNING_ONE_IN: Micros = 32;
 /// The loss that is excused for each page that a node receives for the first time.
 const FIRST_TRANSFER_COST: f64 = 25.0;
 /// Maximum gain of earlier phases that makes up for the loss of a later one.
 const GAIN_MAX: f64 = 5_000_000.0;
 /// Bounds of the ratio between the stay at home and the time that the last attempt has lost.
-const STAY_FACTOR_MIN: Micros = 32;
+const STAY_FACTOR_MIN: Micros = 64;
 const STAY_FACTOR_MAX: Micros = 256;
 
 /// Times that are summed over all threads.
@@ -41,6 +44,8 @@ pub(super) struct Balance {
     gain: f64,
     /// The largest number of cached pages in this distribution.
     pages: u64,
+    /// The CPU time outside spin loops in this distribution.
+    computed: Micros,
     /// The ratio of the latest stay, or zero if distribution has paid since.
     stay_factor: Micros,
     /// Whether the nodes learn to push pages, which makes the first iterations slower.
@@ -60,7 +65,8 @@ impl Balance {
 
     /// Returns what it costs to gather the threads with `pages`, and to distribute them again.
     fn tolerance(&self, pages: u64) -> f64 {
-        let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX);
+        let limit = self.computed.max(self.start() / LEARNING_ONE_IN);
+        let learning = (LEARNING_COST * pages as f64).min(LEARNING_MAX.min(limit as f64));
         LOSS_MIN + PAGE_COST * pages as f64 + f64::from(self.is_learning) * learning
     }
 
@@ -84,6 +90,7 @@ impl Balance {
         let (start, before) = std::mem::replace(&mut self.window, (now, totals));
         let elapsed = (now - start) as f64;
         let computing = (totals.computing - before.computing) as f64;
+        self.computed += computing as Micros;
         let communicating = (totals.communicating - before.communicating) as f64;
         // At home, the threads that communicate here would compute too.
         let parallelism = ((computing + communicating) / elapsed).max(1.0).min(cpus);
@@ -100,11 +107,11 @@ impl Balance {
         if self.gain > -tolerance {
             return None;
         }
-        self.pages = 0;
+        (self.pages, self.computed) = (0, 0);
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
         // A single long stall, as during a network outage, is not typical of the program.
         let loss = (-std::mem::take(&mut self.gain)).min(2.0 * tolerance);
-        Some(self.stay_factor * loss as Micros)
+        Some(self.stay_factor * (loss + FIRST_TRANSFER_COST * pages as f64) as Micros)
     }
 }
 
@@ -146,6 +153,6 @@ mod tests {
         let (slow, fast) = ((2, 0.0, 2.0), (2, 2.0, 0.0));
         let stays = stays(1.0, 0, &[(10, 0.0, 2.0), fast, slow, slow]);
         let factors = stays.iter().map(|it| it / (2 * WINDOW));
-        assert_eq!(Vec::from_iter(factors), [32, 64, 128, 256, 256, 32]);
+        assert_eq!(Vec::from_iter(factors), [64, 128, 256, 256, 256, 64]);
     }
 }
