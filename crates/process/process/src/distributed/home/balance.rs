@@ -23,6 +23,10 @@ const LEARNING_ONE_IN: Micros = 32;
 const FIRST_TRANSFER_COST: f64 = 25.0;
 /// Maximum gain of earlier phases that makes up for the loss of a later one.
 const GAIN_MAX: f64 = 5_000_000.0;
+/// The threads *thrash* while the home alone would be this many times as fast.
+const THRASHING_SLOWDOWN: f64 = 4.0;
+/// The loss that uninterrupted thrashing may add to the cost of moving, despite any earlier gain.
+const THRASHING_MAX: f64 = 1_000_000.0;
 /// Bounds of the ratio between the stay at home and the time that the last attempt has lost.
 const STAY_FACTOR_MIN: Micros = 64;
 const STAY_FACTOR_MAX: Micros = 256;
@@ -42,6 +46,8 @@ pub(super) struct Balance {
     window: (Micros, Totals),
     /// The time that distribution has saved, in microseconds. A loss is negative.
     gain: f64,
+    /// The time that has been lost since the threads have begun to thrash.
+    thrashing: f64,
     /// The largest number of cached pages in this distribution.
     pages: u64,
     /// The CPU time outside spin loops in this distribution.
@@ -100,17 +106,20 @@ impl Balance {
         self.pages += new_pages;
         let gain = gain.max((gain + FIRST_TRANSFER_COST * new_pages as f64).min(0.0));
         self.gain = (self.gain + gain).min(GAIN_MAX);
+        let is_thrashing = THRASHING_SLOWDOWN * computing / parallelism < elapsed && gain < 0.0;
+        self.thrashing = f64::from(is_thrashing) * (self.thrashing - gain);
         let tolerance = self.tolerance(pages);
         if self.gain > tolerance {
             self.stay_factor = 0;
         }
-        if self.gain > -tolerance {
+        if self.gain > -tolerance && self.thrashing < THRASHING_MAX + PAGE_COST * pages as f64 {
             return None;
         }
         (self.pages, self.computed) = (0, 0);
         self.stay_factor = (2 * self.stay_factor).clamp(STAY_FACTOR_MIN, STAY_FACTOR_MAX);
         // A single long stall, as during a network outage, is not typical of the program.
-        let loss = (-std::mem::take(&mut self.gain)).min(2.0 * tolerance);
+        let loss = (-self.gain).max(self.thrashing).min(2.0 * tolerance);
+        (self.gain, self.thrashing) = (0.0, 0.0);
         Some(self.stay_factor * (loss + FIRST_TRANSFER_COST * pages as f64) as Micros)
     }
 }
@@ -146,6 +155,13 @@ mod tests {
         let (slow, fast) = ((10, 0.0, 2.0), (20, 2.0, 0.0));
         assert_eq!(stays(1.0, 100_000, &[slow, fast]), []);
         assert_eq!(stays(1.0, 0, &[fast, slow, fast, slow]), []);
+    }
+
+    #[test]
+    fn earlier_gains_do_not_excuse_long_thrashing() {
+        let fast = (999, 2.0, 0.0);
+        assert_eq!(stays(1.0, 0, &[fast, (40, 0.5, 1.5)]), []);
+        assert_ne!(stays(1.0, 0, &[fast, (40, 0.1, 1.9)]), []);
     }
 
     #[test]
