@@ -16,9 +16,11 @@
 #include <dlfcn.h>
 #include <link.h>
 #include <linux/futex.h>
+#include <malloc.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdint.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
@@ -39,6 +41,8 @@ enum {
     UNITS_MAX = (1 << 24) - 1,
     /* Number of units per thread in a guided loop. */
     GUIDED_UNITS = 64,
+    /* Number of regions after which a program is assumed to have allocated its lasting data. */
+    SETUP_REGIONS = 16,
     /* Maximum size of libgomp's thread-local variables. */
     CONTEXT_BYTES = 512,
 };
@@ -89,6 +93,7 @@ static __thread __attribute__((tls_model("initial-exec"))) struct {
     /* The remaining fields are those of the primary thread. */
     bool is_primary, is_disabled;
     unsigned requested_size, starts;
+    uint64_t regions;
     /* libgomp's thread-local variables, and the version of them that is not in use. */
     char *context, other_context[CONTEXT_BYTES];
     size_t context_bytes;
@@ -458,9 +463,22 @@ static __attribute__((noinline)) void fork_and_join(const struct region *region)
     complete_region(1, 0);
 }
 
+/* Makes `malloc` reuse the temporary arrays of an iteration instead of unmapping them, unless the
+ * user has configured it. A change of the mappings involves all nodes, and discards their pages. */
+static void retain_freed_memory(void) {
+    const char *tunables = getenv("GLIBC_TUNABLES");
+    if (getenv("MALLOC_TRIM_THRESHOLD_") || getenv("MALLOC_MMAP_THRESHOLD_") ||
+        (tunables && strstr(tunables, "glibc.malloc.")))
+        return;
+    /* This is the highest threshold that glibc chooses by itself. */
+    mallopt(M_MMAP_THRESHOLD, 32 << 20);
+    mallopt(M_TRIM_THRESHOLD, 256 << 20);
+}
+
 /* Runs a region, unless libgomp must do so. */
 static bool run_region(unsigned size, struct region region) {
     if (!(size = prepare_team(size))) return false;
+    if (++self.regions == SETUP_REGIONS) retain_freed_memory();
     self.task = (struct task){.size = size};
     region.max_threads = CALL(omp_get_max_threads);
     switch_context();
