@@ -12,7 +12,7 @@ static _Atomic int handled;
 static void on_signal(int signal, siginfo_t *info, void *context) {
     char local;
     CHECK(info->si_signo == signal && fegetround() == FE_TONEAREST);
-    CHECK(signal == SIGUSR1 || signal == SIGUSR2 || signal == SIGTSTP);
+    CHECK(signal <= SIGTSTP);
     CHECK((signal == SIGUSR2) == (&local >= alternate && &local < (&alternate)[1]));
     handled++;
 }
@@ -33,7 +33,7 @@ static void *receive(void *unused) {
 int main(void) {
     struct sigaction action = {.sa_sigaction = on_signal, .sa_flags = SA_SIGINFO};
     CHECK(sigaction(SIGUSR1, &action, NULL) == 0);
-    CHECK(sigaction(SIGTSTP, &action, NULL) == 0);
+    CHECK(sigaction(SIGTSTP, &action, NULL) == 0 && sigaction(SIGCONT, &action, NULL) == 0);
     action.sa_flags |= SA_ONSTACK;
     CHECK(sigaction(SIGUSR2, &action, NULL) == 0);
     pthread_t other;
@@ -43,6 +43,7 @@ int main(void) {
     for (int i = 0; i < 3; i++) CHECK(usleep(500000) == 0 && pthread_kill(other, signals[i]) == 0);
     while (handled < 3) usleep(1000);
     CHECK(usleep(500000) == 0 && raise(SIGTSTP) == 0 && handled == 4);
+    CHECK(usleep(500000) == 0 && raise(SIGCONT) == 0 && handled == 5);
     pthread_join(other, NULL);
     puts("handled");
 }

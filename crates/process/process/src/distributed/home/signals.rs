@@ -14,7 +14,7 @@ use crate::distributed::now;
 use crate::error::{Context as _, Error, Result};
 use crate::sys::abi::SignalInfo;
 use crate::sys::ptrace::{self, Stop};
-use crate::sys::{Pid, stub};
+use crate::sys::{self, Pid, stub};
 use crate::tracer::{Batch, Host, Process, RESERVED, Tracee};
 use crate::{procfs, xsave};
 
@@ -54,7 +54,15 @@ pub(super) fn queue(process: &mut Process, tracee: Tracee, signals: &[SignalInfo
         let arguments = [pid as u64, tid as u64, info.signal as u64, batch.put(info)];
         batch.call(ACTION, SYS_rt_tgsigqueueinfo, &arguments);
     }
-    process.events.run(tracee, &mut batch)
+    process.events.run(tracee, &mut batch)?;
+    // The SIGSTOP that ends the batch has discarded SIGCONT.
+    let last = signals
+        .iter()
+        .rfind(|it| (SIGCONT..=SIGTTOU).contains(&it.signal));
+    match last.is_some_and(|it| it.signal == SIGCONT) {
+        true => sys::kill(pid, SIGCONT).context(ACTION),
+        false => Ok(()),
+    }
 }
 
 impl Home {
@@ -119,17 +127,22 @@ impl Home {
         let stack = batch.query::<[u64; 3]>(SYS_sigaltstack, &[], 1);
         process.events.run(tracee, &mut batch)?;
         let [base, _, size]: [u64; 3] = batch.get(stack);
-        let tops = [ptrace::registers(tid).context(ACTION)?.rsp, base + size];
+        let registers = ptrace::registers(tid).context(ACTION)?;
+        let tops = [registers.rsp, base + size];
         let frames = tops.map(|it| it.saturating_sub(FRAME_BYTES)..it);
         self.with_pinned(process, host, &frames, |process| {
-            // SIGCONT would discard a pending stop signal, and the deputy would then run the
-            // program's code. Another signal therefore takes its place until the thread stops.
+            // SIGCONT and stop signals discard each other while they are pending, and each batch
+            // ends with SIGSTOP. Another signal therefore takes their place until the thread stops.
             let mut pending = info;
-            if (SIGTSTP..=SIGTTOU).contains(&info.signal) {
+            if (SIGCONT..=SIGTTOU).contains(&info.signal) {
                 pending.signal = SIGRTMAX();
             }
             queue(process, tracee, &[pending])?;
             let (mask, mut others) = (ptrace::signal_mask(tid).context(ACTION)?, Vec::new());
+            // The deputy lacks the program's memory, so it must never run the program's code.
+            let mut parked = registers;
+            (parked.rip, parked.orig_rax) = (RESERVED.start + stub::END, -1);
+            ptrace::set_registers(tid, parked).context(ACTION)?;
             ptrace::set_signal_mask(tid, !(1 << (pending.signal - 1))).context(ACTION)?;
             loop {
                 ptrace::resume(tid, 0, false).context(ACTION)?;
@@ -139,6 +152,7 @@ impl Home {
                     _ => {}
                 }
             }
+            ptrace::set_registers(tid, registers).context(ACTION)?;
             ptrace::set_signal_mask(tid, mask).context(ACTION)?;
             ptrace::set_signal_info(tid, info).context(ACTION)?;
             stop_after(process, tid, info.signal).map(|()| others)
