@@ -22,7 +22,7 @@ type Workload = (&'static str, &'static str, (u32, f64), f64, &'static str);
 const WORKLOADS: [Workload; 8] = [
     ("stdout", "`seq` prints $N lines to a file", (50_000_000, 4.0), 1.05, "$RUN seq $N >out"),
     ("stdin", "$N MB are piped into `md5sum`", (500, 5.0), 1.1, "yes | head -c ${N}MB | $RUN md5sum"),
-    ("file", "`awk` writes $N lines to a new file", (3_000_000, 20.0), 1.03,
+    ("file", "`awk` writes $N lines to a new file", (3_000_000, 6.0), 1.03,
      r#"$RUN awk "BEGIN { while (i++ < $N) print i, i, i >\"out\" }""#),
     ("append", "Python appends and flushes $N lines", (500_000, 6.0), 1.1,
      r#"$RUN python3 -c "f = open('out', 'a'); [print(i, file=f, flush=True) for i in range($N)]""#),
@@ -104,7 +104,14 @@ fn compare(plan: &Plan, group: &str, workload: Workload) -> Result<Measurement> 
         false => (f64::from(sample) * seconds / time(workload, sample, "")?) as u32,
     };
     let time = |prefix| time(workload, size, prefix);
-    let rounds = (0..plan.scale.choose(1, 3, 5)).map(|_| Ok((time("./plurix run")?, time("")?)));
+    // A short run varies by more than a tight target allows, so it needs many pairs.
+    let factor = if target < 1.05 && seconds < 10.0 {
+        9
+    } else {
+        1
+    };
+    let rounds = 0..plan.scale.choose(1, 3 * factor, 5 * factor);
+    let rounds = rounds.map(|_| Ok((time("./plurix run")?, time("")?)));
     let rounds = rounds.collect::<Result<Vec<_>>>()?;
     let resumable = time("./plurix run --dir job")?;
     let ratio = format_median(Vec::from_iter(rounds.iter().map(|it| resumable / it.1)));
