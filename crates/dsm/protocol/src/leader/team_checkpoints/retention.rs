@@ -20,6 +20,9 @@ use crate::leader::context::Context;
 
 /// A shard is compacted when at most this fraction of its pages is live.
 const LIVE_FRACTION_MIN: u64 = 4;
+/// That happens only while the team has a superseded page for this many live ones. A few cold pages
+/// would otherwise move on forever, because each shard that takes them is soon superseded too.
+const LIVE_PER_SUPERSEDED_MAX: u64 = 2;
 /// Number of shards per station above which the smallest ones are compacted.
 const SHARDS_PER_STATION_MAX: usize = 64;
 
@@ -124,8 +127,13 @@ fn is_reachable(live: &Range<CommitNumber>, checkpoints: &[Stamp], cx: &Context)
 /// therefore needs no disk reads, and no agreement among the stores on a new set of files.
 pub(super) fn pages_to_rewrite(shards: &[LiveShard], stations: usize) -> Vec<PageRange> {
     let shards = shards.iter().map(|it| (page_count(&it.ranges), it));
+    let all_live: u64 = shards.clone().map(|it| it.0).sum();
+    let superseded = shards
+        .clone()
+        .map(|(live, it)| it.pages.saturating_sub(live));
+    let wastes_space = superseded.sum::<u64>() * LIVE_PER_SUPERSEDED_MAX >= all_live;
     let (mut compacted, mut others): (Vec<_>, Vec<_>) =
-        shards.partition(|(live, it)| live * LIVE_FRACTION_MIN <= it.pages);
+        shards.partition(|(live, it)| wastes_space && live * LIVE_FRACTION_MIN <= it.pages);
     let excess = others
         .len()
         .saturating_sub(SHARDS_PER_STATION_MAX * stations);
