@@ -324,7 +324,7 @@ fn stations_are_asked_to_rewrite_the_rest_of_a_mostly_superseded_shard() {
 #[test]
 fn a_superseded_shard_is_not_compacted_while_little_space_is_wasted() {
     let mut fixture = Fixture::on_hosts(&[0]);
-    fixture.commit_pages(1, 0, 64);
-    fixture.commit_pages(2, 0, 16);
-    assert_eq!(fixture.commit_pages(3, 0, 12), committed(3, 3));
+    fixture.commit_pages(1, 0, 16);
+    assert_eq!(fixture.commit_pages(2, 0, 4), committed(2, 2));
+    assert_eq!(fixture.commit_pages(3, 0, 3), committed(3, 3));
 }
