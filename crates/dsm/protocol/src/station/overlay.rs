@@ -30,9 +30,7 @@ impl Overlay {
             section.apply(&mut overlay.bytes);
             for extent in section.extents() {
                 let offset = usize::from(extent.offset);
-                for byte in offset..offset + extent.bytes.len() {
-                    overlay.changed[byte / WORD_BITS] |= 1 << (byte % WORD_BITS);
-                }
+                overlay.mark(offset, offset + extent.bytes.len());
             }
         }
     }
@@ -78,6 +76,16 @@ impl Overlay {
 }
 
 impl PageOverlay {
+    /// Sets the bits of the bytes from `start` to `end`.
+    fn mark(&mut self, mut start: usize, end: usize) {
+        while start < end {
+            let (word, bit) = (start / WORD_BITS, start % WORD_BITS);
+            let count = (WORD_BITS - bit).min(end - start);
+            self.changed[word] |= u64::MAX >> (WORD_BITS - count) << bit;
+            start += count;
+        }
+    }
+
     fn write(&self, page: PageNumber, builder: &mut WriteSetBuilder) {
         let mut offset = 0;
         while let Some(start) = self.find_next(offset, true) {
