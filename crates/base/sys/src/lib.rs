@@ -9,12 +9,14 @@
 //! - [`peer_uid`]: the user at the other end of a Unix socket.
 //! - [`private`]: files and directories that are protected from other users.
 //! - [`LockedFile`]: a file lock that child processes cannot prolong.
+//! - [`DeferredFree`]: deletion of files without waiting for the disk.
 //! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
 //! - [`exit_immediately`]: process exit without exit handlers.
 //! - [`report_stop_signals`]: survival of a SIGTERM that is meant for the whole job.
 //! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
 
 pub mod cgroup;
+mod deferred_free;
 mod error;
 mod exit;
 mod locked_file;
@@ -32,6 +34,7 @@ mod stop_signals;
 #[cfg(target_os = "linux")]
 pub mod userfault;
 
+pub use deferred_free::{DeferredFree, is_local_file_system};
 pub use error::Error;
 pub use exit::exit_immediately;
 pub use locked_file::LockedFile;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use plurix_sys::DeferredFree;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ use super::location::has_name_prefix;
 use super::{BACKUP_PREFIX, Change, FileId, Files, Location, Root, nfs, space};
 use crate::Host;
 use crate::error::{Context as _, Error, Result};
-use crate::{PAGE_BYTES, RangeSet, data_pages, procfs, sys};
+use crate::{PAGE_BYTES, RangeSet, data_pages, procfs};
 
 /// Old contents of at least this size are saved in a backup instead of the log.
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
@@ -409,23 +410,15 @@ impl Files {
         old.map(|it| self.root.resolve(&it.location)).collect()
     }
 
-    /// Deletes the backups of a job that has ended. The kernel frees the blocks of large ones in
-    /// the background, because that has taken up to 2.4 s per GiB with online discard.
+    /// Deletes the backups of a job that has ended, without waiting for the blocks of large ones.
     pub(crate) fn delete_final_backups(paths: Vec<PathBuf>, needs_sync: bool) {
-        let is_large = |it: &Inode| it.metadata.blocks() * 512 >= 8 * CHUNK_BYTES;
-        let inodes = paths.iter().filter_map(|it| Inode::at(it).ok()?);
-        let handles = inodes.filter(is_large).map(|it| it.handle).filter(|it| {
-            // The next command may need the space, and NFS would only rename an open file.
-            let link = procfs::path_of(it);
-            space::has_room(&link) && nfs::is_local(&link)
-        });
-        let handles = Vec::from_iter(handles.take(sys::BACKGROUND_CLOSES_MAX));
-        let closer = sys::close_in_background(handles);
+        let is_large = |it: Metadata| it.blocks() * 512 >= CHUNK_BYTES;
+        let large = (paths.iter()).filter(|it| it.symlink_metadata().is_ok_and(is_large));
+        let _deferred = DeferredFree::new(large);
         match needs_sync {
             true => Self::delete_backups(paths),
             false => paths.iter().for_each(|it| delete(it)),
         }
-        drop(closer);
     }
 
     /// Deletes backups durably. Failures are ignored, because they only waste space.

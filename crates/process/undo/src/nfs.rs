@@ -14,19 +14,7 @@ pub(super) fn is_remote(file: &File) -> bool {
 
 /// Returns whether `path` is on a kind of file system that only one host can mount.
 pub(super) fn is_local(path: &Path) -> bool {
-    use libc::{
-        BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC,
-    };
-    statfs(path).is_ok_and(|it| {
-        matches!(
-            it.f_type,
-            BTRFS_SUPER_MAGIC
-                | EXT4_SUPER_MAGIC
-                | OVERLAYFS_SUPER_MAGIC
-                | TMPFS_MAGIC
-                | XFS_SUPER_MAGIC
-        )
-    })
+    statfs(path).is_ok_and(|it| plurix_sys::is_local_file_system(&it))
 }
 
 /// Fetches the attributes of `path` from the server. If another client has changed the file or

@@ -1,20 +1,15 @@
 //! Safe wrappers for the system calls that `rustix` does not provide.
 
 use std::fs::File;
-use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
+use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::net::UnixDatagram;
+use std::os::fd::AsRawFd;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use libc::c_int;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-/// Maximum number of files for [`close_in_background`]. A message holds 253 descriptors.
-pub(crate) const BACKGROUND_CLOSES_MAX: usize = 252;
 const F_SETSIG: c_int = 10;
 const F_GETSIG: c_int = 11;
 
@@ -94,20 +89,6 @@ pub(crate) fn write_from_mapping(
     (written == length as isize)
         .then_some(reading)
         .ok_or(io::ErrorKind::WriteZero.into())
-}
-
-/// Moves `files` to the queue of a socket, together with that socket. Dropping the result leaves
-/// this cycle to the kernel's garbage collector, which has its own thread since Linux 6.9.
-pub(crate) fn close_in_background(files: Vec<File>) -> Option<[UnixDatagram; 2]> {
-    let (sender, socket) = (!files.is_empty()).then(UnixDatagram::pair)?.ok()?;
-    let all = Vec::from_iter(files.iter().map(File::as_fd).chain([socket.as_fd()]));
-    let mut space = vec![MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(all.len()))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&all));
-    let message = [IoSlice::new(&[0])];
-    sendmsg(&sender, &message, &mut control, SendFlags::DONTWAIT).ok()?;
-    // Closing the sender afterwards starts the collection.
-    Some([socket, sender])
 }
 
 /// Returns the CPU's time-stamp counter.

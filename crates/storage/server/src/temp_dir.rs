@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-use plurix_sys::private;
+use plurix_sys::{DeferredFree, private};
 use rustix::fs::{FlockOperation, OFlags, flock, statvfs};
 use rustix::process::geteuid;
 use tracing::warn;
@@ -29,6 +29,8 @@ const FREE_BYTES_MIN: u64 = 128 << 20;
 pub struct TemporaryDir {
     path: PathBuf,
     lock: File,
+    /// Set on drop. Declared after `lock`, so that it has the last reference to the directory.
+    deferred: Option<DeferredFree>,
 }
 
 impl TemporaryDir {
@@ -72,7 +74,11 @@ impl TemporaryDir {
             // the directory either, so they never remove it as abandoned.
             let _ = flock(&lock, FlockOperation::LockShared);
             if path.exists() {
-                return Ok(Self { path, lock });
+                return Ok(Self {
+                    path,
+                    lock,
+                    deferred: None,
+                });
             }
         }
     }
@@ -99,6 +105,14 @@ impl TemporaryDir {
 
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
+        let mut paths = vec![self.path.clone()];
+        for index in 0.. {
+            let Some(path) = paths.get(index) else { break };
+            let is_directory = path.symlink_metadata().is_ok_and(|it| it.is_dir());
+            let entries = is_directory.then(|| fs::read_dir(path).ok()).flatten();
+            paths.extend(entries.into_iter().flatten().flatten().map(|it| it.path()));
+        }
+        self.deferred = Some(DeferredFree::new(paths));
         // Any leftovers are removed by the next process that creates a temporary directory.
         let _ = fs::remove_dir_all(&self.path);
     }

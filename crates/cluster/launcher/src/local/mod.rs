@@ -52,7 +52,7 @@ impl Local {
     pub(crate) fn plan(&self, config: &Config) -> Result<(Job, Site)> {
         let mut job = Job::new(random(), vec![String::new()], config.settings.clone());
         (job.is_local, job.is_resumed) = (true, self.dir.has_files());
-        job.dir = Some(self.dir.heap.clone().into());
+        job.dir = config.dir.clone().map(Into::into);
         job.homes = vec![0; config.stations as usize];
         self.dir.check_layout()?;
         self.dir.record_layout()?;

@@ -115,7 +115,7 @@ impl Disk for RealDisk {
 
     fn lock(&mut self) -> Result<(), LockError> {
         let (directory, path) = (self.directory.path(""), self.directory.path(LOCK_FILE));
-        make_directory(&directory)?;
+        self.directory.make_directory(&directory)?;
         private::secure_dir(&directory)?;
         // The files of a copied directory may be readable by other users.
         let mode = directory.metadata()?.permissions().mode();
@@ -185,7 +185,7 @@ impl Disk for RealDisk {
     }
 
     fn rewrite(&mut self, range: &UnsyncedRange) -> io::Result<()> {
-        rewrite(&*self.directory, range)
+        self.directory.sync(|| rewrite(&*self.directory, range))
     }
 
     fn free_bytes(&self) -> Option<u64> {

@@ -104,12 +104,9 @@ impl Syncer {
 fn work(directory: &RealDirectory, job: Job) -> Outcome {
     match job {
         Job::Retire(mut file) => Outcome::Retired(file.sync()),
-        Job::Sync { earlier, file } => {
-            let mut earlier = earlier.iter();
-            let synced = earlier
-                .try_for_each(|range| rewrite(directory, range))
-                .and_then(|()| directory.sync(|| file.sync_data()));
-            Outcome::Synced(synced)
-        }
+        Job::Sync { earlier, file } => Outcome::Synced(directory.sync(|| {
+            (earlier.iter()).try_for_each(|range| rewrite(directory, range))?;
+            file.sync_data()
+        })),
     }
 }
