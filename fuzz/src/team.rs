@@ -13,9 +13,9 @@ use plurix_protocol::team::{
 use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
-    Arrive, Determinant, DiffBatch, FromCoordinator, Grant, GrantContent, Home, PageRequest, Pages,
-    Release, SequentialMessage, Subscription, SyncEvent, ToCoordinator, ToPeer, WeakArrival,
-    WeakMessage, WeakRelease, WriteNotice,
+    Arrive, Determinant, DiffBatch, DiffCount, FromCoordinator, Grant, GrantContent, Home,
+    PageRequest, Pages, Release, SequentialMessage, Subscription, SyncEvent, ToCoordinator, ToPeer,
+    WeakArrival, WeakMessage, WeakRelease, WriteNotice,
 };
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CACHE_LINE_BYTES, CommitNumber, Interval, PAGE_BYTES, PageNumber, Rank, SyncId};
@@ -228,9 +228,14 @@ impl World<'_> {
         Interval(self.input.near(now))
     }
 
-    fn counts(&mut self) -> Vec<u64> {
-        let len = self.input.near(u64::from(TEAM_SIZE)).min(5);
-        (0..len).map(|_| self.input.below(3) as u64).collect()
+    fn counts(&mut self) -> Vec<DiffCount> {
+        let length = self.input.below(3);
+        let count = |_| DiffCount {
+            from: self.rank(),
+            to: self.rank(),
+            count: self.input.below(3) as u64,
+        };
+        (0..length).map(count).collect()
     }
 
     fn message(&mut self) -> ToPeer {
@@ -325,7 +330,7 @@ impl World<'_> {
             weak: WeakArrival {
                 write_notices: self.ranges(),
                 migration_requests: self.ranges(),
-                diffs_sent: self.counts(),
+                diffs: self.counts(),
             },
             contribution: self.input.rarely(3).then(|| vec![1, 2]),
             kind: match self.input.rarely(3) {
@@ -333,7 +338,10 @@ impl World<'_> {
                 false => BarrierKind::PhaseEnd,
             },
         };
-        ToCoordinator::Arrive(arrive).into()
+        match self.input.rarely(2) {
+            true => ToCoordinator::Arrive(arrive).into(),
+            false => ToCoordinator::Arrivals(vec![(self.rank(), arrive)]).into(),
+        }
     }
 
     fn pages(&mut self) -> Pages {
@@ -380,9 +388,10 @@ impl World<'_> {
             weak: WeakRelease {
                 write_notices,
                 migrations: self.homes(),
-                diffs_expected: self.counts(),
+                diffs: self.counts(),
             },
             contributions: vec![Some(vec![1])],
+            is_relayed: self.input.rarely(2),
             checkpoint: self.input.rarely(3).then_some(CheckpointBarrier {
                 ordinal: 1,
                 base: CHECKPOINT_BASE,

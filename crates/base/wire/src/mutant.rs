@@ -183,6 +183,8 @@ mutants! {
         GrantTwice = "grant-twice", one in 5;
         /// A barrier is released before all stations have arrived.
         ReleaseEarly = "release-early", one in 10;
+        /// A barrier arrival travels along the tree after a message to the coordinator.
+        OvertakingArrival = "overtaking-arrival", one in 1;
         /// Workers leave a barrier while diffs are still in flight.
         OpenEarly = "open-early", one in 5;
         /// A page becomes writable before its twin is created.

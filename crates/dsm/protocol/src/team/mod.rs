@@ -146,6 +146,8 @@ struct Context<V> {
     now: Time,
     /// Set while all local workers wait at a barrier.
     is_at_barrier: bool,
+    /// Whether the station has sent the coordinator a request since its latest arrival.
+    has_requested: bool,
     hold_window: HoldWindow,
     checkpoint: CheckpointState,
     view: ReplayGuard<V>,
@@ -164,6 +166,7 @@ impl<V> Context<V> {
 
     fn send(&mut self, rank: Rank, message: impl Into<ToPeer>) {
         let message = message.into();
+        self.has_requested |= matches!(&message, ToPeer::ToCoordinator(it) if !it.is_arrival());
         if rank == self.rank {
             self.loopback.push_back(message);
         } else {
@@ -190,6 +193,7 @@ impl<V: View> Peer<V> {
             interval: Interval(0),
             now: Time(0),
             is_at_barrier: false,
+            has_requested: false,
             checkpoint: CheckpointState::default(),
             view: ReplayGuard::new(view),
             loopback: VecDeque::new(),
@@ -217,6 +221,7 @@ impl<V: View> Peer<V> {
             interval,
             now: _,
             is_at_barrier,
+            has_requested,
             hold_window,
             checkpoint,
             view,
@@ -224,7 +229,7 @@ impl<V: View> Peer<V> {
             commands,
         } = &mut self.context;
         *statistics = NoDebug::default();
-        (*interval, *is_at_barrier) = (Interval(0), false);
+        (*interval, *is_at_barrier, *has_requested) = (Interval(0), false, false);
         (*hold_window, *checkpoint) = (HoldWindow::new(settings), CheckpointState::default());
         view.reset_pages();
         loopback.clear();
@@ -331,17 +336,8 @@ impl<V: View> Peer<V> {
             _ => return Err(violation("request from an unexpected interval")),
         }
         match message {
-            ToPeer::FromCoordinator(message) => {
-                ensure(from == COORDINATOR, from, MISROUTED)?;
-                self.on_coordinator_message(message)
-            }
-            ToPeer::ToCoordinator(message) => {
-                let coordinator = self.sync.coordinator.as_mut().ok_or(violation(MISROUTED))?;
-                for (rank, reply) in coordinator.handle(from, message)? {
-                    self.context.send(rank, reply);
-                }
-                Ok(())
-            }
+            ToPeer::FromCoordinator(message) => self.on_coordinator_message(from, message),
+            ToPeer::ToCoordinator(message) => self.on_request(from, message),
             ToPeer::Leave => {
                 self.departed.insert(from);
                 Ok(())
@@ -368,5 +364,3 @@ fn mutant_skips_deferral(message: &ToPeer) -> bool {
         _ => false,
     }
 }
-
-const MISROUTED: &str = "misrouted coordinator message";

@@ -4,7 +4,7 @@ use plurix_protocol::team::{
 };
 use plurix_protocol::{Span, Time};
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{FromCoordinator, Release, ToPeer, WeakMessage, WeakRelease};
+use plurix_wire::message::peer::{FromCoordinator, Release, ToPeer, WeakMessage};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CommitNumber, Interval, PageNumber, Rank};
 
@@ -135,10 +135,6 @@ fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
                 ordinal: interval,
                 base: cumulative(5),
             }),
-            weak: WeakRelease {
-                diffs_expected: vec![0; 2],
-                ..WeakRelease::default()
-            },
             ..Release::default()
         });
         for message in incoming.into_iter().chain([release.into()]) {

@@ -4,8 +4,8 @@
 use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
-    Arrive, DiffBatch, FromCoordinator, Home, Pages, Release, Subscription, ToCoordinator, ToPeer,
-    WeakArrival, WeakMessage,
+    Arrive, DiffBatch, DiffCount, FromCoordinator, Home, Pages, Release, Subscription,
+    ToCoordinator, ToPeer, WeakArrival, WeakMessage,
 };
 use plurix_wire::{CACHE_LINE_BYTES, Interval, PageNumber, Rank, SyncId};
 
@@ -30,9 +30,12 @@ pub(super) fn generate(
     let (locks, write_notices) = (vec![UNKNOWN_LOCK], Vec::new());
     match random.below(11) {
         0 => (release(), "a release for the wrong interval"),
-        1 => (arrive(interval, 0), "an arrival without diff counts"),
+        1 => (
+            arrive(interval, size),
+            "an arrival with diffs for no station",
+        ),
         2 => (
-            arrive(INVALID_INTERVAL, size),
+            arrive(INVALID_INTERVAL, 0),
             "an arrival for the wrong interval",
         ),
         3 => (fetch(INVALID_INTERVAL), "a fetch for the wrong interval"),
@@ -72,11 +75,12 @@ fn release() -> ToPeer {
     FromCoordinator::Release(release).into()
 }
 
-fn arrive(interval: Interval, size: u16) -> ToPeer {
+fn arrive(interval: Interval, home: u16) -> ToPeer {
+    let (from, to, count) = (Rank(0), Rank(home), 1);
     let arrive = Arrive {
         interval,
         weak: WeakArrival {
-            diffs_sent: vec![0; usize::from(size)],
+            diffs: vec![DiffCount { from, to, count }],
             ..WeakArrival::default()
         },
         ..Arrive::default()

@@ -29,7 +29,9 @@ pub use determinants::{
 pub use sequential::{Grant, GrantContent, PageRequest, SequentialMessage};
 pub use snoop::SnoopMessage;
 pub use sync::{Arrive, FromCoordinator, Release, ToCoordinator};
-pub use weak::{DiffBatch, Home, Subscription, WeakArrival, WeakMessage, WeakRelease, WriteNotice};
+pub use weak::{
+    DiffBatch, DiffCount, Home, Subscription, WeakArrival, WeakMessage, WeakRelease, WriteNotice,
+};
 
 /// Maximum number of pages in one [`Pages`] message.
 pub const SERVED_PAGES_MAX: u32 = 256;
@@ -132,7 +134,7 @@ impl ToPeer {
     pub fn can_wait(&self) -> bool {
         matches!(
             self,
-            Self::ToCoordinator(ToCoordinator::Arrive(_))
+            Self::ToCoordinator(ToCoordinator::Arrive(_) | ToCoordinator::Arrivals(_))
                 | Self::Weak(WeakMessage::Pages { .. } | WeakMessage::DiffAck(_))
                 | Self::Sequential(
                     SequentialMessage::InvalidateAck(_) | SequentialMessage::Push(_)

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Determinant, PageRange, WeakArrival, WeakRelease};
-use crate::ids::{Interval, SyncId};
+use crate::ids::{Interval, Rank, SyncId};
 use crate::message::team_checkpoint::{BarrierKind, CheckpointBarrier};
 
 /// A synchronization request from a station to the coordinator.
@@ -15,6 +15,9 @@ use crate::message::team_checkpoint::{BarrierKind, CheckpointBarrier};
 pub enum ToCoordinator {
     /// All of the sender's workers have reached the barrier that ends the current interval.
     Arrive(Arrive),
+    /// All stations in the sender's subtree have reached that barrier. Goes to the sender's parent,
+    /// and omits the stations that have sent [`Arrive`](Self::Arrive).
+    Arrivals(Vec<(Rank, Arrive)>),
     /// Requests a lock.
     Acquire(SyncId),
     /// Returns locks to the coordinator, with the write notices accumulated since their last
@@ -57,6 +60,14 @@ pub enum ToCoordinator {
     LogDeterminants(Vec<Determinant>),
     /// Waits until the coordinator has logged this number of determinants in the current interval.
     AwaitDeterminants(u32),
+}
+
+impl ToCoordinator {
+    /// Returns whether the message belongs to a barrier.
+    #[must_use]
+    pub fn is_arrival(&self) -> bool {
+        matches!(self, Self::Arrive(_) | Self::Arrivals(_))
+    }
 }
 
 /// A synchronization message from the coordinator to a station.
@@ -116,6 +127,8 @@ pub struct Release {
     pub checkpoint: Option<CheckpointBarrier>,
     /// Each rank's contribution to a reduction or broadcast. Empty if no rank contributed.
     pub contributions: Vec<Option<Vec<u8>>>,
+    /// Whether the receiver passes the release on to its children.
+    pub is_relayed: bool,
     /// Barrier data of the weak consistency protocol.
     pub weak: WeakRelease,
 }

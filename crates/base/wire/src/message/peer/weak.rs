@@ -95,8 +95,19 @@ pub struct WeakArrival {
     pub write_notices: Vec<PageRange>,
     /// The written pages whose home should migrate to this station, in ascending order.
     pub migration_requests: Vec<PageRange>,
-    /// Total number of [`DiffBatch`] messages that the station has sent to each rank.
-    pub diffs_sent: Vec<u64>,
+    /// The station's diffs for each home that has not acknowledged all of them.
+    pub diffs: Vec<DiffCount>,
+}
+
+/// The total number of [`DiffBatch`] messages that one station has sent to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct DiffCount {
+    /// The sender.
+    pub from: Rank,
+    /// The home that receives them.
+    pub to: Rank,
+    /// Number of messages since the start of the membership epoch.
+    pub count: u64,
 }
 
 /// Weak consistency data that a station receives with a barrier release.
@@ -107,8 +118,8 @@ pub struct WeakRelease {
     pub write_notices: Vec<WriteNotice>,
     /// Pages whose home migrates to their sole writer, in ascending order.
     pub migrations: Vec<Home>,
-    /// Total number of [`DiffBatch`] messages that each rank has sent to the receiver.
-    pub diffs_expected: Vec<u64>,
+    /// The diffs that the receiver waits for, and those of the stations that it relays to.
+    pub diffs: Vec<DiffCount>,
 }
 
 /// A write notice for a range of pages that were written in an interval.

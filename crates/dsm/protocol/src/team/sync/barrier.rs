@@ -5,7 +5,7 @@ use plurix_wire::message::peer::{Arrive, Release, ToCoordinator};
 use plurix_wire::message::team_checkpoint::BarrierKind;
 use plurix_wire::mutant::{self, Mutant};
 
-use super::{DeferredMessage, Determinants, Peer};
+use super::{DeferredMessage, Determinants, Peer, tree};
 use crate::team::{COORDINATOR, Command, Error, View, ensure};
 
 /// The data that each rank contributed to a barrier.
@@ -83,9 +83,20 @@ impl<V: View> Peer<V> {
         if let BarrierState::Draining(mut arrive) = std::mem::replace(state, BarrierState::Arrived)
         {
             self.each_protocol(|it| it.arrive(&mut arrive));
-            self.context
-                .send(COORDINATOR, ToCoordinator::Arrive(arrive));
+            self.send_arrival(arrive);
         }
+    }
+
+    fn send_arrival(&mut self, arrive: Arrive) {
+        let (rank, mut arrivals) = (self.context.rank, Vec::new());
+        // A lock may have to be returned while the station waits at the barrier.
+        let is_ordered = std::mem::take(&mut self.context.has_requested) || self.sync.has_locks();
+        if is_ordered && !mutant::triggers(Mutant::OvertakingArrival) {
+            (self.context).send(COORDINATOR, ToCoordinator::Arrive(arrive));
+        } else {
+            arrivals.push((rank, arrive));
+        }
+        self.context.send(rank, ToCoordinator::Arrivals(arrivals));
     }
 
     /// Returns the contributions of the last barrier, indexed by rank.
@@ -100,16 +111,21 @@ impl<V: View> Peer<V> {
         let is_waiting = barrier.state == BarrierState::Arrived && barrier.release.is_none();
         let is_expected = is_waiting && release.interval == self.context.interval;
         ensure(is_expected, COORDINATOR, "unexpected barrier release")?;
-        let is_checkpoint = release.checkpoint.is_some();
+        let (rank, is_checkpoint) = (self.context.rank, release.checkpoint.is_some());
+        let mut has_released_others = rank == COORDINATOR;
+        for child in tree::children(rank, self.context.size).filter(|_| release.is_relayed) {
+            self.context.send(child, tree::release_for(child, &release));
+            has_released_others = true;
+        }
         barrier.release = Some(release);
-        if is_checkpoint && self.context.rank == COORDINATOR {
+        if is_checkpoint && has_released_others {
             self.context.commands.push_back(Command::OpenBarrier);
             return Ok(());
         }
         self.try_pass()
     }
 
-    /// Opens the barrier on the coordinator's own station, in response to [`Command::OpenBarrier`].
+    /// Opens the barrier on a station that has released others, in response to [`Command::OpenBarrier`].
     pub fn open_barrier(&mut self) -> Result<(), Error> {
         self.try_pass()?;
         self.drain_loopback()

@@ -12,6 +12,7 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Interval, Rank, SyncId};
 use rustc_hash::FxHashMap;
 
+use super::tree;
 use crate::team::pages::WriteNotices;
 use crate::team::{Error, ensure};
 
@@ -20,6 +21,10 @@ use crate::team::{Error, ensure};
 pub(in crate::team) struct Coordinator {
     interval: Interval,
     arrived: Vec<Option<Arrive>>,
+    /// Whether the reports of the whole [tree](super::tree) have arrived.
+    pub(super) is_tree_complete: bool,
+    /// Whether this interval has had a request other than an arrival.
+    has_requests: bool,
     locks: FxHashMap<SyncId, Lock>,
     flags: BTreeMap<SyncId, Flag>,
     counters: BTreeMap<SyncId, u64>,
@@ -81,8 +86,10 @@ impl Coordinator {
         from: Rank,
         message: ToCoordinator,
     ) -> Result<Vec<(Rank, FromCoordinator)>, Error> {
+        self.has_requests |= !message.is_arrival();
         match message {
-            ToCoordinator::Arrive(arrive) => self.on_arrive(from, arrive)?,
+            ToCoordinator::Arrive(arrive) => self.on_arrivals(from, vec![(from, arrive)])?,
+            ToCoordinator::Arrivals(arrivals) => self.on_arrivals(from, arrivals)?,
             ToCoordinator::Acquire(id) => self.acquire(from, id),
             ToCoordinator::ReturnLocks {
                 locks,
@@ -123,13 +130,16 @@ impl Coordinator {
         Ok(std::mem::take(&mut self.replies))
     }
 
-    /// Records a barrier arrival, and releases the barrier after the last one.
-    fn on_arrive(&mut self, from: Rank, arrival: Arrive) -> Result<(), Error> {
-        let slot = &mut self.arrived[usize::from(from.0)];
-        let is_expected = arrival.interval == self.interval && slot.is_none();
-        ensure(is_expected, from, "unexpected barrier arrival")?;
-        *slot = Some(arrival);
-        if self.arrived.iter().all(Option::is_some) || mutant::triggers(Mutant::ReleaseEarly) {
+    /// Records barrier arrivals, and releases the barrier after the last one.
+    fn on_arrivals(&mut self, from: Rank, arrivals: Vec<(Rank, Arrive)>) -> Result<(), Error> {
+        for (rank, arrival) in arrivals {
+            let slot = &mut self.arrived[usize::from(rank.0)];
+            let is_expected = arrival.interval == self.interval && slot.is_none();
+            ensure(is_expected, from, "unexpected barrier arrival")?;
+            *slot = Some(arrival);
+        }
+        let is_complete = self.is_tree_complete && self.arrived.iter().all(Option::is_some);
+        if is_complete || mutant::triggers(Mutant::ReleaseEarly) {
             self.release();
         }
         Ok(())
@@ -143,17 +153,19 @@ impl Coordinator {
         if arrived.iter().any(|it| it.contribution.is_some()) {
             contributions.extend(arrived.iter_mut().map(|it| it.contribution.take()));
         }
-        let weak = arrived.iter().map(|arrive| &arrive.weak);
-        let weak: Vec<_> = self.write_notices.release(weak).collect();
-        for (rank, weak) in (0..).map(Rank).zip(weak) {
-            let release = Release {
-                interval: self.interval,
-                checkpoint,
-                contributions: contributions.clone(),
-                weak,
-            };
-            self.send_with_determinants(rank, FromCoordinator::Release(release));
+        let release = Release {
+            interval: self.interval,
+            checkpoint,
+            contributions,
+            is_relayed: !std::mem::take(&mut self.has_requests) && self.locks.is_empty(),
+            weak: (self.write_notices).release(arrived.iter().map(|arrive| &arrive.weak)),
+        };
+        // The coordinator's own station starts the relay.
+        let receivers = if release.is_relayed { 1 } else { arrived.len() };
+        for rank in (0..).map(Rank).take(receivers) {
+            self.send_with_determinants(rank, tree::release_for(rank, &release));
         }
+        self.is_tree_complete = false;
         self.determinants.clear();
         self.determinants_sent.fill(0);
         self.determinant_waiters.clear();

@@ -1,5 +1,5 @@
 //! Barriers, locks, flags and counters of a team, independent of the consistency model. The
-//! coordinator, which is rank 0, manages all of them.
+//! coordinator, which is rank 0, manages all of them. Barriers reach it along a [`tree`].
 //!
 //! ```text
 //!   set a flag, return a lock ──► release ──► acknowledged ──► message ──► coordinator
@@ -16,12 +16,13 @@ mod counters;
 mod determinants;
 mod flags;
 mod locks;
+mod tree;
 
 use plurix_wire::message::peer::{FromCoordinator, ToCoordinator};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Rank, SyncId};
 
-use super::{COORDINATOR, Error, Peer, View};
+use super::{COORDINATOR, Error, Peer, View, ensure};
 use barrier::Barrier;
 pub use barrier::Contributions;
 use coordinator::Coordinator;
@@ -30,11 +31,15 @@ pub use counters::Ticket;
 use determinants::Determinants;
 use flags::Flags;
 use locks::Locks;
+use tree::Subtree;
+
+const MISROUTED: &str = "misrouted coordinator message";
 
 /// A station's state for barriers, locks, flags and counters.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Synchronizer {
     barrier: Barrier,
+    subtree: Subtree,
     locks: Locks,
     flags: Flags,
     counters: Counters,
@@ -71,7 +76,45 @@ impl Synchronizer {
 }
 
 impl<V: View> Peer<V> {
-    pub(super) fn on_coordinator_message(&mut self, message: FromCoordinator) -> Result<(), Error> {
+    /// Handles a request on the coordinator, or a report of a child on any station.
+    pub(super) fn on_request(
+        &mut self,
+        from: Rank,
+        mut message: ToCoordinator,
+    ) -> Result<(), Error> {
+        let (own, subtree) = (
+            (self.context.rank, self.context.size),
+            &mut self.sync.subtree,
+        );
+        let mut is_last = false;
+        if let ToCoordinator::Arrivals(arrivals) = &mut message {
+            is_last = subtree.on_report(own, from, arrivals)?;
+            if let Some(parent) = tree::parent(own.0) {
+                subtree.arrivals.append(arrivals);
+                if is_last {
+                    let all = std::mem::take(&mut subtree.arrivals);
+                    self.context.send(parent, ToCoordinator::Arrivals(all));
+                }
+                return Ok(());
+            }
+        }
+        let coordinator = self.sync.coordinator.as_mut();
+        let coordinator = coordinator.ok_or(Error::Violation(from, MISROUTED))?;
+        coordinator.is_tree_complete |= is_last;
+        for (rank, reply) in coordinator.handle(from, message)? {
+            self.context.send(rank, reply);
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_coordinator_message(
+        &mut self,
+        from: Rank,
+        message: FromCoordinator,
+    ) -> Result<(), Error> {
+        let is_relayed = matches!(&message, FromCoordinator::Release(it) if it.is_relayed);
+        let sender = tree::parent(self.context.rank).filter(|_| is_relayed);
+        ensure(from == sender.unwrap_or(COORDINATOR), from, MISROUTED)?;
         match message {
             FromCoordinator::Release(release) => self.on_barrier_release(release),
             FromCoordinator::Revoke(lock) => self.on_revoke(lock),

@@ -266,12 +266,12 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         arrival.weak = WeakArrival {
             migration_requests: PageRange::coalesce(written.iter().copied().filter(wants_home)),
             write_notices: PageRange::coalesce(written),
-            diffs_sent: self.pages.flush.sent.clone(),
+            diffs: self.pages.flush.unacknowledged(self.context.rank),
         };
     }
 
     fn can_pass(&self, release: &Release) -> bool {
-        self.pages.flush.has_received(&release.weak.diffs_expected)
+        (self.pages.flush).has_received(self.context.rank, &release.weak.diffs)
     }
 
     fn pass(&mut self, release: &Release) -> Result<(), Error> {

@@ -3,7 +3,7 @@
 //! copies.
 
 use plurix_wire::diff::DiffsBuilder;
-use plurix_wire::message::peer::{DiffBatch, WeakMessage};
+use plurix_wire::message::peer::{DiffBatch, DiffCount, WeakMessage};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank};
 use rustc_hash::FxHashSet;
@@ -67,11 +67,17 @@ impl FlushState {
         Ok(())
     }
 
-    /// Returns whether at least the `expected` number of diff messages has arrived from every rank.
-    /// A surplus from one rank does not compensate for another.
-    pub(super) fn has_received(&self, expected: &[u64]) -> bool {
-        let mut pairs = self.received.iter().zip(expected);
-        pairs.all(|(received, expected)| received >= expected)
+    /// Returns the counts of station `from` for the homes that may still lack some of its diffs.
+    pub(super) fn unacknowledged(&self, from: Rank) -> Vec<DiffCount> {
+        let homes = (0..).map(Rank).zip(self.sent.iter().zip(&self.applied));
+        let pending = homes.filter(|(_, (sent, applied))| sent > applied);
+        Vec::from_iter(pending.map(|(to, (&count, _))| DiffCount { from, to, count }))
+    }
+
+    /// Returns whether the `expected` diff messages for station `own` have arrived.
+    pub(super) fn has_received(&self, own: Rank, expected: &[DiffCount]) -> bool {
+        let mut expected = expected.iter().filter(|it| it.to == own);
+        expected.all(|it| self.received[usize::from(it.from.0)] >= it.count)
     }
 
     /// Returns whether all diffs sent have been acknowledged.

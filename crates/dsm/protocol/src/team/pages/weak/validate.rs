@@ -1,10 +1,10 @@
-//! Validates the page metadata in messages. Ranges must be ascending and within weak regions, ranks
-//! must be in the team, and per-rank lists must have one entry for each station.
+//! Validates the page metadata in messages. Ranges must be ascending and within weak regions, and
+//! ranks must be in the team.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::FromCoordinator::{FlagSet, Grant, Release};
-use plurix_wire::message::peer::ToCoordinator::{Arrive, ReturnLocks, SetFlag};
-use plurix_wire::message::peer::{Home, ToPeer, WeakMessage};
+use plurix_wire::message::peer::ToCoordinator::{Arrivals, Arrive, ReturnLocks, SetFlag};
+use plurix_wire::message::peer::{DiffCount, Home, ToPeer, WeakArrival, WeakMessage};
 
 use super::WeakPages;
 
@@ -17,10 +17,9 @@ impl WeakPages {
             }
             ToPeer::Weak(WeakMessage::Claimed(homes)) => self.are_valid_homes(homes),
             ToPeer::Weak(WeakMessage::Pages { pages, .. }) => self.regions.contains(pages.range),
-            ToPeer::ToCoordinator(Arrive(arrive)) => {
-                self.are_valid_ranges(&arrive.weak.write_notices)
-                    && self.are_valid_ranges(&arrive.weak.migration_requests)
-                    && arrive.weak.diffs_sent.len() == usize::from(size)
+            ToPeer::ToCoordinator(Arrive(arrive)) => self.is_valid_arrival(&arrive.weak),
+            ToPeer::ToCoordinator(Arrivals(all)) => {
+                all.iter().all(|it| self.is_valid_arrival(&it.1.weak))
             }
             ToPeer::FromCoordinator(Release(release)) => {
                 let notices = &release.weak.write_notices;
@@ -29,7 +28,7 @@ impl WeakPages {
                 self.are_valid_ranges(&written)
                     && sole_writers.all(|rank| rank.0 < size)
                     && self.are_valid_homes(&release.weak.migrations)
-                    && release.weak.diffs_expected.len() == usize::from(size)
+                    && self.are_valid_counts(&release.weak.diffs)
             }
             ToPeer::ToCoordinator(
                 ReturnLocks { write_notices, .. } | SetFlag { write_notices, .. },
@@ -39,6 +38,16 @@ impl WeakPages {
             ) => self.are_valid_ranges(write_notices),
             _ => true,
         }
+    }
+
+    fn is_valid_arrival(&self, arrival: &WeakArrival) -> bool {
+        self.are_valid_ranges(&arrival.write_notices)
+            && self.are_valid_ranges(&arrival.migration_requests)
+            && self.are_valid_counts(&arrival.diffs)
+    }
+
+    fn are_valid_counts(&self, counts: &[DiffCount]) -> bool {
+        (counts.iter()).all(|it| it.from.0.max(it.to.0) < self.regions.size)
     }
 
     fn are_valid_homes(&self, homes: &[Home]) -> bool {

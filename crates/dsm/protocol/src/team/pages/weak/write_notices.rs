@@ -50,24 +50,21 @@ impl WriteNotices {
         PageRange::coalesce(pages)
     }
 
-    /// Combines the barrier arrivals of all stations, and returns the release data for each rank.
+    /// Combines the barrier arrivals of all stations, and returns the release data.
     pub(in crate::team) fn release<'a>(
         &mut self,
         arrivals: impl Iterator<Item = &'a WeakArrival> + Clone,
-    ) -> impl Iterator<Item = WeakRelease> {
+    ) -> WeakRelease {
         let at_arrival = by_rank(arrivals.clone(), |arrival| &arrival.write_notices);
         let written = merge(self.log.drain(..).chain(at_arrival));
         let requests = by_rank(arrivals.clone(), |arrival| &arrival.migration_requests);
         let moved = home_migrations(&written, requests);
         self.delivered.fill(0);
-        (0..self.delivered.len()).map(move |to| {
-            let sent = |arrival: &WeakArrival| arrival.diffs_sent.get(to).copied().unwrap_or(0);
-            WeakRelease {
-                write_notices: written.clone(),
-                migrations: moved.clone(),
-                diffs_expected: arrivals.clone().map(sent).collect(),
-            }
-        })
+        WeakRelease {
+            write_notices: written,
+            migrations: moved,
+            diffs: arrivals.flat_map(|it| &it.diffs).copied().collect(),
+        }
     }
 }
 
