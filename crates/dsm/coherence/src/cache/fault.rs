@@ -119,9 +119,14 @@ impl Cache {
     fn extend_run(&mut self, page: Pages, access: Access) -> Pages {
         let (start, phase) = (page.start(), self.phase);
         let before = self.blocks.get(&Pages::at(start.saturating_sub(1)).block);
-        let run = before.map(|it| it.runs[access as usize]);
-        let length = run.filter(|it| (it.phase, it.end) == (phase, start));
-        let length = length.map_or(0, |it| it.pages);
+        // A write includes a read. A page that a read has fetched for writing leaves a gap.
+        let runs = before.iter().flat_map(|it| &it.runs[access as usize..]);
+        let is_adjacent = |it: &&Run| it.phase == phase && start.wrapping_sub(it.end) <= PAGE_BYTES;
+        let length = runs
+            .filter(is_adjacent)
+            .map(|it| it.pages)
+            .max()
+            .unwrap_or(0);
         let block = self.block(page);
         let available = block.permitted(access) & block.history.unused(access);
         let following = (available >> page.mask.trailing_zeros()).trailing_ones();
