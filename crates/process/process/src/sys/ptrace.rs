@@ -151,7 +151,8 @@ fn wait_flags(should_block: bool) -> libc::c_int {
     libc::__WALL | libc::__WNOTHREAD | if should_block { 0 } else { libc::WNOHANG }
 }
 
-fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
+/// Like [`wait`], for the thread `wanted`.
+pub(crate) fn wait_for(wanted: Pid, should_block: bool) -> io::Result<Option<(Pid, Stop)>> {
     let mut status = 0;
     // SAFETY: `status` is valid for writing.
     let tid = unsafe { libc::waitpid(wanted, &raw mut status, wait_flags(should_block)) };
