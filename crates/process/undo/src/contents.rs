@@ -351,7 +351,7 @@ impl Files {
             return Ok(None);
         }
         self.changes.on_dirty(id, range.start.min(size)..range.end);
-        self.sync_name(Some(id))?;
+        self.sync_name(host, Some(id))?;
         self.renew_window(host, target.metadata)?;
         if self.changed.get(&id).is_some_and(|it| size > it.claimed) {
             self.shared.insert(id, 0);

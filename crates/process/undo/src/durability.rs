@@ -101,12 +101,26 @@ impl Files {
 
     /// Makes the latest name of a file durable. Otherwise, a later change could reach the disk
     /// first, and the rollback would not find the file that its record names.
-    pub(super) fn sync_name(&mut self, id: Option<FileId>) -> Result<()> {
+    pub(super) fn sync_name(&mut self, host: &dyn Host, id: Option<FileId>) -> Result<()> {
         let name = id.and_then(|it| self.new_names.remove(&it.inode));
-        name.map_or(Ok(()), |(_, it)| self.sync_directory_of(&it))
+        name.map_or(Ok(()), |(_, it)| self.order_directory_of(host, &it))
+    }
+
+    /// Makes the changes to the directory of `file` reach the disk before later ones.
+    pub(super) fn order_directory_of(&self, host: &dyn Host, file: &Location) -> Result<()> {
+        match outlasts_disk(host, &self.root.resolve(&file.sibling(""))) {
+            true => self.sync_directory_of(file),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn sync_directory_of(&self, file: &Location) -> Result<()> {
         Unsynced::new(std::iter::once(self.root.resolve(&file.sibling("")))).sync()
     }
+}
+
+/// Returns whether the job could continue after the disk of `directory` has lost power. A temporary
+/// job cannot if that disk is its own.
+pub(super) fn outlasts_disk(host: &dyn Host, directory: &Path) -> bool {
+    host.log_generation().is_some() || !crate::nfs::is_local(directory)
 }

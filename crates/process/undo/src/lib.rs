@@ -458,12 +458,9 @@ impl Files {
     }
 
     fn take_unsynced(&mut self, host: &dyn Host) -> Unsynced {
-        let (mut locations, mut is_local) = (std::mem::take(&mut self.unsynced), BTreeMap::new());
-        // A temporary job does not continue after its own disk has lost power.
-        if host.log_generation().is_none() {
-            let check = |directory: &Location| nfs::is_local(&self.root.resolve(directory));
-            locations.retain(|it| !*is_local.entry(it.sibling("")).or_insert_with_key(check));
-        }
+        let (mut locations, mut needs_sync) = (std::mem::take(&mut self.unsynced), BTreeMap::new());
+        let check = |it: &Location| durability::outlasts_disk(host, &self.root.resolve(it));
+        locations.retain(|it| *needs_sync.entry(it.sibling("")).or_insert_with_key(check));
         Unsynced::new(locations.iter().map(|it| self.root.resolve(it)))
     }
 

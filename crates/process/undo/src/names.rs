@@ -417,7 +417,7 @@ impl Files {
         entry: &Entry,
         link: &Location,
     ) -> Result<Outcome> {
-        self.sync_name(entry.id())?;
+        self.sync_name(request.host, entry.id())?;
         let (from, partner) = (entry.location.clone(), None);
         let change = Change::Renamed { from, partner };
         let position = self.log(request.host, link, entry.id(), change)?;
@@ -462,8 +462,8 @@ impl Files {
         };
         let is_exchange = flags & RENAME_EXCHANGE != 0;
         self.quarantine.review(&self.root, &from.location, false);
-        self.sync_name(from.id())?;
-        self.sync_name(to.id().filter(|_| is_exchange))?;
+        self.sync_name(request.host, from.id())?;
+        self.sync_name(request.host, to.id().filter(|_| is_exchange))?;
         self.make_spares(request.host, &from.location, &to.location)?;
         let mut backup = None;
         if to.metadata.is_some() && !is_exchange {
@@ -512,7 +512,7 @@ impl Files {
         }
         if from.is_directory() || to.is_directory() {
             // Later records name the files in the directory by their new paths.
-            self.sync_directory_of(&to.location)?;
+            self.order_directory_of(request.host, &to.location)?;
         }
         self.publish_root(request.host)?;
         Ok(Outcome::Proceed)
